@@ -66,10 +66,10 @@ def measure_mlscale(game: str, policy: str, episodes: int, number_format: str = 
     from mlscale.rl.atari.agents.baselines import RandomAgent
     from mlscale.rl.atari.agents.network_agent import NetworkAgent
     from mlscale.rl.atari.agents.number_format import acting_network
+    from mlscale.rl.atari.play.async_env import Episode, EpisodeSeeds, split_into_chunks
     from mlscale.rl.atari.play.episodes import play_episodes
     from mlscale.rl.atari.play.jobs import POLICY_THREADS
-    from mlscale.rl.atari.play.lanes import Episode, EpisodeSeeds, split_into_chunks
-    from mlscale.rl.atari.play.protocols import PROTOCOLS
+    from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 
     task = Task(game=game, action_ids=FULL_ACTION_SET)
     if policy == "cnn":
@@ -87,7 +87,7 @@ def measure_mlscale(game: str, policy: str, episodes: int, number_format: str = 
     start_s = time.perf_counter()
     events = play_episodes(
         game,
-        PROTOCOLS["saber"],
+        EVAL_PROTOCOLS["saber"],
         split_into_chunks(starts, episodes),
         make_agent,
         num_actions=NUM_ACTIONS,
@@ -245,11 +245,11 @@ METHODS_BY_POLICY: dict[str, dict[str, Callable[[str, str, int], float]]] = {
 
 def run_benchmark(games: list[str], rounds: int, episodes: int) -> None:
     """Run the methods in interleaved rounds and print a Markdown table per game and policy."""
-    from mlscale.core.devices import resolve_number_format
+    from mlscale.core.devices import resolve_dtype
 
     print(_describe_machine())
     skipped = ""
-    if resolve_number_format("auto", "cpu") != "bfloat16":
+    if resolve_dtype("auto", "cpu") != "bfloat16":
         skipped = "mlscale bfloat16"
         print(f"skipping {skipped}: this CPU emulates bfloat16, which is tens of times slower")
     for game in games:

@@ -32,10 +32,15 @@ from torch import nn
 
 from mlscale.core.tasks.registry import make_task
 from mlscale.core.tasks.text_models import ByteGPT
-from mlscale.interlock.config import BASELINE_STRATEGIES, TrainConfig, get_strategy_name, reach_of
-from mlscale.interlock.plan.simulation import pipeline_period, simulate
-from mlscale.interlock.stage import Stage, take_gradients
-from mlscale.interlock.training.learner import Learner, Pipeline
+from mlscale.interlock.config import (
+    BASELINE_STRATEGIES,
+    TrainConfig,
+    get_strategy_name,
+    parse_strategy_reach,
+)
+from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
+from mlscale.interlock.stage import Stage, accumulate_pipeline_gradients
+from mlscale.interlock.training.learner import PipelineSetup, StageTrainer
 from mlscale.interlock.training.worker import train_stage_epochs
 
 if TYPE_CHECKING:
@@ -86,15 +91,17 @@ class SleepingStage(Stage):
         time.sleep(self.unit_s)
         return super().forward(micro_batch, inputs)
 
-    def learn_head(self, micro_batch: int, targets: Tensor) -> None:
+    def compute_loss(self, micro_batch: int, targets: Tensor) -> None:
         """Sleep if the stage has an auxiliary head, and then compute its loss."""
         time.sleep(HEAD_TIME * self.unit_s if self.head is not None else 0)
-        super().learn_head(micro_batch, targets)
+        super().compute_loss(micro_batch, targets)
 
-    def back(self, micro_batch: int, loss: int, gradient: Tensor | None = None) -> Tensor | None:
+    def backward(
+        self, micro_batch: int, loss: int, gradient: Tensor | None = None
+    ) -> Tensor | None:
         """Sleep, and then backpropagate a loss's gradient through the stage."""
         time.sleep(self.unit_s * (2 if loss == self.route.training_loss else 1))
-        return super().back(micro_batch, loss, gradient)
+        return super().backward(micro_batch, loss, gradient)
 
 
 def build_mlp(num_layers: int) -> nn.Module:
@@ -106,16 +113,16 @@ def build_mlp(num_layers: int) -> nn.Module:
     return nn.Sequential(nn.Flatten(), *hidden_layers, nn.Linear(HIDDEN_SIZE, 10))
 
 
-def build_benchmark_pipeline(config: TrainConfig, *, computes: bool) -> Pipeline:
+def build_benchmark_pipeline(config: TrainConfig, *, computes: bool) -> PipelineSetup:
     """Build a two-stage GPT if `computes` is set, and otherwise a tiny MLP for emulated times."""
     if computes:
         text = make_task("text-gpt", max_train=NUM_BATCHES * config.batch)
-        return Pipeline(
+        return PipelineSetup(
             config, dataclasses.replace(text, build=partial(ByteGPT, 128, num_layers=4)), (3,)
         )
     digits = make_task("digits", max_train=NUM_BATCHES * config.batch)
     task = dataclasses.replace(digits, build=partial(build_mlp, config.stages))
-    return Pipeline(config, task, tuple(range(1, config.stages)))
+    return PipelineSetup(config, task, tuple(range(1, config.stages)))
 
 
 def run_stage(
@@ -124,7 +131,7 @@ def run_stage(
     """Train one stage, and report the wall-clock and CPU time at the end of each batch."""
     torch.set_num_threads(1)
     pipeline = build_benchmark_pipeline(config, computes=not unit_s)
-    learner = Learner(pipeline, stage_index, None)
+    learner = StageTrainer(pipeline, stage_index, None)
     dist.init_process_group(
         "gloo",
         init_method=f"file://{rendezvous}",
@@ -146,10 +153,12 @@ def run_single_process(config: TrainConfig, results: Any) -> None:
     """Train all stages in one process, and report the times like `run_stage`."""
     torch.set_num_threads(1)
     pipeline = build_benchmark_pipeline(config, computes=True)
-    learners = [Learner(pipeline, index, None) for index in range(config.stages)]
+    learners = [StageTrainer(pipeline, index, None) for index in range(config.stages)]
     ends = []
     for batch in range(NUM_BATCHES):
-        take_gradients([learner.stage for learner in learners], [learners[0].examples(0, batch, 0)])
+        accumulate_pipeline_gradients(
+            [learner.stage for learner in learners], [learners[0].get_micro_batch(0, batch, 0)]
+        )
         for learner in learners:
             learner.step(0, batch)
         ends.append((time.time(), time.process_time()))
@@ -209,8 +218,11 @@ def compare_real_compute(num_rounds: int) -> None:
             other[0] / times_of_round[0]
             for times_of_round, other in zip(times, periods["1f1b"], strict=True)
         ]
-        period = {"one process": 6.0, "local": simulate(2, 1, num_parts=4, head=HEAD_TIME).period}
-        predicted = pipeline_period(2, 4) / period.get(name, pipeline_period(2, 4))
+        period = {
+            "one process": 6.0,
+            "local": simulate_pipeline(2, 1, num_parts=4, head=HEAD_TIME).period,
+        }
+        predicted = compute_1f1b_period(2, 4) / period.get(name, compute_1f1b_period(2, 4))
         wall, cpu_ms, busiest_ms = (1e3 * median(column) for column in zip(*times, strict=True))
         spread = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
         print(
@@ -253,10 +265,10 @@ def main() -> None:
             measured = (
                 measure_period_s(config, arguments.unit / num_micro_batches)[0] / arguments.unit
             )
-            predicted = pipeline_period(stages, num_micro_batches)
+            predicted = compute_1f1b_period(stages, num_micro_batches)
             if name not in BASELINE_STRATEGIES:
-                reach = reach_of(name, stages)
-                predicted = simulate(
+                reach = parse_strategy_reach(name, stages)
+                predicted = simulate_pipeline(
                     stages, reach, num_parts=num_micro_batches, head=HEAD_TIME
                 ).period
             row = f"{measured:.2f} | {predicted:.2f} | {measured / predicted:.2f}"

@@ -51,7 +51,7 @@ def main() -> None:
                 statistic = functools.partial(compute_aggregates, num_runs_G=num_runs_G)
                 hits_K = np.zeros(len(truth_K))
                 for trial in range(NUM_TRIALS):
-                    intervals = stats.bootstrap(
+                    intervals = stats.stratified_bootstrap(
                         sample(num_seeds), statistic, num_resamples=NUM_RESAMPLES, seed=trial
                     )
                     if intervals is not None:

@@ -37,8 +37,8 @@ from transformers import (
 )
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.data.source import Source
-from mlscale.core.devices import resolve_number_format
+from mlscale.core.data.source import DataSource
+from mlscale.core.devices import resolve_dtype
 from mlscale.core.runs import Run
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import (
@@ -157,7 +157,7 @@ class ThroughputBenchmark:
             ids=open_ids(folder / "ids.bin"),
             chars_D=np.load(folder / "chars.npy"),
             held_out=(),
-            source=Source(name="", origin="", version="", licence="", sha256="", hashed=""),
+            source=DataSource(name="", origin="", version="", licence="", sha256="", hashed=""),
         )
         steps = StepLoader(
             text,
@@ -331,7 +331,7 @@ def main() -> None:
     if options.reading:
         benchmark_corpus_loading(options.text, tokenizer)
         return
-    number_format = resolve_number_format(options.number_format, "cpu")
+    number_format = resolve_dtype(options.number_format, "cpu")
     with tempfile.TemporaryDirectory() as folder:
         compare_throughput(options, tokenizer, number_format, folder)
 

@@ -30,20 +30,20 @@ def quantize_with_mlscale(folder: str, ids: list[list[int]]) -> Any:
     """Yield once after loading the model, then quantize it with mlscale and yield it."""
     import torch
 
-    from mlscale.core.config import Seeded
-    from mlscale.core.data.source import Source
+    from mlscale.core.config import SeededConfig
+    from mlscale.core.data.source import DataSource
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.calibration.examples import Examples
-    from mlscale.quant.calibration.sequences import of_ids
+    from mlscale.quant.calibration.examples import CalibrationData
+    from mlscale.quant.calibration.sequences import ids_to_inputs
     from mlscale.quant.loading.load import load_checkpoint
     from mlscale.quant.quantize.layers import quantize_layers
 
     model: Any = load_checkpoint(Path(folder)).model
-    source = Source(name="", origin="", version="", licence="", sha256="", hashed="")
-    inputs = of_ids(torch.tensor(sequence) for sequence in ids)
+    source = DataSource(name="", origin="", version="", licence="", sha256="", hashed="")
+    inputs = ids_to_inputs(torch.tensor(sequence) for sequence in ids)
     yield
-    prober = Prober(model, Examples(inputs=inputs, source=source, kind="ids"))
+    prober = Prober(model, CalibrationData(inputs=inputs, source=source, kind="ids"))
     layers = prober.coverage.linears
     quantize_layers(
         prober,
@@ -51,7 +51,7 @@ def quantize_with_mlscale(folder: str, ids: list[list[int]]) -> Any:
         {layer.name: "gptq" for layer in layers},
         list(prober.examples.batches(1024)),
         alpha=0.5,
-        run=Run("quant.quantize", Seeded()),
+        run=Run("quant.quantize", SeededConfig()),
         on_progress=lambda name: None,
     )
     yield model
@@ -129,12 +129,12 @@ def main() -> None:
 
     from transformers import AutoTokenizer
 
-    from mlscale.core.data.hub_models import local_model
-    from mlscale.quant.calibration.text import first_ids, prose
+    from mlscale.core.data.hub_models import resolve_model_path
+    from mlscale.quant.calibration.text import load_default_text, tokenize_prefix
 
-    folder = local_model(args.model)
+    folder = resolve_model_path(args.model)
     tokenizer = AutoTokenizer.from_pretrained(folder)
-    ids = first_ids(prose()[0], tokenizer, (args.sequences + 4) * SEQ_LEN)
+    ids = tokenize_prefix(load_default_text()[0], tokenizer, (args.sequences + 4) * SEQ_LEN)
     rows = [ids[start : start + SEQ_LEN] for start in range(0, len(ids) - SEQ_LEN + 1, SEQ_LEN)]
     with tempfile.TemporaryDirectory() as temporary:
         path = Path(temporary) / "ids.json"

@@ -33,7 +33,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from mlscale.core.data.hub_models import local_model
+from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import sqnr_db
@@ -42,7 +42,7 @@ from mlscale.quant.runtime.convert import (
     make_quantized_linear,
     quantize_layer,
 )
-from mlscale.quant.schemes.quantizers import quantise_rows
+from mlscale.quant.schemes.quantizers import quantize_rows
 
 Layer: TypeAlias = Callable[[], Tensor]
 """A callable that runs one implementation on fixed inputs."""
@@ -65,7 +65,7 @@ def make_implementations(num_tokens: int, num_in: int, num_out: int) -> dict[str
     nn.init.normal_(float_layer.weight, std=num_in**-0.5)  # roughly like trained weights
     bf16_layer = nn.Linear(num_in, num_out).bfloat16()
     bf16_layer.load_state_dict(float_layer.state_dict())
-    x_bf16, codes, w = x.bfloat16(), quantise_rows(x).codes, quantise_rows(float_layer.weight).codes
+    x_bf16, codes, w = x.bfloat16(), quantize_rows(x).codes, quantize_rows(float_layer.weight).codes
     layers: dict[str, Layer] = {
         BASELINE: lambda: float_layer(x),
         "bfloat16": lambda: bf16_layer(x_bf16),
@@ -96,7 +96,7 @@ def make_torchao_layer(float_layer: nn.Linear, x: Tensor) -> Layer:
 
 def make_model_implementations(name: str, num_tokens: int) -> dict[str, Layer]:
     """Build float32 and W8A8 versions of a checkpoint's model that run on the same tokens."""
-    float_model: Any = load_checkpoint(local_model(name)).model
+    float_model: Any = load_checkpoint(resolve_model_path(name)).model
     int8_model = copy.deepcopy(float_model)
     for linear in filter(is_layer_replaceable, find_linears(int8_model).linears):
         quantize_layer(int8_model, linear, functools.partial(make_quantized_linear, "w8a8"))

@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.allocator import return_freed_memory
-from mlscale.core.data.hub_models import local_model
+from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.runs import Run
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.calibration.examples import shortened
-from mlscale.quant.calibration.sequences import sequences_of
+from mlscale.quant.calibration.examples import to_truncated_batch
+from mlscale.quant.calibration.sequences import load_text_calibration_data
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.run import probe_model
@@ -45,13 +45,13 @@ def benchmark_checkpoint(
     model: Path, sequences: int, length: int, rounds: int, *, with_full: bool
 ) -> None:
     """Time the probe on one checkpoint and print a Markdown table."""
-    path = local_model(model)
+    path = resolve_model_path(model)
     config = ProbeConfig(ckpt=path, sequences=sequences, length=length)
     full = ProbeConfig(ckpt=path, sequences=sequences, length=length, full=True)
     checkpoint = load_checkpoint(path)
     if checkpoint.model is None:
         raise SystemExit(checkpoint.why_no_model)
-    text, forward = sequences_of(config, checkpoint), make_forward(checkpoint.model)
+    text, forward = load_text_calibration_data(config, checkpoint), make_forward(checkpoint.model)
 
     def plain() -> None:
         with torch.inference_mode():
@@ -66,7 +66,7 @@ def benchmark_checkpoint(
     if not with_full:
         del workloads["probe --full"]
     with torch.inference_mode():
-        forward(shortened(text.inputs[0], WARMUP_TOKENS))
+        forward(to_truncated_batch(text.inputs[0], WARMUP_TOKENS))
     return_freed_memory()
     before = resident_bytes()
     plain()  # the first run of a process is slower

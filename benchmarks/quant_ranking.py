@@ -39,15 +39,15 @@ import torch
 from torch.nn import functional as F
 
 from mlscale.core.comparison import spearman
-from mlscale.core.data.hub_models import local_model
-from mlscale.quant.analysis.damage import fisher_draw, judge
-from mlscale.quant.analysis.intercept import intercepted
-from mlscale.quant.analysis.prober import JUDGED, Prober
-from mlscale.quant.analysis.sweep import Sweep
-from mlscale.quant.calibration.sequences import sequences_of
+from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.output_error import make_error_accumulator, sample_fisher_noise
+from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober
+from mlscale.quant.analysis.sweep import SweepRunner
+from mlscale.quant.calibration.sequences import load_text_calibration_data
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -55,9 +55,9 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.stats import FloatArray
-    from mlscale.quant.analysis.intercept import Product
-    from mlscale.quant.analysis.prober import Calibration
-    from mlscale.quant.calibration.examples import Examples
+    from mlscale.quant.analysis.intercept import MatmulCall
+    from mlscale.quant.analysis.prober import CalibrationStats
+    from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.linears import Linear
 
 NUM_BOOTSTRAP_RESAMPLES = 2_000
@@ -108,7 +108,7 @@ class GradientScores:
         prober = self._prober
         prober.model.requires_grad_(False)
         self._sums = dict.fromkeys(self._sums, 0.0)
-        with intercepted(prober.model, prober.coverage.linears, self._intercept_layer):
+        with intercept_matmuls(prober.model, prober.coverage.linears, self._intercept_layer):
             self._compute_objective(prober.forward({"input_ids": ids_N[None]}).rows).backward()
         for name, total in self._sums.items():
             self.coherent[name] += total**2
@@ -123,17 +123,17 @@ class GradientScores:
             return -F.cross_entropy(values_RV, tokens_R.flatten(), reduction="sum")
         random_RV = torch.randn(detached_RV.shape, generator=self._rng)
         if self._prober.kind != HIDDEN_STATES_KIND:
-            random_RV = fisher_draw(detached_RV, random_RV)
+            random_RV = sample_fisher_noise(detached_RV, random_RV)
         return (values_RV * random_RV).sum()
 
     def fisher_diagonal(self) -> dict[str, float]:
         """Return the diagonal Fisher score: squared gradients times squared errors, per feature."""
         return {name: float(self._gradients[name] @ self._errors[name]) for name in self._gradients}
 
-    def _intercept_layer(self, product: Product) -> Tensor:
+    def _intercept_layer(self, product: MatmulCall) -> Tensor:
         y, name = product.exact(), product.linear.name
         with torch.no_grad():
-            rounded = round_trip_rows(product.rows) @ self._quantized_weights[name].T
+            rounded = fake_quantize_rows(product.rows) @ self._quantized_weights[name].T
             error_RO = (product.shaped(rounded) - y).flatten(0, -2)
             add_to(self._errors, name, error_RO.square().sum(dim=0))
 
@@ -155,10 +155,10 @@ def add_to(sums: dict[Any, Tensor], key: Any, value: Tensor) -> None:
     sums[key] = sums[key] + value if key in sums else value
 
 
-def compute_scores(prober: Prober, calibration: Calibration) -> dict[str, Mapping[str, float]]:
+def compute_scores(prober: Prober, calibration: CalibrationStats) -> dict[str, Mapping[str, float]]:
     """Compute every sensitivity score, as {score name: {layer name: value}}."""
-    outputs, _ = prober.measure(calibration, schemes=(JUDGED,), whole=())
-    weights = {name: round_trip_rows(linear.weight) for name, linear in prober.linears.items()}
+    outputs, _ = prober.measure(calibration, schemes=(PRIMARY_SCHEME,), end_to_end=())
+    weights = {name: fake_quantize_rows(linear.weight) for name, linear in prober.linears.items()}
     gradients, sampled_gradients = (
         GradientScores(prober, weights),
         GradientScores(prober, weights, sample_tokens=True),
@@ -169,7 +169,7 @@ def compute_scores(prober: Prober, calibration: Calibration) -> dict[str, Mappin
             sampled_gradients.add(ids_N)
     rows = {name: stats.row() for name, stats in calibration.inputs.by_name.items()}
     scores: dict[str, Mapping[str, float]] = {
-        SQNR_SCORE: {n: -stats.db()[JUDGED] for n, stats in outputs.by_name.items()},
+        SQNR_SCORE: {n: -stats.db()[PRIMARY_SCHEME] for n, stats in outputs.by_name.items()},
         "fisher diagonal": gradients.fisher_diagonal(),
         "per token": gradients.per_token,
         "coherent": gradients.coherent,
@@ -206,26 +206,26 @@ class ResultCache:
 
 def measure_layer_errors(
     prober: Prober,
-    calibration: Calibration,
-    held_out: Examples,
+    calibration: CalibrationStats,
+    held_out: CalibrationData,
     cache: ResultCache,
     time_limit_s: float,
 ) -> tuple[dict[str, list[float]], list[float]]:
     """Measure the output error per sequence for each layer alone, and for all layers together."""
     end_s = time.monotonic() + time_limit_s
-    handler = prober.swap(calibration, JUDGED)
+    handler = prober.swap(calibration, PRIMARY_SCHEME)
     names = np.random.default_rng(0).permutation(list(prober.linears)).tolist()
     by_layer: dict[str, list[float]] = {name: [] for name in names}
     together: list[float] = []
 
-    def measure_error(sweep: Sweep, linears: Sequence[Linear]) -> float:
-        comparison = judge(prober.kind)
+    def measure_error(sweep: SweepRunner, linears: Sequence[Linear]) -> float:
+        comparison = make_error_accumulator(prober.kind)
         sweep.accumulate_error(comparison, linears, handler)
-        return comparison.damage
+        return comparison.quantization_error
 
     for batch in sorted(held_out.batches(1), key=lambda batch: batch.numbers):
         number = batch.numbers[0]
-        sweep = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
+        sweep = SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
         together.append(cache.get(f"all {number}", measure_error, sweep, prober.coverage.linears))
         for name in names:
             key = f"{name} {number}"
@@ -283,14 +283,14 @@ def bootstrap_correlation(score_M: FloatArray, error_MS: FloatArray) -> Bootstra
 
 def evaluate_checkpoint(checkpoint: str, text: str, args: argparse.Namespace) -> None:
     """Evaluate the scores on one checkpoint and print a Markdown table."""
-    path, model = local_model(checkpoint), Path(checkpoint).name
+    path, model = resolve_model_path(checkpoint), Path(checkpoint).name
     config = ProbeConfig(
         ckpt=path, text=text, sequences=args.seen + args.unseen, length=args.length
     )
     loaded = load_checkpoint(path)
     if loaded.model is None:
         raise SystemExit(loaded.why_no_model)
-    seen, unseen = sequences_of(config, loaded).split(args.seen)
+    seen, unseen = load_text_calibration_data(config, loaded).split(args.seen)
     prober = Prober(loaded.model, seen)
     calibration = prober.calibrate()
     name = f"{model}-{args.seen}-{args.length}.json"

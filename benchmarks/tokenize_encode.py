@@ -67,14 +67,14 @@ def encode_with_mlscale(text: str, tokenizer: str) -> tuple[float, str]:
     """Encode a text with mlscale's bulk encoder; return the CPU seconds and the ID hash."""
     import numpy as np
 
-    from mlscale.tokenize.encoding.choose import coder_for
+    from mlscale.tokenize.encoding.selection import make_bulk_encoder
     from mlscale.tokenize.encoding.worker import iter_text_documents
     from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
     blocks = re.findall(r"[^\0]{1,1000000}(?:\n|\Z)", text)
     loaded = load_tokenizer(tokenizer)
     start_s = time.process_time()
-    coder = coder_for(loaded, "kept")
+    coder = make_bulk_encoder(loaded, "kept")
     blocks_codes = [
         coder.code(data) for data in iter_text_documents(blocks, "blank-lines", "space")
     ]

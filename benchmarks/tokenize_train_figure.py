@@ -12,7 +12,7 @@ from pathlib import Path
 from matplotlib.figure import Figure
 from matplotlib.ticker import NullFormatter, StrMethodFormatter
 
-from mlscale.core.figures import look, styled
+from mlscale.core.figures import get_series_style, use_figure_style
 
 SIZE_LINE_PATTERN = re.compile(r"^([\d,]+) MB, ")
 TABLE_ROW_PATTERN = re.compile(r"^\| ([^|]+) \| [\d,.]+ \| ([\d,.]+) \| ([\d,.]+) \|$")
@@ -45,12 +45,12 @@ def main() -> None:
     parser.add_argument("figure", type=Path)
     args = parser.parse_args()
     costs = parse_costs("\n".join(path.read_text(encoding="utf-8") for path in args.output))
-    with styled():
+    with use_figure_style():
         figure = Figure(figsize=(7.2, 2.9), layout="constrained")
         for column, label in enumerate(("CPU time, s", "peak memory, MB")):
             axes = figure.add_subplot(1, 2, column + 1)
             for index, (name, by_size) in enumerate(costs.items()):
-                style, sizes = look(index), sorted(by_size)
+                style, sizes = get_series_style(index), sorted(by_size)
                 values = [by_size[size][column] for size in sizes]
                 axes.plot(
                     sizes, values, style.dashes, color=style.color, marker=style.marker, label=name

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.rl.robots.robot import own_robot
+from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.environment import EPISODE_STEPS, LocomotionEnv
-from mlscale.rl.walk.trainer import Trainer
+from mlscale.rl.walk.trainer import PpoTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,8 +42,8 @@ def benchmark_env_overhead(rounds: int) -> None:
 
     Both step the same robots from the same states, with the actions of an untrained policy.
     """
-    environment = LocomotionEnv(CONFIG, own_robot(), threads=1)
-    physics, substeps = environment.robots.physics, own_robot().substeps
+    environment = LocomotionEnv(CONFIG, load_default_robot(), threads=1)
+    physics, substeps = environment.robots.physics, load_default_robot().substeps
     actions = [torch.randn(CONFIG.robots, 12) for _ in range(CONFIG.steps)]
     ratios = []
     for _ in range(rounds + 1):
@@ -66,7 +66,7 @@ class VecEnv:
     device, cfg = "cpu", {}
 
     def __init__(self) -> None:
-        self._environment = LocomotionEnv(CONFIG, own_robot(), threads=1)
+        self._environment = LocomotionEnv(CONFIG, load_default_robot(), threads=1)
         self.episode_length_buf = torch.zeros(self.num_envs, dtype=torch.long)
 
     def get_observations(self) -> Any:
@@ -114,7 +114,10 @@ def make_rsl_rl_runner() -> Any:
 
 def benchmark_training_throughput(rounds: int) -> None:
     """Print the samples per CPU second of mlscale and rsl-rl-lib, and their ratio."""
-    trainer, peer = Trainer(CONFIG, own_robot(), lambda _: None, threads=1), make_rsl_rl_runner()
+    trainer, peer = (
+        PpoTrainer(CONFIG, load_default_robot(), lambda _: None, threads=1),
+        make_rsl_rl_runner(),
+    )
     num = CONFIG.robots * CONFIG.steps
     rates: list[tuple[float, float]] = []
     for _ in range(rounds + 1):

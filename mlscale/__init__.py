@@ -3,8 +3,7 @@
 from typing import TYPE_CHECKING
 
 from mlscale.core.lazy import lazy_exports
-
-__version__ = "0.1.0"
+from mlscale.version import __version__
 
 __all__ = [
     "Interrupted",

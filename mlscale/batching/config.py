@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
@@ -76,7 +76,7 @@ class TrainingRecipe:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainConfig(TrainingRecipe, Seeded):
+class TrainConfig(TrainingRecipe, SeededConfig):
     """Config of `mlscale batch train`."""
 
     controller: str = opt(
@@ -137,12 +137,12 @@ class TrainConfig(TrainingRecipe, Seeded):
 
     def __post_init__(self) -> None:
         """Validate the field ranges and the device name."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeConfig(TrainingRecipe, Seeded):
+class ProbeConfig(TrainingRecipe, SeededConfig):
     """Config of `mlscale batch probe`."""
 
     batch: int = opt(
@@ -178,7 +178,7 @@ class ProbeConfig(TrainingRecipe, Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and check that a batch has at least two micro-batches."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         if self.batch < 2 * self.micro_batch:
             raise UserError(
@@ -189,7 +189,7 @@ class ProbeConfig(TrainingRecipe, Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StudyConfig(TrainingRecipe, JobSettings, Seeded):
+class StudyConfig(TrainingRecipe, JobSettings, SeededConfig):
     """Config of `mlscale batch study`."""
 
     fixed: tuple[int, ...] = opt(
@@ -238,7 +238,7 @@ class StudyConfig(TrainingRecipe, JobSettings, Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and reject empty or duplicate lists."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         for flag, values in (("fixed-batch-sizes", self.fixed), ("lrs", self.lrs)):
             if not values or len(set(values)) != len(values):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, get_args
 from mlscale.batching.config import LrRule
 from mlscale.batching.controllers.base import Controller, ControllerInput
 from mlscale.batching.validation import check_positive, check_type
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -236,7 +236,9 @@ def get_lr(optimizer: Any) -> float:
 def _parse_lr_rule(name: str) -> str:
     rules = (*get_args(LrRule), "sqrt")
     if name not in rules:
-        raise unknown_name("lr_rule", str(name), rules, listing=f"rules: {', '.join(rules)}")
+        raise make_unknown_name_error(
+            "lr_rule", str(name), rules, listing=f"rules: {', '.join(rules)}"
+        )
     return "root" if name == "sqrt" else name
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.report.numbers import counted
+from mlscale.core.report.numbers import format_count
 from mlscale.core.summary import (
     Document,
     SummaryBlock,
@@ -31,7 +31,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     for key, metric in document["metrics"].items():
         label, unit = TRAINING_METRIC_LABELS.get(key, (key, metric["unit"]))
         if key.startswith("time_"):
-            label = f"projected time, {counted(int(key.removeprefix('time_')), 'worker')}"
+            label = f"projected time, {format_count(int(key.removeprefix('time_')), 'worker')}"
             unit = "seconds"
         displayed[label] = {**metric, "unit": unit}
     if displayed:
@@ -40,25 +40,29 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
     """Show the gradient noise scale during training, the forecast and the branch results."""
-    from mlscale.batching.probe.report import branches_table, forecast_table, noise_table
+    from mlscale.batching.probe.report import (
+        build_branches_table,
+        build_forecast_table,
+        build_noise_table,
+    )
 
     tables = document["tables"]
-    yield short_table(noise_table(tables["noise"]))
+    yield short_table(build_noise_table(tables["noise"]))
     yield ""
-    yield short_table(forecast_table(tables["forecast"]))
+    yield short_table(build_forecast_table(tables["forecast"]))
     if tables["branches"]:
         yield ""
-        yield short_table(branches_table(tables["branches"]))
+        yield short_table(build_branches_table(tables["branches"]))
     yield from _summarize_findings(tables["found"])
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Show one row per batch size method, followed by the study's findings."""
-    from mlscale.batching.study.report import contenders_table
+    from mlscale.batching.study.report import build_methods_table
 
     tables = document["tables"]
     if tables.get("contenders"):
-        yield short_table(contenders_table(tables["contenders"]))
+        yield short_table(build_methods_table(tables["contenders"]))
         yield from _summarize_findings(tables["found"])
 
 

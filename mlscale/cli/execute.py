@@ -11,11 +11,11 @@ from mlscale.commands.base import Invocation, import_reference
 from mlscale.commands.execution import execute
 from mlscale.commands.registry import get_command
 from mlscale.commands.resolution import resolve_config
-from mlscale.core.errors import UserError, one_line
-from mlscale.core.safe_text import command_line, visible
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.safe_text import escape_control_chars, format_shell_command
 from mlscale.core.stored_runs import read_run
-from mlscale.core.torchrun import ToldElsewhereError, follows
-from mlscale.core.trust import resume_command
+from mlscale.core.torchrun import AlreadyReportedError, get_torchrun_rank
+from mlscale.core.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -64,8 +64,8 @@ def run_and_print(invocation: Invocation[Any], *, as_json: bool, quiet: bool) ->
     try:
         with reporter:
             finished = execute(invocation, reporter, print_partial_result)
-    except ToldElsewhereError as error:
-        if follows():
+    except AlreadyReportedError as error:
+        if get_torchrun_rank():
             raise SystemExit(error.exit_code) from None
         raise
     if finished.is_worker_rank:
@@ -82,10 +82,10 @@ def _print_result(finished: FinishedRun, *, as_json: bool, quiet: bool) -> None:
     print_summary(import_reference(finished.command.summarize)(finished.document), make_console())
     if finished.path is None or quiet:
         return
-    sys.stderr.write(f"run directory: {visible(str(finished.path))}\n")
+    sys.stderr.write(f"run directory: {escape_control_chars(str(finished.path))}\n")
     for name, label in VIEWABLE_ARTIFACTS.items():
         if (finished.path / name).exists():
-            sys.stderr.write(f"{label}: {visible(str(finished.path / name))}\n")
+            sys.stderr.write(f"{label}: {escape_control_chars(str(finished.path / name))}\n")
 
 
 def _print_stored_run(path: Path, *, as_json: bool) -> None:
@@ -101,13 +101,13 @@ def _print_stored_run(path: Path, *, as_json: bool) -> None:
             with console.capture() as capture:
                 print_summary(import_reference(summarize)(stored.result), console)
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
-            json_command = command_line(["mlscale", "runs", "show", stored.path, "--json"])
+            json_command = format_shell_command(["mlscale", "runs", "show", stored.path, "--json"])
             raise UserError(
                 f"{stored.path / 'result.json'} is not a valid {stored.study} result: "
-                f"{one_line(error)}",
+                f"{summarize_error(error)}",
                 f"to print the raw file: {json_command}",
             ) from error
         console.file.write(capture.get())
     if stored.status != "complete":
         console.print(f"{stored.study}: {stored.status}")
-        console.print(f"resume with: {resume_command(stored.path, stored.config)}")
+        console.print(f"resume with: {format_resume_command(stored.path, stored.config)}")

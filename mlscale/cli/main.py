@@ -16,12 +16,12 @@ from typing import Annotated, Any, NoReturn, TextIO
 import typer
 from typer.exceptions import TyperException
 
-import mlscale
 from mlscale.cli.groups import RootGroup
-from mlscale.core.errors import MlscaleError, UserError, nearest
-from mlscale.core.files import NO_ROOM
-from mlscale.core.safe_text import visible
-from mlscale.core.torchrun import LEADS_FIRST_S, torchrun_world
+from mlscale.core.errors import MlscaleError, UserError, find_closest_match
+from mlscale.core.files import DISK_FULL_ERRNOS
+from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.torchrun import NONZERO_RANK_ERROR_DELAY_S, torchrun_world
+from mlscale.version import __version__
 
 SIGPIPE_EXIT_CODE = 128 + 13
 
@@ -38,7 +38,7 @@ app = typer.Typer(
 
 def _print_version(value: bool) -> None:
     if value:
-        sys.stdout.write(f"mlscale {mlscale.__version__}\n")
+        sys.stdout.write(f"mlscale {__version__}\n")
         raise typer.Exit
 
 
@@ -98,7 +98,7 @@ def run_command(arguments: list[str]) -> int:
         return _report_error(error.message, error.hint, error.exit_code, debug=debug)
     except TyperException as error:
         if error.format_message().startswith("Usage:"):  # A group was given without a command.
-            sys.stderr.write(visible(error.format_message(), keep="\n") + "\n")
+            sys.stderr.write(escape_control_chars(error.format_message(), keep="\n") + "\n")
             return error.exit_code
         return _report_error(*_format_usage_error(error), error.exit_code, debug=debug)
     except SystemExit as exit_:
@@ -115,7 +115,7 @@ def _report_unexpected_error(error: Exception, *, debug: bool) -> int:
     """Return the exit code for a broken pipe (e.g. `| head`), a full disk, or a bug."""
     if isinstance(error, BrokenPipeError):
         return SIGPIPE_EXIT_CODE
-    if isinstance(error, OSError) and error.errno in NO_ROOM:
+    if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
         return _report_error(
             str(error), "free some disk space and run the command again", 1, debug=debug
         )
@@ -126,7 +126,7 @@ def _report_unexpected_error(error: Exception, *, debug: bool) -> int:
 def _report_error(message: str, hint: str | None, code: int, *, debug: bool) -> int:
     world = torchrun_world()
     if world and world.local_rank and code == UserError.exit_code:
-        time.sleep(LEADS_FIRST_S)
+        time.sleep(NONZERO_RANK_ERROR_DELAY_S)
     if debug:
         traceback.print_exc()
         sys.stderr.write(getattr(sys.exception(), "worker_traceback", ""))
@@ -155,7 +155,7 @@ def _format_usage_error(error: TyperException) -> tuple[str, str | None]:
     if match:
         text = text[: match.start()]
         names = re.findall(r"[-\w]+(?:\.[-\w]+)*", match["names"])
-        suggestion = nearest(text.rpartition(" ")[2].strip("'"), names) or names[0]
+        suggestion = find_closest_match(text.rpartition(" ")[2].strip("'"), names) or names[0]
         hint = f"did you mean {suggestion}? {hint}"
     if config_key:
         hint = f"set {config_key} in a --config file"

@@ -17,7 +17,7 @@ import typer
 from mlscale.commands.resolution import get_tuple_item_type, parse_count
 from mlscale.core.config import (
     REQUIRED,
-    flag_name,
+    format_flag,
     get_choices,
     get_display_name,
     get_field_types,
@@ -115,7 +115,7 @@ def _build_option(
     """Return an option that accepts both the field's `cli_name` and its config key."""
     key = prefix + field.name
     value_type = unwrap_optional(annotation)
-    flags = list(dict.fromkeys([get_display_name(field, prefix), flag_name(key)]))
+    flags = list(dict.fromkeys([get_display_name(field, prefix), format_flag(key)]))
     if value_type is bool:
         flags = [f"{flag}/{_negate_flag(flag)}" for flag in flags]
     choices = [str(choice) for choice in get_choices(annotation)]

@@ -13,8 +13,8 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.text import Text
 
 from mlscale.core.files import to_json
-from mlscale.core.report.numbers import compact
-from mlscale.core.safe_text import visible
+from mlscale.core.report.numbers import format_compact
+from mlscale.core.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -32,14 +32,14 @@ class PlainConsole(Console):
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Convert a string to `Text`, with control characters escaped."""
-        return super().render_str(visible(text, keep="\n\t"), **options)
+        return super().render_str(escape_control_chars(text, keep="\n\t"), **options)
 
     def render(
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterable[Segment]:
         """Render an object, also escaping `Text` instances, which bypass `render_str`."""
         if isinstance(renderable, Text) and not renderable.plain.isprintable():
-            escaped = visible(renderable.plain, keep="\n\t")
+            escaped = escape_control_chars(renderable.plain, keep="\n\t")
             if escaped != renderable.plain:
                 renderable = Text(
                     escaped,
@@ -78,7 +78,7 @@ def print_error(message: str, hint: str | None) -> None:
 
 def to_single_line(text: str) -> str:
     """Collapse line breaks and escape control characters."""
-    return visible(re.sub(r"\s*\n\s*", " ", text.strip()))
+    return escape_control_chars(re.sub(r"\s*\n\s*", " ", text.strip()))
 
 
 class TerminalReporter:
@@ -148,4 +148,4 @@ def _format_count(done: float, total: float | None) -> str:
         return f"{done:,.0f}/?"
     if total < MIN_ABBREVIATED_COUNT:
         return f"{done:,.0f}/{total:,.0f}"
-    return f"{compact(done)}/{compact(total)}"
+    return f"{format_compact(done)}/{format_compact(total)}"

@@ -20,13 +20,13 @@ from mlscale.rl.atari.config import (
 )
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
-from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
+from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
 from mlscale.rl.dqn.atari.study.config import (
     STUDY_PRESETS,
     AtariStudyConfig,
-    usual_study_preset,
+    choose_default_study_preset,
 )
-from mlscale.rl.dqn.atari.study.stored import runs_by_game
+from mlscale.rl.dqn.atari.study.stored import find_runs_by_game
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,7 +37,7 @@ def _expand_eval_checkpoints(invocation: Invocation[EvalConfig]) -> Invocation[E
     checkpoints: list[Path] = []
     notes = []
     for path in invocation.config.ckpt:
-        runs = runs_by_game(path)
+        runs = find_runs_by_game(path)
         if runs is None:
             checkpoints.append(path)
         else:
@@ -50,7 +50,7 @@ def _expand_eval_checkpoints(invocation: Invocation[EvalConfig]) -> Invocation[E
 def _select_watch_checkpoint(invocation: Invocation[WatchConfig]) -> Invocation[WatchConfig]:
     """Replace an `atari study` directory in `--ckpt` with the training run for the chosen game."""
     config = invocation.config
-    runs = runs_by_game(config.ckpt) if config.ckpt else None
+    runs = find_runs_by_game(config.ckpt) if config.ckpt else None
     if not config.ckpt or not runs:
         return invocation
     only_game = min(runs) if len(runs) == 1 else ""
@@ -122,7 +122,7 @@ TRAIN = Command(
     summarize="mlscale.rl.dqn.terminal:summarize_atari_train",
     details="With --games, --agents or --seeds, this runs `mlscale atari study`.",
     presets=TRAIN_PRESETS,
-    default_preset=usual_preset,
+    default_preset=choose_default_preset,
     label=lambda config: f"{config.agent}-{config.game}",
     report=TrainingReport(
         panels=(
@@ -143,7 +143,7 @@ STUDY = Command(
     run="mlscale.rl.dqn.atari.study.run:run",
     summarize="mlscale.rl.dqn.terminal:summarize_atari_study",
     presets=STUDY_PRESETS,
-    default_preset=usual_study_preset,
+    default_preset=choose_default_study_preset,
     label=lambda config: f"{'-'.join(config.agents)}-{config.games}",
     policy=RunPolicy(nested_runs=("*-s*[0-9]",), nested_study="atari.train"),
 )

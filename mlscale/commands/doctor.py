@@ -6,7 +6,7 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from mlscale.commands.base import Command
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.results import Result
 from mlscale.core.summary import StyledText, plain_table
 
@@ -20,15 +20,15 @@ STATUS_SYMBOLS = {"ok": "ok", "absent": "--", "broken": "!!"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class DoctorConfig(Seeded):
+class DoctorConfig(SeededConfig):
     """Configuration of `mlscale doctor`."""
 
 
 def run(config: DoctorConfig, run: Run) -> Result:
     """Run all installation checks. The result is "failed" if a required component is broken."""
-    from mlscale.core.health import check_all
+    from mlscale.core.health import run_health_checks
 
-    checks = [dataclasses.asdict(check) for check in check_all(_describe_int8_kernel)]
+    checks = [dataclasses.asdict(check) for check in run_health_checks(_describe_int8_kernel)]
     is_broken = any(check["state"] == "broken" for check in checks)
     return Result(
         study=run.study, tables={"checks": checks}, status="failed" if is_broken else "complete"
@@ -36,9 +36,9 @@ def run(config: DoctorConfig, run: Run) -> Result:
 
 
 def _describe_int8_kernel() -> str:
-    from mlscale.quant.runtime.packing import kernel_in_words
+    from mlscale.quant.runtime.packing import describe_int8_backend
 
-    return kernel_in_words()
+    return describe_int8_backend()
 
 
 def summarize_checks(document: Document) -> Iterator[SummaryBlock]:

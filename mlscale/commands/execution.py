@@ -13,15 +13,15 @@ from mlscale.commands.base import Command, import_reference
 from mlscale.commands.registry import get_command
 from mlscale.core.config import to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError
-from mlscale.core.inputs import recording
-from mlscale.core.interrupts import deferred_interrupts
+from mlscale.core.inputs import record_inputs
+from mlscale.core.interrupts import defer_interrupts
 from mlscale.core.results import Result
 from mlscale.core.run_manifest import read_manifest
 from mlscale.core.runs import Run, open_run
 from mlscale.core.stored_runs import read_run
-from mlscale.core.tensorboard import TensorBoard, check_tensorboard
-from mlscale.core.torchrun import follows, is_restart
-from mlscale.core.trust import resume_command
+from mlscale.core.tensorboard import TensorBoardListener, check_tensorboard
+from mlscale.core.torchrun import get_torchrun_rank, is_restart
+from mlscale.core.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -71,7 +71,7 @@ def execute(
     for note in invocation.notes:
         reporter.note(note)
     with _working_directory(invocation.working_dir):
-        if invocation.command.distributed and follows():
+        if invocation.command.distributed and get_torchrun_rank():
             return _run_worker_rank(invocation.command, invocation.config)
         run = _open_run(invocation, label, reporter)
         return _run_and_record(invocation.command, run, on_partial_result)
@@ -80,7 +80,7 @@ def execute(
 def _run_and_record(
     command: Command[Any], run: Run, on_partial_result: Callable[[FinishedRun], None]
 ) -> FinishedRun:
-    input_recording = recording(run.inputs) if run.inputs else contextlib.nullcontext()
+    input_recording = record_inputs(run.inputs) if run.inputs else contextlib.nullcontext()
     sigterm_as_interrupt = _signal_handler(signal.SIGTERM, _raise_keyboard_interrupt)
     try:
         with input_recording, sigterm_as_interrupt, _unmask_keyboard_interrupt():
@@ -91,7 +91,7 @@ def _run_and_record(
         _record_failure(command, run, Result(study=command.name, status="interrupted"))
         if run.path is None:
             raise Interrupted("interrupted") from None
-        hint = f"resume with: {resume_command(run.path, to_dict(run.config))}"
+        hint = f"resume with: {format_resume_command(run.path, to_dict(run.config))}"
         raise Interrupted("interrupted; progress has been saved", hint) from None
     except MlscaleError as error:
         if isinstance(error, UserError) and error.partial is None:
@@ -99,7 +99,7 @@ def _run_and_record(
             raise
         partial = error.partial or Result(study=command.name, status="failed")
         # torchrun signals all ranks as soon as one fails, which must not interrupt this write.
-        with contextlib.suppress(KeyboardInterrupt), deferred_interrupts():
+        with contextlib.suppress(KeyboardInterrupt), defer_interrupts():
             document = _record_failure(command, run, partial)
             if document is not None:
                 on_partial_result(FinishedRun(command, document, run.path))
@@ -117,7 +117,7 @@ def _run_worker_rank(command: Command[Any], config: Any) -> FinishedRun:
     with (
         _signal_handler(signal.SIGINT, signal.SIG_DFL),
         _signal_handler(signal.SIGTERM, signal.SIG_DFL),
-        recording(),  # The input fingerprints are compared with those of rank 0.
+        record_inputs(),  # The input fingerprints are compared with those of rank 0.
     ):
         try:
             import_reference(command.run)(config, run)
@@ -144,7 +144,7 @@ def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Ru
         replace=_get_overwritten_policy(invocation),
     )
     if use_tensorboard and run.path is not None:
-        run.listeners.append(TensorBoard(run.path))
+        run.listeners.append(TensorBoardListener(run.path))
     return run
 
 
@@ -169,10 +169,10 @@ def _record_result(command: Command[Any], run: Run, result: Result) -> dict[str,
     report = command.report
     if report is None or run.path is None:
         return document
-    from mlscale.core.report.training import write_training_page
+    from mlscale.core.report.training import write_training_report
 
     build_sections = import_reference(report.extra_sections) if report.extra_sections else None
-    write_training_page(
+    write_training_report(
         run,
         result,
         panels=report.panels,

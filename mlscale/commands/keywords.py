@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.commands.resolution import get_tuple_item_type, parse_count
 from mlscale.core.config import get_field_types, to_dict, unwrap_optional
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 
 if TYPE_CHECKING:
     from mlscale.commands.base import Command
@@ -35,7 +35,7 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
     for keyword, value in _flatten(keywords):
         if keyword not in known_options:
             listing = f"see `mlscale {command.name.replace('.', ' ')} --help`"
-            raise unknown_name("option", keyword, known_options, listing=listing)
+            raise make_unknown_name_error("option", keyword, known_options, listing=listing)
         key, annotation, is_argument = known_options[keyword]
         if key in options:
             raise UserError(f"{keyword_by_key[key]} and {keyword} set the same option")

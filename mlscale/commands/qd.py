@@ -6,20 +6,20 @@ from dataclasses import replace
 from pathlib import Path
 
 from mlscale.commands.base import Command, Invocation
-from mlscale.core.trust import is_of_others
+from mlscale.core.trust import is_untrusted_reference
 from mlscale.rl.qd.config import (
     RUN_PRESETS,
     STUDY_PRESETS,
     RunConfig,
     StudyConfig,
-    usual_preset,
+    select_default_preset,
 )
 
 
 def _trust_named_task(invocation: Invocation[RunConfig]) -> Invocation[RunConfig]:
     """Trust a custom task that the user named. Resuming the run requires `--trust` again."""
     config = invocation.config
-    if ":" in config.task and not is_of_others(config.task, Path("config.json")):
+    if ":" in config.task and not is_untrusted_reference(config.task, Path("config.json")):
         return replace(invocation, config=replace(config, trust=True))
     return invocation
 
@@ -32,7 +32,7 @@ RUN = Command(
     run="mlscale.rl.qd.run:run",
     summarize="mlscale.rl.qd.terminal:summarize_run",
     presets=RUN_PRESETS,
-    default_preset=usual_preset,
+    default_preset=select_default_preset,
     label=lambda config: config.task,
     rewrite=_trust_named_task,
 )

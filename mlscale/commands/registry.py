@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import unknown_name
+from mlscale.core.errors import make_unknown_name_error
 
 if TYPE_CHECKING:
     from mlscale.commands.base import Command
@@ -50,4 +50,4 @@ def get_command(name: str) -> Command[Any]:
             if command.name == name:
                 return command
     names = [command.name for command in get_all_commands() if not command.hidden]
-    raise unknown_name("command", name, names, listing=f"commands: {', '.join(names)}")
+    raise make_unknown_name_error("command", name, names, listing=f"commands: {', '.join(names)}")

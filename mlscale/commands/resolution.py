@@ -21,8 +21,8 @@ from mlscale.core.config import (
     to_dict,
     unwrap_optional,
 )
-from mlscale.core.errors import UserError, unknown_name
-from mlscale.core.trust import check_file
+from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.trust import check_config_file_trust
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -60,7 +60,7 @@ def resolve_config(
     file_values = {}
     if config_file is not None:
         file_values = _read_config_file(config_file)
-        check_file(config_file, file_values, list(options))
+        check_config_file_trust(config_file, file_values, list(options))
     nested_options = _nest(options)
     values = _get_base_values(command, preset, {**file_values, **nested_options})
     values |= _detect_values(config_type)
@@ -109,7 +109,7 @@ def _get_base_values(
     if preset is not None:
         if preset not in command.presets:
             listing = f"presets: {', '.join(sorted(command.presets)) or 'none'}"
-            raise unknown_name("preset", preset, command.presets, listing=listing)
+            raise make_unknown_name_error("preset", preset, command.presets, listing=listing)
         _merge(values, to_dict(command.presets[preset]()))
     elif command.default_preset is not None:
         values |= to_dict(command.presets[command.default_preset(overrides)]())

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
 from mlscale.commands.registry import get_command
-from mlscale.core.config import Seeded, check_fields, from_dict, opt
+from mlscale.core.config import SeededConfig, from_dict, opt, validate_fields
 from mlscale.core.errors import UserError
-from mlscale.core.report.numbers import MISSING
+from mlscale.core.report.numbers import MISSING_VALUE_TEXT
 from mlscale.core.results import Result
-from mlscale.core.safe_text import visible
-from mlscale.core.stored_runs import RUNS_FOLDER, list_runs, read_run
+from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.stored_runs import DEFAULT_RUNS_DIR, list_runs, read_run
 from mlscale.core.summary import StyledText, plain_table, short_table
-from mlscale.core.trust import TRUST, check_run
+from mlscale.core.trust import TRUST_FIELD, check_run_trust
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -31,16 +31,16 @@ MAX_TABLE_ROWS = 500
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class ListConfig(Seeded):
+class ListConfig(SeededConfig):
     """Configuration of `mlscale runs list`."""
 
     root: Path = opt(
-        RUNS_FOLDER, help="Directory to search for runs.", argument=True, metavar="DIR"
+        DEFAULT_RUNS_DIR, help="Directory to search for runs.", argument=True, metavar="DIR"
     )
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class ShowConfig(Seeded):
+class ShowConfig(SeededConfig):
     """Configuration of `mlscale runs show`."""
 
     seed: int = opt(0, help="Ignored; the run keeps its own seed.", ge=0)
@@ -57,7 +57,7 @@ class ResumeConfig(ShowConfig):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class CompareConfig(Seeded):
+class CompareConfig(SeededConfig):
     """Configuration of `mlscale runs compare`."""
 
     seed: int = opt(0, help="Ignored; each run keeps its own seed.", ge=0)
@@ -72,7 +72,7 @@ class CompareConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the configuration."""
-        check_fields(self)
+        validate_fields(self)
         if len(set(self.runs)) < max(len(self.runs), 2):
             raise UserError("RUN... must list at least two run directories, without duplicates")
 
@@ -83,7 +83,7 @@ def run_list(config: ListConfig, run: Run) -> Result:
     Raises:
         UserError: If the directory does not exist, unless it is the default `runs/` directory.
     """
-    if not config.root.is_dir() and config.root != RUNS_FOLDER:
+    if not config.root.is_dir() and config.root != DEFAULT_RUNS_DIR:
         raise UserError(f"{config.root}: no such directory")
     rows = [
         {
@@ -107,7 +107,14 @@ def summarize_list(document: Document) -> Iterator[SummaryBlock]:
     rows = []
     for row in document["tables"]["runs"]:
         elapsed = "" if row["elapsed_s"] is None else f"{row['elapsed_s']:.1f}"
-        rows.append((visible(row["study"]), visible(row["status"]), elapsed, visible(row["run"])))
+        rows.append(
+            (
+                escape_control_chars(row["study"]),
+                escape_control_chars(row["status"]),
+                elapsed,
+                escape_control_chars(row["run"]),
+            )
+        )
     if len(rows) <= MAX_TABLE_ROWS:
         table = plain_table(*headers, right=["seconds"])
         table.rows += rows
@@ -130,24 +137,24 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
 
 def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
     """Yield the differing settings and the metrics, with one column per run."""
-    from mlscale.core.report.compared_runs import PARTS, table_by_run
+    from mlscale.core.report.compared_runs import COMPARISON_TITLES, build_comparison_table
 
     rows = document["tables"]["runs"]
     for number, row in enumerate(rows, start=1):
-        yield f"run {number}: {visible(row['path'])} ({row['study']}, {row['status']})"
+        yield f"run {number}: {escape_control_chars(row['path'])} ({row['study']}, {row['status']})"
     shortened_rows = [
         row | {"settings": {key: _format_setting(value) for key, value in row["settings"].items()}}
         for row in rows
     ]
-    for part in PARTS:
-        table = table_by_run(shortened_rows, part)
+    for part in COMPARISON_TITLES:
+        table = build_comparison_table(shortened_rows, part)
         if table.rows:
             yield ""
             yield short_table(table)
 
 
 def _format_setting(value: Any) -> str:
-    text = MISSING if value is None else visible(str(value))
+    text = MISSING_VALUE_TEXT if value is None else escape_control_chars(str(value))
     return text if len(text) <= MAX_SETTING_WIDTH else f"...{text[3 - MAX_SETTING_WIDTH :]}"
 
 
@@ -163,10 +170,10 @@ def _restore_invocation(invocation: Invocation[ResumeConfig]) -> Invocation[Any]
     if not command.run:
         raise UserError(f"{stored.path} is a run of {stored.study}, which cannot be resumed")
     if not invocation.config.trust:
-        check_run(stored.path, stored.config)
+        check_run_trust(stored.path, stored.config)
     values = dict(stored.config)
-    if any(field.name == TRUST for field in dataclasses.fields(command.config_type)):
-        values[TRUST] = invocation.config.trust
+    if any(field.name == TRUST_FIELD for field in dataclasses.fields(command.config_type)):
+        values[TRUST_FIELD] = invocation.config.trust
     config = from_dict(command.config_type, values, where=str(stored.path / "config.json"))
     if invocation.out is not None and invocation.out.resolve() != stored.path.resolve():
         raise UserError("a run can only be resumed in its own directory", "omit --out")

@@ -17,10 +17,10 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import (
     contains_only_run_files,
     from_json,
-    remove_written,
+    remove_if_only_run_files,
     to_json,
+    translate_write_errors,
     write_atomic,
-    writing,
 )
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def save_checkpoint(
     from safetensors.torch import save
 
     target, temporary = folder / str(step), folder / f".{step}.tmp"
-    with writing(target):
+    with translate_write_errors(target):
         _remove_leftovers(folder)
         temporary.mkdir(parents=True)
         try:
@@ -69,7 +69,7 @@ def save_checkpoint(
             shutil.rmtree(temporary, ignore_errors=True)
             _restore_hidden_checkpoint(target)
             raise
-        for old in checkpoint_steps(folder)[:-NUM_KEPT_CHECKPOINTS]:
+        for old in list_checkpoint_steps(folder)[:-NUM_KEPT_CHECKPOINTS]:
             if contains_only_run_files(folder / str(old)):
                 _hide_checkpoint(folder / str(old))
         _remove_leftovers(folder)
@@ -109,7 +109,7 @@ def _remove_leftovers(folder: Path) -> None:
     """Delete hidden checkpoints and the partial checkpoints left by a killed process."""
     for entry in folder.glob(".*"):
         if TEMPORARY_CHECKPOINT_PATTERN.fullmatch(entry.name):
-            remove_written(entry)
+            remove_if_only_run_files(entry)
 
 
 def _fsync_directory(folder: Path) -> None:
@@ -120,7 +120,7 @@ def _fsync_directory(folder: Path) -> None:
         os.close(descriptor)
 
 
-def checkpoint_steps(folder: Path) -> list[int]:
+def list_checkpoint_steps(folder: Path) -> list[int]:
     """Return the steps of the complete checkpoints in `folder`, in ascending order."""
     if not folder.is_dir():
         return []
@@ -149,12 +149,12 @@ def load_checkpoint(folder: Path, step: int) -> tuple[dict[str, Tensor], dict[st
     except (OSError, ValueError, SafetensorError) as error:
         raise UserError(
             f"{target} is not a readable checkpoint: {error}",
-            f"available checkpoints: {checkpoint_steps(folder) or 'none'}",
+            f"available checkpoints: {list_checkpoint_steps(folder) or 'none'}",
         ) from None
     return tensors, state
 
 
-def load_arrays(folder: Path, step: int, prefix: str) -> dict[str, NDArray[np.generic]]:
+def load_checkpoint_arrays(folder: Path, step: int, prefix: str) -> dict[str, NDArray[np.generic]]:
     """Load the checkpoint tensors whose names start with `prefix` as NumPy arrays.
 
     The prefix is stripped from the names. Other tensors are not read and torch is not imported, so
@@ -176,7 +176,7 @@ def load_arrays(folder: Path, step: int, prefix: str) -> dict[str, NDArray[np.ge
     except (OSError, SafetensorError) as error:
         raise UserError(
             f"{file.parent} is not a readable checkpoint: {error}",
-            f"available checkpoints: {checkpoint_steps(folder) or 'none'}",
+            f"available checkpoints: {list_checkpoint_steps(folder) or 'none'}",
         ) from None
     if not arrays:
         raise UserError(f"checkpoint {file.parent} has no tensor with the prefix {prefix!r}")

@@ -5,23 +5,23 @@ Luminance decreases monotonically, so the scale is also readable in grayscale.
 
 from __future__ import annotations
 
-ANCHORS = ("#fffbe3", "#fddc8a", "#f8a05c", "#de5465", "#96226c", "#3c0f52")
+COLOR_MAP_STOPS = ("#fffbe3", "#fddc8a", "#f8a05c", "#de5465", "#96226c", "#3c0f52")
 """Evenly spaced colors, from light to dark."""
 BLACK, WHITE = "#000000", "#ffffff"
 MIN_CONTRAST_RATIO = 4.5
 """Minimum contrast ratio for readable text according to WCAG 2."""
 
 
-def colour(level: float) -> str:
+def level_to_color(level: float) -> str:
     """Map a level from 0 (light) to 1 (dark) to a "#rrggbb" color, clamping other values."""
-    position = min(max(level, 0.0), 1.0) * (len(ANCHORS) - 1)
-    k = min(int(position), len(ANCHORS) - 2)
-    pairs = zip(_parse_rgb(ANCHORS[k]), _parse_rgb(ANCHORS[k + 1]), strict=True)
+    position = min(max(level, 0.0), 1.0) * (len(COLOR_MAP_STOPS) - 1)
+    k = min(int(position), len(COLOR_MAP_STOPS) - 2)
+    pairs = zip(_parse_rgb(COLOR_MAP_STOPS[k]), _parse_rgb(COLOR_MAP_STOPS[k + 1]), strict=True)
     mixed = [round(low + (position - k) * (high - low)) for low, high in pairs]
     return "#" + "".join(f"{channel:02x}" for channel in mixed)
 
 
-def ink(background: str) -> str:
+def choose_text_color(background: str) -> str:
     """Return black or white, whichever has the higher contrast with `background`."""
     return max((BLACK, WHITE), key=lambda text: contrast_ratio(text, background))
 

@@ -5,7 +5,8 @@
 - There is no interval for one seed, for a non-finite value, or for a few identical values (see
   `intervals.mean_interval`).
 - Callers exclude diverged seeds and report them. A censored seed counts at its budget.
-- "Better" and "worse" need an interval that excludes zero (`side`). An interval that includes zero
+- "Better" and "worse" need an interval that excludes zero (`get_interval_sign`). An interval that
+includes zero
   is not evidence of equality: "no worse" needs a margin (`assess_noninferiority`).
 
 Return values are plain data for the tables of a result.
@@ -37,13 +38,13 @@ class Verdict(StrEnum):
     TOO_FEW_SEEDS = "too few seeds to tell"
 
 
-BETTER = {
+VERDICT_BY_SIGN = {
     1: Verdict.BETTER,
     -1: Verdict.WORSE,
     0: Verdict.NOT_SIGNIFICANT,
     None: Verdict.TOO_FEW_SEEDS,
 }
-"""The verdict for each value of `side`, for a metric where higher is better."""
+"""The verdict for each value of `get_interval_sign`, for a metric where higher is better."""
 _VERDICT_LABELS: dict[str, str] = {
     Verdict.NOT_SIGNIFICANT: "not significant",
     Verdict.TOO_FEW_SEEDS: "too few seeds",
@@ -63,7 +64,7 @@ class SeedSummary(TypedDict):
     ci95: Interval | None
 
 
-class Difference(SeedSummary):
+class MeanDifference(SeedSummary):
     """Per-seed differences between two methods, over the seeds that they have in common."""
 
     seeds: list[int]
@@ -77,7 +78,7 @@ class MeanCurve(TypedDict):
     high: list[float] | None
 
 
-def over_seeds(values: Sequence[float | None]) -> SeedSummary | None:
+def summarize_seeds(values: Sequence[float | None]) -> SeedSummary | None:
     """Return the mean of one value per seed, with its t-interval.
 
     Returns:
@@ -95,7 +96,7 @@ def summarize_values(values: Iterable[float]) -> SeedSummary:
     return {"values": values_R, "mean": float(np.mean(values_R)), "ci95": mean_interval(values_R)}
 
 
-def curve_over_seeds(curves_RK: ArrayLike) -> MeanCurve:
+def summarize_seed_curves(curves_RK: ArrayLike) -> MeanCurve:
     """Return the mean of R curves of K points, with a t-interval at each point.
 
     The band has zero width at points where all seeds agree. There is no band for one seed or if
@@ -112,12 +113,14 @@ def curve_over_seeds(curves_RK: ArrayLike) -> MeanCurve:
     return {"mean": mean_K, "low": [low for low, _ in band], "high": [high for _, high in band]}
 
 
-def by_seed(seeds: Sequence[int], summary: SeedSummary | None) -> dict[int, float]:
+def index_by_seed(seeds: Sequence[int], summary: SeedSummary | None) -> dict[int, float]:
     """Map each seed to its value in a summary; empty if there is no summary."""
     return {} if summary is None else dict(zip(seeds, summary["values"], strict=True))
 
 
-def difference(first: Mapping[int, float], second: Mapping[int, float]) -> Difference | None:
+def compute_paired_difference(
+    first: Mapping[int, float], second: Mapping[int, float]
+) -> MeanDifference | None:
     """Return the mean of `first` minus `second` over their common seeds, with a paired t-interval.
 
     Both arguments map seeds to values. Returns None if they have no seed in common.
@@ -130,7 +133,9 @@ def difference(first: Mapping[int, float], second: Mapping[int, float]) -> Diffe
     return {"seeds": seeds, "values": values, "mean": float(np.mean(values)), "ci95": ci95}
 
 
-def with_texts(summary: SeedSummary, variance: float, num_texts: int) -> Interval | None:
+def compute_combined_interval(
+    summary: SeedSummary, variance: float, num_texts: int
+) -> Interval | None:
     """Return a 95% CI of a mean difference that covers both seed and test-set sampling variance.
 
     78 correct out of 80 does not beat 77, however many seeds agree. The two variances are added,
@@ -155,7 +160,7 @@ def with_texts(summary: SeedSummary, variance: float, num_texts: int) -> Interva
     return t_interval(summary["mean"], total_variance, dof)
 
 
-def side(ci95: Sequence[float] | None) -> int | None:
+def get_interval_sign(ci95: Sequence[float] | None) -> int | None:
     """Return 1 if an interval is above zero, -1 if below, 0 if it includes zero, None if absent."""
     if ci95 is None:
         return None

@@ -18,7 +18,7 @@ import typing
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
-from mlscale.core.errors import UserError, nearest
+from mlscale.core.errors import UserError, find_closest_match
 
 if typing.TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,7 +47,7 @@ def opt(
     section: str | None = None,
     may_change: bool = False,
     flag: bool = True,
-    found: Callable[[], Any] | None = None,
+    detect: Callable[[], Any] | None = None,
 ) -> Any:
     """Declare a configuration field.
 
@@ -63,7 +63,7 @@ def opt(
         section: Heading under which `--help` lists the flag.
         may_change: Whether the value may differ when a run is resumed, e.g. a budget or a device.
         flag: Whether the field has a flag. If not, only presets and `--config` can set it.
-        found: Detects the value in the environment, or returns None. A detected value overrides
+        detect: Detects the value in the environment, or returns None. A detected value overrides
             presets, but not explicit options.
     """
     metadata = {
@@ -77,12 +77,12 @@ def opt(
         "section": section,
         "may_change": may_change,
         "flag": flag,
-        "found": found,
+        "found": detect,
     }
     return dataclasses.field(default=default, metadata=metadata)
 
 
-class BadValue(UserError):
+class InvalidOptionError(UserError):
     """A configuration value is out of bounds or is not one of the declared choices.
 
     Args:
@@ -103,7 +103,7 @@ class BadValue(UserError):
         cli_name: str | None = None,
     ) -> None:
         key = ".".join(path)
-        super().__init__(f"{flag_name(cli_name or key) if has_flag else key} {problem}", hint)
+        super().__init__(f"{format_flag(cli_name or key) if has_flag else key} {problem}", hint)
         self._path, self._problem = path, problem
         self._has_flag, self._cli_name = has_flag, cli_name
 
@@ -111,9 +111,9 @@ class BadValue(UserError):
         """Pickle as a plain `UserError` with the same message and hint."""
         return UserError, (self.message, self.hint)
 
-    def nested_in(self, parent: dataclasses.Field[Any]) -> BadValue:
+    def nested_in(self, parent: dataclasses.Field[Any]) -> InvalidOptionError:
         """Return the same error with the option's name qualified by a parent field."""
-        return BadValue(
+        return InvalidOptionError(
             (parent.name, *self._path),
             self._problem,
             self.hint,
@@ -128,7 +128,7 @@ def get_field_types(config_type: type) -> dict[str, Any]:
     return typing.get_type_hints(config_type)
 
 
-def check_fields(config: DataclassInstance) -> None:
+def validate_fields(config: DataclassInstance) -> None:
     """Validate every field of `config`, including tuple items, against its bounds and choices.
 
     Raises:
@@ -147,9 +147,9 @@ def check_fields(config: DataclassInstance) -> None:
 
 def _make_field_error(
     field: dataclasses.Field[Any], problem: str, hint: str | None = None
-) -> BadValue:
+) -> InvalidOptionError:
     has_flag, cli_name = field.metadata.get("flag", True), field.metadata.get("cli_name")
-    return BadValue((field.name,), problem, hint, has_flag=has_flag, cli_name=cli_name)
+    return InvalidOptionError((field.name,), problem, hint, has_flag=has_flag, cli_name=cli_name)
 
 
 def _check_bounds(field: dataclasses.Field[Any], value: float) -> None:
@@ -177,7 +177,7 @@ def get_choices(annotation: Any) -> tuple[Any, ...]:
 def _check_choice(field: dataclasses.Field[Any], choices: tuple[Any, ...], value: Any) -> None:
     if choices and value not in choices:
         choice_names = [str(choice) for choice in choices]
-        suggestion = nearest(str(value), choice_names)
+        suggestion = find_closest_match(str(value), choice_names)
         raise _make_field_error(
             field,
             f"cannot be {_SHORT_REPR.repr(value)}",
@@ -186,7 +186,7 @@ def _check_choice(field: dataclasses.Field[Any], choices: tuple[Any, ...], value
         )
 
 
-def flag_name(field_name: str) -> str:
+def format_flag(field_name: str) -> str:
     """Return the flag that spells a config key, e.g. `--learn.n-step` for `learn.n_step`."""
     return "--" + field_name.replace("_", "-")
 
@@ -200,7 +200,7 @@ def get_display_name(field: dataclasses.Field[Any], prefix: str = "") -> str:
     """
     if field.metadata.get("argument"):
         return str(field.metadata.get("metavar") or field.name.upper())
-    return flag_name(field.metadata.get("cli_name") or prefix + field.name)
+    return format_flag(field.metadata.get("cli_name") or prefix + field.name)
 
 
 def is_required(field: dataclasses.Field[Any]) -> bool:
@@ -226,7 +226,7 @@ def _to_json_value(value: Any) -> Any:
     return value
 
 
-def with_defaults(config_type: type, values: typing.Mapping[str, Any]) -> dict[str, Any]:
+def fill_missing_defaults(config_type: type, values: typing.Mapping[str, Any]) -> dict[str, Any]:
     """Fill in the default of every field that a stored configuration lacks, recursively.
 
     A run stored by an older version has no value for fields that were added later, and it behaved
@@ -264,7 +264,7 @@ def from_dict(config_type: type[T], values: typing.Mapping[str, Any], *, where: 
     hints = get_field_types(config_type)
     for key in values:
         if key not in hints:
-            suggestion = nearest(key, hints)
+            suggestion = find_closest_match(key, hints)
             raise UserError(
                 f"{where}: unknown key {key!r}",
                 f"did you mean {suggestion!r}?" if suggestion else f"keys: {', '.join(hints)}",
@@ -278,7 +278,7 @@ def from_dict(config_type: type[T], values: typing.Mapping[str, Any], *, where: 
                 value = _merge_over_default(_to_json_value(field.default), value)
             try:
                 kwargs[key] = _coerce(value, hints[key], f"{where}: {key}")
-            except BadValue as error:
+            except InvalidOptionError as error:
                 raise error.nested_in(field) from None
         elif is_required(field):
             raise UserError(f"{where}: missing key {key!r}")
@@ -300,7 +300,7 @@ def _coerce(value: Any, annotation: Any, where: str) -> Any:
     annotation = unwrap_optional(annotation)
     origin, args = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is Literal:
-        return value  # `check_fields` validates choices and suggests close matches.
+        return value  # `validate_fields` validates choices and suggests close matches.
     if origin is tuple:
         if not isinstance(value, list | tuple):
             raise UserError(f"{where} must be a list, got {_SHORT_REPR.repr(value)}")
@@ -324,7 +324,7 @@ def _coerce_scalar(value: Any, annotation: Any, where: str) -> Any:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Seeded:
+class SeededConfig:
     """Base class of all command configurations.
 
     The seed is recorded in the result even if the command uses no randomness.
@@ -334,4 +334,4 @@ class Seeded:
 
     def __post_init__(self) -> None:
         """Validate the configuration."""
-        check_fields(self)
+        validate_fields(self)

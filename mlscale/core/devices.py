@@ -6,8 +6,8 @@ import os
 import re
 from typing import TYPE_CHECKING
 
-from mlscale.core.environment import usable_cpus
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.environment import count_usable_cpus
+from mlscale.core.errors import UserError, make_unknown_name_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -32,7 +32,7 @@ def check_device_name(name: str) -> None:
     """
     if name not in DEVICE_NAMES and not re.fullmatch("cuda:[0-9]+", name):
         listing = f"choices: {', '.join(DEVICE_NAMES)}, cuda:N"
-        raise unknown_name("device", name, DEVICE_NAMES, listing=listing)
+        raise make_unknown_name_error("device", name, DEVICE_NAMES, listing=listing)
 
 
 def resolve_device(name: str) -> str:
@@ -65,7 +65,7 @@ def resolve_device(name: str) -> str:
     return name
 
 
-def devices_for_jobs(device: str) -> tuple[str, ...]:
+def list_job_devices(device: str) -> tuple[str, ...]:
     """List the devices to distribute parallel jobs over: all GPUs for "cuda", else `device`."""
     if device != "cuda":
         return (device,)
@@ -74,7 +74,7 @@ def devices_for_jobs(device: str) -> tuple[str, ...]:
     return tuple(f"cuda:{index}" for index in range(torch.cuda.device_count()))
 
 
-def own_device(name: str, world: World | None) -> str:
+def select_rank_device(name: str, world: World | None) -> str:
     """Select this process's device. Under torchrun, each local rank gets its own GPU.
 
     Args:
@@ -106,7 +106,7 @@ def own_device(name: str, world: World | None) -> str:
     return f"cuda:{world.local_rank}"
 
 
-def machine_bytes(device: str = "cpu") -> int | None:
+def get_memory_bytes(device: str = "cpu") -> int | None:
     """Return the machine's total RAM, or a CUDA device's free memory, in bytes.
 
     Returns None if the operating system does not report it.
@@ -120,7 +120,7 @@ def machine_bytes(device: str = "cpu") -> int | None:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
-def resolve_number_format(name: str, device: str) -> str:
+def resolve_dtype(name: str, device: str) -> str:
     """Resolve a dtype name. "auto" selects bfloat16 if the device supports it natively.
 
     A CPU without bfloat16 instructions emulates them, which makes convolutions tens of times slower
@@ -135,7 +135,7 @@ def resolve_number_format(name: str, device: str) -> str:
     return "bfloat16" if _supports_bfloat16(device) else "float32"
 
 
-def use_threads(num_threads: int = 1) -> None:
+def set_torch_threads(num_threads: int = 1) -> None:
     """Set the number of intra-op threads that torch uses.
 
     A single thread is fastest for small networks, leaves the other cores to parallel jobs, and
@@ -146,12 +146,12 @@ def use_threads(num_threads: int = 1) -> None:
     torch.set_num_threads(num_threads)
 
 
-def share_of_cores(world: World | None = None) -> int:
+def count_cores_per_rank(world: World | None = None) -> int:
     """Return the number of threads for a large model: all cores, divided among local ranks."""
-    return max(1, usable_cpus() // (world.local_size if world else 1))
+    return max(1, count_usable_cpus() // (world.local_size if world else 1))
 
 
-def choice_in_words(dtype: str, device: str) -> str:
+def describe_compute_setup(dtype: str, device: str) -> str:
     """Describe the dtype, device and thread count for the note at the start of a run.
 
     Call this after torch's thread count has been set.
@@ -160,12 +160,12 @@ def choice_in_words(dtype: str, device: str) -> str:
 
     if device != "cpu":
         return f"using {dtype} on {device}"
-    instructions = ", ".join(cpu_instructions(dtype))
+    instructions = ", ".join(detect_cpu_features(dtype))
     processor = f"the CPU ({instructions})" if instructions else "the CPU"
     return f"using {dtype} on {processor}; torch threads: {torch.get_num_threads()}"
 
 
-def cpu_instructions(dtype: str) -> tuple[str, ...]:
+def detect_cpu_features(dtype: str) -> tuple[str, ...]:
     """Return the instruction sets for `dtype` that this CPU is known to support."""
     import torch
 
@@ -180,7 +180,7 @@ def _supports_bfloat16(device: str) -> bool:
     import torch
 
     if device == "cpu":
-        return bool(cpu_instructions("bfloat16"))
+        return bool(detect_cpu_features("bfloat16"))
     return device.startswith("cuda") and bool(
         torch.cuda.is_bf16_supported(including_emulation=False)
     )

@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import mlscale
-from mlscale.core.safe_text import command_line
+from mlscale.core.safe_text import format_shell_command
+from mlscale.version import __version__
 
 RECORDED_PACKAGES = (
     "torch", "numpy", "gymnasium", "ale-py", "mujoco-core",
@@ -20,30 +20,30 @@ RECORDED_PACKAGES = (
 )  # fmt: skip
 
 
-def describe(device: str = "cpu") -> dict[str, Any]:
+def describe_environment(device: str = "cpu") -> dict[str, Any]:
     """Collect the versions, git commit, command line, working directory and machine of a run.
 
     Versions are read from package metadata, so no heavy module is imported.
     """
     program = Path(sys.argv[0]).name.replace("__main__.py", "mlscale")  # for python -m mlscale
-    commit, dirty = _get_git_state(Path(mlscale.__file__).parent)
+    commit, dirty = _get_git_state(Path(__file__).parents[1])
     return {
-        "mlscale": mlscale.__version__,
+        "mlscale": __version__,
         "git": commit,
         "dirty": dirty,
         "folder": str(Path.cwd()),
-        "command": command_line([program, *sys.argv[1:]]),
+        "command": format_shell_command([program, *sys.argv[1:]]),
         "python": platform.python_version(),
-        "packages": {name: version_of(name) for name in RECORDED_PACKAGES},
-        "torch": version_of("torch") or "",
+        "packages": {name: get_package_version(name) for name in RECORDED_PACKAGES},
+        "torch": get_package_version("torch") or "",
         "device": device,
         "platform": platform.platform(),
-        "threads": usable_cpus(),
+        "threads": count_usable_cpus(),
     }
 
 
 @functools.cache  # parsing the metadata of torch or transformers takes milliseconds
-def version_of(package: str) -> str | None:
+def get_package_version(package: str) -> str | None:
     """Return the installed version of a package, or None if it is not installed."""
     try:
         return importlib.metadata.version(package)
@@ -51,7 +51,7 @@ def version_of(package: str) -> str | None:
         return None
 
 
-def usable_cpus() -> int:
+def count_usable_cpus() -> int:
     """Count the CPU cores available to this process, given its affinity and cgroup quota."""
     if hasattr(os, "sched_getaffinity"):
         cores = len(os.sched_getaffinity(0))
@@ -89,6 +89,6 @@ def _run_git(folder: Path, *arguments: str) -> str:
     return process.stdout.strip()
 
 
-def default_workers(threads_per_worker: int) -> int:
+def get_default_num_workers(threads_per_worker: int) -> int:
     """Return the number of workers that fit on the CPU cores available to this process."""
-    return max(1, usable_cpus() // threads_per_worker)
+    return max(1, count_usable_cpus() // threads_per_worker)

@@ -59,20 +59,22 @@ class Interrupted(MlscaleError):
     exit_code = 130
 
 
-def one_line(error: BaseException) -> str:
+def summarize_error(error: BaseException) -> str:
     """Summarize an unexpected exception as its type and the first line of its message."""
     first = next(iter(str(error).strip().splitlines()), "")
     return f"{type(error).__name__}: {first}" if first else type(error).__name__
 
 
-def nearest(name: str, choices: Iterable[str]) -> str | None:
+def find_closest_match(name: str, choices: Iterable[str]) -> str | None:
     """Return the choice most similar to `name`, ignoring case, or None if none is close."""
     by_folded = {choice.casefold(): choice for choice in choices}
     matches = difflib.get_close_matches(name.casefold(), by_folded, n=1, cutoff=0.6)
     return by_folded[matches[0]] if matches else None
 
 
-def unknown_name(kind: str, name: str, choices: Iterable[str], *, listing: str) -> UserError:
+def make_unknown_name_error(
+    kind: str, name: str, choices: Iterable[str], *, listing: str
+) -> UserError:
     """Create the `UserError` for a name that is not in `choices`, suggesting the closest match.
 
     Args:
@@ -81,6 +83,6 @@ def unknown_name(kind: str, name: str, choices: Iterable[str], *, listing: str) 
         choices: The valid names.
         listing: Hint that lists the valid names or gives the command that does.
     """
-    close = nearest(name, choices)
+    close = find_closest_match(name, choices)
     hint = f"did you mean {close!r}? {listing}" if close else listing
     return UserError(f"unknown {kind} {name!r}", hint)

@@ -13,7 +13,7 @@ import warnings
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mlscale.core.safe_text import visible
+from mlscale.core.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
 
-WIDTH_IN = 7.2
+FIGURE_WIDTH_IN = 7.2
 """Matches the report's text width, so that figure text is about as large as body text."""
 PNG_DPI = 160
 
-INK = "#222222"
-MUTED = "#666666"
-FAINT = "#d9d9d9"
-PALETTE = (
+TEXT_COLOR = "#222222"
+MUTED_COLOR = "#666666"
+GRID_COLOR = "#d9d9d9"
+SERIES_COLORS = (
     "#0072b2",
     "#d55e00",
     "#009e73",
@@ -52,20 +52,20 @@ MATPLOTLIB_RC_PARAMS: Any = {
     "axes.titlesize": 10,
     "axes.titleweight": "bold",
     "axes.titlelocation": "left",
-    "axes.edgecolor": MUTED,
-    "axes.labelcolor": INK,
+    "axes.edgecolor": MUTED_COLOR,
+    "axes.labelcolor": TEXT_COLOR,
     "axes.linewidth": 0.8,
     "axes.axisbelow": True,
     "axes.spines.top": False,
     "axes.spines.right": False,
     "axes.grid": True,
-    "grid.color": FAINT,
+    "grid.color": GRID_COLOR,
     "grid.linewidth": 0.6,
-    "text.color": INK,
-    "xtick.color": MUTED,
-    "ytick.color": MUTED,
-    "xtick.labelcolor": INK,
-    "ytick.labelcolor": INK,
+    "text.color": TEXT_COLOR,
+    "xtick.color": MUTED_COLOR,
+    "ytick.color": MUTED_COLOR,
+    "xtick.labelcolor": TEXT_COLOR,
+    "ytick.labelcolor": TEXT_COLOR,
     "xtick.labelsize": 9,
     "ytick.labelsize": 9,
     "lines.linewidth": 1.8,
@@ -91,16 +91,16 @@ class SeriesStyle(NamedTuple):
     dashes: str
 
 
-def look(k: int) -> SeriesStyle:
+def get_series_style(k: int) -> SeriesStyle:
     """Return the style of the k-th data series, which is the same in every figure."""
     return SeriesStyle(
-        PALETTE[k % len(PALETTE)],
-        SERIES_MARKERS[(k + k // len(PALETTE)) % len(SERIES_MARKERS)],
-        SERIES_LINE_STYLES[(k + k // len(PALETTE)) % len(SERIES_LINE_STYLES)],
+        SERIES_COLORS[k % len(SERIES_COLORS)],
+        SERIES_MARKERS[(k + k // len(SERIES_COLORS)) % len(SERIES_MARKERS)],
+        SERIES_LINE_STYLES[(k + k // len(SERIES_COLORS)) % len(SERIES_LINE_STYLES)],
     )
 
 
-def short(name: str, limit: int = 30) -> str:
+def truncate_label(name: str, limit: int = 30) -> str:
     """Format a name as a one-line label of at most `limit` characters.
 
     A leading underscore is escaped, because Matplotlib omits such labels from legends.
@@ -110,13 +110,13 @@ def short(name: str, limit: int = 30) -> str:
     return f"\u200a{line}" if line.startswith("_") else line
 
 
-def draw(
+def render_figure(
     run: Run,
     name: str,
     paint: Callable[[Figure], None],
     *,
     height_in: float,
-    width_in: float = WIDTH_IN,
+    width_in: float = FIGURE_WIDTH_IN,
 ) -> str:
     """Render a figure, write `figures/NAME.svg` and `figures/NAME.png`, and return the SVG text.
 
@@ -129,7 +129,7 @@ def draw(
     """
     from matplotlib.figure import Figure
 
-    with styled():
+    with use_figure_style():
         figure = Figure(figsize=(width_in, height_in), layout="constrained")
         paint(figure)
         _freeze_layout(figure)
@@ -137,14 +137,14 @@ def draw(
             figure, format="svg", metadata={"Date": None, "Creator": None}
         ).decode()
         png = _encode_figure(figure, format="png", dpi=PNG_DPI, metadata={"Software": None})
-    svg = visible(svg, keep="\n\t")  # Control characters are invalid in XML.
+    svg = escape_control_chars(svg, keep="\n\t")  # Control characters are invalid in XML.
     run.write(f"figures/{name}.svg", svg)
     run.write(f"figures/{name}.png", png)
     return svg
 
 
 @contextmanager
-def styled() -> Iterator[None]:
+def use_figure_style() -> Iterator[None]:
     """Temporarily apply mlscale's Matplotlib style, ignoring the user's matplotlibrc."""
     import matplotlib as mpl
 
@@ -155,7 +155,7 @@ def styled() -> Iterator[None]:
         yield
 
 
-def paint_over_seeds(
+def plot_seed_summary(
     axes: Axes, position: int, summary: Mapping[str, Any], style: SeriesStyle, factor: float = 1.0
 ) -> None:
     """Plot a metric's per-seed values, mean and 95% CI on the horizontal line `y = position`."""
@@ -191,7 +191,7 @@ def _count_legend_columns(lengths: list[int], width_in: float) -> int:
     return 1
 
 
-def bare(axes: Axes, *, grid: str | None = None) -> None:
+def hide_axes_frame(axes: Axes, *, grid: str | None = None) -> None:
     """Hide the spines and tick marks, and optionally show the grid lines of axis `x` or `y`."""
     axes.spines[:].set_visible(False)
     axes.tick_params(length=0)

@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[None]:
+def translate_write_errors(path: Path) -> Iterator[None]:
     """Convert an `OSError` raised while writing `path` into an mlscale error.
 
     Raises:
@@ -33,7 +33,7 @@ def writing(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         reason = error.strerror or str(error)
-        if error.errno in NO_ROOM:
+        if error.errno in DISK_FULL_ERRNOS:
             raise WorkFailed(
                 f"cannot write {path}: {reason}", "free some disk space, then run the command again"
             ) from error
@@ -46,7 +46,7 @@ def write_atomic(path: Path, content: bytes | str) -> None:
     """Write a file atomically: write a temporary sibling file, fsync it and rename it."""
     data = content.encode() if isinstance(content, str) else content
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
-    with writing(path):
+    with translate_write_errors(path):
         try:
             with temporary.open("wb") as file:
                 file.write(data)
@@ -100,7 +100,7 @@ _RUN_FILE_NAMES = r"(tensors\.safetensors|(state|config|result|run_manifest)\.js
 _RUN_FILE_PATTERN = re.compile(rf"{_RUN_FILE_NAMES}|\.{_RUN_FILE_NAMES}\.\d+\.tmp")
 
 
-def remove_written(folder: Path) -> None:
+def remove_if_only_run_files(folder: Path) -> None:
     """Delete a directory if it contains nothing but checkpoints and run records."""
     if contains_only_run_files(folder):
         shutil.rmtree(folder, ignore_errors=True)

@@ -14,20 +14,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine.jobs import (
-    Failed,
-    Finished,
     Job,
-    Lost,
-    Progressed,
+    JobFailed,
+    JobFinished,
+    JobProgressed,
+    JobRecorded,
     Record,
-    Recorded,
+    WorkerLost,
 )
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.files import remove_written
+from mlscale.core.files import remove_if_only_run_files
 
 if TYPE_CHECKING:
-    from mlscale.core.engine.jobs import Engine, Event
-    from mlscale.core.results import Result, Status
+    from mlscale.core.engine.jobs import Engine, JobEvent
+    from mlscale.core.results import Result, RunStatus
     from mlscale.core.runs import Run
 
 MAX_INITIAL_FAILURES = 3
@@ -44,7 +44,7 @@ def has_outcome(job: Job, records: Sequence[Record]) -> bool:
 def remove_checkpoints(job: Job) -> None:
     """Remove the checkpoint directory named by the `folder` entry of a job's payload, if any."""
     if job.payload.get("folder"):
-        remove_written(Path(job.payload["folder"]))
+        remove_if_only_run_files(Path(job.payload["folder"]))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,20 +54,20 @@ class Grid:
     Attributes:
         work: The `Work` function, as "module:function".
         jobs: All jobs, including finished ones.
-        key_of: Maps a record to its job's key; raises KeyError for an unrecognized record.
+        get_job_key: Maps a record to its job's key; raises KeyError for an unrecognized record.
         is_done: Returns whether a job with the given records is finished.
-        tidy: Removes a job's temporary files once it has finished.
-        what: Plural noun for the jobs in messages.
+        cleanup: Removes a job's temporary files once it has finished.
+        job_label: Plural noun for the jobs in messages.
     """
 
     work: str
     jobs: Sequence[Job]
-    key_of: Callable[[Mapping[str, Any]], str]
+    get_job_key: Callable[[Mapping[str, Any]], str]
     is_done: Callable[[Job, Sequence[Record]], bool] = has_outcome
-    tidy: Callable[[Job], None] = remove_checkpoints
-    what: str = "training runs"
+    cleanup: Callable[[Job], None] = remove_checkpoints
+    job_label: str = "training runs"
 
-    def finished(self, run: Run) -> dict[str, list[Record]]:
+    def group_records(self, run: Run) -> dict[str, list[Record]]:
         """Group a run's records by job key, ignoring records of jobs outside the grid.
 
         Raises:
@@ -76,7 +76,7 @@ class Grid:
         records_by_key: dict[str, list[Record]] = {job.key: [] for job in self.jobs}
         for line_number, record in enumerate(run.records, start=1):
             try:
-                key = self.key_of(record)
+                key = self.get_job_key(record)
             except KeyError:
                 raise UserError(
                     f"{run.path}/metrics.jsonl: line {line_number} is not a record of {run.study}",
@@ -94,19 +94,19 @@ class GridOutcome:
     Attributes:
         failures: The jobs that failed.
         num_jobs: Total number of jobs in the grid.
-        what: Plural noun for the jobs in messages.
+        job_label: Plural noun for the jobs in messages.
     """
 
-    failures: Sequence[Failed]
+    failures: Sequence[JobFailed]
     num_jobs: int
-    what: str
+    job_label: str
 
     @property
-    def status(self) -> Status:
+    def status(self) -> RunStatus:
         """The result status: "failed" if any job failed, otherwise "complete"."""
         return "failed" if self.failures else "complete"
 
-    def checked(self, result: Result) -> Result:
+    def raise_on_failure(self, result: Result) -> Result:
         """Return `result` if all jobs succeeded; otherwise raise the first job's error.
 
         The error carries `result` as `partial`.
@@ -125,7 +125,7 @@ class GridOutcome:
             listed = "; ".join(keys[:MAX_LISTED_FAILURES]) + (
                 "; ..." if len(keys) > MAX_LISTED_FAILURES else ""
             )
-            summary = f" ({len(keys)} of {self.num_jobs} {self.what} failed: {listed})"
+            summary = f" ({len(keys)} of {self.num_jobs} {self.job_label} failed: {listed})"
         error = error_type(f"{first.job.key}: {first.error.message}{summary}", first.error.hint)
         if result.tables or error_type is WorkFailed:
             error.partial = result
@@ -138,7 +138,7 @@ def run_grid(
     grid: Grid,
     engine: Engine,
     *,
-    take: Callable[[Event], None],
+    take: Callable[[JobEvent], None],
     begin: Callable[[], None] | None = None,
 ) -> GridOutcome:
     """Run the unfinished jobs of a grid and log their records.
@@ -152,38 +152,38 @@ def run_grid(
         begin: Called once before the first new record is logged, when validation is over. Use it to
             write files that belong to the run.
     """
-    records_by_key = grid.finished(run)
+    records_by_key = grid.group_records(run)
     pending = [job for job in grid.jobs if not grid.is_done(job, records_by_key[job.key])]
     if len(pending) < len(grid.jobs):
         num_done = len(grid.jobs) - len(pending)
-        run.note(f"{num_done} of {len(grid.jobs)} {grid.what} are finished already")
-    failures: list[Failed] = []
+        run.note(f"{num_done} of {len(grid.jobs)} {grid.job_label} are finished already")
+    failures: list[JobFailed] = []
     if not pending:
-        return GridOutcome(failures, len(grid.jobs), grid.what)
+        return GridOutcome(failures, len(grid.jobs), grid.job_label)
     with closing(engine.run(grid.work, pending, records_by_key)) as events:
         for event in events:
-            if isinstance(event, Recorded):
+            if isinstance(event, JobRecorded):
                 if begin is not None:
                     begin()
                     begin = None
                 run.log(event.record)
-            elif isinstance(event, Finished):
-                grid.tidy(event.job)
+            elif isinstance(event, JobFinished):
+                grid.cleanup(event.job)
             _note_event(run, event, failures)
             take(event)
             if len(failures) == MAX_INITIAL_FAILURES < len(pending) and not run.records:
-                run.note(f"stopped: the first {MAX_INITIAL_FAILURES} {grid.what} all failed")
+                run.note(f"stopped: the first {MAX_INITIAL_FAILURES} {grid.job_label} all failed")
                 break
-    return GridOutcome(failures, len(grid.jobs), grid.what)
+    return GridOutcome(failures, len(grid.jobs), grid.job_label)
 
 
-def _note_event(run: Run, event: Event, failures: list[Failed]) -> None:
+def _note_event(run: Run, event: JobEvent, failures: list[JobFailed]) -> None:
     """Add a note for a diverged, lost or failed job (once per error), and collect failures."""
-    if isinstance(event, Recorded) and event.record.get("outcome") == "diverged":
+    if isinstance(event, JobRecorded) and event.record.get("outcome") == "diverged":
         run.note(f"{event.job.key}: {event.record['why']}")
-    elif isinstance(event, Lost):
+    elif isinstance(event, WorkerLost):
         run.note(f"{event.job.key}: the worker {event.reason}; resuming the job in a new worker")
-    elif isinstance(event, Failed):
+    elif isinstance(event, JobFailed):
         if event.error.message not in {failure.error.message for failure in failures}:
             run.note(f"{event.job.key} failed: {event.error.message}")
         failures.append(event)
@@ -204,11 +204,11 @@ class GridProgress:
         self._done: dict[str, float] = {}
         self._start_s = time.monotonic()
 
-    def take(self, event: Event) -> None:
+    def take(self, event: JobEvent) -> None:
         """Update the progress from an engine event."""
-        if isinstance(event, Progressed):
+        if isinstance(event, JobProgressed):
             self._done[event.job.key] = float(event.values[self._unit] or 0)
-        elif isinstance(event, Finished):
+        elif isinstance(event, JobFinished):
             self._done[event.job.key] = self._sizes[event.job.key]
         else:
             return

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.devices import (
     CPU_FEATURES_BY_DTYPE,
-    cpu_instructions,
-    machine_bytes,
+    count_cores_per_rank,
+    detect_cpu_features,
+    get_memory_bytes,
     resolve_device,
-    resolve_number_format,
-    share_of_cores,
+    resolve_dtype,
 )
-from mlscale.core.environment import usable_cpus, version_of
-from mlscale.core.errors import one_line
+from mlscale.core.environment import count_usable_cpus, get_package_version
+from mlscale.core.errors import summarize_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,7 +47,7 @@ OPTIONAL_EXTRAS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class HealthCheck:
     """The result of one environment check.
 
     Args:
@@ -63,7 +63,7 @@ class Check:
     mend: str = ""
 
 
-def check_all(int8_kernel: Callable[[], str] | None = None) -> list[Check]:
+def run_health_checks(int8_kernel: Callable[[], str] | None = None) -> list[HealthCheck]:
     """Run all environment checks, in display order.
 
     Args:
@@ -77,7 +77,9 @@ def check_all(int8_kernel: Callable[[], str] | None = None) -> list[Check]:
         _run_guarded("chosen", _check_choices, "torch"),
     ]
     if int8_kernel is not None:
-        checks.append(_run_guarded("int8", lambda: Check("int8", "ok", int8_kernel()), "torch"))
+        checks.append(
+            _run_guarded("int8", lambda: HealthCheck("int8", "ok", int8_kernel()), "torch")
+        )
     checks += [
         _run_guarded("backends", _check_backends, "torch"),
         _run_guarded("Atari ROMs", _check_roms, "ale-py"),
@@ -86,90 +88,96 @@ def check_all(int8_kernel: Callable[[], str] | None = None) -> list[Check]:
     return checks
 
 
-def _run_guarded(name: str, check: Callable[[], Check], package: str) -> Check:
+def _run_guarded(name: str, check: Callable[[], HealthCheck], package: str) -> HealthCheck:
     try:
         return check()
     except Exception as error:  # noqa: BLE001 - a broken install may raise anything at import
-        return Check(name, "broken", one_line(error), f"pip install --force-reinstall {package}")
+        return HealthCheck(
+            name, "broken", summarize_error(error), f"pip install --force-reinstall {package}"
+        )
 
 
-def _check_machine() -> Check:
-    summary = f"Python {platform.python_version()}, {usable_cpus()} usable CPU cores"
-    if (num_bytes := machine_bytes()) is not None:
+def _check_machine() -> HealthCheck:
+    summary = f"Python {platform.python_version()}, {count_usable_cpus()} usable CPU cores"
+    if (num_bytes := get_memory_bytes()) is not None:
         summary += f", {num_bytes / 2**30:.0f} GiB memory"
-    return Check("machine", "ok", f"{summary}, {sys.platform}")
+    return HealthCheck("machine", "ok", f"{summary}, {sys.platform}")
 
 
-def _check_package(name: str) -> Check:
-    version = version_of(name)
+def _check_package(name: str) -> HealthCheck:
+    version = get_package_version(name)
     if version is None:
-        return Check(name, "broken", "not installed", f"pip install {name}")
-    return Check(name, "ok", version)
+        return HealthCheck(name, "broken", "not installed", f"pip install {name}")
+    return HealthCheck(name, "ok", version)
 
 
-def _check_torch() -> Check:
+def _check_torch() -> HealthCheck:
     import torch
 
     kind = f"CUDA {torch.version.cuda}" if torch.version.cuda else "CPU build"
     capability = torch.backends.cpu.get_cpu_capability()
-    return Check("torch build", "ok", f"{torch.__version__}, {kind}, {capability}")
+    return HealthCheck("torch build", "ok", f"{torch.__version__}, {kind}, {capability}")
 
 
-def _check_devices() -> Check:
+def _check_devices() -> HealthCheck:
     import torch
 
     names = [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())]
     if torch.backends.mps.is_available():
         names.append("Apple GPU (mps)")
     if names:
-        return Check("devices", "ok", ", ".join(names))
+        return HealthCheck("devices", "ok", ", ".join(names))
     if torch.version.cuda is not None:
-        return Check(
+        return HealthCheck(
             "devices", "absent", "CPU only, although torch is built for CUDA", "nvidia-smi"
         )
     # If the machine has a GPU, the CPU build of torch is hiding it. Otherwise nothing is wrong.
     fix = "pip install --force-reinstall torch" if shutil.which("nvidia-smi") else ""
-    return Check("devices", "absent", "CPU only", fix)
+    return HealthCheck("devices", "absent", "CPU only", fix)
 
 
-def _check_instructions() -> Check:
+def _check_instructions() -> HealthCheck:
     features = (
-        f"{dtype}: {', '.join(cpu_instructions(dtype)) or 'none'}"
+        f"{dtype}: {', '.join(detect_cpu_features(dtype)) or 'none'}"
         for dtype in CPU_FEATURES_BY_DTYPE
     )
-    return Check("instructions", "ok", "; ".join(features))
+    return HealthCheck("instructions", "ok", "; ".join(features))
 
 
-def _check_choices() -> Check:
+def _check_choices() -> HealthCheck:
     """Report the device, dtype and thread counts that "auto" resolves to on this machine."""
     device = resolve_device("auto")
-    dtype = resolve_number_format("auto", device)
-    threads = f"threads or parallel jobs: {share_of_cores()}; threads for small networks: 1"
-    return Check("chosen", "ok", f"{dtype} on {device}; {threads}")
+    dtype = resolve_dtype("auto", device)
+    threads = f"threads or parallel jobs: {count_cores_per_rank()}; threads for small networks: 1"
+    return HealthCheck("chosen", "ok", f"{dtype} on {device}; {threads}")
 
 
-def _check_backends() -> Check:
+def _check_backends() -> HealthCheck:
     import torch.distributed as dist
 
     if not dist.is_available():
-        return Check("backends", "absent", "torch.distributed is not available in this torch build")
+        return HealthCheck(
+            "backends", "absent", "torch.distributed is not available in this torch build"
+        )
     known = {"gloo": dist.is_gloo_available(), "nccl": dist.is_nccl_available()}
-    return Check(
+    return HealthCheck(
         "backends", "ok", ", ".join(name for name, is_available in known.items() if is_available)
     )
 
 
-def _check_roms() -> Check:
+def _check_roms() -> HealthCheck:
     from ale_py import roms
 
     rom_ids = roms.get_all_rom_ids()
     if not rom_ids:
         fix = "pip install -U 'ale-py>=0.12.1'"
-        return Check("Atari ROMs", "broken", "none found (ale-py 0.12.0 includes no ROMs)", fix)
-    return Check("Atari ROMs", "ok", f"{len(rom_ids)} found")
+        return HealthCheck(
+            "Atari ROMs", "broken", "none found (ale-py 0.12.0 includes no ROMs)", fix
+        )
+    return HealthCheck("Atari ROMs", "ok", f"{len(rom_ids)} found")
 
 
-def _check_extra(extra: str, module: str, purpose: str) -> Check:
+def _check_extra(extra: str, module: str, purpose: str) -> HealthCheck:
     if importlib.util.find_spec(module) is None:
-        return Check(f"extra {extra}", "absent", purpose, f"pip install 'mlscale[{extra}]'")
-    return Check(f"extra {extra}", "ok", purpose)
+        return HealthCheck(f"extra {extra}", "absent", purpose, f"pip install 'mlscale[{extra}]'")
+    return HealthCheck(f"extra {extra}", "ok", purpose)

@@ -7,8 +7,8 @@ import hashlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import mlscale
-from mlscale.core.environment import version_of
+from mlscale.core.environment import get_package_version
+from mlscale.version import __version__
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -21,9 +21,11 @@ def describe_installation(*packages: str) -> dict[str, str]:
 
     Local version labels are omitted: CPU and CUDA builds of one release can work together.
     """
-    versions = {name: (version_of(name) or "missing").partition("+")[0] for name in packages}
+    versions = {
+        name: (get_package_version(name) or "missing").partition("+")[0] for name in packages
+    }
     return {
-        "the mlscale version": mlscale.__version__,
+        "the mlscale version": __version__,
         **{f"the {name} version": version for name, version in versions.items()},
         SOURCE_DIGEST_KEY: _compute_source_digest(),
     }
@@ -40,7 +42,7 @@ def find_installation_mismatch(actual: Mapping[str, str], expected: Mapping[str,
 @functools.cache
 def _compute_source_digest() -> str:
     """Hash the package's Python files: two checkouts can differ under one version number."""
-    root, digest = Path(mlscale.__file__).parent, hashlib.sha256()
+    root, digest = Path(__file__).parents[1], hashlib.sha256()
     for name in sorted(path.relative_to(root).as_posix() for path in root.rglob("[!.]*.py")):
         source = (root / name).read_bytes().replace(b"\r\n", b"\n")
         digest.update(f"{name}\0{len(source)}\0".encode() + source)

@@ -15,7 +15,7 @@ INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 SIGNAL_DEBOUNCE_S = 0.5
 
 
-class Interrupts:
+class InterruptState:
     """State of the interrupt signals received while they are deferred.
 
     Attributes:
@@ -40,7 +40,7 @@ class Interrupts:
 
 
 @contextmanager
-def deferred_interrupts() -> Iterator[Interrupts]:
+def defer_interrupts() -> Iterator[InterruptState]:
     """Defer Ctrl-C and SIGTERM until the end of the block.
 
     The block should check `pending` between steps, and save and exit when it is set. Outside the
@@ -50,7 +50,7 @@ def deferred_interrupts() -> Iterator[Interrupts]:
         KeyboardInterrupt: At the end of the block if a signal arrived, or immediately on a second
             Ctrl-C.
     """
-    interrupts = Interrupts()
+    interrupts = InterruptState()
     with ExitStack() as handlers:
         for signum in INTERRUPT_SIGNALS:
             previous = signal.getsignal(signum)

@@ -6,8 +6,8 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import from_json, to_json, write_atomic, writing
-from mlscale.core.results import clean
+from mlscale.core.files import from_json, to_json, translate_write_errors, write_atomic
+from mlscale.core.results import to_jsonable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,7 +29,7 @@ class MetricsLog:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        with writing(path):
+        with translate_write_errors(path):
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         if not _try_lock(self._file):
             os.close(self._file)
@@ -44,8 +44,8 @@ class MetricsLog:
         Raises:
             WorkFailed: The disk is full. Earlier lines are unaffected.
         """
-        line = (to_json(clean(record), indent=None) + "\n").encode()
-        with writing(self._path):
+        line = (to_json(to_jsonable(record), indent=None) + "\n").encode()
+        with translate_write_errors(self._path):
             start = os.fstat(self._file).st_size
             try:
                 remaining = memoryview(line)
@@ -58,12 +58,12 @@ class MetricsLog:
     def truncate(self, num_records: int) -> None:
         """Truncate the log to its first `num_records` lines."""
         lines = _read(self._path).split(b"\n")[:num_records]
-        with writing(self._path):
+        with translate_write_errors(self._path):
             os.ftruncate(self._file, sum(len(line) + 1 for line in lines))
 
     def close(self) -> None:
         """Fsync and close the log file."""
-        with writing(self._path):
+        with translate_write_errors(self._path):
             try:
                 os.fsync(self._file)
             finally:
@@ -167,7 +167,7 @@ def drop_incomplete_line(path: Path) -> bool:
     complete_bytes = _count_complete_bytes(path, content)
     if complete_bytes == len(content):
         return False
-    with writing(path):
+    with translate_write_errors(path):
         os.truncate(path, complete_bytes)
     return True
 

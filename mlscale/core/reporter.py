@@ -28,7 +28,7 @@ class RecordListener(Protocol):
         """Flush and release resources, because the run has ended or is rolling back its log."""
 
 
-class Silent:
+class SilentReporter:
     """A reporter that discards all notes and progress, for tests and library use."""
 
     def note(self, text: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 RESULT_SCHEMA_ID = "mlscale.result/1"
 
-Status = Literal["complete", "interrupted", "failed", "unfinished"]
+RunStatus = Literal["complete", "interrupted", "failed", "unfinished"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,10 +48,10 @@ class Result:
     protocol: Mapping[str, Any] = field(default_factory=dict)
     tables: Mapping[str, Any] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
-    status: Status = "complete"
+    status: RunStatus = "complete"
 
 
-def to_document(
+def build_result_document(
     result: Result,
     *,
     seed: int,
@@ -71,32 +71,32 @@ def to_document(
         "study": result.study,
         "status": "failed" if diverged and result.status == "complete" else result.status,
         "seed": seed,
-        "config": clean(config),
-        "protocol": clean(result.protocol),
+        "config": to_jsonable(config),
+        "protocol": to_jsonable(result.protocol),
         "metrics": {name: _metric_to_json(metric) for name, metric in result.metrics.items()},
-        "tables": clean(result.tables),
+        "tables": to_jsonable(result.tables),
         "notes": list(result.notes),
         "artifacts": artifacts,
         "elapsed_s": round(elapsed_s, 3),
-        "environment": clean(environment),
+        "environment": to_jsonable(environment),
     }
 
 
 def _metric_to_json(metric: Metric) -> dict[str, Any]:
     interval = list(metric.ci95) if metric.ci95 else None
     document = {"value": metric.value, "ci95": interval, "n": metric.n, "unit": metric.unit}
-    cleaned: dict[str, Any] = clean(document)
+    cleaned: dict[str, Any] = to_jsonable(document)
     return cleaned
 
 
-def clean(value: Any) -> Any:
+def to_jsonable(value: Any) -> Any:
     """Convert NumPy values and tuples to JSON types, and non-finite floats to None."""
     if hasattr(value, "tolist"):
         value = value.tolist()
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if hasattr(value, "items"):
-        return {str(key): clean(item) for key, item in value.items()}
+        return {str(key): to_jsonable(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [clean(item) for item in value]
+        return [to_jsonable(item) for item in value]
     return value

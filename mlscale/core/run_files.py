@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import from_json, writing
+from mlscale.core.files import from_json, translate_write_errors
 from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
 from mlscale.core.run_manifest import read_manifest
 from mlscale.core.stored_runs import read_run
@@ -113,7 +113,7 @@ def set_aside_run(run_path: Path, policy: RunPolicy) -> None:
     files = find_run_files(run_path, policy)
     # These go last: after a crash, the directory is still a run that can be overwritten.
     files.sort(key=lambda file: file.parent == run_path and file.name in RUN_METADATA_FILES)
-    with writing(run_path):
+    with translate_write_errors(run_path):
         try:
             for file in files:
                 _move(file, run_path / REPLACED_RUN_DIR / file.relative_to(run_path))

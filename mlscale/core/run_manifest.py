@@ -6,7 +6,7 @@ import dataclasses
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.files import from_json, to_json, write_atomic
 from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
 from mlscale.core.inputs.recorder import RESTART_HINT
@@ -55,7 +55,7 @@ def read_manifest(run_path: Path) -> RunManifest | None:
         return None
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise UserError(
-            f"{file} is corrupt: {one_line(error)}",
+            f"{file} is corrupt: {summarize_error(error)}",
             "delete it to resume without checking the inputs, or restart with --overwrite",
         ) from None
     has_untracked_work = bool(document.get("has_untracked_work"))

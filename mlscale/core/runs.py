@@ -11,9 +11,9 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core import environment
-from mlscale.core.config import to_dict, with_defaults
+from mlscale.core.config import fill_missing_defaults, to_dict
 from mlscale.core.errors import UserError
-from mlscale.core.files import from_json, to_json, write_atomic, writing
+from mlscale.core.files import from_json, to_json, translate_write_errors, write_atomic
 from mlscale.core.inputs import InputRecorder
 from mlscale.core.metrics_log import (
     MetricsLog,
@@ -21,8 +21,8 @@ from mlscale.core.metrics_log import (
     read_records,
     replace_linked_log,
 )
-from mlscale.core.reporter import RecordListener, Reporter, Silent
-from mlscale.core.results import Result, clean, to_document
+from mlscale.core.reporter import RecordListener, Reporter, SilentReporter
+from mlscale.core.results import Result, build_result_document, to_jsonable
 from mlscale.core.run_files import (
     REPLACED_RUN_DIR,
     RunPolicy,
@@ -40,9 +40,9 @@ from mlscale.core.run_manifest import (
     verify_inputs,
     write_manifest,
 )
-from mlscale.core.stored_runs import RUNS_FOLDER, get_elapsed_s, read_run
-from mlscale.core.torchrun import launch_id
-from mlscale.core.trust import TRUST, resume_command
+from mlscale.core.stored_runs import DEFAULT_RUNS_DIR, get_elapsed_s, read_run
+from mlscale.core.torchrun import get_launch_id
+from mlscale.core.trust import TRUST_FIELD, format_resume_command
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -78,7 +78,7 @@ class Run:
         self.study = study
         self.config = config
         self.path = path
-        self.reporter = reporter or Silent()
+        self.reporter = reporter or SilentReporter()
         self.notes: list[str] = []
         self.artifacts: list[str] = []
         self.records: list[dict[str, Any]] = []
@@ -95,7 +95,10 @@ class Run:
 
     def keep_manifest(self, policy: RunPolicy, stored: RunManifest) -> None:
         """Maintain `run_manifest.json` from now on, starting from the stored content."""
-        self._policy, self._manifest = policy, dataclasses.replace(stored, launch_id=launch_id())
+        self._policy, self._manifest = (
+            policy,
+            dataclasses.replace(stored, launch_id=get_launch_id()),
+        )
         if not policy.recomputes:
             self.inputs = InputRecorder(self.path, stored.inputs, self._save_manifest)
         self._save_manifest()
@@ -111,7 +114,7 @@ class Run:
 
     def log(self, record: Mapping[str, Any]) -> None:
         """Append a flat record to `metrics.jsonl`, and its JSON-normalized form to `records`."""
-        record = clean(record)
+        record = to_jsonable(record)
         if self.inputs is not None:
             self.inputs.flush()
         if not self.records and self.path is not None:
@@ -147,7 +150,7 @@ class Run:
         """Write an artifact to the run directory atomically. Does nothing without a directory."""
         if self.path is not None:
             target = self.path / name
-            with writing(target):
+            with translate_write_errors(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(target, content)
             if name not in self.artifacts:
@@ -235,13 +238,13 @@ class Run:
     def _build_document(self, result: Result) -> dict[str, Any]:
         config = to_dict(self.config)
         notes = (*self.notes, *(note for note in result.notes if note not in self.notes))
-        return to_document(
+        return build_result_document(
             dataclasses.replace(result, notes=notes),
             seed=int(config.get("seed", 0)),
             config=config,
             artifacts=self.artifacts,
             elapsed_s=self._previous_elapsed_s + time.monotonic() - self._started_s,
-            environment=environment.describe(self.device),
+            environment=environment.describe_environment(self.device),
         )
 
 
@@ -272,7 +275,7 @@ def open_run(
             settings or inputs.
     """
     path = out or _create_default_run_dir(study, name, int(getattr(config, "seed", 0)))
-    with writing(path):
+    with translate_write_errors(path):
         if replace is not None and _contains_run(path):
             with MetricsLog(path / "metrics.jsonl"):  # fails if the run is still active
                 set_aside_run(path, replace)
@@ -318,9 +321,9 @@ def _create_default_run_dir(study: str, name: str, seed: int) -> Path:
     """Create the default run directory, adding a numeric suffix if its name is taken."""
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     label = re.sub(r"[^A-Za-z0-9_.]+", "-", name).strip("-")[:40] or "run"
-    base = RUNS_FOLDER / study / f"{stamp}-{label}-s{seed}"
+    base = DEFAULT_RUNS_DIR / study / f"{stamp}-{label}-s{seed}"
     path, number = base, 1
-    with writing(base):
+    with translate_write_errors(base):
         while True:
             try:
                 path.mkdir(parents=True)
@@ -353,7 +356,7 @@ def _check_same_run(path: Path, study: str, config: DataclassInstance) -> None:
         raise UserError(
             f"{path} contains a run with different settings: {', '.join(changed)}",
             "choose another directory with --out DIR, replace it with --overwrite, or "
-            f"resume it with `{resume_command(path, earlier.config)}`",
+            f"resume it with `{format_resume_command(path, earlier.config)}`",
         )
 
 
@@ -363,11 +366,11 @@ def find_changed_fields(config: DataclassInstance, earlier: Mapping[str, Any]) -
     `trust` and fields marked `may_change` are ignored. Nested fields have dotted names, like their
     flags. A field missing from `earlier`, which an older version wrote, takes its default.
     """
-    now, earlier = to_dict(config), with_defaults(type(config), earlier)
+    now, earlier = to_dict(config), fill_missing_defaults(type(config), earlier)
     changed = []
     for field in dataclasses.fields(config):
         value, before = getattr(config, field.name), earlier.get(field.name)
-        may_change = field.metadata.get("may_change") or field.name == TRUST
+        may_change = field.metadata.get("may_change") or field.name == TRUST_FIELD
         if now[field.name] == before or may_change:
             continue
         nested = dataclasses.is_dataclass(value) and not isinstance(value, type)

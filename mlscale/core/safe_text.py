@@ -26,7 +26,7 @@ _JSON_CONTROL_CHARS = re.compile(f"[\x7f{_NON_ASCII_CONTROLS}]")
 _FORMULA_PREFIXES = tuple("=+-@＝＋－＠")  # noqa: RUF001 - East Asian spreadsheets accept full-width forms
 
 
-def visible(text: str, *, keep: str = "") -> str:
+def escape_control_chars(text: str, *, keep: str = "") -> str:
     r"""Escape the control characters in a text, e.g. as `\x1b` or `\u202e`.
 
     Characters in `keep`, such as newlines in multi-line text, are left unchanged.
@@ -51,10 +51,10 @@ def _escape(char: str) -> str:
 
 
 @overload
-def csv_cell(value: str) -> str: ...
+def escape_csv_cell(value: str) -> str: ...
 @overload
-def csv_cell(value: T) -> T: ...
-def csv_cell(value: object) -> object:
+def escape_csv_cell(value: T) -> T: ...
+def escape_csv_cell(value: object) -> object:
     """Escape a value for `csv.writer` so that spreadsheets do not evaluate it as a formula.
 
     A non-numeric string that starts like a formula is prefixed with an apostrophe, and control
@@ -63,7 +63,7 @@ def csv_cell(value: object) -> object:
     if not isinstance(value, str):
         return value
     begins_like_formula = value.lstrip().startswith(_FORMULA_PREFIXES) and not _is_number(value)
-    return f"'{visible(value)}" if begins_like_formula else visible(value)
+    return f"'{escape_control_chars(value)}" if begins_like_formula else escape_control_chars(value)
 
 
 def _is_number(text: str) -> bool:
@@ -74,7 +74,7 @@ def _is_number(text: str) -> bool:
     return True
 
 
-def command_line(arguments: Iterable[str | PurePath]) -> str:
+def format_shell_command(arguments: Iterable[str | PurePath]) -> str:
     """Join arguments into a quoted command that can be pasted into a shell.
 
     A `Path` that starts with a dash is prefixed with `./`, so that it is not parsed as a flag.

@@ -26,14 +26,14 @@ def derive_seed(seed: int, *names: str | int, bits: int = 31) -> int:
     return int.from_bytes(digest[:8], "big") >> (64 - bits)
 
 
-def generator(seed: int, *names: str | int) -> np.random.Generator:
+def make_rng(seed: int, *names: str | int) -> np.random.Generator:
     """Create a NumPy random generator for the stream identified by `names`."""
     import numpy as np
 
     return np.random.default_rng(derive_seed(seed, *names, bits=63))
 
 
-def restore_draws(rng: torch.Generator, state: torch.Tensor) -> None:
+def restore_rng_state(rng: torch.Generator, state: torch.Tensor) -> None:
     """Restore a torch generator from a state returned by `get_state`.
 
     A state saved on a different device type is incompatible. In that case, the generator is

@@ -7,7 +7,7 @@ import secrets
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.files import writing
+from mlscale.core.files import translate_write_errors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,7 +24,7 @@ def shared_directory_token(directory: Path | None) -> Iterator[str | None]:
         yield None
         return
     token_file = directory.resolve() / f".shared-{secrets.token_hex(16)}"
-    with writing(token_file):
+    with translate_write_errors(token_file):
         token_file.touch()
     try:
         yield str(token_file)

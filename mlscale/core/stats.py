@@ -22,14 +22,14 @@ FloatArray: TypeAlias = NDArray[np.float64]
 IntArray: TypeAlias = NDArray[np.intp]
 Scores: TypeAlias = FloatArray | Sequence[ArrayLike]
 """An (R, G) array of runs by games, or a sequence of G arrays of shape (R,), one per game."""
-Statistic: TypeAlias = Callable[[FloatArray], FloatArray]
+BootstrapStatistic: TypeAlias = Callable[[FloatArray], FloatArray]
 """Maps scores (B, N) to values (B, K). Each row is one resample, concatenated by game."""
 
 MIN_RUNS_FOR_INTERVAL = 3
 """If any game has fewer runs, the resamples barely vary and no interval is reported."""
 
 NUM_RESAMPLES = 10_000
-MAX_DRAWS = 100_000_000
+MAX_RESAMPLED_SCORES = 100_000_000
 """Total budget of resampled scores. Large inputs get fewer resamples, down to `MIN_RESAMPLES`."""
 MIN_RESAMPLES = 100
 MAX_SCORES_PER_CHUNK = 1 << 17
@@ -38,7 +38,7 @@ MAX_RESAMPLES_PER_CHUNK = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Intervals:
+class BootstrapIntervals:
     """95% percentile bootstrap intervals for the K values of a statistic.
 
     Args:
@@ -156,14 +156,14 @@ def game_means_rows(x_BN: FloatArray, num_runs_G: IntArray) -> FloatArray:
     return np.add.reduceat(x_BN, _get_game_offsets(num_runs_G), axis=-1) / num_runs_G
 
 
-def bootstrap(
+def stratified_bootstrap(
     scores: Scores,
-    statistic: Statistic,
+    statistic: BootstrapStatistic,
     *,
     num_resamples: int = NUM_RESAMPLES,
     seed: int = 0,
     chunk_draws: int = MAX_SCORES_PER_CHUNK,
-) -> Intervals | None:
+) -> BootstrapIntervals | None:
     """Compute 95% percentile intervals of a statistic by resampling runs within each game.
 
     All K values of the statistic use the same resamples. To resample two samples independently,
@@ -190,18 +190,20 @@ def bootstrap(
     num_runs_G = np.array([game_R.size for game_R in games])
     if num_runs_G.min() < MIN_RUNS_FOR_INTERVAL:
         return None
-    num_resamples = min(num_resamples, max(MIN_RESAMPLES, MAX_DRAWS // int(num_runs_G.sum())))
+    num_resamples = min(
+        num_resamples, max(MIN_RESAMPLES, MAX_RESAMPLED_SCORES // int(num_runs_G.sum()))
+    )
     chunks = _resample(np.concatenate(games), num_runs_G, num_resamples, seed, chunk_draws)
     values_BK = np.concatenate([statistic(x_BN) for x_BN in chunks])
     low_K, high_K = np.percentile(values_BK, [2.5, 97.5], axis=0)
-    return Intervals(low_K, high_K, num_resamples)
+    return BootstrapIntervals(low_K, high_K, num_resamples)
 
 
 def bootstrap_performance_profile(
     scores: Scores, thresholds_T: FloatArray, *, num_resamples: int = NUM_RESAMPLES, seed: int = 0
-) -> Intervals | None:
+) -> BootstrapIntervals | None:
     """Compute a bootstrap interval of the performance profile at each threshold (K = T)."""
-    return bootstrap(
+    return stratified_bootstrap(
         scores,
         lambda x_BN: performance_profile_rows(x_BN, thresholds_T),
         num_resamples=num_resamples,
@@ -211,12 +213,12 @@ def bootstrap_performance_profile(
 
 def bootstrap_probability_of_improvement(
     x: Scores, y: Scores, *, num_resamples: int = NUM_RESAMPLES, seed: int = 0
-) -> Intervals | None:
+) -> BootstrapIntervals | None:
     """Compute the bootstrap interval of `probability_of_improvement` (K = 1)."""
     codes, statistic = _build_improvement_statistic(
         split_scores_by_game(x), split_scores_by_game(y)
     )
-    return bootstrap(codes, statistic, num_resamples=num_resamples, seed=seed)
+    return stratified_bootstrap(codes, statistic, num_resamples=num_resamples, seed=seed)
 
 
 def _resample(
@@ -236,7 +238,7 @@ def _resample(
 
 def _build_improvement_statistic(
     x: list[FloatArray], y: list[FloatArray]
-) -> tuple[list[FloatArray], Statistic]:
+) -> tuple[list[FloatArray], BootstrapStatistic]:
     """Rank-encode the scores of `x` and `y`, and build P(X > Y) as a statistic of the codes.
 
     The codes enumerate each game's distinct scores in ascending order, game by game. Counting codes

@@ -13,7 +13,7 @@ from typing import Any
 from mlscale.core.errors import UserError
 from mlscale.core.files import from_json
 
-RUNS_FOLDER = Path("runs")
+DEFAULT_RUNS_DIR = Path("runs")
 LIST_RUNS_HINT = "`mlscale runs list` shows the available runs"
 RUN_ARTIFACT_DIRS = ("checkpoints", "figures", "tables")
 """Subdirectories of a run that are not searched for nested runs."""
@@ -106,7 +106,7 @@ class ListedRun:
     elapsed_s: float | None = None
 
 
-def list_runs(root: Path = RUNS_FOLDER) -> list[ListedRun]:
+def list_runs(root: Path = DEFAULT_RUNS_DIR) -> list[ListedRun]:
     """List the runs under `root` in order of modification time, skipping other directories."""
     entries = []
     for folder, folders, files in os.walk(root):  # `Path.glob` reads every directory twice

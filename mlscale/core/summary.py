@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
-from mlscale.core.report.numbers import MINUS, MISSING, headline
-from mlscale.core.safe_text import visible
+from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT, format_headline
+from mlscale.core.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from mlscale.core.report.blocks import SortableTable
 
-_TO_ASCII = str.maketrans({MINUS: "-", MISSING: "-", "\N{NO-BREAK SPACE}": " "})
+_TO_ASCII = str.maketrans({MINUS_SIGN: "-", MISSING_VALUE_TEXT: "-", "\N{NO-BREAK SPACE}": " "})
 
 Document: TypeAlias = dict[str, Any]
 """The parsed content of a `result.json` file."""
@@ -97,7 +97,7 @@ def named_table(
     for header in headers[1:]:
         is_text = bool(header) and header in text_columns
         columns.append(TextColumn(header, "left" if is_text else "right", "truncate"))
-    return TextTable(columns, [(visible(name), *cells) for name, *cells in rows])
+    return TextTable(columns, [(escape_control_chars(name), *cells) for name, *cells in rows])
 
 
 def short_table(
@@ -122,7 +122,7 @@ def short_table(
 
 def metrics_table(
     metrics: Mapping[str, Mapping[str, Any]],
-    format_value: Callable[[float | None], str] = headline,
+    format_value: Callable[[float | None], str] = format_headline,
     *,
     show_intervals: bool = False,
     labels: Mapping[str, str] | None = None,

@@ -12,7 +12,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict, TypeVar
 
-from mlscale.core.comparison import BETTER, Difference, SeedSummary, by_seed, difference, side
+from mlscale.core.comparison import (
+    VERDICT_BY_SIGN,
+    MeanDifference,
+    SeedSummary,
+    compute_paired_difference,
+    get_interval_sign,
+    index_by_seed,
+)
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.grid import Grid, GridProgress, has_outcome, run_grid
 from mlscale.core.results import Metric
@@ -91,7 +98,11 @@ class SeedSweep:
     def make_grid(self, work: str, jobs: Sequence[Job]) -> Grid:
         """Create the grid that runs `jobs` with the `Work` function named "module:function"."""
         return Grid(
-            work=work, jobs=jobs, key_of=self.get_key, is_done=self.is_done, what=self.job_label
+            work=work,
+            jobs=jobs,
+            get_job_key=self.get_key,
+            is_done=self.is_done,
+            job_label=self.job_label,
         )
 
     def group_by_seed(
@@ -134,7 +145,7 @@ def run_sweep(
         job_size: Value of that counter at the end of a job.
         progress_type: Class that handles the engine's events.
     """
-    records = grid.finished(run)
+    records = grid.group_records(run)
     sizes = {job.key: job_size for job in grid.jobs if not grid.is_done(job, records[job.key])}
     return run_grid(run, grid, engine, take=progress_type(run, unit, sizes).take)
 
@@ -175,7 +186,7 @@ class SeedValues(NamedTuple):
 class PairedComparison(NamedTuple):
     """A paired difference (None without common seeds) and the verdict of its interval."""
 
-    difference: Difference | None
+    difference: MeanDifference | None
     verdict: Verdict
 
 
@@ -188,8 +199,10 @@ def compare_paired(
     `higher_is_better`, and baseline minus candidate otherwise.
     """
     first, second = (candidate, baseline) if higher_is_better else (baseline, candidate)
-    paired = difference(by_seed(*first), by_seed(*second))
-    return PairedComparison(paired, BETTER[side(paired["ci95"] if paired else None)])
+    paired = compute_paired_difference(index_by_seed(*first), index_by_seed(*second))
+    return PairedComparison(
+        paired, VERDICT_BY_SIGN[get_interval_sign(paired["ci95"] if paired else None)]
+    )
 
 
 def make_metric(summary: SeedSummary, unit: str) -> Metric:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import look, short
+from mlscale.core.figures import get_series_style, truncate_label
 from mlscale.core.report.blocks import Column
-from mlscale.core.report.numbers import compact
+from mlscale.core.report.numbers import format_compact
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -39,12 +39,17 @@ def plot_mean_curve(
         band: (K, 2) lower and upper confidence bounds to shade; empty for no band.
         **line_options: Passed to `Axes.plot`.
     """
-    style = look(series)
+    style = get_series_style(series)
     if band:
         low, high = zip(*band, strict=True)
         axes.fill_between(x, low, high, color=style.color, alpha=0.2, linewidth=0)
     (line,) = axes.plot(
-        x, mean, color=style.color, linestyle=style.dashes, label=short(label), **line_options
+        x,
+        mean,
+        color=style.color,
+        linestyle=style.dashes,
+        label=truncate_label(label),
+        **line_options,
     )
     return line
 
@@ -52,7 +57,7 @@ def plot_mean_curve(
 def use_compact_ticks(*axes: Axis) -> None:
     """Format the major tick labels of the given x or y axes compactly, e.g. 20k for 20,000."""
     for axis in axes:
-        axis.set_major_formatter(lambda value, _: compact(value))
+        axis.set_major_formatter(lambda value, _: format_compact(value))
 
 
 def make_estimate_columns(name: str, digits: int = 1) -> tuple[Column, ...]:

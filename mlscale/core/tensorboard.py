@@ -29,7 +29,7 @@ def check_tensorboard() -> None:
         )
 
 
-class TensorBoard:
+class TensorBoardListener:
     """A `RecordListener` that writes a run's records to its `tensorboard` directory.
 
     Each process starts a new event file with all records so far, and purges the earlier files'

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from tokenizers import Tokenizer
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.files import to_json, write_atomic
 from mlscale.core.transformers_models import quiet_transformers
 
@@ -25,7 +25,7 @@ TOKENIZER_JSON = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 AS_WRITTEN_KEY = "mlscale_tokenizer_as_written"
 """Set in the `tokenizer_config.json` of a model that mlscale trained on `tokenizer.json`'s IDs."""
-LEGACY_NOTE = (
+LEGACY_TOKENIZATION_NOTE = (
     "an earlier version of mlscale started this training run with AutoTokenizer's token IDs, which "
     "differ from those of tokenizer.json; AutoTokenizer's IDs are kept"
 )
@@ -70,7 +70,7 @@ def read_tokenizer_json(file: Path) -> Tokenizer:
     except OSError as error:
         raise UserError(f"cannot read {file}: {error.strerror}") from error
     except Exception as error:  # tokenizers raises a plain Exception
-        raise UserError(f"{file} is not a tokenizer: {one_line(error)}") from error
+        raise UserError(f"{file} is not a tokenizer: {summarize_error(error)}") from error
     backend.no_truncation()
     backend.no_padding()
     return backend
@@ -125,9 +125,9 @@ def load_transformers_tokenizer(folder: Path, *, legacy: bool = False) -> Any:
             f"tokenizer.json has no post-processor; {' and '.join(inserted)} are added to each "
             f"text, as {type(auto).__name__} does"
         )
-    example = find_difference(backend, auto, add_special_tokens=True)
+    example = find_encoding_difference(backend, auto, add_special_tokens=True)
     if legacy or is_legacy_model(folder):
-        setattr(auto, _NOTES_ATTRIBUTE, () if example is None else (LEGACY_NOTE,))
+        setattr(auto, _NOTES_ATTRIBUTE, () if example is None else (LEGACY_TOKENIZATION_NOTE,))
         return auto
     if get_backend(auto) is None:
         from transformers import PreTrainedTokenizerFast
@@ -141,7 +141,7 @@ def load_transformers_tokenizer(folder: Path, *, legacy: bool = False) -> Any:
     tokenizer.split_special_tokens = False
     setattr(tokenizer, _AUTO_ATTRIBUTE, auto)
     if example is not None:
-        notes.append(describe_difference(type(auto).__name__, example))
+        notes.append(describe_encoding_difference(type(auto).__name__, example))
     setattr(tokenizer, _NOTES_ATTRIBUTE, tuple(notes))
     return tokenizer
 
@@ -162,7 +162,9 @@ def is_legacy_model(folder: Path) -> bool:
     return was_trained_here and not _read_config(folder / TOKENIZER_CONFIG).get(AS_WRITTEN_KEY)
 
 
-def find_difference(backend: Tokenizer, auto: Any, *, add_special_tokens: bool) -> str | None:
+def find_encoding_difference(
+    backend: Tokenizer, auto: Any, *, add_special_tokens: bool
+) -> str | None:
     """Return a text that a Transformers tokenizer encodes differently, or None if none is found.
 
     Comparing IDs instead of pipelines avoids false alarms: equivalent pipelines often differ in
@@ -180,7 +182,7 @@ def find_difference(backend: Tokenizer, auto: Any, *, add_special_tokens: bool) 
     return None
 
 
-def describe_difference(class_name: str, example: str) -> str:
+def describe_encoding_difference(class_name: str, example: str) -> str:
     """Return the note for a tokenizer that `AutoTokenizer` loads differently."""
     quoted = ascii(example[:40]) + ("..." if example[40:] else "")
     return (
@@ -192,7 +194,8 @@ def describe_difference(class_name: str, example: str) -> str:
 def has_same_pipeline(first: Tokenizer, second: Tokenizer) -> bool:
     """Return whether two backends are configured to split any text into the same tokens.
 
-    This is stricter and slower than `find_difference`, and ignores post-processors. Unigram scores
+    This is stricter and slower than `find_encoding_difference`, and ignores post-processors.
+    Unigram scores
     must be identical: `tokenizers` and Python may parse them one ULP apart, which decides ties.
     """
     if first.encode_special_tokens != second.encode_special_tokens:

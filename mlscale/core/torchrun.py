@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from mlscale.core.errors import MlscaleError
 
-LEADS_FIRST_S = 10.0
+NONZERO_RANK_ERROR_DELAY_S = 10.0
 """Delay before a nonzero local rank prints a user error, so that it is usually printed once."""
 
 
@@ -28,7 +28,7 @@ class World:
     local_size: int
 
 
-class ToldElsewhereError(MlscaleError):
+class AlreadyReportedError(MlscaleError):
     """Exit without a message, because the failed rank and rank 0 already print the error."""
 
 
@@ -40,7 +40,7 @@ def torchrun_world() -> World | None:
     return World(*(int(os.environ[name]) for name in names))
 
 
-def launch_id() -> str:
+def get_launch_id() -> str:
     """Return an ID that all attempts of one torchrun process share. Empty without torchrun."""
     # The file is <unique directory>/attempt_N/<rank>/error.json.
     return os.environ.get("TORCHELASTIC_ERROR_FILE", "").rpartition(f"{os.sep}attempt_")[0]
@@ -52,7 +52,7 @@ def is_restart(earlier_launch_id: str) -> bool:
     The restart count is not enough: it stays 0 on a machine that restarts because another failed.
     """
     has_restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-    return has_restarted or (earlier_launch_id != "" and earlier_launch_id == launch_id())
+    return has_restarted or (earlier_launch_id != "" and earlier_launch_id == get_launch_id())
 
 
 def get_torchrun_world_size() -> int | None:
@@ -61,7 +61,7 @@ def get_torchrun_world_size() -> int | None:
     return world.size if world else None
 
 
-def follows() -> int:
+def get_torchrun_rank() -> int:
     """Return this process's torchrun rank, or 0 without torchrun."""
     world = torchrun_world()
     return world.rank if world else 0

@@ -31,10 +31,10 @@ def quiet_transformers() -> Iterator[None]:
 
 
 CONTEXT_LENGTH_CONFIG_KEYS = ("max_position_embeddings", "n_positions", "n_ctx")
-NO_LIMIT = 1 << 30
+UNLIMITED_CONTEXT_LENGTH = 1 << 30
 
 
-def most_positions(model: Any, settings: Mapping[str, Any]) -> int:
+def infer_context_length(model: Any, settings: Mapping[str, Any]) -> int:
     """Return a model's maximum sequence length, or `UNLIMITED_CONTEXT_LENGTH` if it has none."""
     limits = [
         settings[name] for name in CONTEXT_LENGTH_CONFIG_KEYS if isinstance(settings.get(name), int)
@@ -45,4 +45,4 @@ def most_positions(model: Any, settings: Mapping[str, Any]) -> int:
             limits.append(
                 module.num_embeddings - padding - 1
             )  # RoBERTa's positions start after the padding index.
-    return min(limits, default=NO_LIMIT)
+    return min(limits, default=UNLIMITED_CONTEXT_LENGTH)

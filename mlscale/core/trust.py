@@ -9,26 +9,26 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import flag_name
+from mlscale.core.config import format_flag
 from mlscale.core.errors import UserError
-from mlscale.core.safe_text import command_line
+from mlscale.core.safe_text import format_shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
-TRUST = "trust"
+TRUST_FIELD = "trust"
 """The config field that allows a study to run code that accompanies its input files."""
 CODE_REFERENCE_FIELDS = ("agent", "env", "model_factory")
 """Config fields that import a module if their value has the form `module:name`."""
 
 
-def resume_command(run: Path, settings: Mapping[str, Any]) -> str:
+def format_resume_command(run: Path, settings: Mapping[str, Any]) -> str:
     """Format the shell command that resumes a run, including `--trust` if it is required."""
     trust = ["--trust"] if _get_trust_reason(settings) else []
-    return command_line(["mlscale", "runs", "resume", run, *trust])
+    return format_shell_command(["mlscale", "runs", "resume", run, *trust])
 
 
-def check_run(run: Path, settings: Mapping[str, Any]) -> None:
+def check_run_trust(run: Path, settings: Mapping[str, Any]) -> None:
     """Reject resuming a run that requires `--trust`. Call this if the flag was not passed.
 
     Raises:
@@ -37,16 +37,17 @@ def check_run(run: Path, settings: Mapping[str, Any]) -> None:
     reason = _get_trust_reason(settings)
     if reason:
         raise UserError(
-            f"{run} {reason}", f"if you trust its source, run: {resume_command(run, settings)}"
+            f"{run} {reason}",
+            f"if you trust its source, run: {format_resume_command(run, settings)}",
         )
 
 
 def _get_trust_reason(settings: Mapping[str, Any]) -> str:
     """Return why a run requires `--trust`, as a phrase to follow its path, or "" if it does not."""
-    if settings.get(TRUST):
+    if settings.get(TRUST_FIELD):
         return "was started with --trust, which must be passed again to resume it"
     for name, value in _iter_code_references(settings):
-        return f"imports code ({flag_name(name)} {value}), so resuming it requires --trust"
+        return f"imports code ({format_flag(name)} {value}), so resuming it requires --trust"
     return ""
 
 
@@ -57,7 +58,9 @@ def _iter_code_references(settings: Mapping[str, Any]) -> Iterator[tuple[str, st
             yield name, value
 
 
-def check_file(file: Path, settings: Mapping[str, Any], typed: Collection[str]) -> None:
+def check_config_file_trust(
+    file: Path, settings: Mapping[str, Any], typed: Collection[str]
+) -> None:
     """Reject a config file that sets `trust` or references third-party code.
 
     Args:
@@ -68,21 +71,21 @@ def check_file(file: Path, settings: Mapping[str, Any], typed: Collection[str]) 
     Raises:
         UserError: A setting is allowed only on the command line.
     """
-    if settings.get(TRUST) and TRUST not in typed:
+    if settings.get(TRUST_FIELD) and TRUST_FIELD not in typed:
         raise UserError(
-            f"{file} sets {TRUST}, which is allowed only on the command line",
+            f"{file} sets {TRUST_FIELD}, which is allowed only on the command line",
             "if you trust the files that it references, pass --trust",
         )
     for name, value in _iter_code_references(settings):
-        if name not in typed and is_of_others(value, file):
-            flag = command_line([flag_name(name), value])
+        if name not in typed and is_untrusted_reference(value, file):
+            flag = format_shell_command([format_flag(name), value])
             raise UserError(
                 f"{file} references code in an untrusted directory: {value}",
                 f"if you trust this code, pass it on the command line: {flag}",
             )
 
 
-def is_of_others(reference: str, file: Path) -> bool:
+def is_untrusted_reference(reference: str, file: Path) -> bool:
     """Return whether a module would be imported from a run directory or next to a config file.
 
     Args:

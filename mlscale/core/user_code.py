@@ -10,7 +10,7 @@ import traceback
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, nearest, one_line
+from mlscale.core.errors import UserError, find_closest_match, summarize_error
 from mlscale.core.inputs import watch_user_code
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ LIBRARY_PATH_PREFIXES = (str(Path(__file__).parents[1]), sys.prefix, sys.base_pr
 """Prefixes of source files that are not the user's own, for locating an error."""
 
 
-def load_function(reference: str, flag: str) -> Callable[..., Any]:
+def load_user_function(reference: str, flag: str) -> Callable[..., Any]:
     """Import and return the function that a flag names.
 
     Args:
@@ -40,18 +40,20 @@ def load_function(reference: str, flag: str) -> Callable[..., Any]:
     is_file = location.endswith(".py")
     if is_file and not Path(location).is_file():
         raise UserError(f"{flag}: {location} does not exist")
-    with user_errors(f"{flag}: importing {location}"):
+    with translate_user_errors(f"{flag}: importing {location}"):
         module = _import_file(Path(location)) if is_file else import_user_module(location)
     function: Callable[..., Any] | None = getattr(module, name, None)
     if not callable(function):
-        close = nearest(name, [key for key, value in vars(module).items() if callable(value)])
+        close = find_closest_match(
+            name, [key for key, value in vars(module).items() if callable(value)]
+        )
         hint = f"did you mean {location}:{close}?" if close else None
         raise UserError(f"{flag}: {location} has no function {name!r}", hint)
     return function
 
 
 @contextlib.contextmanager
-def user_errors(action: str) -> Iterator[None]:
+def translate_user_errors(action: str) -> Iterator[None]:
     """Run user code: its exceptions become a `UserError`, and what it prints goes to stderr.
 
     Args:
@@ -72,7 +74,7 @@ def user_errors(action: str) -> Iterator[None]:
             if user_frames
             else None
         )
-        raise UserError(f"{action} failed: {one_line(error)}", hint) from error
+        raise UserError(f"{action} failed: {summarize_error(error)}", hint) from error
 
 
 def import_user_module(name: str) -> ModuleType:

@@ -16,7 +16,7 @@ import numpy as np
 from PIL import Image, ImageDraw, ImageFont
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.safe_text import visible
+from mlscale.core.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,7 +32,7 @@ MAX_GIF_FRAMES = 900  # Pillow holds all frames in memory, about 0.3 MB each.
 MP4_QUALITY = 7  # Out of 10. Keeps pixels sharp at no more than 0.1 MB per second.
 
 
-class Film(NamedTuple):
+class VideoInfo(NamedTuple):
     """Frame counts of a written video.
 
     Attributes:
@@ -43,7 +43,7 @@ class Film(NamedTuple):
     num_frames: int
     num_dropped_frames: int
 
-    def described(self, fps: float) -> dict[str, float]:
+    def to_result_dict(self, fps: float) -> dict[str, float]:
         """Return the video's frame count, frame rate and duration for a result."""
         return {
             "pictures": self.num_frames,
@@ -52,13 +52,13 @@ class Film(NamedTuple):
         }
 
 
-def add_film(
+def save_run_video(
     run: Run, frames: Iterator[NDArray[np.uint8]], video_format: VideoFormat, fps: float
-) -> Film:
+) -> VideoInfo:
     """Save frames as the run's `episode.mp4` or `episode.gif`. See `write_video`."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / f"episode.{video_format}"
-        video = write_film(path, frames, video_format, fps)
+        video = write_video(path, frames, video_format, fps)
         run.write(path.name, path.read_bytes())
     if video.num_dropped_frames:
         run.note(
@@ -68,7 +68,7 @@ def add_film(
     return video
 
 
-def check_format(video_format: VideoFormat) -> None:
+def check_video_format(video_format: VideoFormat) -> None:
     """Check that the encoder for a video format is installed, before any episode is played.
 
     Raises:
@@ -81,9 +81,9 @@ def check_format(video_format: VideoFormat) -> None:
         )
 
 
-def write_film(
+def write_video(
     path: Path, frames: Iterator[NDArray[np.uint8]], video_format: VideoFormat, fps: float
-) -> Film:
+) -> VideoInfo:
     """Encode frames as a video file. `frames` is exhausted even if some frames are dropped.
 
     Args:
@@ -96,9 +96,9 @@ def write_film(
         WorkFailed: ffmpeg exited early or did not encode every frame.
     """
     if video_format == "mp4":
-        return Film(_write_mp4(path, frames, fps), 0)
+        return VideoInfo(_write_mp4(path, frames, fps), 0)
     num_written = _write_gif(path, frames, fps)
-    return Film(num_written, sum(1 for _ in frames))
+    return VideoInfo(num_written, sum(1 for _ in frames))
 
 
 def _write_mp4(path: Path, frames: Iterator[NDArray[np.uint8]], fps: float) -> int:
@@ -187,7 +187,7 @@ CAPTION_BACKGROUND, CAPTION_LEFT_COLOR, CAPTION_RIGHT_COLOR = (
 )
 
 
-def with_caption(
+def add_frame_caption(
     frame_HWC: NDArray[np.uint8], rows: Sequence[tuple[str, str]]
 ) -> NDArray[np.uint8]:
     """Add a text caption above a video frame, upscaling the frame if it is small.
@@ -213,7 +213,9 @@ def _render_caption(width: int, rows: Sequence[tuple[str, str]]) -> NDArray[np.u
     margin, line_height = size // 2, round(1.4 * size)
     strip = Image.new("RGB", (width, line_height * len(rows) + margin), CAPTION_BACKGROUND)
     draw = ImageDraw.Draw(strip)
-    for index, (left, right) in enumerate((visible(a), visible(b)) for a, b in rows):
+    for index, (left, right) in enumerate(
+        (escape_control_chars(a), escape_control_chars(b)) for a, b in rows
+    ):
         y = margin // 2 + index * line_height
         x = width - margin - font.getlength(right)
         shown = truncate_to_width(left, x - 2 * margin, font)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.comparison import Difference, SeedSummary
+    from mlscale.core.comparison import MeanDifference, SeedSummary
 
 
 class GraphRow(TypedDict):
@@ -85,7 +85,7 @@ class CellRow(CellKeys):
     sent_bytes_per_step: SeedSummary | None
     seconds: SeedSummary | None
     curves: dict[str, Any] | None
-    difference: Difference | None
+    difference: MeanDifference | None
 
 
 class CorrelationRow(TypedDict):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import headline
+from mlscale.core.report.numbers import format_headline
 from mlscale.core.summary import (
     Document,
     SummaryBlock,
@@ -88,7 +88,7 @@ def _format_row_label(row: dict[str, Any], *, with_algorithm: bool) -> str:
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the predicted communication cost per step at each world size."""
     protocol, config = document["protocol"], document["config"]
-    megabytes = headline(protocol["model_bytes"] / 1e6)
+    megabytes = format_headline(protocol["model_bytes"] / 1e6)
     yield (
         f"{protocol['num_params']:,} parameters, {megabytes} MB; "
         f"{config['bandwidth']}, latency {config['latency']}"

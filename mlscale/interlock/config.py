@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import get_torchrun_world_size
@@ -41,7 +41,7 @@ def check_pipeline_support(strategy: str) -> None:
         )
 
 
-def reach_of(strategy: str, num_stages: int) -> int:
+def parse_strategy_reach(strategy: str, num_stages: int) -> int:
     """Return a strategy's n: the number of stages from a stage to its loss, both included.
 
     Raises:
@@ -75,7 +75,7 @@ def get_strategy_name(reach: int, num_stages: int) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PlanConfig(Seeded):
+class PlanConfig(SeededConfig):
     """Configuration of `mlscale interlock plan`."""
 
     stages: tuple[int, ...] = opt(
@@ -112,7 +112,7 @@ class PlanConfig(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainConfig(Seeded):
+class TrainConfig(SeededConfig):
     """Configuration of `mlscale interlock train`."""
 
     strategy: str = opt(
@@ -124,7 +124,7 @@ class TrainConfig(Seeded):
         4,
         help="Number of pipeline stages.",
         ge=2,
-        found=get_torchrun_world_size,
+        detect=get_torchrun_world_size,
         section="Pipeline",
     )
     micro_batches: int = opt(2, help="Number of micro-batches per batch.", ge=1, section="Pipeline")
@@ -209,10 +209,10 @@ class TrainConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields, the strategies, the micro-batches and the split points."""
-        check_fields(self)
+        validate_fields(self)
         for strategy in (self.strategy, self.finish):
             if strategy is not None:
-                reach_of(strategy, self.stages)
+                parse_strategy_reach(strategy, self.stages)
                 check_pipeline_support(strategy)
         if self.batch % self.micro_batches:
             raise UserError(
@@ -240,7 +240,7 @@ class TrainConfig(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BenchConfig(JobSettings, Seeded):
+class BenchConfig(JobSettings, SeededConfig):
     """Configuration of `mlscale interlock bench`."""
 
     strategies: tuple[str, ...] = opt(
@@ -315,7 +315,7 @@ class BenchConfig(JobSettings, Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and the training configuration of each strategy."""
-        check_fields(self)
+        validate_fields(self)
         if "end-to-end" not in self.strategies or len({*self.strategies}) < len(self.strategies):
             raise UserError("--strategies must include end-to-end and must not contain duplicates")
         for strategy in self.strategies:

@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.image_models import PlainBlock
-from mlscale.core.tasks.text_models import Block, ByteGPT
+from mlscale.core.tasks.image_models import BasicBlock
+from mlscale.core.tasks.text_models import ByteGPT, TransformerBlock
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -186,12 +186,12 @@ def build_auxiliary_head(hidden: Tensor, num_classes: int, num_layers: int = 0) 
     """
     if hidden.ndim == 4:
         width = hidden.shape[1]
-        conv_blocks = [PlainBlock(width, width) for _ in range(num_layers)]
+        conv_blocks = [BasicBlock(width, width) for _ in range(num_layers)]
         pool = [nn.AdaptiveAvgPool2d(1), nn.Flatten()]
         return nn.Sequential(*conv_blocks, *pool, nn.Linear(width, num_classes))
     width = hidden.shape[-1]
     if hidden.ndim == 3:
-        blocks = [Block(width, AUX_HEAD_ATTENTION_HEADS) for _ in range(num_layers)]
+        blocks = [TransformerBlock(width, AUX_HEAD_ATTENTION_HEADS) for _ in range(num_layers)]
         return nn.Sequential(
             *blocks, nn.LayerNorm(width), nn.Linear(width, num_classes, bias=False)
         )

@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 
-RANKS = {"forward": 0, "head": 1, "pass": 2, "weights": 3}
+TASK_PRIORITIES = {"forward": 0, "head": 1, "pass": 2, "weights": 3}
 
 
-class Task(NamedTuple):
+class StageTask(NamedTuple):
     """A unit of work of a pipeline stage. Among ready tasks, the smallest tuple runs first.
 
     Attributes:
@@ -45,21 +45,21 @@ class StageQueue:
     """The ready queue and progress of one pipeline stage."""
 
     route: GradientRoute
-    ready: list[Task] = field(default_factory=list)
-    waiting: dict[int, list[Task]] = field(default_factory=dict)
+    ready: list[StageTask] = field(default_factory=list)
+    waiting: dict[int, list[StageTask]] = field(default_factory=dict)
     batch: int = 0
     num_finished: int = 0
     num_relayed: dict[tuple[int, int], int] = field(default_factory=dict)
     is_busy: bool = False
 
-    def enqueue(self, task: Task) -> None:
+    def enqueue(self, task: StageTask) -> None:
         """Enqueue a task, deferring it until the stage reaches its batch."""
         if task.batch > self.batch:
             self.waiting.setdefault(task.batch, []).append(task)
         else:
             heapq.heappush(self.ready, task)
 
-    def can_finish(self, task: Task) -> bool:
+    def can_finish(self, task: StageTask) -> bool:
         """Return whether a micro-batch's weight gradients can be computed, which finishes it.
 
         Messages can arrive out of order. All relayed gradients must be sent first, and
@@ -69,7 +69,7 @@ class StageQueue:
         is_next = task.part == self.num_finished
         return is_next and self.num_relayed.get((task.batch, task.part), 0) == num_relayed
 
-    def record_relayed(self, task: Task) -> None:
+    def record_relayed(self, task: StageTask) -> None:
         """Record that a gradient was relayed to the previous stage."""
         key = (task.batch, task.part)
         self.num_relayed[key] = self.num_relayed.get(key, 0) + 1
@@ -84,28 +84,30 @@ class StageQueue:
                 heapq.heappush(self.ready, task)
 
 
-def first_task(batch: int, micro_batch: int) -> Task:
+def make_forward_task(batch: int, micro_batch: int) -> StageTask:
     """Return the forward task with which each stage starts a micro-batch."""
-    return Task(RANKS["forward"], batch, micro_batch, "forward", -1)
+    return StageTask(TASK_PRIORITIES["forward"], batch, micro_batch, "forward", -1)
 
 
-def make_task_for_message(batch: int, micro_batch: int, loss: int, route: GradientRoute) -> Task:
+def make_task_for_message(
+    batch: int, micro_batch: int, loss: int, route: GradientRoute
+) -> StageTask:
     """Return the task that a received message enables. `loss` is -1 for activations."""
     return (
-        first_task(batch, micro_batch)
+        make_forward_task(batch, micro_batch)
         if loss < 0
         else _make_backward_task(batch, micro_batch, loss, route)
     )
 
 
 def iter_enabled_tasks(
-    finished: Task, stage: int, stage_routes: Sequence[GradientRoute]
-) -> Iterator[tuple[int, Task]]:
+    finished: StageTask, stage: int, stage_routes: Sequence[GradientRoute]
+) -> Iterator[tuple[int, StageTask]]:
     """Yield the (stage index, task) pairs that a finished task enables."""
     route, batch, micro_batch = stage_routes[stage], finished.batch, finished.part
     if finished.kind == "forward":
         if route.has_head:
-            yield stage, Task(_get_priority("head", route), batch, micro_batch, "head", stage)
+            yield stage, StageTask(_get_priority("head", route), batch, micro_batch, "head", stage)
         if route.is_last:
             yield stage, _make_backward_task(batch, micro_batch, stage, route)
         else:
@@ -119,14 +121,14 @@ def iter_enabled_tasks(
         )
 
 
-def _make_backward_task(batch: int, micro_batch: int, loss: int, route: GradientRoute) -> Task:
+def _make_backward_task(batch: int, micro_batch: int, loss: int, route: GradientRoute) -> StageTask:
     """Return the task that backpropagates a loss through a stage."""
     priority = _get_priority("pass" if loss in route.relayed_losses else "weights", route)
-    return Task(
+    return StageTask(
         priority, batch, micro_batch, "weights" if loss == route.training_loss else "pass", loss
     )
 
 
 def _get_priority(kind: str, route: GradientRoute) -> int:
     """Return a task kind's priority. Ties go to the earlier micro-batch."""
-    return RANKS[kind] if route.relayed_losses or route.received_losses else 0
+    return TASK_PRIORITIES[kind] if route.relayed_losses or route.received_losses else 0

@@ -67,7 +67,7 @@ class Stage:
         self._outputs[micro_batch] = self.body(self._inputs[micro_batch])
         return self._outputs[micro_batch].detach()
 
-    def learn_head(self, micro_batch: int, targets: Tensor) -> None:
+    def compute_loss(self, micro_batch: int, targets: Tensor) -> None:
         """Compute this stage's loss on a micro-batch, and backpropagate it through the head."""
         hidden = self._outputs[micro_batch].detach().requires_grad_()
         outputs = hidden if self.head is None else self.head(hidden)
@@ -77,7 +77,9 @@ class Stage:
         self._local_grads[micro_batch] = hidden.grad
         self.losses.append(loss.detach() * self._num_micro_batches)
 
-    def back(self, micro_batch: int, loss: int, gradient: Tensor | None = None) -> Tensor | None:
+    def backward(
+        self, micro_batch: int, loss: int, gradient: Tensor | None = None
+    ) -> Tensor | None:
         """Backpropagate one loss's gradient through the stage.
 
         The loss that trains this stage's weights must come last, because it frees the micro-batch.
@@ -108,7 +110,9 @@ class Stage:
         return float(torch.stack(losses).mean()) if losses else float("nan")
 
 
-def take_gradients(stages: list[Stage], micro_batches: list[tuple[Any, Any]]) -> None:
+def accumulate_pipeline_gradients(
+    stages: list[Stage], micro_batches: list[tuple[Any, Any]]
+) -> None:
     """Accumulate a batch's gradients through all stages in one process (reference implementation).
 
     Args:
@@ -120,7 +124,7 @@ def take_gradients(stages: list[Stage], micro_batches: list[tuple[Any, Any]]) ->
         for stage in stages:
             hidden = stage.forward(micro_batch, hidden)
             if stage.route.has_loss:
-                stage.learn_head(micro_batch, targets)
+                stage.compute_loss(micro_batch, targets)
         incoming: dict[int, Tensor] = {}
         for stage in reversed(stages):
             gradients: dict[int, Tensor | None] = dict(incoming)
@@ -129,6 +133,6 @@ def take_gradients(stages: list[Stage], micro_batches: list[tuple[Any, Any]]) ->
             incoming = {}
             training_loss = stage.route.training_loss
             for loss in [*(other for other in gradients if other != training_loss), training_loss]:
-                input_grad = stage.back(micro_batch, loss, gradients[loss])
+                input_grad = stage.backward(micro_batch, loss, gradients[loss])
                 if input_grad is not None:
                     incoming[loss] = input_grad

@@ -27,13 +27,13 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
     """Summarize each strategy's accuracy, speed and memory, and the recommendation."""
-    from mlscale.interlock.bench.report import costs_table, strategies_table
+    from mlscale.interlock.bench.report import build_costs_table, build_strategies_table
 
     tables = document["tables"]
     if tables.get("strategies"):
-        yield short_table(strategies_table(tables["strategies"]))
+        yield short_table(build_strategies_table(tables["strategies"]))
         if tables.get("costs"):  # missing in older results
-            yield short_table(costs_table(tables["costs"]))
+            yield short_table(build_costs_table(tables["costs"]))
         for name, sentence in tables["found"].items():
             yield to_plain_text(f"{name}: {sentence}")
         if tables.get("answer"):

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.errors import UserError, unknown_name
-from mlscale.tokenize.tokenizer.tokenizer import Stream
+from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.tokenize.tokenizer.tokenizer import TokenStream
 
 if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
@@ -79,7 +79,7 @@ class BoundaryMethod:
 
     name: str
     needs: TokenizerRequirement = "neither"
-    stream: Stream = "removed"
+    stream: TokenStream = "removed"
     table: BoundaryEmbedding | None = None
     tuned_table: BoundaryEmbedding | None = None
     choose: Callable[[WordAlignment, float, np.random.Generator], NDArray[np.bool_]] = (
@@ -154,7 +154,7 @@ def get_boundary_method(name: str) -> BoundaryMethod:
         UserError: The name is unknown.
     """
     if name not in BOUNDARY_METHODS:
-        raise unknown_name(
+        raise make_unknown_name_error(
             "boundary", name, BOUNDARY_METHODS, listing=f"choices: {', '.join(BOUNDARY_METHODS)}"
         )
     return BOUNDARY_METHODS[name]

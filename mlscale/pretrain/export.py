@@ -14,12 +14,16 @@ from safetensors import SafetensorError
 from tokenizers import Tokenizer as Backend
 from tokenizers import processors
 
-from mlscale.core.files import to_json, writing
+from mlscale.core.files import to_json, translate_write_errors
 from mlscale.core.tokenizer_files import AS_WRITTEN_KEY, align_auto_tokenizer
-from mlscale.core.transformers_models import most_positions, quiet_transformers
+from mlscale.core.transformers_models import infer_context_length, quiet_transformers
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
-from mlscale.tokenize.tokenizer.loading import variant_of, vocabulary_of
-from mlscale.tokenize.tokenizer.saving import JSON_NAME, ROLES, files_of
+from mlscale.tokenize.tokenizer.loading import parse_variant, parse_vocabulary
+from mlscale.tokenize.tokenizer.saving import (
+    SPECIAL_TOKEN_KEYS,
+    TOKENIZER_JSON,
+    serialize_tokenizer,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,14 +34,14 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.pretrain.model.build import ModelHead
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 MODEL_DIR_NAME = "model"
 TOKENIZER_CONFIG_FILE = "tokenizer_config.json"
 
 
 def export_model(
-    model: PreTrainedModel, tokenizer: Tokenizer, stream: Stream, boundary: str, run: Run
+    model: PreTrainedModel, tokenizer: Tokenizer, stream: TokenStream, boundary: str, run: Run
 ) -> None:
     """Save a pretrained model and its tokenizer to the run's `model/` directory, if it has one.
 
@@ -77,7 +81,7 @@ def staged_directory(directory: Path) -> Iterator[Path]:
         UserError: The directory is not writable.
     """
     staging_dir = directory.with_name(f".{directory.name}.tmp")
-    with writing(directory):
+    with translate_write_errors(directory):
         shutil.rmtree(staging_dir, ignore_errors=True)  # left over from a killed process
         staging_dir.mkdir(parents=True)
         try:
@@ -128,7 +132,9 @@ def write_model(
         file.chmod((directory / "config.json").stat().st_mode)
 
 
-def write_tokenizer(tokenizer: Tokenizer, stream: Stream, directory: Path, max_tokens: int) -> None:
+def write_tokenizer(
+    tokenizer: Tokenizer, stream: TokenStream, directory: Path, max_tokens: int
+) -> None:
     """Save a tokenizer that reproduces the token IDs that the model was trained on.
 
     `model_max_length` is set to `max_tokens`, unless the tokenizer's own limit is lower.
@@ -145,19 +151,19 @@ def write_tokenizer(tokenizer: Tokenizer, stream: Stream, directory: Path, max_t
 
 def get_max_sequence_length(model: PreTrainedModel) -> int:
     """Return the model's maximum sequence length, including special tokens."""
-    return most_positions(model, model.config.to_dict())
+    return infer_context_length(model, model.config.to_dict())
 
 
-def build_tokenizer_files(tokenizer: Tokenizer, stream: Stream) -> dict[str, str]:
+def build_tokenizer_files(tokenizer: Tokenizer, stream: TokenStream) -> dict[str, str]:
     """Return the contents of the tokenizer files to export, keyed by file name."""
     if not tokenizer.facts:
         return _build_third_party_tokenizer_files(tokenizer)
-    variant = variant_of(tokenizer.facts)
-    vocabulary = vocabulary_of(json.loads(tokenizer.backend.to_str())["model"], variant)
+    variant = parse_variant(tokenizer.facts)
+    vocabulary = parse_vocabulary(json.loads(tokenizer.backend.to_str())["model"], variant)
     if stream == "removed":
         variant = dataclasses.replace(variant, spaces="removed")
-    files = files_of(variant, vocabulary, corpus=tokenizer.facts["corpus"])
-    files[JSON_NAME] = _add_special_token_template(files[JSON_NAME], tokenizer)
+    files = serialize_tokenizer(variant, vocabulary, corpus=tokenizer.facts["corpus"])
+    files[TOKENIZER_JSON] = _add_special_token_template(files[TOKENIZER_JSON], tokenizer)
     return files
 
 
@@ -171,7 +177,7 @@ def _build_third_party_tokenizer_files(tokenizer: Tokenizer) -> dict[str, str]:
     text = tokenizer.backend.to_str()  # has no special-token template
     if path is not None and path.suffix != ".model":  # a .model file is SentencePiece
         text = path.read_text("utf-8-sig")
-    if path is not None and path.name == JSON_NAME:
+    if path is not None and path.name == TOKENIZER_JSON:
         files = [
             path.with_name(name) for name in (TOKENIZER_CONFIG_FILE, "special_tokens_map.json")
         ]
@@ -185,7 +191,7 @@ def _build_third_party_tokenizer_files(tokenizer: Tokenizer) -> dict[str, str]:
     for name in reversed(config_files):
         settings |= json.loads(config_files[name])
     settings[AS_WRITTEN_KEY] = True
-    return {JSON_NAME: text, **config_files, TOKENIZER_CONFIG_FILE: to_json(settings) + "\n"}
+    return {TOKENIZER_JSON: text, **config_files, TOKENIZER_CONFIG_FILE: to_json(settings) + "\n"}
 
 
 def _get_special_tokens_map(tokenizer: Tokenizer) -> dict[str, str]:
@@ -195,7 +201,7 @@ def _get_special_tokens_map(tokenizer: Tokenizer) -> dict[str, str]:
     id_to_token = {token_id: token for token, token_id in tokenizer.vocabulary.items()}
     return {
         role: id_to_token[token_id]
-        for role, token_id in zip(ROLES, roles, strict=True)
+        for role, token_id in zip(SPECIAL_TOKEN_KEYS, roles, strict=True)
         if token_id is not None
     }
 

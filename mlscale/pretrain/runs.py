@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import resolve_number_format
+from mlscale.core.devices import resolve_dtype
 from mlscale.core.errors import UserError
 from mlscale.core.files import write_atomic
 from mlscale.core.stored_runs import list_runs
@@ -41,7 +41,7 @@ def resolve_model_path(path: Path | None, study: str, run: Run, *, hint: str) ->
 
 def resolve_run_dtype(name: str, run: Run) -> str:
     """Resolve a dtype name for the run's device. A resumed "auto" run keeps its original dtype."""
-    resolved = resolve_number_format(name, run.device)
+    resolved = resolve_dtype(name, run.device)
     if name != "auto" or run.path is None or not (run.path / DTYPE_FILE).is_file():
         return resolved
     original = (run.path / DTYPE_FILE).read_text(encoding="utf-8").strip()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import compact, counted
-from mlscale.core.safe_text import visible
+from mlscale.core.report.numbers import format_compact, format_count
+from mlscale.core.safe_text import escape_control_chars
 from mlscale.core.summary import (
     Document,
     SummaryBlock,
@@ -17,7 +17,11 @@ from mlscale.core.summary import (
     plain_table,
     short_table,
 )
-from mlscale.pretrain.finetune.report import classes_table, floors_table, scores_table
+from mlscale.pretrain.finetune.report import (
+    build_baselines_table,
+    build_classes_table,
+    build_scores_table,
+)
 from mlscale.pretrain.predict.config import MASK_SPELLINGS
 from mlscale.pretrain.study.report import build_cells_table
 
@@ -64,7 +68,7 @@ def summarize_fill(document: Document) -> Iterator[SummaryBlock]:
         document["tables"]["fillings"], key=lambda row: (row["text"], row["mask"])
     ):
         has_single_mask = sum(text.count(spelling) for spelling in MASK_SPELLINGS) == 1
-        yield visible(text) + ("" if has_single_mask else f" (mask {mask})")
+        yield escape_control_chars(text) + ("" if has_single_mask else f" (mask {mask})")
         yield _build_probability_table(
             (row["probability"], row["piece"], row["filled"]) for row in rows
         )
@@ -74,7 +78,7 @@ def _build_probability_table(rows: Iterable[tuple[float, *tuple[str, ...]]]) -> 
     """Build a table with a probability in the first column, followed by text cells."""
     table = TextTable([TextColumn(align="right", overflow="truncate")], show_header=False)
     for probability, *cells in rows:
-        table.add_row(_format_percent(probability), *map(visible, cells))
+        table.add_row(_format_percent(probability), *map(escape_control_chars, cells))
     return table
 
 
@@ -84,21 +88,21 @@ def summarize_finetune(document: Document) -> Iterator[SummaryBlock]:
     rows = [row for row in tables.get("models", ()) if row["scores"]]
     if not rows:
         return
-    yield short_table(scores_table(tables, protocol["headline"]))
+    yield short_table(build_scores_table(tables, protocol["headline"]))
     texts = protocol["texts"]
     yield (
         f"{protocol['task']}: trained on {texts['train']:,} examples, evaluated on "
-        f"{tables['measured_texts']:,}; {counted(len(rows[0]['seeds']), 'seed')}"
+        f"{tables['measured_texts']:,}; {format_count(len(rows[0]['seeds']), 'seed')}"
     )
     if tables["differences"]:
-        baselines = floors_table(tables["differences"])
+        baselines = build_baselines_table(tables["differences"])
         yield short_table(baselines)
         yield baselines.caption
         yield tables["verdict"]
     classes = [row for row in tables.get("classes", ()) if row["model"] == rows[0]["model"]]
     if 0 < len(classes) <= MAX_PRINTED_CLASSES:  # report.html has all classes and baselines
         title = f"{rows[0]['model']}, by class"
-        yield short_table(classes_table(classes), first_header=title)
+        yield short_table(build_classes_table(classes), first_header=title)
     best = protocol.get("model")  # earlier versions saved no model
     if best:
         yield (
@@ -125,7 +129,9 @@ def summarize_predict(document: Document) -> Iterator[SummaryBlock]:
                 [_format_probabilities(row["probability"])] if "probability" in row else []
             )
             texts = " / ".join(row[name] for name in ("text", "pair") if name in row)
-            table.add_row(_format_prediction(row["predicted"]), *probabilities, visible(texts))
+            table.add_row(
+                _format_prediction(row["predicted"]), *probabilities, escape_control_chars(texts)
+            )
         yield table
         if total > MAX_PRINTED_ROWS:
             yield (
@@ -135,11 +141,12 @@ def summarize_predict(document: Document) -> Iterator[SummaryBlock]:
     labels = tables["labels"]
     if labels:
         counts = ", ".join(
-            f"{visible(entry['label'])} {entry['times']:,}" for entry in labels[:MAX_PRINTED_ROWS]
+            f"{escape_control_chars(entry['label'])} {entry['times']:,}"
+            for entry in labels[:MAX_PRINTED_ROWS]
         )
         yield f"{total:,} texts: {counts}"
     if protocol["file"]:
-        yield f"wrote {total:,} predictions to {visible(protocol['file'])}"
+        yield f"wrote {total:,} predictions to {escape_control_chars(protocol['file'])}"
 
 
 def _summarize_single_prediction(row: dict[str, Any]) -> Iterator[SummaryBlock]:
@@ -163,9 +170,9 @@ def _format_prediction(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.4g}"
     if isinstance(value, str):
-        return visible(value)
+        return escape_control_chars(value)
     parts = [item if isinstance(item, str) else f"{item['label']} {item['text']}" for item in value]
-    return visible(", ".join(parts)) or "-"
+    return escape_control_chars(", ".join(parts)) or "-"
 
 
 def _format_probabilities(value: Any) -> str:
@@ -198,8 +205,8 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
         )
     epochs = "1 epoch" if protocol["epochs"] == 1 else f"{protocol['epochs']:g} epochs"
     yield (
-        f"{compact(protocol['chars'])} characters of text, {epochs}; "
-        f"{counted(protocol['seeds'], 'seed')}; 95% CIs over {ci_scope}"
+        f"{format_compact(protocol['chars'])} characters of text, {epochs}; "
+        f"{format_count(protocol['seeds'], 'seed')}; 95% CIs over {ci_scope}"
     )
 
 
@@ -209,7 +216,7 @@ def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     cells = [
         (
             row["scale"],
-            compact(row["parameters"]),
+            format_compact(row["parameters"]),
             str(row["trainings"]),
             f"{row['flops']:.1e}",
             f"{row['hours']:,.2g}",

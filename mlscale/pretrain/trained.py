@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 from transformers import AutoConfig, AutoModel, PreTrainedModel
 
-from mlscale.core.data.hub_models import hub_name, local_model
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.data.hub_models import parse_hub_model_id, resolve_model_path
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.pretrain.boundaries import BoundaryMethod, get_boundary_method
@@ -196,7 +196,7 @@ def load_encoder(
         UserError: The model was not found or cannot be loaded.
     """
     # Load the weights. Only the head's may be missing.
-    model_dir, name = find_model_dir(path, hint), hub_name(path)
+    model_dir, name = find_model_dir(path, hint), parse_hub_model_id(path)
     with _convert_load_errors(name or str(model_dir), hint), quiet_transformers():
         config: Any = AutoConfig.from_pretrained(model_dir, trust_remote_code=False)
         is_mlscale_model = hasattr(config, "mlscale_boundary")
@@ -242,7 +242,7 @@ def find_model_dir(path: Path | str, hint: str) -> Path:
     Raises:
         UserError: The path contains no model.
     """
-    root = local_model(path, weights=True)
+    root = resolve_model_path(path, weights=True)
     model_dir = root / MODEL_DIR_NAME if (root / MODEL_DIR_NAME).is_dir() else root
     is_run = (model_dir / "result.json").is_file()  # its config.json is the run config
     if is_run or not (model_dir / "config.json").is_file():
@@ -258,7 +258,7 @@ def _convert_load_errors(name: str, hint: str) -> Iterator[None]:
     except UserError:
         raise
     except Exception as error:  # weight and tokenizer loaders share no exception type
-        raise UserError(f"cannot load {name}: {one_line(error)}", hint) from error
+        raise UserError(f"cannot load {name}: {summarize_error(error)}", hint) from error
 
 
 def _load_pooler_weights(model_dir: Path, unused: Collection[str]) -> dict[str, Tensor]:

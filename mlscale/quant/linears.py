@@ -99,13 +99,13 @@ class Coverage:
 
     Args:
         linears: Linear layers in module order.
-        left_out: All other parameters with at least two dimensions.
+        excluded: All other parameters with at least two dimensions.
         heads: Names of the LM heads, including those tied to an embedding.
         task_heads: Names of the classification or regression heads. These are also in `linears`.
     """
 
     linears: tuple[Linear, ...]
-    left_out: tuple[ExcludedWeight, ...]
+    excluded: tuple[ExcludedWeight, ...]
     heads: tuple[str, ...]
     task_heads: tuple[str, ...] = ()
 
@@ -115,18 +115,18 @@ class Coverage:
         return sum(linear.num_weights for linear in self.linears)
 
     @property
-    def missed_weights(self) -> int:
+    def unsupported_weights(self) -> int:
         """Number of weights in unsupported layers, not counting embeddings and LM heads."""
         return sum(
             weight.num_weights
-            for weight in self.left_out
+            for weight in self.excluded
             if weight.why not in EMBEDDING_AND_HEAD_REASONS
         )
 
     @property
-    def share(self) -> float:
+    def covered_fraction(self) -> float:
         """Fraction of weights that are quantizable, not counting embeddings and LM heads."""
-        return self.covered_weights / max(1, self.covered_weights + self.missed_weights)
+        return self.covered_weights / max(1, self.covered_weights + self.unsupported_weights)
 
 
 EMBEDDING_AND_HEAD_REASONS = ("embedding", "output head")

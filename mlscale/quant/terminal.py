@@ -5,14 +5,14 @@ from __future__ import annotations
 import textwrap
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import counted
+from mlscale.core.report.numbers import format_count
 from mlscale.core.summary import (
     Document,
     StyledText,
     SummaryBlock,
     named_table,
 )
-from mlscale.quant.loading.words import amount, listed
+from mlscale.quant.loading.formatting import format_bytes, format_name_list
 from mlscale.quant.probe.report.identification import describe_identification
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.rows import TaskRow, VerificationTable
 
 NUM_WORST_LAYERS = 10
-NAMED = 3
+MAX_LISTED_NAMES = 3
 MODEL_METRIC_TITLES = {
     "kl": "KL, nats",
     "score_error": "score RMSE",
@@ -31,7 +31,7 @@ MODEL_METRIC_TITLES = {
 """Column title of each whole-model error metric. A model has one, depending on its output type."""
 
 
-TEXTS = {"text": "", "ids": "", "random": "RANDOM ", "sampled": "sampled "}
+TOKEN_KIND_PREFIXES = {"text": "", "ids": "", "random": "RANDOM ", "sampled": "sampled "}
 """Adjective for each kind of token input, which flags tokens that are not real text."""
 SCHEME_LABELS = {"bits by matrix": "mixed precision"}
 """Display labels for stored scheme names."""
@@ -39,16 +39,18 @@ SCHEME_LABELS = {"bits by matrix": "mixed precision"}
 
 def _wrap(text: str) -> str:
     """Wrap a line at the terminal width, indenting its continuation lines."""
-    return textwrap.fill(text, WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    return textwrap.fill(text, TERMINAL_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
 
 
 def describe_examples(kind: str, num_tokens: int, num_examples: int) -> str:
     """Describe the amount of evaluation data, e.g. "2,048 tokens". Synthetic data is flagged."""
-    if kind in TEXTS:
-        return f"{num_tokens:,} {TEXTS[kind]}tokens"
+    if kind in TOKEN_KIND_PREFIXES:
+        return f"{num_tokens:,} {TOKEN_KIND_PREFIXES[kind]}tokens"
     noun = kind.removesuffix("s")
     return (
-        counted(num_examples, "TONE", "TONES") if kind == "tones" else counted(num_examples, noun)
+        format_count(num_examples, "TONE", "TONES")
+        if kind == "tones"
+        else format_count(num_examples, noun)
     )
 
 
@@ -66,14 +68,14 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
     scheme = SCHEME_LABELS.get(protocol["scheme"], protocol["scheme"])
     yield (
-        f"{protocol['model']}, {scheme}: {amount(after)} "
-        f"({after / before:.0%} of {amount(before)} in float32)"
+        f"{protocol['model']}, {scheme}: {format_bytes(after)} "
+        f"({after / before:.0%} of {format_bytes(before)} in float32)"
     )
     yield from summarize_identification(protocol)
     unquantized = [*tables["kept"], *tables["heads"]]
-    yield f"{counted(len(tables['layers']), 'linear layer')} quantized"
+    yield f"{format_count(len(tables['layers']), 'linear layer')} quantized"
     if unquantized:
-        yield _wrap(f"kept in 16 bits: {listed(unquantized, NAMED)}")
+        yield _wrap(f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}")
     yield from _summarize_output_error(document)
     if tables.get("task"):
         yield _wrap(_describe_task(tables["task"]))
@@ -103,7 +105,7 @@ LOAD_INSTRUCTIONS = {
     "mlscale.quant.load_quantized() or from_pretrained() (requires compressed-tensors)",
     "gguf": "saved to model/model.gguf in the run directory, for llama.cpp and compatible runtimes",
 }
-WIDTH = 80
+TERMINAL_WIDTH = 80
 
 
 def _summarize_export(
@@ -144,7 +146,7 @@ def _describe_task(task: TaskRow) -> str:
         low, high = (f"{100 * bound:+.2g}" for bound in task["ci95"])
         change += f", 95% CI {low} to {high}"
     return (
-        f"task {task['measured']} on {counted(task['texts'], 'example')}: "
+        f"task {task['measured']} on {format_count(task['texts'], 'example')}: "
         f"{format_value(task['before'])} before, {format_value(task['after'])} after ({change})"
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.safe_text import visible
+from mlscale.core.safe_text import escape_control_chars
 from mlscale.core.summary import (
     Document,
     SummaryBlock,
@@ -61,11 +61,11 @@ def summarize_encode(document: Document) -> Iterator[SummaryBlock]:
         return
     bytes_per_token = metrics["text_bytes"]["value"] / max(metrics["tokens"]["value"], 1)
     yield (
-        f"{visible(protocol['tokenizer']['name'])}, spaces {protocol['spaces']}, "
+        f"{escape_control_chars(protocol['tokenizer']['name'])}, spaces {protocol['spaces']}, "
         f"{bytes_per_token:.2f} bytes per token"
     )
     yield metrics_table(metrics, "{:,}".format)
-    yield f"token IDs: {visible(document['tables']['files'][0])}"
+    yield f"token IDs: {escape_control_chars(document['tables']['files'][0])}"
 
 
 def summarize_export(document: Document) -> Iterator[SummaryBlock]:
@@ -92,7 +92,7 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
         scores = [row["labelled"][texts] for row in rows]
         yield (
             f"\nnaive Bayes macro-F1 on {scores[0]['macro_f1']['n']:,} texts "
-            f"of {visible(texts)} (%)"
+            f"of {escape_control_chars(texts)} (%)"
         )
         rates, changes = (
             [{"f1": score[name]} for score in scores] for name in ("macro_f1", "to_first")
@@ -174,5 +174,8 @@ def _summarize_finding(finding: FindingRow) -> Iterator[SummaryBlock]:
     table = TextTable([TextColumn(), TextColumn()], show_header=False)
     for key, sentence in finding["sentences"].items():
         label = FINDING_LABELS.get(key, key)
-        table.add_row(f" {label}", visible(sentence.replace("\N{NO-BREAK SPACE}", " "), keep="\n"))
+        table.add_row(
+            f" {label}",
+            escape_control_chars(sentence.replace("\N{NO-BREAK SPACE}", " "), keep="\n"),
+        )
     yield table

@@ -4,11 +4,11 @@ import pytest
 
 from mlscale.cli import main
 from mlscale.core import health
-from mlscale.core.health import Check
+from mlscale.core.health import HealthCheck
 
-GOOD = Check("torch", "ok", "2.13.0 [cpu]")
-ABSENT = Check("extra ray", "absent", "many machines", "pip install 'mlscale[ray]'")
-BROKEN = Check("numpy", "broken", "not installed", "pip install numpy")
+GOOD = HealthCheck("torch", "ok", "2.13.0 [cpu]")
+ABSENT = HealthCheck("extra ray", "absent", "many machines", "pip install 'mlscale[ray]'")
+BROKEN = HealthCheck("numpy", "broken", "not installed", "pip install numpy")
 
 
 @pytest.mark.parametrize(
@@ -44,11 +44,11 @@ BROKEN = Check("numpy", "broken", "not installed", "pip install numpy")
 def test_doctor_prints_checks_and_fails_if_broken(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-    checks: list[Check],
+    checks: list[HealthCheck],
     code: int,
     expected_lines: list[str],
 ) -> None:
-    monkeypatch.setattr(health, "check_all", lambda _: checks)
+    monkeypatch.setattr(health, "run_health_checks", lambda _: checks)
     assert main.run_command(["doctor"]) == code
     out, err = capsys.readouterr()
     assert [" ".join(line.split()) for line in out.splitlines()] == expected_lines

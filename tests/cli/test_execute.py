@@ -13,7 +13,7 @@ import pytest
 from mlscale.cli import main
 from mlscale.cli.execute import run_and_print
 from mlscale.commands.base import Command, Invocation
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.errors import Interrupted, UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.runs import Run
@@ -29,9 +29,9 @@ def run_study(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., 
     """Return a function that runs `work` as a CLI command and returns the exit code."""
     module = types.SimpleNamespace(summarize=lambda document: ["summary"])
     command = Command(
-        name=STUDY, summary="", config_type=Seeded, run="fake:run", summarize="fake:summarize"
+        name=STUDY, summary="", config_type=SeededConfig, run="fake:run", summarize="fake:summarize"
     )
-    invocation = Invocation(command=command, config=Seeded(), out=Path("run"))
+    invocation = Invocation(command=command, config=SeededConfig(), out=Path("run"))
     monkeypatch.setitem(sys.modules, "fake", module)
     monkeypatch.chdir(tmp_path)
 

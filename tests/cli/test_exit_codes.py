@@ -160,7 +160,7 @@ from pathlib import Path
 from mlscale.cli import main
 from mlscale.commands import runs
 from mlscale.commands.base import Command
-from mlscale.core.config import Seeded, opt
+from mlscale.core.config import SeededConfig, opt
 from mlscale.core.results import Result
 
 @dataclass(frozen=True, slots=True, kw_only=True)

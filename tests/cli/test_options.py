@@ -16,7 +16,7 @@ from mlscale.cli import execute, main
 from mlscale.cli.groups import add_command
 from mlscale.commands.base import Command
 from mlscale.commands.resolution import parse_count
-from mlscale.core.config import Seeded, check_fields, opt, to_dict
+from mlscale.core.config import SeededConfig, opt, to_dict, validate_fields
 from mlscale.core.files import to_json
 
 
@@ -31,14 +31,14 @@ class Optim:
     batch: int = opt(8, help="Batch size.", ge=1, cli_name="batch-size")
 
     def __post_init__(self) -> None:
-        check_fields(self)
+        validate_fields(self)
 
 
 DETECTED_VALUES: dict[str, int] = {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Config(Seeded):
+class Config(SeededConfig):
     file: Path = opt(help="A table.", argument=True)
     name: str = opt(help="Who.")
     num_steps: int = opt(10, help="Steps.", ge=1)
@@ -47,7 +47,7 @@ class Config(Seeded):
     fast: bool = opt(False, help="Hurry.")
     kind: Literal["saber", "nature"] = opt("saber", help="A kind.")
     power: Literal[1, 2] = opt(1, help="A power.")
-    num_ranks: int = opt(1, help="Ranks.", found=lambda: DETECTED_VALUES.get("num_ranks"))
+    num_ranks: int = opt(1, help="Ranks.", detect=lambda: DETECTED_VALUES.get("num_ranks"))
     widths: tuple[int, ...] = opt((8, 16), help="Widths.", ge=1)
     names: tuple[str, ...] | None = opt(None, help="Names.")
     where: Path = opt(Path("here"), help="A path.")
@@ -357,7 +357,7 @@ def test_tuple_argument_accepts_multiple_values(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     @dataclass(frozen=True, slots=True, kw_only=True)
-    class Many(Seeded):
+    class Many(SeededConfig):
         counts: tuple[int, ...] = opt(help="Counts.", argument=True, ge=1)
 
     calls = install_command(monkeypatch, Many)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from mlscale.cli import main
-from mlscale.core.report.training import write_training_page
+from mlscale.core.report.training import write_training_report
 from mlscale.core.results import Metric, Result
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.dqn.config import TrainConfig
@@ -73,10 +73,10 @@ def test_runs_compare_rejects_single_run_and_unknown_axis(tmp_path: Path, capsys
 
 def test_training_report_suggests_resume_or_next_commands(tmp_path: Path) -> None:
     run = create_training_run(tmp_path / "my run", 0, 1.0, 2.0)
-    write_training_page(run, Result(study="rl.train", status="interrupted"))
+    write_training_report(run, Result(study="rl.train", status="interrupted"))
     page = (tmp_path / "my run" / "report.html").read_text()
     assert "mlscale runs resume" in page
-    write_training_page(run, Result(study="rl.train"), next_commands=("mlscale rl eval RUN",))
+    write_training_report(run, Result(study="rl.train"), next_commands=("mlscale rl eval RUN",))
     page = (tmp_path / "my run" / "report.html").read_text()
     assert "mlscale runs resume" not in page
     assert "mlscale rl eval &#39;" in page  # the path has a space

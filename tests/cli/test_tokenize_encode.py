@@ -12,10 +12,10 @@ import pytest
 
 from mlscale.cli import main
 from mlscale.tokenize.encoding.reader import open_ids
-from mlscale.tokenize.tokenizer.saving import files_of
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,11 +29,11 @@ TEXT = "the cat sat on the unkind cat\nkindness is unkind\n\na cat sits, kindly\
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change to a directory with a text and a tokenizer trained on it."""
     monkeypatch.chdir(tmp_path)
-    words = Words()
+    words = WordCounts()
     words.add(TEXT)
-    variant = Variant(model="bpe", spaces="removed")
+    variant = TokenizerVariant(model="bpe", spaces="removed")
     (tmp_path / "bpe").mkdir()
-    for name, content in files_of(variant, train_vocabulary(variant, words, 45)).items():
+    for name, content in serialize_tokenizer(variant, train_vocabulary(variant, words, 45)).items():
         (tmp_path / "bpe" / name).write_text(content, encoding="utf-8")
     (tmp_path / "text.txt").write_text(TEXT, encoding="utf-8")
     return tmp_path

@@ -11,10 +11,10 @@ import jsonschema
 import pytest
 
 from mlscale.cli import main
-from mlscale.tokenize.tokenizer.saving import files_of
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,12 +29,14 @@ GOLD = "word\tparts\nunkind\tun|kind\nkindness\tkind|ness\nkindly\tkind|ly\ncat\
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change to a directory with a text, two tokenizers, gold segmentations and labels."""
     monkeypatch.chdir(tmp_path)
-    words = Words()
+    words = WordCounts()
     words.add(TEXT)
     for spaces in ("default", "prime"):
-        variant = Variant(model="bpe", spaces=spaces)
+        variant = TokenizerVariant(model="bpe", spaces=spaces)
         (tmp_path / f"bpe-{spaces}").mkdir()
-        for name, content in files_of(variant, train_vocabulary(variant, words, 45)).items():
+        for name, content in serialize_tokenizer(
+            variant, train_vocabulary(variant, words, 45)
+        ).items():
             (tmp_path / f"bpe-{spaces}" / name).write_text(content, encoding="utf-8")
     (tmp_path / "text.txt").write_text(TEXT, encoding="utf-8")
     (tmp_path / "gold.tsv").write_text(GOLD, encoding="utf-8")

@@ -12,7 +12,7 @@ from mlscale.core import torchrun
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
-from mlscale.core.torchrun import ToldElsewhereError
+from mlscale.core.torchrun import AlreadyReportedError
 
 Capture = pytest.CaptureFixture[str]
 
@@ -23,7 +23,7 @@ def rank_1(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, str(value))
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
-    monkeypatch.setattr(main, "LEADS_FIRST_S", 0.0)
+    monkeypatch.setattr(main, "NONZERO_RANK_ERROR_DELAY_S", 0.0)
     monkeypatch.setattr(signal, "signal", lambda number, handler: None)
     monkeypatch.chdir(tmp_path)
 
@@ -72,7 +72,7 @@ def test_worker_rank_omits_error_reported_by_another_rank(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     def run(config: Any, run: Run) -> Result:
-        raise ToldElsewhereError("it lost rank 0")
+        raise AlreadyReportedError("it lost rank 0")
 
     assert train(monkeypatch, run) == 1
     assert tuple(capsys.readouterr()) == ("", "")
@@ -83,4 +83,4 @@ def test_rank_0_and_non_distributed_commands_are_not_workers(
 ) -> None:
     assert not get_command("atari.games").distributed
     monkeypatch.setenv("RANK", "0")
-    assert torchrun.follows() == 0
+    assert torchrun.get_torchrun_rank() == 0

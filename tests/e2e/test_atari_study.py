@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.metrics_log import read_records
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
@@ -52,7 +52,7 @@ def test_study_resumes_to_uninterrupted_result(
     stopped = tmp_path / "stopped"
     process = start_mlscale(*STUDY_ARGS, "--out", "stopped", cwd=tmp_path)
     # The second training run starts once the first has finished.
-    wait_until(lambda: checkpoint_steps(stopped / "breakout-s1" / "checkpoints"), process)
+    wait_until(lambda: list_checkpoint_steps(stopped / "breakout-s1" / "checkpoints"), process)
     process.send_signal(signal_number)
     process.communicate(timeout=TIMEOUT_S)
     resumed = run_mlscale("runs", "resume", "stopped", cwd=tmp_path)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.metrics_log import read_records
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
@@ -39,7 +39,7 @@ def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_killed_run_resumes_to_same_weights(uninterrupted_dir: Path, tmp_path: Path) -> None:
     process = start_mlscale(*TRAIN_ARGS, "--out", "killed", cwd=tmp_path)
-    wait_until(lambda: checkpoint_steps(tmp_path / "killed" / "checkpoints"), process)
+    wait_until(lambda: list_checkpoint_steps(tmp_path / "killed" / "checkpoints"), process)
     process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
     resumed = run_mlscale("runs", "resume", "killed", cwd=tmp_path)

@@ -10,7 +10,7 @@ from runner import run_python
 
 from mlscale.core.metrics_log import read_records
 from mlscale.rl.atari.config import EvalConfig
-from mlscale.rl.atari.play.jobs import make_jobs, play_job
+from mlscale.rl.atari.play.jobs import make_eval_jobs, run_eval_job
 from mlscale.rl.dqn.atari import shipped
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
@@ -53,8 +53,8 @@ def test_bundled_weights_reproduce_their_evaluation_episodes(
         "mlscale atari eval --agent dqn --games pong --episodes 2"
     )
     monkeypatch.setattr(shipped, "DQN", shipped.make_bundled_agent_entry("dqn", workspace / "W"))
-    (job,) = make_jobs(EvalConfig(agent="dqn", episodes=2), ["pong"])
-    played = [event for event in play_job(job.payload, []) if isinstance(event, dict)]
+    (job,) = make_eval_jobs(EvalConfig(agent="dqn", episodes=2), ["pong"])
+    played = [event for event in run_eval_job(job.payload, []) if isinstance(event, dict)]
     assert get_sorted_scores(played) == get_sorted_scores(
         read_records(workspace / "E" / "metrics.jsonl")
     )

@@ -22,10 +22,10 @@ from runner import TIMEOUT_S, child_pids, run_mlscale, start_mlscale, wait_until
 from safetensors.torch import load_file
 
 from mlscale.cli import main
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.metrics_log import read_records
 from mlscale.core.runs import Run
-from mlscale.core.tasks.base import evaluate
+from mlscale.core.tasks.base import evaluate_models
 from mlscale.core.tasks.registry import make_task
 from mlscale.decentral.exchange.flat import ParameterLayout
 from mlscale.decentral.training import run as train
@@ -188,11 +188,14 @@ def test_train_writes_result_metrics_model_and_last_two_checkpoints(reference_ru
         model.load_state_dict(load_file(directory / "model.safetensors"))
         model.eval()
         with torch.no_grad():
-            losses, accuracies = evaluate(task, task.test, lambda x, net=model: iter([net(x)]), 1)
+            losses, accuracies = evaluate_models(
+                task, task.test, lambda x, net=model: iter([net(x)]), 1
+            )
         assert accuracies[0] == records[-1]["accuracy"] > 0.5
         assert losses[0] == pytest.approx(records[-1]["test_loss"])
     saved_epochs = [
-        checkpoint_steps(reference_runs / "processes" / "checkpoints" / f"rank-{n}") for n in (0, 1)
+        list_checkpoint_steps(reference_runs / "processes" / "checkpoints" / f"rank-{n}")
+        for n in (0, 1)
     ]
     assert saved_epochs == [[EPOCHS - 1, EPOCHS]] * 2
 
@@ -230,7 +233,7 @@ def test_lost_rank_stops_training_with_one_error_line(
     assert "Traceback" not in stderr
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
     for rank in range(4):
-        assert done in checkpoint_steps(tmp_path / "run" / "checkpoints" / f"rank-{rank}")
+        assert done in list_checkpoint_steps(tmp_path / "run" / "checkpoints" / f"rank-{rank}")
 
 
 def test_survivors_reach_consensus_after_rank_is_killed(tmp_path: Path) -> None:
@@ -316,7 +319,7 @@ def test_checkpoints_survive_divergence(tmp_path: Path, monkeypatch: pytest.Monk
         train.run(config, run_)
     assert raised.value.partial is not None
     assert raised.value.partial.status == "failed"
-    assert len(checkpoint_steps(tmp_path / "run" / "checkpoints")) == 2
+    assert len(list_checkpoint_steps(tmp_path / "run" / "checkpoints")) == 2
 
 
 def test_rank_startup_failure_gives_one_error_line(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from mlscale.core.engine.jobs import Failed, Job, Recorded
+from mlscale.core.engine.jobs import Job, JobFailed, JobRecorded
 from mlscale.core.engine.local import LocalEngine
 
 if TYPE_CHECKING:
@@ -105,9 +105,9 @@ def run_ranks(
     failures = []
     with contextlib.closing(engine.run(f"exchange_works:{work}", jobs, {})) as events:
         for event in events:
-            if isinstance(event, Recorded):
+            if isinstance(event, JobRecorded):
                 records[int(event.job.key)].append(dict(event.record))
-            elif isinstance(event, Failed):
+            elif isinstance(event, JobFailed):
                 failures.append(f"{event.job.key}: {event.error}")
     return records, failures
 

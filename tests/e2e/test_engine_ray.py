@@ -21,12 +21,19 @@ from pathlib import Path
 import pytest
 
 import mlscale
-from mlscale.core.engine.jobs import Failed, Finished, Job, Lost, Progressed, Recorded
-from mlscale.core.engine.make import make_engine
+from mlscale.core.engine.factory import make_engine
+from mlscale.core.engine.jobs import (
+    Job,
+    JobFailed,
+    JobFinished,
+    JobProgressed,
+    JobRecorded,
+    WorkerLost,
+)
 from mlscale.core.engine.ray_isolation import isolate_ray
 from mlscale.core.engine.ray_worker import create_driver_context
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.inputs import recording, track_input
+from mlscale.core.inputs import record_inputs, track_input
 
 pytestmark = [
     pytest.mark.slow,
@@ -176,13 +183,13 @@ def acknowledge(events, folder):
     seen = []
     for event in events:
         seen.append(event)
-        if isinstance(event, Recorded) and event.job.key == "job0":
+        if isinstance(event, JobRecorded) and event.job.key == "job0":
             (folder / str(event.record["i"])).touch()
     return seen
 
 
 def get_record_indices(events, key="job0"):
-    return [e.record["i"] for e in events if isinstance(e, Recorded) and e.job.key == key]
+    return [e.record["i"] for e in events if isinstance(e, JobRecorded) and e.job.key == key]
 
 
 def get_event_types(events, key="job0"):
@@ -211,8 +218,8 @@ class TestSharedCluster:
             run_jobs("count", *({"num": n} for n in (200, 0, 3)), finished={"job2": [{}]})
         )
         assert get_record_indices(events) == list(range(200))
-        assert get_event_types(events) == [Recorded] * 200 + [Finished]
-        assert get_event_types(events, "job1") == [Finished]
+        assert get_event_types(events) == [JobRecorded] * 200 + [JobFinished]
+        assert get_event_types(events, "job1") == [JobFinished]
         assert get_record_indices(events, "job2") == [1, 2]
 
     def test_ray_engine_reports_user_errors_and_unexpected_errors(self):
@@ -220,10 +227,10 @@ class TestSharedCluster:
         assert (
             get_event_types(events)
             == get_event_types(events, "job1")
-            == [Progressed, Recorded, Failed]
+            == [JobProgressed, JobRecorded, JobFailed]
         )
-        assert {e.record["omp"] for e in events if isinstance(e, Recorded)} == {"2"}
-        user, bug = sorted((e for e in events if isinstance(e, Failed)), key=lambda e: e.job.key)
+        assert {e.record["omp"] for e in events if isinstance(e, JobRecorded)} == {"2"}
+        user, bug = sorted((e for e in events if isinstance(e, JobFailed)), key=lambda e: e.job.key)
         assert type(user.error) is UserError
         assert (user.error.message, user.error.hint) == ("bad input", "give good input")
         assert user.traceback == ""
@@ -234,16 +241,16 @@ class TestSharedCluster:
         payload = {"num": 4, "lives": 2, "received": str(tmp_path)}
         events = acknowledge(run_jobs("count", payload, {"num": 2}), tmp_path)
         assert get_event_types(events) == [
-            Recorded,
-            Lost,
-            Recorded,
-            Lost,
-            Recorded,
-            Recorded,
-            Finished,
+            JobRecorded,
+            WorkerLost,
+            JobRecorded,
+            WorkerLost,
+            JobRecorded,
+            JobRecorded,
+            JobFinished,
         ]
         assert get_record_indices(events) == [0, 1, 2, 3]
-        lost = [e for e in events if isinstance(e, Lost)]
+        lost = [e for e in events if isinstance(e, WorkerLost)]
         assert [(e.attempt, e.reason) for e in lost] == [
             (1, "was lost: WorkerCrashedError"),
             (2, "was lost: WorkerCrashedError"),
@@ -253,18 +260,18 @@ class TestSharedCluster:
     def test_ray_engine_fails_job_after_max_attempts(self, tmp_path):
         payload = {"num": 9, "lives": 9, "received": str(tmp_path)}
         events = acknowledge(run_jobs("count", payload, {"num": 1}, max_attempts=2), tmp_path)
-        assert get_event_types(events) == [Recorded, Lost, Recorded, Failed]
-        (failed,) = (e for e in events if isinstance(e, Failed))
+        assert get_event_types(events) == [JobRecorded, WorkerLost, JobRecorded, JobFailed]
+        (failed,) = (e for e in events if isinstance(e, JobFailed))
         assert type(failed.error) is WorkFailed
         assert "worker died 2 times" in failed.error.message
-        assert get_event_types(events, "job1") == [Recorded, Finished]
+        assert get_event_types(events, "job1") == [JobRecorded, JobFinished]
 
     def test_engine_kills_silent_jobs_and_frees_their_cores(self, tmp_path):
         payloads = [{"where": where, "pids": str(tmp_path)} for where in ("sleep", "c") * 2]
         events = list(run_jobs("hang", *payloads, silence_limit_s=SILENCE_LIMIT_S, num_workers=2))
         for key in ("job0", "job1", "job2", "job3"):
-            assert get_event_types(events, key) == [Recorded, Failed]
-        assert {e.error.message for e in events if isinstance(e, Failed)} == {
+            assert get_event_types(events, key) == [JobRecorded, JobFailed]
+        assert {e.error.message for e in events if isinstance(e, JobFailed)} == {
             "the job sent no heartbeat for 3 s"
         }
         wait_until(lambda: not any(is_running(int(file.name)) for file in tmp_path.glob("*")))
@@ -286,7 +293,9 @@ class TestSharedCluster:
         events = list(
             run_jobs("beat", *payloads, threads_per_worker=2, silence_limit_s=SILENCE_LIMIT_S)
         )
-        assert get_event_types(events) == get_event_types(events, "job1") == [Recorded, Finished]
+        assert (
+            get_event_types(events) == get_event_types(events, "job1") == [JobRecorded, JobFinished]
+        )
 
     def test_ray_engine_fails_job_with_unimportable_work_function(self):
         (event,) = run_jobs("nothing", {})
@@ -324,7 +333,7 @@ class TestSharedCluster:
     def test_worker_with_a_different_input_fails(self, tmp_path):
         file = tmp_path / "data.txt"
         file.write_text("on the driver")
-        with recording():
+        with record_inputs():
             track_input(file)
             file.write_text("on the worker's machine")
             (failed,) = run_jobs("read_file", {"file": str(file)})
@@ -348,7 +357,7 @@ class TestSharedCluster:
         for event in events:
             seen.append(event)
             (tmp_path / "go").touch()
-        assert get_event_types(seen) == [Recorded, Lost, Recorded, Finished]
+        assert get_event_types(seen) == [JobRecorded, WorkerLost, JobRecorded, JobFinished]
         assert seen[2].record == {"end": True}
 
 
@@ -372,7 +381,7 @@ from ray._private.accelerators import TPUAcceleratorManager
 from ray._private.runtime_env import uv_runtime_env_hook
 
 from mlscale.core.engine.jobs import Job
-from mlscale.core.engine.make import make_engine
+from mlscale.core.engine.factory import make_engine
 
 # Pretend to be on a TPU host and under `uv run`, where Ray has more reasons to use the network.
 TPUAcceleratorManager.get_current_node_num_accelerators = staticmethod(lambda: 4)
@@ -440,7 +449,7 @@ def test_local_ray_instance_uses_only_loopback(guard_log, monkeypatch, tmp_path)
         monkeypatch.delenv(name)
     with start_driver("inspect_worker", {"probe": GUARD_PROBE}, tmp_path) as process:
         output, errors = process.communicate(timeout=300)
-    assert output.split() == [Recorded.__name__, Finished.__name__], errors
+    assert output.split() == [JobRecorded.__name__, JobFinished.__name__], errors
     report = json.loads((tmp_path / "report.json").read_text())
     events = read_guard_log(guard_log)
 
@@ -480,7 +489,7 @@ def test_ray_engine_writes_nothing_to_stdout(tmp_path):
     ) as process:
         output, errors = process.communicate(timeout=300)
     assert output.split() == [
-        cls.__name__ for cls in (Recorded, Lost, Recorded, Recorded, Finished)
+        cls.__name__ for cls in (JobRecorded, WorkerLost, JobRecorded, JobRecorded, JobFinished)
     ]
     assert "Traceback" not in errors
 

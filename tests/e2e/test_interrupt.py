@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.metrics_log import read_records
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
@@ -42,7 +42,7 @@ def test_training_resumes_at_interrupted_step(
 ) -> None:
     stopped = tmp_path / "stopped"
     stderr = interrupt_after(3, number, stopped, *TRAIN, *NO_PERIODIC_CHECKPOINTS)
-    (step,) = checkpoint_steps(stopped / "checkpoints")
+    (step,) = list_checkpoint_steps(stopped / "checkpoints")
     assert f"note: interrupted at step {step:,}: saving a checkpoint" in stderr
     assert re.search(r"hint: resume with: mlscale runs resume \S+stopped", stderr)
     assert json.loads((stopped / "result.json").read_text())["status"] == "interrupted"

@@ -12,8 +12,8 @@ import torch
 from runner import TIMEOUT_S, run_python, start_python, wait_until
 from safetensors.torch import load_file
 
-from mlscale.core.checkpoints import checkpoint_steps
-from mlscale.core.data.texts import docstrings
+from mlscale.core.checkpoints import list_checkpoint_steps
+from mlscale.core.data.texts import extract_docstrings
 from mlscale.core.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
@@ -39,7 +39,7 @@ def read_untimed_records(run_dir: Path) -> list[dict[str, Any]]:
 
 
 def get_last_checkpoint_step(folder: Path) -> int:
-    return max(checkpoint_steps(folder / "checkpoints"), default=0)
+    return max(list_checkpoint_steps(folder / "checkpoints"), default=0)
 
 
 def load_weights(folder: Path) -> dict[str, torch.Tensor]:
@@ -73,7 +73,7 @@ DISTRIBUTED_TEST_ARGS = [*PRETRAIN_ARGS, "--boundary", "binary", "--epochs", "2"
 
 
 def write_corpus(path: Path) -> str:
-    path.write_text("\n".join(docstrings(Path(_pydecimal.__file__).read_text())))
+    path.write_text("\n".join(extract_docstrings(Path(_pydecimal.__file__).read_text())))
     return str(path)
 
 
@@ -104,7 +104,7 @@ def test_pretrain_with_two_ranks_matches_single_process_after_resume(
     os.killpg(process.pid, signal.SIGINT)
     _, stderr = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode, stderr
-    assert checkpoint_steps(tmp_path / "two" / "checkpoints"), stderr
+    assert list_checkpoint_steps(tmp_path / "two" / "checkpoints"), stderr
     corpus.unlink()  # resuming must use the run's tokenized corpus
     resumed = run_python(*launched)
     assert resumed.returncode == 0, resumed.stderr

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.runs import open_run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.config import tiny_preset
@@ -210,7 +210,7 @@ def test_stopped_qd_run_resumes_to_uninterrupted_archive(
 ) -> None:
     (tmp_path / "often.json").write_text(FREQUENT_CHECKPOINTS)
     process = start_mlscale("qd", "run", *RESUMABLE, "--out", "stopped", cwd=tmp_path)
-    wait_until(lambda: checkpoint_steps(tmp_path / "stopped" / "checkpoints"), process)
+    wait_until(lambda: list_checkpoint_steps(tmp_path / "stopped" / "checkpoints"), process)
     process.send_signal(number)
     process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == code

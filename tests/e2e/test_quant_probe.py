@@ -28,9 +28,9 @@ from runner import run_mlscale, start_mlscale, wait_until
 from mlscale.core.metrics_log import read_records
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.sequences import load_sequences
-from mlscale.quant.loading.checkpoint import vocabulary_size
+from mlscale.quant.loading.checkpoint import get_vocab_size
 from mlscale.quant.loading.load import load_checkpoint
-from mlscale.quant.probe.results import ranked
+from mlscale.quant.probe.results import rank_layers
 
 pytestmark = pytest.mark.slow
 
@@ -232,7 +232,7 @@ def test_probe_finds_injected_outliers_that_llm_int8_and_smoothquant_fix(smollm2
     sequences = load_sequences(
         "",
         tokenizer=checkpoint.tokenizer,
-        vocabulary=vocabulary_size(checkpoint),
+        vocabulary=get_vocab_size(checkpoint),
         length=128,
         num_sequences=2,
     )
@@ -242,9 +242,9 @@ def test_probe_finds_injected_outliers_that_llm_int8_and_smoothquant_fix(smollm2
     sites = {(3, "input_layernorm"), (12, "post_attention_layernorm"), (25, "input_layernorm")}
     injected = {name for site in sites for name in inject_outliers(model, *site)}
     prober = Prober(model, sequences)
-    outputs, _ = prober.measure(prober.calibrate(), schemes=("w8a8",), whole=())
+    outputs, _ = prober.measure(prober.calibrate(), schemes=("w8a8",), end_to_end=())
     # Among the 210 layers, some with natural outliers rank as high as the injected ones.
-    assert injected <= set(ranked(prober.predict())[:25])
+    assert injected <= set(rank_layers(prober.predict())[:25])
     assert max(outputs.by_name[name].db()["w8a8"] for name in injected) < 20
     for number in range(len(model.model.layers)):
         for norm in LAYERS_BY_NORM:
@@ -255,7 +255,7 @@ def test_probe_finds_injected_outliers_that_llm_int8_and_smoothquant_fix(smollm2
     torch.testing.assert_close(logits, reference, rtol=1e-2, atol=1e-2)
     whole = ("w8a8", "llm-int8", "smoothquant")
     prober = Prober(model, sequences)
-    _, compared = prober.measure(prober.calibrate(), schemes=(), whole=whole)
+    _, compared = prober.measure(prober.calibrate(), schemes=(), end_to_end=whole)
     change = {
         name: comparison.row()["perplexity_change"]["value"]
         for name, comparison in compared.items()

@@ -10,7 +10,7 @@ import jsonschema
 import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
@@ -70,7 +70,7 @@ def test_killed_recipe_sweep_resumes_to_same_result(tmp_path: Path) -> None:
     process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
     job_dirs = [path for path in (folder / "unfinished").iterdir() if path.name != "tokens"]
-    assert [bool(checkpoint_steps(path)) for path in job_dirs] == [True]
+    assert [bool(list_checkpoint_steps(path)) for path in job_dirs] == [True]
     resumed = run_json("runs", "resume", "killed", cwd=tmp_path)
     uninterrupted = run_json(*arguments, "--out", "whole", cwd=tmp_path)
     assert resumed["tables"] == uninterrupted["tables"]

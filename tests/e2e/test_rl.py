@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
@@ -49,7 +49,7 @@ def test_stopped_training_resumes_to_uninterrupted_result(
 ) -> None:
     stopped = tmp_path / "stopped"
     process = start_mlscale(*TRAIN_ARGS, "--out", "stopped", cwd=tmp_path)
-    wait_until(lambda: checkpoint_steps(stopped / "checkpoints"), process)
+    wait_until(lambda: list_checkpoint_steps(stopped / "checkpoints"), process)
     process.send_signal(signal_number)
     _, stderr = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == code
@@ -73,7 +73,7 @@ def test_rl_train_divergence_fails_and_keeps_checkpoint(tmp_path: Path) -> None:
     assert done.returncode == 1
     assert "training diverged: the loss became" in done.stderr
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
-    assert checkpoint_steps(tmp_path / "run" / "checkpoints") == [50]
+    assert list_checkpoint_steps(tmp_path / "run" / "checkpoints") == [50]
 
 
 def test_rl_train_unknown_environment_exits_with_suggestion(tmp_path: Path) -> None:

@@ -10,14 +10,14 @@ import pytest
 from runner import run_python
 
 from mlscale.core.metrics_log import read_records
-from mlscale.tokenize.encoding.choose import coder_for
-from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.reader import open_ids
-from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.tokenizer.saving import files_of
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.encoding.selection import make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
+from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
+from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 pytestmark = pytest.mark.slow
 
@@ -48,11 +48,13 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     sources = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))
     text = "\n\n".join(source.read_text(encoding="utf-8") for source in sources)[:1_500_000]
     (folder / "text.txt").write_text(text, encoding="utf-8")
-    words = Words()
+    words = WordCounts()
     words.add(text[:300_000])
-    variant = Variant(model="bpe", spaces="prime")
+    variant = TokenizerVariant(model="bpe", spaces="prime")
     (folder / "bpe").mkdir()
-    for name, content in files_of(variant, train_vocabulary(variant, words, 1_000)).items():
+    for name, content in serialize_tokenizer(
+        variant, train_vocabulary(variant, words, 1_000)
+    ).items():
         (folder / "bpe" / name).write_text(content, encoding="utf-8")
     (folder / "small.json").write_text('{"stretch_mb": 0.2}', encoding="utf-8")
     return folder
@@ -105,15 +107,15 @@ def test_bulk_encoder_matches_tokenizer_on_real_text(
     text = (folder / "text.txt").read_text(encoding="utf-8")
     lines = [line for line in text.split("\n") if line][::10][:2000]
     assert len(lines) == 2000
-    words = Words()
+    words = WordCounts()
     words.add("\n".join(lines))
-    data = b"".join(START + line.encode() for line in lines)
+    data = b"".join(TEXT_START_BYTE + line.encode() for line in lines)
     for spaces in ("default", "prime", "removed"):
-        variant = Variant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
-        tokenizer = tokenizer_from(variant, train_vocabulary(variant, words, 1_500))
+        variant = TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
+        tokenizer = build_tokenizer(variant, train_vocabulary(variant, words, 1_500))
         for stream in ("kept", "removed"):
             whole = tokenizer.encode_batch(lines, stream=stream)
-            coded = coder_for(tokenizer, stream).code(data)
+            coded = make_bulk_encoder(tokenizer, stream).code(data)
             assert np.array_equal(coded.ids(), np.concatenate([encoded.ids_T for encoded in whole]))
             starts_T = np.concatenate([encoded.start_T for encoded in whole])
             assert np.array_equal(coded.word_starts(), starts_T)

@@ -22,11 +22,11 @@ from tokenizers import (
 from mlscale.core.report.assets import read_asset
 from mlscale.tokenize.corpus.read import open_corpus
 from mlscale.tokenize.explorer.pack import serialize_tokenizers
-from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
+from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
 from mlscale.tokenize.tokenizer.splitting import WHITESPACE, WORD_START_MARKER
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.training import plan_training_jobs, run_training_jobs
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -56,8 +56,8 @@ LLAMA = (
 
 
 @cache
-def words() -> Words:
-    counts = Words()
+def words() -> WordCounts:
+    counts = WordCounts()
     for number, block in enumerate(open_corpus(["docstrings:python"]).blocks(lambda *_: None)):
         if number < 1:
             counts.add(block[:400_000])
@@ -85,14 +85,14 @@ def run_explorer_script(tokenizers: list[Tokenizer], texts: list[str]) -> Any:
 @pytest.mark.parametrize("byte_level", [False, True])
 def test_explorer_script_matches_mlscale_tokenizers(byte_level: bool) -> None:
     variants = [
-        Variant(model=model, spaces=spaces, byte_level=byte_level)
+        TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level)
         for model in ("bpe", "wordpiece", "unigram")
         for spaces in ("default", "prime")
     ]
-    trained: dict[Variant, Any] = {}
+    trained: dict[TokenizerVariant, Any] = {}
     for _, vocabularies, _ in run_training_jobs(plan_training_jobs(variants), words(), 1500):
         trained |= vocabularies
-    tokenizers = [tokenizer_from(variant, trained[variant]) for variant in variants]
+    tokenizers = [build_tokenizer(variant, trained[variant]) for variant in variants]
     for tokenizer, outputs in zip(
         tokenizers, run_explorer_script(tokenizers, texts()), strict=True
     ):

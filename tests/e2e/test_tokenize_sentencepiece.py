@@ -14,10 +14,10 @@ from mlscale.core.runs import Run
 from mlscale.tokenize.tokenizer.export import run as export
 from mlscale.tokenize.tokenizer.export_config import ExportConfig
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
-from mlscale.tokenize.tokenizer.saving import files_of
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 pytestmark = pytest.mark.slow
 
@@ -79,17 +79,19 @@ def test_imported_model_ids_match_sentencepiece(
         assert ids == reference.encode(line), line
 
 
-def write(variant: Variant, folder: Path) -> Path:
-    words = Words()
+def write(variant: TokenizerVariant, folder: Path) -> Path:
+    words = WordCounts()
     words.add("\n".join(lines(0, 500)))
-    for name, content in files_of(variant, train_vocabulary(variant, words, 120)).items():
+    for name, content in serialize_tokenizer(
+        variant, train_vocabulary(variant, words, 120)
+    ).items():
         (folder / name).write_text(content)
     return folder
 
 
 @pytest.mark.parametrize("spaces", ["default", "prime"])
 def test_exported_model_ids_match_in_sentencepiece(spaces: str, tmp_path: Path) -> None:
-    variant = Variant(model="unigram", spaces=spaces)  # type: ignore[arg-type]
+    variant = TokenizerVariant(model="unigram", spaces=spaces)  # type: ignore[arg-type]
     folder, file = write(variant, tmp_path), tmp_path / "ours.model"
     for path in (file, tmp_path / "ours.vocab"):
         config = ExportConfig(tokenizer=folder, file=path)
@@ -111,15 +113,15 @@ def test_exported_model_ids_match_in_sentencepiece(spaces: str, tmp_path: Path) 
 @pytest.mark.parametrize(
     ("variant", "reason"),
     [
-        (Variant(model="bpe", spaces="prime"), "merges any pair"),
-        (Variant(model="wordpiece", spaces="default"), "does not support WordPiece"),
-        (Variant(model="unigram", spaces="removed"), "cannot remove spaces"),
-        (Variant(model="unigram", spaces="prime", normalise="nfkc"), "nfkc normalization"),
+        (TokenizerVariant(model="bpe", spaces="prime"), "merges any pair"),
+        (TokenizerVariant(model="wordpiece", spaces="default"), "does not support WordPiece"),
+        (TokenizerVariant(model="unigram", spaces="removed"), "cannot remove spaces"),
+        (TokenizerVariant(model="unigram", spaces="prime", normalise="nfkc"), "nfkc normalization"),
     ],
     ids=lambda value: value if isinstance(value, str) else f"{value.model}-{value.spaces}",
 )
 def test_export_rejects_variants_sentencepiece_cannot_reproduce(
-    variant: Variant, reason: str, tmp_path: Path
+    variant: TokenizerVariant, reason: str, tmp_path: Path
 ) -> None:
     config = ExportConfig(tokenizer=write(variant, tmp_path), file=tmp_path / "a.model")
     with pytest.raises(UserError, match=reason):

@@ -13,7 +13,7 @@ import pytest
 from runner import TIMEOUT_S, child_pids, run_python, start_python, wait_until
 from safetensors.numpy import load_file
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
@@ -90,7 +90,7 @@ def test_two_torchrun_nodes_share_one_run(tmp_path: Path) -> None:
         2,
     ]
     for rank in range(2):
-        assert checkpoint_steps(tmp_path / "shared" / "checkpoints" / f"rank-{rank}") == [1, 2]
+        assert list_checkpoint_steps(tmp_path / "shared" / "checkpoints" / f"rank-{rank}") == [1, 2]
 
 
 def test_torchrun_user_error_is_printed_once(tmp_path: Path) -> None:

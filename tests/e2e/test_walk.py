@@ -6,7 +6,7 @@ import signal
 import pytest
 from runner import run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 
 pytestmark = pytest.mark.slow
 
@@ -69,10 +69,10 @@ def test_killed_walk_run_resumes_to_uninterrupted_policy(tmp_path):
     assert run_walk("train", *settings, "--out", "whole", cwd=tmp_path).returncode == 0
     process = start_mlscale("walk", "train", *settings, "--out", "killed", cwd=tmp_path)
     folder = tmp_path / "killed" / "checkpoints"
-    wait_until(lambda: len(checkpoint_steps(folder)) >= 2, process)
+    wait_until(lambda: len(list_checkpoint_steps(folder)) >= 2, process)
     process.send_signal(signal.SIGKILL)
     process.communicate()
-    killed_at = checkpoint_steps(folder)[-1]
+    killed_at = list_checkpoint_steps(folder)[-1]
     assert killed_at < samples
     spent_s = load_checkpoint(folder, killed_at)[1]["cpu_s"]
     assert run_walk("train", *settings, "--out", "killed", cwd=tmp_path).returncode == 0

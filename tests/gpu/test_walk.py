@@ -8,9 +8,9 @@ import torch
 
 from mlscale.core.runs import open_run
 from mlscale.rl.robots.physics import CpuPhysics
-from mlscale.rl.robots.robot import own_robot, parse_robot
+from mlscale.rl.robots.robot import load_default_robot, parse_robot
 from mlscale.rl.walk.config import TrainConfig
-from mlscale.rl.walk.playing import measure, standing
+from mlscale.rl.walk.rollouts import evaluate_tracking, spawn_robots
 from mlscale.rl.walk.train import EVAL_COMMAND
 from mlscale.rl.walk.train import run as train
 from mlscale.rl.walk.trained import load_trained_policy
@@ -22,7 +22,7 @@ def test_cuda_physics_matches_cpu_physics():
     pytest.importorskip("mujoco_warp")
     from mlscale.rl.robots.warp_physics import WarpPhysics
 
-    robot = parse_robot(own_robot().xml)
+    robot = parse_robot(load_default_robot().xml)
     robot.model.opt.iterations = robot.model.opt.ls_iterations = 20  # let the solver converge
     engines = WarpPhysics(robot, 64, "cuda"), CpuPhysics(robot, 64)
     noise = np.random.default_rng(0).uniform(-0.3, 0.3, (20, 64, 12))
@@ -51,6 +51,8 @@ def test_policy_trained_on_cuda_walks_and_loads_on_cpu(tmp_path):
     assert result.metrics["tracking"].value > 0.85
     trained = load_trained_policy(tmp_path / "run")
     assert next(trained.policy.parameters()).device.type == "cpu"
-    measured = measure(standing(trained.robot, 64, [0.0]), trained.policy, EVAL_COMMAND)
+    measured = evaluate_tracking(
+        spawn_robots(trained.robot, 64, [0.0]), trained.policy, EVAL_COMMAND
+    )
     assert np.nanmean(measured.speed_N) == pytest.approx(0.5, abs=0.12)
     assert measured.fell_N.sum() <= 6

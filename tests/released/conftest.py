@@ -5,18 +5,18 @@ from pathlib import Path
 
 import pytest
 
+from mlscale.core.engine.attempts import create_job_attempts
 from mlscale.core.engine.local import LocalEngine
-from mlscale.core.engine.tries import tries_of
-from mlscale.core.engine.work import THREAD_VARIABLES, perform
+from mlscale.core.engine.work import THREAD_ENV_VARS, run_job
 
 sys.path.append(str(Path(__file__).parent))
 
 
 def run_in_process(engine, work, jobs, finished):
-    for attempts in tries_of(jobs, finished, engine.max_attempts):
+    for attempts in create_job_attempts(jobs, finished, engine.max_attempts):
         attempts.start_attempt()
         payload, records = attempts.job.payload, list(attempts.records)
-        for message in perform(work, payload, records, engine.threads_per_worker):
+        for message in run_job(work, payload, records, engine.threads_per_worker):
             if (event := attempts.handle_message(message)) is not None:
                 yield event
 
@@ -25,5 +25,5 @@ def run_in_process(engine, work, jobs, finished):
 def jobs_in_process(monkeypatch):
     """Skip the startup of worker processes, which the engine's own tests cover."""
     monkeypatch.setattr(LocalEngine, "run", run_in_process)
-    for name in THREAD_VARIABLES:  # jobs set them, so they must be restored
+    for name in THREAD_ENV_VARS:  # jobs set them, so they must be restored
         monkeypatch.setenv(name, "1")

@@ -11,7 +11,7 @@ from mlscale.batching.controllers.schedules import (
     SeesawBatchSchedule,
 )
 from mlscale.batching.controllers.simigrad import SimiGradController
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +36,7 @@ def make_controller(spec: str) -> Controller:
     name, _, argument = spec.partition(":")
     if name not in CONTROLLERS:
         listing = f"controllers: {', '.join(CONTROLLERS)}"
-        raise unknown_name("controller", name, CONTROLLERS, listing=listing)
+        raise make_unknown_name_error("controller", name, CONTROLLERS, listing=listing)
     if not argument and name == "doubling":
         raise UserError(
             "the doubling controller requires an interval in samples", "e.g. doubling:100000"

@@ -5,10 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.batching.probe.results import BranchVerdict
-from mlscale.core.figures import draw, look
-from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import compact, fixed, interval
+from mlscale.core.figures import get_series_style, render_figure
+from mlscale.core.report.blocks import (
+    Column,
+    FigureBlock,
+    KeyValueList,
+    MetricCard,
+    Section,
+    SortableTable,
+)
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import format_compact, format_fixed, format_interval
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,7 +30,7 @@ if TYPE_CHECKING:
 def write_report(run: Run, result: Result) -> None:
     """Plot the noise scale and write `report.html` to the run directory."""
     tables, metric = result.tables, result.metrics["noise_scale"]
-    svg = draw(
+    svg = render_figure(
         run, "noise", lambda figure: plot_noise_scale(figure, tables["noise"]), height_in=3.0
     )
     caption = (
@@ -34,21 +41,25 @@ def write_report(run: Run, result: Result) -> None:
         svg=svg, caption=caption, alt="Gradient noise scale versus training samples"
     )
     sections = [
-        Section("Gradient noise scale", (block, noise_table(tables["noise"]))),
-        Section("Findings", (Facts(tables["found"]),)),
-        Section("Predicted cost of other batch sizes", (forecast_table(tables["forecast"]),)),
+        Section("Gradient noise scale", (block, build_noise_table(tables["noise"]))),
+        Section("Findings", (KeyValueList(tables["found"]),)),
+        Section("Predicted cost of other batch sizes", (build_forecast_table(tables["forecast"]),)),
     ]
     if tables["branches"]:
-        sections.append(Section("Branched training runs", (branches_table(tables["branches"]),)))
-    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
-    card = Card(
+        sections.append(
+            Section("Branched training runs", (build_branches_table(tables["branches"]),))
+        )
+    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
+    card = MetricCard(
         name="gradient noise scale",
-        value=fixed(metric.value, 0),
-        interval=interval(metric.ci95, lambda end: fixed(end, 0)),
+        value=format_fixed(metric.value, 0),
+        interval=format_interval(metric.ci95, lambda end: format_fixed(end, 0)),
         unit="samples",
     )
     title = f"Gradient noise scale: {run.config.task}"  # type: ignore[attr-defined]
-    write_page(run, report_on(run, result, title=title, cards=(card,), sections=tuple(sections)))
+    write_html_report(
+        run, build_report(run, result, title=title, cards=(card,), sections=tuple(sections))
+    )
 
 
 def plot_noise_scale(figure: Figure, rows: Sequence[NoiseRow]) -> None:
@@ -57,14 +68,14 @@ def plot_noise_scale(figure: Figure, rows: Sequence[NoiseRow]) -> None:
     measured = [(row, scale) for row in rows if (scale := row["noise_scale"])]
     x, y = [row["until"] for row, _ in measured], [scale for _, scale in measured]
     bounds = [(row["low"] or scale, row["high"] or scale) for row, scale in measured]
-    style = look(0)
+    style = get_series_style(0)
     axes.vlines(x, [low for low, _ in bounds], [high for _, high in bounds], color=style.color)
     axes.plot(x, y, color=style.color, marker=style.marker)
     if measured:
         axes.set_yscale("log")
         axes.yaxis.set_minor_formatter(lambda *_: "")
-    axes.xaxis.set_major_formatter(lambda value, _: compact(value))
-    axes.yaxis.set_major_formatter(lambda value, _: compact(value))
+    axes.xaxis.set_major_formatter(lambda value, _: format_compact(value))
+    axes.yaxis.set_major_formatter(lambda value, _: format_compact(value))
     axes.set(xlabel="training samples", ylabel="gradient noise scale (samples)")
 
 
@@ -72,7 +83,7 @@ def _count_column(name: str) -> Column:
     return Column(name, "number", 0, short=name)
 
 
-def noise_table(rows: Sequence[NoiseRow]) -> SortableTable:
+def build_noise_table(rows: Sequence[NoiseRow]) -> SortableTable:
     """Build the table of the gradient noise scale in each segment of training."""
     return SortableTable(
         caption=(
@@ -86,7 +97,7 @@ def noise_table(rows: Sequence[NoiseRow]) -> SortableTable:
     )
 
 
-def forecast_table(rows: Sequence[ForecastRow]) -> SortableTable:
+def build_forecast_table(rows: Sequence[ForecastRow]) -> SortableTable:
     """Build the table of steps and samples that other batch sizes need to reach the same loss."""
     return SortableTable(
         caption=(
@@ -98,7 +109,7 @@ def forecast_table(rows: Sequence[ForecastRow]) -> SortableTable:
     )
 
 
-def branches_table(rows: Sequence[BranchRow]) -> SortableTable:
+def build_branches_table(rows: Sequence[BranchRow]) -> SortableTable:
     """Build the table of test losses of the batch sizes branched from one checkpoint."""
     return SortableTable(
         caption=(

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import difference
+from mlscale.core.comparison import compute_paired_difference
 from mlscale.core.intervals import ratio_interval
-from mlscale.core.report.numbers import significant
+from mlscale.core.report.numbers import format_significant
 from mlscale.core.results import Metric, Result
 
 if TYPE_CHECKING:
@@ -172,7 +172,9 @@ def compare_branches(records: Records, batch: int) -> list[BranchRow]:
         losses.setdefault(record["branch"], {})[record["order"]] = record["test_loss"]
     rows: list[BranchRow] = []
     for size, loss_by_order in sorted(losses.items()):
-        comparison = difference(loss_by_order, losses[batch]) if size != batch else None
+        comparison = (
+            compute_paired_difference(loss_by_order, losses[batch]) if size != batch else None
+        )
         ci95 = comparison["ci95"] if comparison else None
         relative_ci = None if ci95 is None else [end / abs(rows[0]["test_loss"]) for end in ci95]
         verdict = BranchVerdict.BASELINE if size == batch else _classify_branch(relative_ci)
@@ -206,7 +208,8 @@ def describe_findings(noise: float | None, branches: Sequence[BranchRow]) -> dic
         }
     findings = {
         "noise": (
-            f"The gradient noise scale is {significant(noise, 2)} samples. Much smaller batches "
+            f"The gradient noise scale is {format_significant(noise, 2)} samples. Much smaller "
+            "batches "
             "need more steps, and much larger batches need more samples."
         ),
         "caveat": FORECAST_CAVEAT,

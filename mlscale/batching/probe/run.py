@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 from mlscale.batching.config import TrainConfig
 from mlscale.batching.controllers.schedules import FixedBatchSize
 from mlscale.batching.probe.results import build_probe_result
-from mlscale.batching.training.trainer import Trainer
+from mlscale.batching.training.trainer import AdaptiveBatchTrainer
 from mlscale.core.config import to_dict
-from mlscale.core.devices import choice_in_words, resolve_device, use_threads
+from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.registry import make_task
-from mlscale.core.training.loop import train
-from mlscale.core.training.order import Order
+from mlscale.core.training.loop import run_training_loop
+from mlscale.core.training.sampler import EpochSampler
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,7 +40,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
         UserError: The task's dataset is unavailable.
         WorkFailed: The loss is not finite.
     """
-    use_threads()
+    set_torch_threads()
     run.device = device = resolve_device(config.device)
     task = make_task(
         config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
@@ -55,9 +55,9 @@ def run(config: ProbeConfig, run: Run) -> Result:
         run.reporter.progress(record["step"], trainer.last_step, message)
 
     settings = make_train_config(config)
-    trainer = Trainer(settings, task, device, log, FixedBatchSize(measures=True))
-    run.reporter.note(choice_in_words("float32", run.device))
-    train(trainer, run, trainer.last_step, every_s=60.0, unit="sample")
+    trainer = AdaptiveBatchTrainer(settings, task, device, log, FixedBatchSize(measures=True))
+    run.reporter.note(describe_compute_setup("float32", run.device))
+    run_training_loop(trainer, run, trainer.last_step, every_s=60.0, unit="sample")
 
     # Branch into several batch sizes from one checkpoint
     if config.branches:
@@ -93,19 +93,21 @@ def run_branches(
     no extra checkpoint.
     """
     settings = make_train_config(config)
-    trunk = Trainer(settings, task, device, lambda _: None, FixedBatchSize(measures=False))
+    trunk = AdaptiveBatchTrainer(
+        settings, task, device, lambda _: None, FixedBatchSize(measures=False)
+    )
     trunk.until = branch_point = _round_to_micro_batches(config.branch_at * trunk.last_step, config)
     while trunk.step < trunk.until:
         trunk.advance()
         run.reporter.progress(trunk.step, trunk.until, "training to the branch point")
-    state = trunk.saved()
+    state = trunk.state_dict()
     length = _round_to_micro_batches(config.branch_epochs * len(task.train), config)
     sizes = (1, *config.branches)
     pairs = [(size, order) for order in range(config.branch_seeds) for size in sizes]
     for number, (size, order) in enumerate(pairs, start=1):
-        trainer = Trainer(settings, task, device, lambda _: None, FixedBatchSize(size))
-        trainer.load(*state)
-        trainer.order = Order(len(task.train), derive_seed(config.seed, "branch", order))
+        trainer = AdaptiveBatchTrainer(settings, task, device, lambda _: None, FixedBatchSize(size))
+        trainer.load_state_dict(*state)
+        trainer.order = EpochSampler(len(task.train), derive_seed(config.seed, "branch", order))
         trainer.batching.plan.batch = float(size * config.batch)
         trainer.until = min(branch_point + length, trainer.last_step)
         while trainer.step < trainer.until:

@@ -5,10 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, draw
-from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import fixed, interval_of
+from mlscale.core.figures import add_legend, render_figure
+from mlscale.core.report.blocks import (
+    Column,
+    FigureBlock,
+    KeyValueList,
+    MetricCard,
+    Section,
+    SortableTable,
+)
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import format_fixed, format_summary_interval
 from mlscale.core.sweep_report import plot_mean_curve, use_compact_ticks
 
 if TYPE_CHECKING:
@@ -37,25 +44,25 @@ AXIS_LABELS = {
 def write_report(run: Run, result: Result) -> None:
     """Plot the training curves and write `report.html` to the run directory."""
     rows, protocol = result.tables["contenders"], result.protocol
-    svg = draw(run, "contenders", lambda figure: plot_curves(figure, rows), height_in=3.4)
+    svg = render_figure(run, "contenders", lambda figure: plot_curves(figure, rows), height_in=3.4)
     caption = "Means over seeds, with each method at its best learning rate."
     block = FigureBlock(svg=svg, caption=caption, alt="Test loss and batch size during training")
     cards = tuple(
-        Card(
+        MetricCard(
             name=row["contender"],
-            value=fixed(row["test_loss"]["mean"], 3),
-            interval=interval_of(row["test_loss"], 3),
+            value=format_fixed(row["test_loss"]["mean"], 3),
+            interval=format_summary_interval(row["test_loss"], 3),
             unit="test loss (nats)",
         )
         for row in rows
     )
     sections = (
         Section("Training curves", (block,)),
-        Section("Findings", (Facts(result.tables["found"]), contenders_table(rows))),
-        Section("Protocol", (Facts.of(protocol),)),
+        Section("Findings", (KeyValueList(result.tables["found"]), build_methods_table(rows))),
+        Section("Protocol", (KeyValueList.from_values(protocol),)),
     )
     title = f"Adaptive and fixed batch sizes on {protocol['task']}"
-    write_page(run, report_on(run, result, title=title, cards=cards, sections=sections))
+    write_html_report(run, build_report(run, result, title=title, cards=cards, sections=sections))
 
 
 def plot_curves(figure: Figure, rows: Sequence[MethodRow]) -> None:
@@ -74,7 +81,7 @@ def plot_curves(figure: Figure, rows: Sequence[MethodRow]) -> None:
     add_legend(figure, lines)
 
 
-def contenders_table(rows: Sequence[MethodRow]) -> SortableTable:
+def build_methods_table(rows: Sequence[MethodRow]) -> SortableTable:
     """Build the table with one row per fixed batch size or controller."""
     return SortableTable(
         caption="Each method at its best learning rate. The target is the final loss of the best "
@@ -102,7 +109,7 @@ def contenders_table(rows: Sequence[MethodRow]) -> SortableTable:
                 row["lr"],
                 len(row["seeds"]),
                 row["test_loss"]["mean"],
-                interval_of(row["test_loss"], 3),
+                format_summary_interval(row["test_loss"], 3),
                 row["accuracy"]["mean"],
                 row["mean_batch"],
                 row["steps"],

@@ -6,9 +6,14 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import numpy as np
 
-from mlscale.batching.training.trainer import WORKERS
-from mlscale.core.comparison import INTERVAL_METHOD, Difference, format_verdict, summarize_values
-from mlscale.core.report.numbers import fixed
+from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS
+from mlscale.core.comparison import (
+    INTERVAL_METHOD,
+    MeanDifference,
+    format_verdict,
+    summarize_values,
+)
+from mlscale.core.report.numbers import format_fixed
 from mlscale.core.results import Result
 from mlscale.core.sweep import (
     LR_SELECTION_METHOD,
@@ -26,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.batching.config import StudyConfig
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
 
@@ -59,7 +64,7 @@ class MethodRow(LearningRateRow):
     rounds: dict[str, float]
     each_s: float
     curve: TrainingCurve
-    difference: NotRequired[Difference | None]
+    difference: NotRequired[MeanDifference | None]
     verdict: NotRequired[str]
     samples_to_quality: NotRequired[float | None]
     steps_to_quality: NotRequired[float | None]
@@ -79,7 +84,7 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_methods(config: StudyConfig, run: Run, *, status: Status) -> Result:
+def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
     """Compare the methods over the completed training runs in `run.records`."""
     sweep = make_sweep(config)
     rows = []
@@ -91,7 +96,7 @@ def compare_methods(config: StudyConfig, run: Run, *, status: Status) -> Result:
                 run.records, has_completed, contender=method, lr=lr
             ).items()
         }
-        if (row := best_rate(method, config, runs)) is None:
+        if (row := summarize_at_best_lr(method, config, runs)) is None:
             continue
         rows.append(row)
         if len(row["seeds"]) < config.seeds:
@@ -124,7 +129,7 @@ def compare_methods(config: StudyConfig, run: Run, *, status: Status) -> Result:
     )
 
 
-def best_rate(
+def summarize_at_best_lr(
     method: str, config: StudyConfig, runs: dict[tuple[str, float, int], list[dict[str, Any]]]
 ) -> MethodRow | None:
     """Summarize a method at its best learning rate; return None if it has no completed run.
@@ -153,7 +158,7 @@ def _build_row(method: str, lr: float, runs: RecordsBySeed) -> MethodRow:
         "mean_batch": float(np.mean([point["step"] / point["steps"] for point in final_points])),
         "rounds": {
             str(workers): float(np.mean([outcome[f"rounds_{workers}"] for outcome in outcomes]))
-            for workers in WORKERS
+            for workers in PROJECTED_WORKER_COUNTS
         },
         "each_s": float(np.mean([end["seconds"] / end["rounds_1"] for end in outcomes])),
         "curve": _average_curves(curves),
@@ -206,7 +211,7 @@ def _add_baseline_comparison(
 
 def describe_findings(rows: Sequence[MethodRow], baseline: MethodRow) -> dict[str, str]:
     """Describe each controller's cost and final loss relative to the best fixed batch size."""
-    loss = fixed(baseline["test_loss"]["mean"], 3)
+    loss = format_fixed(baseline["test_loss"]["mean"], 3)
     findings = {BASELINE_VERDICT: f"{baseline['contender']}, test loss {loss}"}
     baseline_steps, baseline_samples = baseline["steps_to_quality"], baseline["samples_to_quality"]
     for row in rows:
@@ -216,8 +221,10 @@ def describe_findings(rows: Sequence[MethodRow], baseline: MethodRow) -> dict[st
         cost = "mean loss never reached the target"
         if steps and samples and baseline_steps and baseline_samples:
             cost = (
-                f"reached the target loss with {fixed(steps / baseline_steps)}x the steps and "
-                f"{fixed(samples / baseline_samples)}x the samples of the best fixed batch size"
+                f"reached the target loss with {format_fixed(steps / baseline_steps)}x the steps "
+                "and "
+                f"{format_fixed(samples / baseline_samples)}x the samples of the best fixed batch "
+                "size"
             )
         findings[row["contender"]] = f"{cost}; final loss: {format_verdict(row['verdict'])}"
     return {**findings, "workers": SINGLE_WORKER_CAVEAT}

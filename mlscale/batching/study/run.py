@@ -12,11 +12,16 @@ from typing import TYPE_CHECKING, Any
 from mlscale.batching.config import TrainConfig
 from mlscale.batching.study.report import write_report
 from mlscale.batching.study.results import FIXED_BATCH_NAME_PREFIX, compare_methods, make_sweep
-from mlscale.batching.training.trainer import WORKERS, Trainer, chosen_controller, last_sample
+from mlscale.batching.training.trainer import (
+    PROJECTED_WORKER_COUNTS,
+    AdaptiveBatchTrainer,
+    count_training_samples,
+    resolve_controller,
+)
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import devices_for_jobs, resolve_device, use_threads
+from mlscale.core.devices import list_job_devices, resolve_device, set_torch_threads
+from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.engine.jobs import Progress, Record
-from mlscale.core.engine.make import engine_for
 from mlscale.core.errors import WorkFailed
 from mlscale.core.sweep import run_sweep
 from mlscale.core.tasks.registry import make_task
@@ -44,18 +49,20 @@ def run(config: StudyConfig, run: Run) -> Result:
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
     run.device = device = resolve_device(config.device)
-    devices = devices_for_jobs(device)
+    devices = list_job_devices(device)
     for name in config.controllers:
-        chosen_controller(name, 1)  # fail here rather than in every job
-    num_samples = last_sample(TrainConfig(**_get_shared_settings(config)), _make_task(config))
+        resolve_controller(name, 1)  # fail here rather than in every job
+    num_samples = count_training_samples(
+        TrainConfig(**_get_shared_settings(config)), _make_task(config)
+    )
     sweep = make_sweep(config)
     grid = sweep.make_grid(WORK_FUNCTION, sweep.make_jobs(partial(_make_payload, config), devices))
-    engine = engine_for(config, devices, ("torch",))
+    engine = make_engine_from_settings(config, devices, ("torch",))
     outcome = run_sweep(run, grid, engine, unit="samples", job_size=num_samples)
     result = compare_methods(config, run, status=outcome.status)
     if run.path is not None and result.tables["contenders"]:
         write_report(run, result)
-    return outcome.checked(result)
+    return outcome.raise_on_failure(result)
 
 
 def _make_payload(
@@ -89,11 +96,11 @@ def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Train one model and yield the test evaluations that are not yet logged; see `Work`."""
-    use_threads()
+    set_torch_threads()
     config = from_dict(TrainConfig, payload["settings"], where="job settings")
     job_fields: Record = {"contender": payload["name"], "lr": config.lr, "seed": config.seed}
     records: list[dict[str, Any]] = []
-    trainer = Trainer(config, _make_task(config), payload["device"], records.append)
+    trainer = AdaptiveBatchTrainer(config, _make_task(config), payload["device"], records.append)
     num_evaluations = 0
     try:
         while trainer.step < trainer.last_step:
@@ -112,5 +119,5 @@ def train_job(
         **job_fields,
         "outcome": "complete",
         "seconds": trainer.seconds,
-        **{f"rounds_{workers}": trainer.rounds[workers] for workers in WORKERS},
+        **{f"rounds_{workers}": trainer.rounds[workers] for workers in PROJECTED_WORKER_COUNTS},
     }

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.batching.training.trainer import WORKERS, Trainer
-from mlscale.core.devices import choice_in_words, resolve_device, use_threads
+from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS, AdaptiveBatchTrainer
+from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.tasks.registry import make_task
-from mlscale.core.training.loop import train
+from mlscale.core.training.loop import run_training_loop
 
 if TYPE_CHECKING:
     from mlscale.batching.config import TrainConfig
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
 
 
@@ -24,7 +24,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         UserError: The task's dataset is unavailable, or the batch sizes are inconsistent.
         WorkFailed: The loss is not finite. Earlier checkpoints are kept.
     """
-    use_threads()
+    set_torch_threads()
     run.device = device = resolve_device(config.device)
     task = make_task(
         config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
@@ -37,17 +37,21 @@ def run(config: TrainConfig, run: Run) -> Result:
         message += f", noise scale {noise:,.0f}" if noise is not None else ""
         run.reporter.progress(record["step"], trainer.last_step, message)
 
-    trainer = Trainer(config, task, device, log)
-    run.reporter.note(choice_in_words("float32", run.device))
+    trainer = AdaptiveBatchTrainer(config, task, device, log)
+    run.reporter.note(describe_compute_setup("float32", run.device))
     try:
-        train(trainer, run, trainer.last_step, every_s=config.checkpoint_every_s, unit="sample")
+        run_training_loop(
+            trainer, run, trainer.last_step, every_s=config.checkpoint_every_s, unit="sample"
+        )
     except WorkFailed as error:
         error.partial = build_train_result(run, trainer, task.source.name, "failed")
         raise
     return build_train_result(run, trainer, task.source.name, "complete")
 
 
-def build_train_result(run: Run, trainer: Trainer, data_name: str, status: Status) -> Result:
+def build_train_result(
+    run: Run, trainer: AdaptiveBatchTrainer, data_name: str, status: RunStatus
+) -> Result:
     """Collect the final test metrics, step count and projected times of a training run."""
     evaluations = [record for record in run.records if "accuracy" in record]
     steps = trainer.batching.plan.steps
@@ -72,7 +76,7 @@ def build_train_result(run: Run, trainer: Trainer, data_name: str, status: Statu
     return Result(study=run.study, metrics=metrics, protocol=protocol, status=status)
 
 
-def project_training_times(trainer: Trainer) -> dict[int, float]:
+def project_training_times(trainer: AdaptiveBatchTrainer) -> dict[int, float]:
     """Return the projected training time in seconds for each worker count."""
     micro_batch_s = trainer.seconds / max(1, trainer.rounds[1])
-    return {workers: trainer.rounds[workers] * micro_batch_s for workers in WORKERS}
+    return {workers: trainer.rounds[workers] * micro_batch_s for workers in PROJECTED_WORKER_COUNTS}

@@ -14,10 +14,10 @@ from mlscale.batching.controllers.schedules import DoublingBatchSchedule
 from mlscale.batching.loop import Batching
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.seeding import derive_seed
-from mlscale.core.tasks.base import evaluate
-from mlscale.core.training.optimizers import restore, stored
-from mlscale.core.training.order import Order
-from mlscale.core.training.schedules import rise_and_fall
+from mlscale.core.tasks.base import evaluate_models
+from mlscale.core.training.optimizers import collect_training_state, load_training_state
+from mlscale.core.training.sampler import EpochSampler
+from mlscale.core.training.schedules import compute_warmup_decay_factor
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from mlscale.batching.controllers.base import Controller
     from mlscale.core.tasks.base import Task
 
-WORKERS = (1, 8, 64)
+PROJECTED_WORKER_COUNTS = (1, 8, 64)
 """Data-parallel worker counts for which training time is projected."""
 DEFAULT_NUM_DOUBLINGS = 3
 """Number of batch size doublings per run if `doubling` is given without an interval."""
 BUFFER_KEY_PREFIX = "buffer"
 
 
-class Trainer:
+class AdaptiveBatchTrainer:
     """Trains a task with an adaptive batch size. `step` counts samples, not optimizer steps.
 
     Attributes:
@@ -64,14 +64,14 @@ class Trainer:
         import torch
 
         self._config, self._task, self._device, self._log = config, task, device, log
-        self.last_step = last_sample(config, task)
+        self.last_step = count_training_samples(config, task)
         self.model = task.make_model(config.seed).to(device)
         self._parameters = dict(self.model.named_parameters())
         self._optimizer = make_optimizer(config, list(self._parameters.values()))
         self.batching = Batching(
             self.model,
             self._optimizer,
-            controller=controller or chosen_controller(config.controller, self.last_step),
+            controller=controller or resolve_controller(config.controller, self.last_step),
             micro_batch=config.micro_batch,
             first_batch=config.batch,
             min_batch=config.min_batch,
@@ -84,10 +84,10 @@ class Trainer:
         )
         torch.manual_seed(derive_seed(config.seed, "dropout"))
         self._augment_rng = torch.Generator().manual_seed(derive_seed(config.seed, "augment"))
-        self.order = Order(len(task.train), config.seed)
+        self.order = EpochSampler(len(task.train), config.seed)
         self.step, self.until = 0, self.last_step
         self.seconds = 0.0
-        self.rounds = dict.fromkeys(WORKERS, 0)
+        self.rounds = dict.fromkeys(PROJECTED_WORKER_COUNTS, 0)
         self._record: dict[str, Any] = {}
 
     def advance(self) -> None:
@@ -101,8 +101,8 @@ class Trainer:
         remaining = (self.until - start_sample) // config.micro_batch
         num_micro_batches = min(self.batching.plan.parts, remaining)
         middle = start_sample + num_micro_batches * config.micro_batch / 2
-        lr = config.lr * rise_and_fall(
-            middle / self.last_step, warmup=config.warmup, fall=config.schedule
+        lr = config.lr * compute_warmup_decay_factor(
+            middle / self.last_step, warmup=config.warmup, decay=config.schedule
         )
         for group in self._optimizer.param_groups:
             group["lr"] = lr
@@ -127,7 +127,7 @@ class Trainer:
             self.batching.step()
             self.batching.finish()
         self.seconds += time.perf_counter() - start_s
-        for workers in WORKERS:
+        for workers in PROJECTED_WORKER_COUNTS:
             self.rounds[workers] += math.ceil(num_micro_batches / workers)
         if not math.isfinite(mean_loss):
             raise WorkFailed("the training loss is not finite", "try a lower --lr")
@@ -152,7 +152,7 @@ class Trainer:
 
         self.model.eval()
         with torch.no_grad():
-            losses, accuracies = evaluate(
+            losses, accuracies = evaluate_models(
                 self._task,
                 self._task.test,
                 lambda x_B: iter([self.model(x_B)]),
@@ -160,11 +160,11 @@ class Trainer:
             )
         return {"test_loss": losses[0], "accuracy": accuracies[0]}
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the tensors and the JSON state needed to resume training."""
         import torch
 
-        tensors = stored(self._parameters, self._optimizer)
+        tensors = collect_training_state(self._parameters, self._optimizer)
         tensors |= {
             f"{BUFFER_KEY_PREFIX}/{name}": buffer for name, buffer in self.model.named_buffers()
         }
@@ -172,26 +172,26 @@ class Trainer:
         state = {
             "step": self.step,
             "seconds": self.seconds,
-            "rounds": [self.rounds[workers] for workers in WORKERS],
+            "rounds": [self.rounds[workers] for workers in PROJECTED_WORKER_COUNTS],
             "batching": self.batching.state_dict(),
         }
         return tensors, state
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the training state from a checkpoint."""
         import torch
 
-        restore(self._parameters, self._optimizer, tensors)
+        load_training_state(self._parameters, self._optimizer, tensors)
         for name, buffer in self.model.named_buffers():
             buffer.copy_(tensors[f"{BUFFER_KEY_PREFIX}/{name}"])
         self._augment_rng.set_state(tensors["changes"])
         torch.set_rng_state(tensors["dropout"])
         self.step, self.seconds = int(state["step"]), float(state["seconds"])
-        self.rounds = dict(zip(WORKERS, state["rounds"], strict=True))
+        self.rounds = dict(zip(PROJECTED_WORKER_COUNTS, state["rounds"], strict=True))
         self.batching.load_state_dict(state["batching"])
 
 
-def last_sample(config: TrainConfig, task: Task) -> int:
+def count_training_samples(config: TrainConfig, task: Task) -> int:
     """Return the total number of training samples, rounded down to whole micro-batches.
 
     Raises:
@@ -205,7 +205,7 @@ def last_sample(config: TrainConfig, task: Task) -> int:
     return config.epochs * len(task.train) // config.micro_batch * config.micro_batch
 
 
-def chosen_controller(name: str, last_step: int) -> Controller:
+def resolve_controller(name: str, last_step: int) -> Controller:
     """Create the named controller. Without an interval, `doubling` spaces its doublings evenly."""
     return (
         DoublingBatchSchedule(last_step / (DEFAULT_NUM_DOUBLINGS + 1))

@@ -6,7 +6,7 @@ import datetime
 import zipfile
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -61,7 +61,7 @@ def iter_parquet_rows(
             if on_progress:
                 on_progress(size * num_read // file.metadata.num_rows)
     except (OSError, pa.ArrowException) as error:
-        raise UserError(f"Parquet file {name} is corrupt: {one_line(error)}") from None
+        raise UserError(f"Parquet file {name} is corrupt: {summarize_error(error)}") from None
 
 
 def _open_parquet(path: Path, name: str) -> Any:
@@ -71,7 +71,7 @@ def _open_parquet(path: Path, name: str) -> Any:
     try:
         return pq.ParquetFile(path)
     except (OSError, pa.ArrowException) as error:
-        raise UserError(f"{name} is not a valid Parquet file: {one_line(error)}") from None
+        raise UserError(f"{name} is not a valid Parquet file: {summarize_error(error)}") from None
 
 
 def is_workbook(path: Path, name: str) -> bool:
@@ -118,7 +118,7 @@ def iter_workbook_rows(path: Path, name: str) -> Iterator[tuple[int, list[Any]]]
             if has_rows:
                 return
     except (OSError, KeyError, ValueError, zipfile.BadZipFile) as error:
-        raise UserError(f"{name} is not a valid Excel workbook: {one_line(error)}") from None
+        raise UserError(f"{name} is not a valid Excel workbook: {summarize_error(error)}") from None
 
 
 def _cell_to_json(cell: Any) -> Any:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.hub import decode_split_images, load_split, version_of_split
+from mlscale.core.data.hub import decode_split_images, get_split_version, load_hub_split
 from mlscale.core.data.images import LabeledImages, make_image_dataset
 from mlscale.core.data.pickles import read_plain_pickle
 from mlscale.core.errors import UserError
@@ -51,9 +51,9 @@ def load_cifar10(data_dir: Path | None) -> ImageDataset:
         test = _read_batch(folder / f"{TEST_BATCH_FILE}{suffix}", parse)
         origin = f"folder {folder}"
     else:
-        splits = [load_split(HUB_DATASET_ID, None, split) for split in ("train", "test")]
+        splits = [load_hub_split(HUB_DATASET_ID, None, split) for split in ("train", "test")]
         train, test = (decode_split_images(split, "img", "label") for split in splits)
-        origin, version = f"hub {HUB_DATASET_ID}", version_of_split(splits[0])
+        origin, version = f"hub {HUB_DATASET_ID}", get_split_version(splits[0])
     return make_image_dataset(
         train, test, CLASS_NAMES, name="CIFAR-10", origin=origin, version=version, licence=""
     )

@@ -21,11 +21,11 @@ ARROW_BLOCK_BYTES = 1_000_000
 """Larger blocks are no faster and make Arrow use about 100 MB more memory."""
 
 
-class NotPlain(Exception):
+class IrregularTableError(Exception):
     """The table cannot be parsed by Arrow and must be read row by row."""
 
 
-def column_blocks(
+def iter_column_blocks(
     table: Table, *, texts: Collection[int], numbers: Collection[int]
 ) -> Iterator[dict[int, Any]]:
     """Yield blocks of rows as Arrow arrays, keyed by column index.
@@ -43,7 +43,7 @@ def column_blocks(
 
     text, dialect = table.text, table.dialect
     if text is None or dialect is None or not text.encoding.startswith("utf-8"):
-        raise NotPlain
+        raise IrregularTableError
     if (
         not table.first_line
         or dialect.spaces
@@ -51,7 +51,7 @@ def column_blocks(
         or table.decimal == ","
         or "\n" in "".join(table.names)
     ):
-        raise NotPlain
+        raise IrregularTableError
     names = [str(index) for index in range(len(table.names))]
     types = {str(index): pa.dictionary(pa.int32(), pa.string()) for index in texts}
     types |= {str(index): pa.float64() for index in numbers}
@@ -77,4 +77,4 @@ def column_blocks(
                 if block.num_rows:
                     yield {int(name): block.column(name) for name in types}
     except (pa.ArrowException, UserError, OSError, EOFError, zlib.error) as error:
-        raise NotPlain from error
+        raise IrregularTableError from error

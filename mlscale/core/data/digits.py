@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.data.images import ImageDataset, LabeledImages, make_image_dataset
-from mlscale.core.environment import version_of
+from mlscale.core.environment import get_package_version
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -39,7 +39,7 @@ def load_digits() -> ImageDataset:
         [str(digit) for digit in range(10)],
         name="digits",
         origin="package scikit-learn",
-        version=version_of("scikit-learn") or "",
+        version=get_package_version("scikit-learn") or "",
         licence="BSD-3-Clause",
     )
 

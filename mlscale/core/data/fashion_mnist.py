@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.data.hub import DATA_DIR_HINT, decode_split_images, load_split, version_of_split
+from mlscale.core.data.hub import (
+    DATA_DIR_HINT,
+    decode_split_images,
+    get_split_version,
+    load_hub_split,
+)
 from mlscale.core.data.images import LabeledImages, make_image_dataset
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input
@@ -58,10 +63,10 @@ def load_fashion_mnist(data_dir: Path | None) -> ImageDataset:
         )
     else:
         splits = [
-            load_split(HUB_DATASET_ID, None, split, INSTALL_HINT) for split in ("train", "test")
+            load_hub_split(HUB_DATASET_ID, None, split, INSTALL_HINT) for split in ("train", "test")
         ]
         train, test = (decode_split_images(split, "image", "label") for split in splits)
-        origin, version = f"hub {HUB_DATASET_ID}", version_of_split(splits[0])
+        origin, version = f"hub {HUB_DATASET_ID}", get_split_version(splits[0])
     return make_image_dataset(
         train,
         test,

@@ -26,7 +26,7 @@ class TableHeader(NamedTuple):
     preamble: tuple[str, ...]
 
 
-def fold(name: str) -> str:
+def normalize_column_name(name: str) -> str:
     """Normalize a column name for matching by keeping only its letters and digits, in lowercase."""
     return re.sub(r"[\W_]+", "", name).lower() or name.strip()
 
@@ -51,18 +51,18 @@ def find_header(rows: Sequence[NumberedRow], known: Callable[[str], bool]) -> Ta
         return None
     header_index, max_known, max_width = _skip_titles([cells for _, cells in non_empty]), 0, 0
     for number, (_, cells) in enumerate(non_empty):
-        num_filled = sum(not blank(cell) for cell in cells)
+        num_filled = sum(not is_blank_cell(cell) for cell in cells)
         num_known = sum(known(str(cell)) for cell in cells)
         if num_known > max_known and (num_filled > max_width or num_known == num_filled > 1):
             header_index, max_known = number, num_known
         if not str(cells[0]).startswith("#"):
             max_width = max(max_width, num_filled)
     row_index, cells = non_empty[header_index]
-    names = tuple("" if blank(cell) else str(cell).strip() for cell in cells)
+    names = tuple("" if is_blank_cell(cell) else str(cell).strip() for cell in cells)
     if _has_row_names(names, [cells for _, cells in non_empty[header_index + 1 :]]):
         names = ("", *names)
     above = (
-        ",".join(str(cell) for cell in cells if not blank(cell))
+        ",".join(str(cell) for cell in cells if not is_blank_cell(cell))
         for _, cells in non_empty[:header_index]
     )
     return TableHeader(names, row_index + 1, tuple(above))
@@ -75,9 +75,9 @@ def _skip_titles(rows: list[Sequence[Any]]) -> int:
     next row.
     """
     for index, cells in enumerate(rows[:-1]):
-        num_filled = sum(not blank(cell) for cell in cells)
+        num_filled = sum(not is_blank_cell(cell) for cell in cells)
         is_comment = re.match(r"#\s*\S", str(cells[0])) and len(cells) != len(rows[index + 1])
-        has_blank_corner = blank(cells[0]) and len(cells) == len(rows[index + 1])
+        has_blank_corner = is_blank_cell(cells[0]) and len(cells) == len(rows[index + 1])
         if not is_comment and (num_filled > 1 or len(rows[index + 1]) == 1 or has_blank_corner):
             return index
     return len(rows) - 1
@@ -91,7 +91,7 @@ def _has_row_names(names: Sequence[str], rows: list[Sequence[Any]]) -> bool:
     )
 
 
-def blank(cell: Any) -> bool:
+def is_blank_cell(cell: Any) -> bool:
     """Return whether a cell is None or contains only whitespace."""
     return cell is None or (isinstance(cell, str) and not cell.strip())
 
@@ -99,7 +99,7 @@ def blank(cell: Any) -> bool:
 def _strip_trailing_blanks(cells: Sequence[Any]) -> Sequence[Any]:
     """Return the cells without trailing blank cells."""
     end = len(cells)
-    while end and blank(cells[end - 1]):
+    while end and is_blank_cell(cells[end - 1]):
         end -= 1
     return cells[:end]
 
@@ -115,7 +115,7 @@ def fit_rows_to_header(
         UserError: A row has too many cells, usually because of an unquoted delimiter.
     """
     for line, cells in rows:
-        if not cells or (blank(cells[0]) and all(map(blank, cells))):
+        if not cells or (is_blank_cell(cells[0]) and all(map(is_blank_cell, cells))):
             continue
         if len(cells) == num_columns:
             yield line, cells

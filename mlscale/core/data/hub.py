@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.data.images import LabeledImages
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
 
-PREFIX = "hf:"
+HUB_PREFIX = "hf:"
 DATA_DIR_HINT = "pass a local copy of the dataset with --data-dir DIR"
 SPLIT_NAME_PATTERN = re.compile(
     r"(train|test|valid|val|validation|dev|eval|all|unsupervised)([_+\[].*)?"
@@ -25,7 +25,7 @@ SPLIT_NAME_PATTERN = re.compile(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HubSet:
+class HubDatasetSpec:
     """A Hugging Face Hub dataset as specified on the command line.
 
     Args:
@@ -41,7 +41,7 @@ class HubSet:
     column: str | None = None
 
 
-def parse_set(spec: str) -> HubSet:
+def parse_dataset_spec(spec: str) -> HubDatasetSpec:
     """Parse a dataset specification of the form `hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]]`.
 
     The field after the dataset ID is a configuration unless it looks like a split name. Empty
@@ -51,7 +51,9 @@ def parse_set(spec: str) -> HubSet:
     Raises:
         UserError: The dataset ID is missing or there are too many fields.
     """
-    name, *parts = re.split(r":(?![^\[]*\])", spec.removeprefix(PREFIX))  # Keep train[:10%] whole.
+    name, *parts = re.split(
+        r":(?![^\[]*\])", spec.removeprefix(HUB_PREFIX)
+    )  # Keep train[:10%] whole.
     names = name.split("/")
     if not all(names) or len(names) > 3 or len(parts) > 3 - len(names[2:]):
         raise UserError(
@@ -62,7 +64,7 @@ def parse_set(spec: str) -> HubSet:
     if config is None and _begins_with_config(parts):
         config, *parts = parts
     split, column = (*parts, "", "")[:2]
-    return HubSet(
+    return HubDatasetSpec(
         repository="/".join(names[:2]),
         config=config or None,
         split=split or None,
@@ -77,7 +79,7 @@ def _begins_with_config(parts: list[str]) -> bool:
     return len(parts) != 2 or SPLIT_NAME_PATTERN.fullmatch(parts[1]) is not None
 
 
-def load_split(
+def load_hub_split(
     repository: str, config: str | None, split: str | None, hint: str = DATA_DIR_HINT
 ) -> Any:
     """Load one split of a Hub dataset, downloading it unless it is cached.
@@ -93,12 +95,12 @@ def load_split(
     """
     import datasets  # type: ignore[import-untyped]
 
-    with hub_errors(repository, hint):
+    with translate_hub_errors(repository, hint):
         return datasets.load_dataset(repository, config, split=split)
 
 
 @contextlib.contextmanager
-def hub_errors(repository: str, hint: str) -> Iterator[None]:
+def translate_hub_errors(repository: str, hint: str) -> Iterator[None]:
     """Convert errors from loading a Hub dataset or model into one-line user errors.
 
     Raises:
@@ -110,7 +112,7 @@ def hub_errors(repository: str, hint: str) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError, http_error) as error:
-        cause = one_line(error)
+        cause = summarize_error(error)
         has_response = isinstance(error, HfHubHTTPError) or not isinstance(error, http_error)
         if not has_response or "LocalEntryNotFound" in cause or "Couldn't reach" in cause:
             message = (
@@ -125,7 +127,7 @@ def hub_errors(repository: str, hint: str) -> Iterator[None]:
         raise UserError(message, hint) from error
 
 
-def version_of_split(split: Any) -> str:
+def get_split_version(split: Any) -> str:
     """Return the version of a Hub dataset split, or "" if it declares none."""
     return str(getattr(split, "version", None) or "")
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.hub import load_split, version_of_split
+from mlscale.core.data.hub import get_split_version, load_hub_split
 from mlscale.core.data.image_folder import read_center_crop
 from mlscale.core.errors import UserError
 
@@ -36,7 +36,7 @@ class HubImages:
     name: str
     version: str
 
-    def square(self, index: int, size: int, crop_fraction: float) -> NDArray[np.uint8]:
+    def load_center_crop(self, index: int, size: int, crop_fraction: float) -> NDArray[np.uint8]:
         """Load an image by index, center-cropped and resized to `size` x `size` pixels."""
         (file,) = self.files[index].values()
         image = Path(file["path"]) if file["bytes"] is None else io.BytesIO(file["bytes"])
@@ -51,7 +51,7 @@ def load_hub_images(repository: str, split: str, *, image: str, label: str) -> H
     Raises:
         UserError: The dataset is unavailable, a column is missing, or an image has no valid label.
     """
-    rows = load_split(repository, None, split)
+    rows = load_hub_split(repository, None, split)
     import datasets  # type: ignore[import-untyped]
 
     name = f"{split} of {repository}"
@@ -71,4 +71,4 @@ def load_hub_images(repository: str, split: str, *, image: str, label: str) -> H
         raise UserError(f"{name} contains images without a valid class label")
     # Keep the encoded bytes, so that decoding is identical to that of an image directory.
     undecoded = rows.select_columns([image]).cast_column(image, datasets.Image(decode=False))
-    return HubImages(undecoded, labels_N, classes, name, version_of_split(rows))
+    return HubImages(undecoded, labels_N, classes, name, get_split_version(rows))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from mlscale.core.data.hub import PREFIX, hub_errors
+from mlscale.core.data.hub import HUB_PREFIX, translate_hub_errors
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_input, track_inputs
 
@@ -33,14 +33,14 @@ TOKENIZER_SIDECARS = ("special_tokens_map.json", "tokenizer.json", "tokenizer_co
 """Files that are read along with a weights or tokenizer file in the same directory."""
 
 
-def hub_name(name: Path | str) -> str | None:
+def parse_hub_model_id(name: Path | str) -> str | None:
     """Return the Hub model ID that `name` refers to, or None if `name` is a local path.
 
     `hf:OWNER/NAME` is always a Hub ID. `OWNER/NAME` is a Hub ID only if no such path exists.
     """
     text = str(name)
-    if text.startswith(PREFIX):
-        repository = text.removeprefix(PREFIX)
+    if text.startswith(HUB_PREFIX):
+        repository = text.removeprefix(HUB_PREFIX)
         if not _HUB_ID_PATTERN.fullmatch(repository):
             raise UserError(
                 f"invalid Hugging Face Hub model ID: {text}",
@@ -53,7 +53,7 @@ def hub_name(name: Path | str) -> str | None:
     return text if _HUB_ID_PATTERN.fullmatch(text) and not is_path else None
 
 
-def local_model(name: Path | str, *, weights: bool = True) -> Path:
+def resolve_model_path(name: Path | str, *, weights: bool = True) -> Path:
     """Return the local path of a model or tokenizer, downloading it to the Hub cache if needed.
 
     Safetensors weights are preferred when the repository has them. Code is never downloaded.
@@ -65,19 +65,21 @@ def local_model(name: Path | str, *, weights: bool = True) -> Path:
     Raises:
         UserError: The model does not exist on the Hub, or the Hub cannot be reached.
     """
-    repository = hub_name(name)
+    repository = parse_hub_model_id(name)
     if repository is None:
         track_model(Path(name), weights=weights)
         return Path(name)
-    folder = download_files(
+    folder = download_hub_files(
         repository, (*TOKENIZER_FILE_PATTERNS, *(SAFETENSORS_WEIGHT_PATTERNS if weights else ()))
     )
     if weights and not any(folder.glob("*.safetensors")):
-        folder = download_files(repository, (*TOKENIZER_FILE_PATTERNS, *PYTORCH_WEIGHT_PATTERNS))
+        folder = download_hub_files(
+            repository, (*TOKENIZER_FILE_PATTERNS, *PYTORCH_WEIGHT_PATTERNS)
+        )
     return folder
 
 
-def download_files(repository: str, patterns: tuple[str, ...]) -> Path:
+def download_hub_files(repository: str, patterns: tuple[str, ...]) -> Path:
     """Download the files of a Hub repository that match `patterns`, and return their directory.
 
     Raises:
@@ -88,7 +90,7 @@ def download_files(repository: str, patterns: tuple[str, ...]) -> Path:
 
     disable_progress_bars()
     hint = f"check the model ID, or run `hf download {repository}` with network access"
-    with hub_errors(repository, f"{hint}, or pass a local directory"):
+    with translate_hub_errors(repository, f"{hint}, or pass a local directory"):
         folder = Path(snapshot_download(repository, allow_patterns=list(patterns)))
     track_model(folder)
     return folder

@@ -18,7 +18,7 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from PIL import Image
 
-SUFFIXES = frozenset({".jpg", ".jpeg", ".png", ".bmp", ".webp", ".ppm"})
+IMAGE_SUFFIXES = frozenset({".jpg", ".jpeg", ".png", ".bmp", ".webp", ".ppm"})
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -35,7 +35,7 @@ class ImageFolder:
     labels_N: NDArray[np.int64]
     classes: tuple[str, ...]
 
-    def square(self, index: int, size: int, crop_fraction: float) -> NDArray[np.uint8]:
+    def load_center_crop(self, index: int, size: int, crop_fraction: float) -> NDArray[np.uint8]:
         """Load an image by index, center-cropped and resized to `size` x `size` pixels."""
         return read_center_crop(self.paths[index], size, crop_fraction)
 
@@ -57,12 +57,12 @@ def list_images(folder: Path) -> ImageFolder:
     )
     for label, subfolder in enumerate(subfolders):
         class_paths = sorted(
-            path for path in subfolder.iterdir() if path.suffix.lower() in SUFFIXES
+            path for path in subfolder.iterdir() if path.suffix.lower() in IMAGE_SUFFIXES
         )
         if not class_paths:
             raise UserError(
                 f"no images found in {subfolder}",
-                f"supported extensions: {', '.join(sorted(SUFFIXES))}",
+                f"supported extensions: {', '.join(sorted(IMAGE_SUFFIXES))}",
             )
         paths += class_paths
         labels += [label] * len(class_paths)

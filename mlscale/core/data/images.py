@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.source import Source, hash_arrays
+from mlscale.core.data.source import DataSource, hash_arrays
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -48,7 +48,7 @@ class ImageDataset:
     train: LabeledImages
     test: LabeledImages
     classes: tuple[str, ...]
-    source: Source
+    source: DataSource
 
 
 def make_image_dataset(
@@ -66,7 +66,7 @@ def make_image_dataset(
     The decoded images are hashed, so the hash does not depend on the file format.
     """
     arrays = (train.pixels_NCHW, train.labels_N, test.pixels_NCHW, test.labels_N)
-    source = Source(
+    source = DataSource(
         name=name,
         origin=origin,
         version=version,

@@ -57,8 +57,8 @@ def read_json_records(
     Raises:
         UserError: The file is not in one of these formats.
     """
-    if is_by_line(file):
-        return "line", by_line(file, on_progress)
+    if is_json_lines(file):
+        return "line", iter_json_lines(file, on_progress)
     with file.open() as stream:
         is_list = stream.read(JSON_CHUNK_CHARS).lstrip().startswith("[")
     if is_list:
@@ -66,7 +66,7 @@ def read_json_records(
     return "entry", enumerate(_read_document_records(file, flatten), 1)
 
 
-def is_by_line(file: TextFile) -> bool:
+def is_json_lines(file: TextFile) -> bool:
     """Return whether a file is JSON Lines. A single line is not, since it may be a whole table.
 
     Raises:
@@ -89,7 +89,7 @@ def _is_object(line: str) -> bool:
         return False
 
 
-def by_line(
+def iter_json_lines(
     file: TextFile, on_progress: Callable[[int], None] | None = None
 ) -> Iterator[NumberedRecord]:
     """Yield the objects of a JSON Lines file with their line numbers.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-Decimal = Literal[".", ",", "?"]
+DecimalSeparator = Literal[".", ",", "?"]
 """The decimal separator. With "?", it is inferred per number and `1.234` is ambiguous."""
 
 MISSING_VALUE_MARKERS = frozenset(
@@ -49,7 +49,7 @@ def is_missing(cell: Any) -> bool:
     return cell is None or cell != cell
 
 
-def find_decimal(cells: Iterable[str], *, semicolons: bool) -> Decimal:
+def detect_decimal_separator(cells: Iterable[str], *, semicolons: bool) -> DecimalSeparator:
     """Infer a table's decimal separator from a sample of its cells.
 
     Args:
@@ -66,7 +66,7 @@ def find_decimal(cells: Iterable[str], *, semicolons: bool) -> Decimal:
     return "?" if semicolons else "."
 
 
-def parse_number(cell: Any, decimal: Decimal = ".") -> float | None:
+def parse_number(cell: Any, decimal: DecimalSeparator = ".") -> float | None:
     """Parse a table cell as a number, which may be infinite. Return None for a missing value.
 
     Raises:
@@ -87,7 +87,7 @@ def parse_number(cell: Any, decimal: Decimal = ".") -> float | None:
     return _parse_localized_number(text.translate(_SIGNS), decimal)
 
 
-def is_number(cell: Any, decimal: Decimal = ".") -> bool:
+def is_number(cell: Any, decimal: DecimalSeparator = ".") -> bool:
     """Return whether a table cell can be parsed as a number."""
     try:
         return parse_number(cell, decimal) is not None
@@ -95,7 +95,7 @@ def is_number(cell: Any, decimal: Decimal = ".") -> bool:
         return False
 
 
-def _parse_localized_number(text: str, decimal: Decimal) -> float:
+def _parse_localized_number(text: str, decimal: DecimalSeparator) -> float:
     """Parse a number with thousands separators, a decimal comma or a nonstandard minus sign."""
     if decimal == "?" and _AMBIGUOUS.fullmatch(text):
         raise ValueError(

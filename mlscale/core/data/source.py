@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Source:
+class DataSource:
     """Provenance of the data that a run used.
 
     Args:
@@ -36,7 +36,7 @@ class Source:
         """Return the provenance fields as a dict for `result.json`."""
         return asdict(self)
 
-    def sentence(self) -> str:
+    def format_summary(self) -> str:
         """Format the dataset's name, origin, version and hash as one line for the terminal."""
         origin = f" from {self.origin}" if self.origin != self.name else ""
         version = f" {self.version}" if self.version else ""

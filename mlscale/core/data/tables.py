@@ -24,16 +24,21 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data import binary_tables, json_records
 from mlscale.core.data.delimited import CsvDialect, detect_dialect, iter_delimited_rows
-from mlscale.core.data.header import find_header, fit_rows_to_header, fold
-from mlscale.core.data.numbers import Decimal, find_decimal, parse_number
-from mlscale.core.data.text_files import PACKED, TextFile, find_text, kept
+from mlscale.core.data.header import find_header, fit_rows_to_header, normalize_column_name
+from mlscale.core.data.numbers import DecimalSeparator, detect_decimal_separator, parse_number
+from mlscale.core.data.text_files import (
+    COMPRESSED_SUFFIXES,
+    TextFile,
+    detect_text_file,
+    ensure_regular_file,
+)
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
     from mlscale.core.data.json_records import RecordFlattener
-    from mlscale.core.data.text_files import Errors
+    from mlscale.core.data.text_files import DecodeErrorMode
 
 ProgressCallback = Callable[[int], None]
 """Receives the number of bytes read so far, counted before decompression."""
@@ -43,7 +48,7 @@ TableRow = tuple[int, "Sequence[Any]"]
 Cells of delimited files are strings with their whitespace intact. Other formats keep their native
 types. None marks an absent cell, such as a missing key or the end of a short row.
 """
-SUFFIXES = frozenset(
+TABLE_SUFFIXES = frozenset(
     (".csv", ".tsv", ".tab", ".txt", ".md", ".json", ".jsonl", ".ndjson", ".parquet", ".xlsx")
 )
 HEADER_SEARCH_ROWS = 30
@@ -77,7 +82,7 @@ class Table:
     names: tuple[str, ...]
     preamble: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    decimal: Decimal = "."
+    decimal: DecimalSeparator = "."
     text: TextFile | None = None
     dialect: CsvDialect | None = None
     first_line: int = 0
@@ -89,7 +94,7 @@ class Table:
     def stem(self) -> str:
         """The file name without its directory and its table and compression extensions."""
         stem = Path(self.name)
-        while stem.suffix.lower() in PACKED | SUFFIXES:
+        while stem.suffix.lower() in COMPRESSED_SUFFIXES | TABLE_SUFFIXES:
             stem = stem.with_suffix("")
         return stem.name
 
@@ -111,7 +116,7 @@ class Table:
         """
         return self._rows(column_indices, on_progress)
 
-    def number(self, cell: Any, description: str, line: int) -> float | None:
+    def parse_number(self, cell: Any, description: str, line: int) -> float | None:
         """Parse a cell as a number, or return None for a missing value such as `-` or `NaN`.
 
         `description` and `line` identify the cell in the error message.
@@ -124,20 +129,22 @@ class Table:
         except ValueError as error:
             raise self.error(f"{description} {cell!r} {error}", line=line) from None
 
-    def places(self, aliases: Mapping[str, Collection[str]]) -> dict[str, int]:
+    def find_columns(self, aliases: Mapping[str, Collection[str]]) -> dict[str, int]:
         """Map each key to the index of the column that matches one of its accepted names.
 
         Matching ignores case and spacing. Keys without a matching column are omitted.
         """
-        normalized = [fold(name) for name in self.names]
-        candidates = {key: [fold(name) for name in names] for key, names in aliases.items()}
+        normalized = [normalize_column_name(name) for name in self.names]
+        candidates = {
+            key: [normalize_column_name(name) for name in names] for key, names in aliases.items()
+        }
         indices = {
             key: next((normalized.index(name) for name in names if name in normalized), None)
             for key, names in candidates.items()
         }
         return {key: index for key, index in indices.items() if index is not None}
 
-    def refuse_mistyped(self, columns: Iterable[str], wanted: Iterable[str]) -> None:
+    def reject_misspelled_columns(self, columns: Iterable[str], wanted: Iterable[str]) -> None:
         """Raise an error if an unrecognized column looks like a misspelling of a missing one.
 
         Args:
@@ -149,7 +156,9 @@ class Table:
         """
         missing = list(wanted)
         for name in columns:
-            for close in difflib.get_close_matches(fold(name), missing, n=1, cutoff=0.75):
+            for close in difflib.get_close_matches(
+                normalize_column_name(name), missing, n=1, cutoff=0.75
+            ):
                 hint = f"rename it to {close!r}, or remove it if it is unrelated"
                 raise self.error(f"unknown column {name!r} looks like {close!r}", hint)
 
@@ -175,7 +184,7 @@ def open_table(
     names: Sequence[str] | None = None,
     quotes: bool = True,
     flatten: RecordFlattener | None = None,
-    errors: Errors = "strict",
+    errors: DecodeErrorMode = "strict",
 ) -> Iterator[Table]:
     """Open a table in any supported format. The path `-` reads standard input.
 
@@ -191,8 +200,8 @@ def open_table(
     Raises:
         UserError: The file cannot be read or is not a table.
     """
-    normalized = frozenset(map(fold, known))
-    with kept(path) as (file, name):
+    normalized = frozenset(map(normalize_column_name, known))
+    with ensure_regular_file(path) as (file, name):
         if file.is_file() and binary_tables.is_parquet(file):
             yield _open_parquet_table(file, name)
         elif file.is_file() and binary_tables.is_workbook(file, name):
@@ -208,7 +217,7 @@ def open_table(
                 raise UserError(
                     f"{name} is not a valid Parquet file", "check that the download is complete"
                 )
-            text = find_text(file, name, errors)
+            text = detect_text_file(file, name, errors)
             if json_records.is_json(text):
                 yield _open_json_table(text, normalized, flatten)
             else:
@@ -233,7 +242,9 @@ def _open_json_table(
     unit, records = json_records.read_json_records(text, flatten)
     sample = itertools.islice(records, INFERENCE_SAMPLE_ROWS)
     columns = dict.fromkeys(key for _, record in sample for key in record)
-    if not known or not known <= set(map(fold, columns)):  # A column may first appear later.
+    if not known or not known <= set(
+        map(normalize_column_name, columns)
+    ):  # A column may first appear later.
         columns |= dict.fromkeys(key for _, record in records for key in record)
     if not columns:
         raise UserError(f"{text.name} is empty")
@@ -252,7 +263,7 @@ def _open_json_table(
 def _open_delimited_table(
     text: TextFile, known: frozenset[str], names: Sequence[str] | None, *, quotes: bool
 ) -> Table:
-    dialect = detect_dialect(text, lambda cell: fold(cell) in known, quotes=quotes)
+    dialect = detect_dialect(text, lambda cell: normalize_column_name(cell) in known, quotes=quotes)
     raw_table = Table(
         name=text.name,
         unit="line",
@@ -270,7 +281,7 @@ def _apply_header(raw_table: Table, known: frozenset[str], names: Sequence[str] 
     above: tuple[int, tuple[str, ...]] = 0, ()
     if names is None:
         first = list(itertools.islice(raw_table.rows(), HEADER_SEARCH_ROWS))
-        header = find_header(first, lambda cell: fold(cell) in known)
+        header = find_header(first, lambda cell: normalize_column_name(cell) in known)
         if header is None:
             raise UserError(f"{raw_table.name} is empty")
         names, above = header.names, (header.num_rows, header.preamble)
@@ -294,7 +305,7 @@ def _apply_header(raw_table: Table, known: frozenset[str], names: Sequence[str] 
         raw_table,
         names=tuple(names),
         preamble=preamble,
-        decimal=find_decimal(cells, semicolons=semicolons),
+        decimal=detect_decimal_separator(cells, semicolons=semicolons),
         first_line=sample[0][0] if sample else 0,
         _rows=rows,
     )

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TextIO, cast
 
-from mlscale.core.errors import UserError, nearest, one_line
+from mlscale.core.errors import UserError, find_closest_match, summarize_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -38,7 +38,7 @@ GZIP_MAGIC, BZIP2_MAGIC, XZ_MAGIC, ZSTD_MAGIC, ZIP_MAGIC = (
     b"PK\3\4",
 )
 """Magic bytes of the supported compression formats."""
-PACKED = frozenset({".gz", ".bz2", ".xz", ".zst", ".zip"})
+COMPRESSED_SUFFIXES = frozenset({".gz", ".bz2", ".xz", ".zst", ".zip"})
 BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # Before UTF-16, whose BOM is a prefix of this one.
@@ -49,7 +49,7 @@ BYTE_ORDER_MARKS = (
 DECOMPRESSION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile)
 CP1252_UNDEFINED_BYTES = b"\x81\x8d\x8f\x90\x9d"
 """Bytes that are undefined in Windows-1252."""
-Errors = Literal["strict", "replace"]
+DecodeErrorMode = Literal["strict", "replace"]
 _ENCODING_HINT = "save the file as UTF-8 (in a spreadsheet, choose CSV UTF-8)"
 
 
@@ -71,7 +71,7 @@ class TextFile:
     name: str
     encoding: str
     notes: tuple[str, ...] = ()
-    errors: Errors = "strict"
+    errors: DecodeErrorMode = "strict"
     begin: int = 0
     end: int | None = None
 
@@ -138,7 +138,7 @@ class _RangeReader(io.FileIO):
 
 
 @contextlib.contextmanager
-def kept(path: Path) -> Iterator[tuple[Path, str]]:
+def ensure_regular_file(path: Path) -> Iterator[tuple[Path, str]]:
     """Yield a path that can be read repeatedly, and its display name. `-` is standard input.
 
     Standard input and pipes are copied to a temporary file.
@@ -194,7 +194,7 @@ def open_bytes(
         if isinstance(error, OSError) and error.errno is not None:  # Arrow's have no errno.
             raise
         raise UserError(
-            f"cannot decompress {name}: the file is corrupt ({one_line(error)})",
+            f"cannot decompress {name}: the file is corrupt ({summarize_error(error)})",
             "check that the download or copy is complete",
         ) from None
 
@@ -205,12 +205,12 @@ def _open_range(
     try:
         return io.BufferedReader(_RangeReader(path, begin, end, on_progress), READ_BUFFER_BYTES)
     except FileNotFoundError:
-        close = nearest(path.name, _list_sibling_names(path))
+        close = find_closest_match(path.name, _list_sibling_names(path))
         raise UserError(f"{name}: no such file", close and f"did you mean {close!r}?") from None
     except IsADirectoryError:
         raise UserError(f"{name} is a directory", "pass the path of a file inside it") from None
     except OSError as error:
-        raise UserError(f"cannot read {name}: {error.strerror or one_line(error)}") from None
+        raise UserError(f"cannot read {name}: {error.strerror or summarize_error(error)}") from None
 
 
 def _list_sibling_names(path: Path) -> list[str]:
@@ -220,7 +220,7 @@ def _list_sibling_names(path: Path) -> list[str]:
         return []
 
 
-def is_packed(path: Path) -> bool:
+def is_compressed(path: Path) -> bool:
     """Return whether a file is compressed, based on its magic bytes."""
     with path.open("rb") as file:
         return file.read(6).startswith((GZIP_MAGIC, BZIP2_MAGIC, XZ_MAGIC, ZSTD_MAGIC, ZIP_MAGIC))
@@ -260,7 +260,7 @@ def _open_single_member(
     return archive.open(files[0])
 
 
-def find_text(path: Path, name: str = "", errors: Errors = "strict") -> TextFile:
+def detect_text_file(path: Path, name: str = "", errors: DecodeErrorMode = "strict") -> TextFile:
     """Detect the encoding of a text file by reading it once.
 
     Args:
@@ -337,7 +337,7 @@ def _detect_utf16_without_bom(path: Path, name: str, head: bytes) -> TextFile:
     )
 
 
-def read_text(path: Path) -> tuple[str, tuple[str, ...]]:
+def read_text_file(path: Path) -> tuple[str, tuple[str, ...]]:
     """Read a text file with normalized newlines, and return it with notes on its encoding.
 
     The path `-` reads standard input.
@@ -345,8 +345,8 @@ def read_text(path: Path) -> tuple[str, tuple[str, ...]]:
     Raises:
         UserError: The file is unreadable or binary, or its encoding cannot be detected.
     """
-    with kept(path) as (file, name):
-        text_file = find_text(file, name)
+    with ensure_regular_file(path) as (file, name):
+        text_file = detect_text_file(file, name)
         with text_file.open() as stream:
             text = stream.read()
     return text.replace("\r\n", "\n").replace("\r", "\n"), text_file.notes

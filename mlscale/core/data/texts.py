@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.hub import load_split, version_of_split
-from mlscale.core.data.source import Source
-from mlscale.core.environment import version_of
+from mlscale.core.data.hub import get_split_version, load_hub_split
+from mlscale.core.data.source import DataSource
+from mlscale.core.environment import get_package_version
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input, track_inputs
 
@@ -54,10 +54,10 @@ class TextDataset:
 
     train: tuple[bytes, ...]
     test: tuple[bytes, ...]
-    source: Source
+    source: DataSource
 
 
-def load_text(data_dir: Path | None) -> TextDataset:
+def load_text_dataset(data_dir: Path | None) -> TextDataset:
     """Load all .txt and .md files under a directory or, by default, NumPy's docstrings.
 
     The last tenth of every file is held out as the test split.
@@ -80,7 +80,7 @@ def load_text(data_dir: Path | None) -> TextDataset:
         collect_numpy_docstrings(),
         name="documentation strings of NumPy",
         origin="package numpy",
-        version=version_of("numpy") or "",
+        version=get_package_version("numpy") or "",
         licence="BSD-3-Clause",
     )
 
@@ -104,11 +104,13 @@ def load_wikitext2(data_dir: Path | None, prefer: WikiTextVariant = "raw") -> Te
         train, test = (_read(_get_wikitext_path(data_dir, split, variant)) for split in SPLIT_NAMES)
         origin = f"folder {data_dir}"
     else:
-        splits = [load_split(HUB_DATASET_ID, HUB_CONFIGS[variant], split) for split in SPLIT_NAMES]
+        splits = [
+            load_hub_split(HUB_DATASET_ID, HUB_CONFIGS[variant], split) for split in SPLIT_NAMES
+        ]
         train, test = map(_join_rows, splits)
         origin, version = (
             f"hub {HUB_DATASET_ID} {HUB_CONFIGS[variant]}",
-            version_of_split(splits[0]),
+            get_split_version(splits[0]),
         )
     return _make_text_dataset(
         [train],
@@ -131,12 +133,12 @@ def collect_numpy_docstrings() -> list[bytes]:
     texts = []
     for path in _list_files(folder, frozenset({".py"})):
         if "tests" not in path.relative_to(folder).parts:
-            text = "\n\n".join(docstrings(path.read_text(encoding="utf-8")))
+            text = "\n\n".join(extract_docstrings(path.read_text(encoding="utf-8")))
             texts.append(text.encode())
     return [text for text in texts if text]
 
 
-def docstrings(source: str) -> list[str]:
+def extract_docstrings(source: str) -> list[str]:
     """Extract the module, class and function docstrings from Python source, in source order."""
     documented = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
     nodes = [node for node in ast.walk(ast.parse(source)) if isinstance(node, documented)]
@@ -214,7 +216,7 @@ def _make_text_dataset(
     digest = hashlib.sha256()
     for text in (*train, *test):
         digest.update(len(text).to_bytes(8, "little") + text)
-    source = Source(
+    source = DataSource(
         name=name,
         origin=origin,
         version=version,
@@ -239,7 +241,7 @@ class WordDataset:
     train_P: NDArray[np.int32]
     test_P: NDArray[np.int32]
     vocabulary: tuple[str, ...]
-    source: Source
+    source: DataSource
 
 
 def load_wikitext2_words(

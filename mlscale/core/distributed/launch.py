@@ -31,9 +31,9 @@ from mlscale.core.distributed.store import (
     StoreUnreachableError,
     call_with_timeout,
 )
-from mlscale.core.errors import MlscaleError, UserError, WorkFailed, one_line
+from mlscale.core.errors import MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.native_output import discard_native_stdout
-from mlscale.core.torchrun import ToldElsewhereError
+from mlscale.core.torchrun import AlreadyReportedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -139,7 +139,8 @@ def _connect(world: World, timeout_s: float) -> Store:
         if is_server:
             hint = "give torchrun a free port with --master-port or --rdzv-endpoint"
         raise UserError(
-            f"cannot connect to the rendezvous store at {host}:{port}: {one_line(error)}", hint
+            f"cannot connect to the rendezvous store at {host}:{port}: {summarize_error(error)}",
+            hint,
         ) from error
 
 
@@ -172,7 +173,7 @@ def _init_process_group(session: Session) -> None:
         interface = os.environ.get(GLOO_INTERFACE_ENV_VAR)
         via = f"interface {interface}" if interface else "the address of its host name"
         raise WorkFailed(
-            f"cannot connect to the other ranks via {via}: {one_line(error)}",
+            f"cannot connect to the other ranks via {via}: {summarize_error(error)}",
             f"on each machine, set {GLOO_INTERFACE_ENV_VAR} to the interface that reaches the "
             "others, "
             "and allow TCP connections between the machines on all ports",
@@ -202,12 +203,12 @@ def _publish_failures(session: Session) -> Iterator[None]:
         if missing is not None:
             cause = explain_missing_rank(session, missing)
             if shares_terminal_with_rank_0 and missing.rank != 0:
-                raise ToldElsewhereError(cause.message) from None
+                raise AlreadyReportedError(cause.message) from None
             raise cause from None
         attributed = _attribute_to_rank(session, error)
         is_first = session.report_failure(attributed) is attributed
         if shares_terminal_with_rank_0 and isinstance(error, WorkFailed) and not is_first:
-            raise ToldElsewhereError(error.message) from None  # e.g. a NaN loss on all ranks
+            raise AlreadyReportedError(error.message) from None  # e.g. a NaN loss on all ranks
         raise
 
 
@@ -216,7 +217,7 @@ def as_missing_rank(world: World, error: BaseException) -> MissingRankError | No
     if isinstance(error, MissingRankError):
         return error
     if isinstance(error, RuntimeError) and is_transport_error(error):
-        return RankMonitor(world.rank, world.size).missing(error)
+        return RankMonitor(world.rank, world.size).diagnose(error)
     return None
 
 
@@ -226,4 +227,4 @@ def _attribute_to_rank(session: Session, error: Exception) -> MlscaleError:
         return ReportedUserError(f"{name}: {error.message}", error.hint)
     if isinstance(error, MlscaleError):
         return ReportedFailure(f"{name} failed: {error.message}", error.hint)
-    return ReportedFailure(f"{name} failed: {one_line(error)}")
+    return ReportedFailure(f"{name} failed: {summarize_error(error)}")

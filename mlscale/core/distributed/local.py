@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from mlscale.core.distributed.launch import get_backend
 from mlscale.core.distributed.monitor import MissingRankError
-from mlscale.core.engine.jobs import Failed, Job, Progressed, Recorded
+from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import WorkFailed
 from mlscale.core.native_output import discard_native_stdout
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.engine.jobs import Event
+    from mlscale.core.engine.jobs import JobEvent
 
 GROUP_TIMEOUT_MARGIN_S = 5.0
 """The process group times out this long before the heartbeat, to identify the stalled rank."""
@@ -154,18 +154,18 @@ class EpochCollector(ABC):
         """Return the name of a rank in error messages."""
         return f"rank {rank}"
 
-    def continue_without(self, rank: int, event: Failed) -> bool:
+    def continue_without(self, rank: int, event: JobFailed) -> bool:
         """Return whether training continues without a failed rank. By default it does not."""
         return False
 
-    def build_error(self, event: Failed) -> WorkFailed:
+    def build_error(self, event: JobFailed) -> WorkFailed:
         """Build the error that ends the run, with the failed rank's name and traceback."""
         prefix = "" if isinstance(event.error, MissingRankError) else f"{event.job.key}: "
         error = WorkFailed(f"{prefix}{event.error.message}", event.error.hint)
         error.worker_traceback = event.traceback
         return error
 
-    def collect(self, events: Iterable[Event]) -> None:
+    def collect(self, events: Iterable[JobEvent]) -> None:
         """Process the ranks' events until all ranks have exited.
 
         Raises:
@@ -174,14 +174,14 @@ class EpochCollector(ABC):
         secondary_error = None
         for event in events:
             rank = event.job.payload["rank"]
-            if isinstance(event, Recorded):
+            if isinstance(event, JobRecorded):
                 report: dict[str, Any] = dict(event.record)
                 self._reports.setdefault(report.pop("epoch"), {})[rank] = report
-            elif isinstance(event, Progressed):
+            elif isinstance(event, JobProgressed):
                 self.starting.discard(rank)
                 if rank == min(self.alive):
                     self.show_progress(event.values)
-            elif isinstance(event, Failed):
+            elif isinstance(event, JobFailed):
                 if isinstance(event.error, MissingRankError):
                     # The missing rank's own failure, if it arrives, has the root cause.
                     secondary_error = secondary_error or self.build_error(event)

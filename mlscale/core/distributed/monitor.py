@@ -94,7 +94,7 @@ class RankMonitor:
 
     def __init__(self, rank: int, num_ranks: int) -> None:
         self._rank, self._ranks = rank, range(num_ranks)
-        self.begun = 0
+        self.num_exchanges = 0
         self.timeout_hint: str | None = None
 
     def renew_report_keys(self, device: torch.device) -> None:
@@ -126,9 +126,9 @@ class RankMonitor:
         try:
             yield
         except RuntimeError as error:
-            raise self.missing(error) from None
+            raise self.diagnose(error) from None
 
-    def missing(self, error: RuntimeError, peer: int | None = None) -> MissingRankError:
+    def diagnose(self, error: RuntimeError, peer: int | None = None) -> MissingRankError:
         """Identify the missing rank after a failed exchange.
 
         Args:
@@ -155,7 +155,7 @@ class RankMonitor:
             if not is_late:
                 self._write_report(store, {"lost": lost})
                 return LostRankError(lost)
-            self._write_report(store, {"begun": self.begun, "has_waited": has_waited})
+            self._write_report(store, {"begun": self.num_exchanges, "has_waited": has_waited})
             by_rank = self._collect_reports(store, self._ranks, REPORT_GRACE_S, len(self._ranks))
         except RuntimeError:  # the store is unreachable
             return LateRankError(peer) if is_late else LostRankError(peer)

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.core.checkpoints import checkpoint_steps
-from mlscale.core.devices import own_device
+from mlscale.core.checkpoints import list_checkpoint_steps
+from mlscale.core.devices import select_rank_device
 from mlscale.core.distributed.launch import as_missing_rank, explain_missing_rank, join_world
 from mlscale.core.distributed.session import ReportedUserError
 from mlscale.core.errors import Interrupted, UserError, WorkFailed
-from mlscale.core.inputs import current_fingerprints
+from mlscale.core.inputs import get_current_fingerprints
 from mlscale.core.results import Result
-from mlscale.core.safe_text import command_line
+from mlscale.core.safe_text import format_shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import Any
 
-    from mlscale.core.data.source import Source
+    from mlscale.core.data.source import DataSource
     from mlscale.core.distributed.session import Session
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import World
@@ -71,11 +71,11 @@ def choose_rank_device(requested: str, world: World) -> str:
         UserError: CUDA was requested with a device index, or with too few GPUs.
     """
     too_few_gpus = torch.cuda.is_available() and torch.cuda.device_count() < world.local_size
-    device = own_device("cpu" if requested == "auto" and too_few_gpus else requested, world)
+    device = select_rank_device("cpu" if requested == "auto" and too_few_gpus else requested, world)
     return device if device.startswith("cuda") else "cpu"
 
 
-def check_same_data(session: Session, source: Source) -> None:
+def check_same_data(session: Session, source: DataSource) -> None:
     """Check that all ranks have read the same files and loaded the same dataset.
 
     Args:
@@ -85,7 +85,7 @@ def check_same_data(session: Session, source: Source) -> None:
     Raises:
         UserError: A rank's inputs differ from those of rank 0.
     """
-    inputs = [(fingerprint.name, fingerprint.digest) for fingerprint in current_fingerprints()]
+    inputs = [(fingerprint.name, fingerprint.digest) for fingerprint in get_current_fingerprints()]
     session.check_inputs(inputs)
     session.check_inputs([(f"{source.name} from {source.origin}", source.sha256)])
 
@@ -120,7 +120,7 @@ def explain_failures(run: Run, session: Session, directory_prefix: str) -> Itera
         else:
             raise
         if epoch and run.path is not None:
-            resume = command_line(["mlscale", "runs", "resume", run.path])
+            resume = format_shell_command(["mlscale", "runs", "resume", run.path])
             raise WorkFailed(
                 f"{cause.message}; the checkpoint of epoch {epoch:,} is kept",
                 f"resume with: torchrun ... -m {resume}",
@@ -134,7 +134,9 @@ def find_common_checkpoint(run: Run, world_size: int, directory_prefix: str) -> 
         return 0
     epochs = set(range(1, len(run.records) + 1))
     for rank in range(world_size):
-        epochs &= set(checkpoint_steps(run.path / CHECKPOINTS_DIR / f"{directory_prefix}{rank}"))
+        epochs &= set(
+            list_checkpoint_steps(run.path / CHECKPOINTS_DIR / f"{directory_prefix}{rank}")
+        )
     return max(epochs, default=0)
 
 

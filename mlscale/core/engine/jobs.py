@@ -44,7 +44,7 @@ within the engine's heartbeat timeout.
 
 
 @dataclass(frozen=True, slots=True)
-class Recorded:
+class JobRecorded:
     """Event: a job completed a unit of work and produced a record."""
 
     job: Job
@@ -52,7 +52,7 @@ class Recorded:
 
 
 @dataclass(frozen=True, slots=True)
-class Progressed:
+class JobProgressed:
     """Event: a job reported its progress."""
 
     job: Job
@@ -60,14 +60,14 @@ class Progressed:
 
 
 @dataclass(frozen=True, slots=True)
-class Finished:
+class JobFinished:
     """Event: a job ran to completion."""
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
+class WorkerLost:
     """Event: a job's worker died. The job resumes in a new worker after its last record.
 
     Attributes:
@@ -82,7 +82,7 @@ class Lost:
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class JobFailed:
     """Event: a job failed permanently. The other jobs continue.
 
     Attributes:
@@ -96,7 +96,7 @@ class Failed:
     traceback: str = ""
 
 
-Event = Recorded | Progressed | Finished | Lost | Failed
+JobEvent = JobRecorded | JobProgressed | JobFinished | WorkerLost | JobFailed
 
 
 class Engine(Protocol):
@@ -104,7 +104,7 @@ class Engine(Protocol):
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
-    ) -> Generator[Event]:
+    ) -> Generator[JobEvent]:
         """Run all jobs and yield events until every job has finished or failed.
 
         Each job's records arrive in order and exactly once. Closing the generator stops all jobs,

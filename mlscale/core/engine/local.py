@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING
 
+from mlscale.core.engine.attempts import JobAttempts, create_job_attempts, get_poll_interval_s
 from mlscale.core.engine.process import WorkerProcess, prepare_fork_server
-from mlscale.core.engine.tries import JobAttempts, get_poll_interval_s, tries_of
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
 
-    from mlscale.core.engine.jobs import Event, Job, Record
+    from mlscale.core.engine.jobs import Job, JobEvent, Record
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,9 +39,9 @@ class LocalEngine:
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
-    ) -> Generator[Event]:
+    ) -> Generator[JobEvent]:
         """Run the jobs in local processes and yield their events. See `Engine.run`."""
-        waiting = deque(tries_of(jobs, finished, self.max_attempts))
+        waiting = deque(create_job_attempts(jobs, finished, self.max_attempts))
         running: list[WorkerProcess] = []
         # An unclosed generator must not prevent the interpreter from exiting.
         stop = functools.partial(_stop_workers, running)
@@ -62,7 +62,7 @@ class LocalEngine:
 
     def _start(
         self, work: str, waiting: deque[JobAttempts], running: list[WorkerProcess]
-    ) -> Iterator[Event]:
+    ) -> Iterator[JobEvent]:
         attempts = waiting.popleft()
         attempts.start_attempt()
         prepare_fork_server([work.partition(":")[0], *self.preload], self.threads_per_worker)
@@ -84,7 +84,7 @@ class LocalEngine:
 
     def _poll_worker(
         self, worker: WorkerProcess, ready: set[object], waited_s: float
-    ) -> Iterator[Event]:
+    ) -> Iterator[JobEvent]:
         attempts = worker.attempts
         if not ready.isdisjoint(worker.handles):
             for message in worker.receive():
@@ -98,7 +98,7 @@ class LocalEngine:
                 yield attempts.fail_on_timeout(self.silence_limit_s)
 
 
-def _reap_worker(worker: WorkerProcess, waiting: deque[JobAttempts]) -> Iterator[Event]:
+def _reap_worker(worker: WorkerProcess, waiting: deque[JobAttempts]) -> Iterator[JobEvent]:
     reason = worker.close()
     if not worker.attempts.is_done:
         yield from _handle_lost_worker(worker.attempts, reason, waiting)
@@ -106,7 +106,7 @@ def _reap_worker(worker: WorkerProcess, waiting: deque[JobAttempts]) -> Iterator
 
 def _handle_lost_worker(
     attempts: JobAttempts, reason: str, waiting: deque[JobAttempts]
-) -> Iterator[Event]:
+) -> Iterator[JobEvent]:
     event = attempts.handle_worker_loss(reason)
     if not attempts.is_done:
         waiting.appendleft(attempts)

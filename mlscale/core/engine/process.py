@@ -13,14 +13,14 @@ from multiprocessing import forkserver, resource_tracker
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine import preload
-from mlscale.core.engine.work import get_thread_env_vars, perform
+from mlscale.core.engine.work import get_thread_env_vars, run_job
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from multiprocessing.connection import Connection
 
+    from mlscale.core.engine.attempts import JobAttempts
     from mlscale.core.engine.jobs import Record
-    from mlscale.core.engine.tries import JobAttempts
     from mlscale.core.engine.work import WorkerMessage
 
 
@@ -150,7 +150,7 @@ def _main(
     os.environ.clear()  # The fork server's environment is stale.
     os.environ.update(environment)
     with contextlib.suppress(BrokenPipeError):  # The driver has stopped listening.
-        for message in perform(work, payload, finished, num_threads):
+        for message in run_job(work, payload, finished, num_threads):
             sender.send(message)
 
 

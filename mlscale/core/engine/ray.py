@@ -13,18 +13,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.engine.jobs import Failed, Lost
+from mlscale.core.engine.attempts import JobAttempts, create_job_attempts, get_poll_interval_s
+from mlscale.core.engine.jobs import JobFailed, WorkerLost
 from mlscale.core.engine.ray_isolation import isolate_ray, override_attribute, override_environment
 from mlscale.core.engine.ray_worker import WorkerStarted, create_driver_context, run_job_in_context
-from mlscale.core.engine.tries import JobAttempts, get_poll_interval_s, tries_of
 from mlscale.core.engine.work import make_failure_message
-from mlscale.core.environment import default_workers
-from mlscale.core.errors import UserError, WorkFailed, one_line
+from mlscale.core.environment import get_default_num_workers
+from mlscale.core.errors import UserError, WorkFailed, summarize_error
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
 
-    from mlscale.core.engine.jobs import Event, Job, Record
+    from mlscale.core.engine.jobs import Job, JobEvent, Record
 
 # Records are small and bypass the object store, so a local cluster needs only a minimal one.
 _LOCAL_STORE_BYTES = 100_000_000
@@ -81,9 +81,9 @@ class RayEngine:
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
-    ) -> Generator[Event]:
+    ) -> Generator[JobEvent]:
         """Run the jobs on the Ray cluster and yield their events. See `Engine.run`."""
-        waiting = tries_of(jobs, finished, self.max_attempts)[::-1]
+        waiting = create_job_attempts(jobs, finished, self.max_attempts)[::-1]
         max_running = self.num_workers or len(waiting)
         with self._open_cluster() as ray, create_driver_context(jobs) as context:
             remote = ray.remote(
@@ -113,7 +113,7 @@ class RayEngine:
                 ):  # Newest first, so no pending task takes a freed CPU.
                     ray.cancel(stream, force=True)
 
-    def _poll_tasks(self, ray: Any, tasks: _TaskQueue) -> Iterator[Event]:
+    def _poll_tasks(self, ray: Any, tasks: _TaskQueue) -> Iterator[JobEvent]:
         """Wait for worker messages or the poll interval, and yield the resulting events."""
         running = tasks.running
         timeout_s = get_poll_interval_s(self.silence_limit_s)
@@ -170,7 +170,7 @@ class RayEngine:
                 _connect(ray, address, quiet, self.silence_limit_s)
             else:
                 stack.enter_context(isolate_ray(ray))
-                num_cpus = self.num_workers or default_workers(self.threads_per_worker)
+                num_cpus = self.num_workers or get_default_num_workers(self.threads_per_worker)
                 ray.init(
                     address="local",
                     num_cpus=num_cpus * self.threads_per_worker,
@@ -188,7 +188,7 @@ class RayEngine:
 
 def _next_event(
     ray: Any, stream: Any, tasks: _TaskQueue, timeout_s: float
-) -> tuple[Event | None, bool]:
+) -> tuple[JobEvent | None, bool]:
     """Read the next message of a ready stream. Return its event and whether the stream ended."""
     attempts = tasks.running[stream]
     try:
@@ -202,7 +202,7 @@ def _next_event(
     except ray.exceptions.RayTaskError as error:  # Raised outside the job, e.g. on import.
         failure = make_failure_message(error)
         if stream not in tasks.workers:
-            message = f"the worker on {error.ip} cannot run mlscale: {one_line(error.cause)}"
+            message = f"the worker on {error.ip} cannot run mlscale: {summarize_error(error.cause)}"
             hint = "install the same mlscale version on every machine, then restart the cluster"
             failure = replace(failure, error=UserError(message, hint))
         return attempts.handle_message(failure), True
@@ -215,13 +215,13 @@ def _next_event(
     return attempts.handle_message(message), False
 
 
-def _name_host(event: Event, worker: WorkerStarted | None) -> Event:
+def _name_host(event: JobEvent, worker: WorkerStarted | None) -> JobEvent:
     """Add the worker's host to a failure, unless the worker is on the driver's machine."""
-    if worker is None or not isinstance(event, Failed | Lost):
+    if worker is None or not isinstance(event, JobFailed | WorkerLost):
         return event
     if worker.has_cwd and worker.host == socket.gethostname():
         return event
-    if isinstance(event, Lost):
+    if isinstance(event, WorkerLost):
         return replace(event, reason=f"on {worker.host} {event.reason}")
     location = f"on {worker.host}"
     if worker.has_cwd and f"{location} " in event.error.message:

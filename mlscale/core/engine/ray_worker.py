@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.engine.work import make_failure_message, perform
+from mlscale.core.engine.work import make_failure_message, run_job
 from mlscale.core.errors import UserError
 from mlscale.core.installation import describe_installation, find_installation_mismatch
 from mlscale.core.shared_directory import is_token_visible, shared_directory_token
@@ -89,7 +89,7 @@ def run_job_in_context(
         worker_paths = sys.path[:]
         sys.path[:0] = context.import_paths
         try:
-            yield from perform(*arguments)
+            yield from run_job(*arguments)
         finally:
             sys.path[:] = worker_paths  # Ray reuses its workers
 

@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.engine.jobs import Progress, Record
-from mlscale.core.errors import MlscaleError, WorkFailed, one_line
-from mlscale.core.inputs.recorder import InputReport, recording
+from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
+from mlscale.core.inputs.recorder import InputReport, record_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from mlscale.core.engine.jobs import WorkFunction
 
-THREAD_VARIABLES = (
+THREAD_ENV_VARS = (
     "OMP_NUM_THREADS",
     "MKL_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
@@ -44,7 +44,7 @@ class FailureMessage:
 WorkerMessage = Record | Progress | None | DoneMessage | FailureMessage | InputReport
 
 
-def perform(
+def run_job(
     work: str, payload: Mapping[str, Any], finished: Sequence[Record], num_threads: int
 ) -> Iterator[WorkerMessage]:
     """Run one job and yield its items, then `DoneMessage` or `FailureMessage`. Never raises.
@@ -60,7 +60,7 @@ def perform(
     yield None  # Send a heartbeat before a potentially slow import.
     try:
         limit_threads(num_threads)
-        with recording() as inputs:
+        with record_inputs() as inputs:
             for item in load_work(work)(payload, finished):
                 _validate_item(item)
                 if report := inputs.take_report():
@@ -79,7 +79,7 @@ def load_work(work: str) -> WorkFunction:
 
 def get_thread_env_vars(num_threads: int) -> dict[str, str]:
     """Return environment variables that limit the threads of numerical libraries loaded later."""
-    return dict.fromkeys(THREAD_VARIABLES, str(num_threads))
+    return dict.fromkeys(THREAD_ENV_VARS, str(num_threads))
 
 
 def limit_threads(num_threads: int) -> None:
@@ -94,7 +94,7 @@ def make_failure_message(error: BaseException) -> FailureMessage:
     trace = "".join(traceback.format_exception(error))
     if isinstance(error, MlscaleError) and _survives_pickling(error):
         return FailureMessage(error, trace if error.__cause__ else "")
-    return FailureMessage(WorkFailed(one_line(error)), trace)
+    return FailureMessage(WorkFailed(summarize_error(error)), trace)
 
 
 def _survives_pickling(error: MlscaleError) -> bool:

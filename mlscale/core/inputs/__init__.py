@@ -7,8 +7,8 @@ module does so inside `watch_user_code`. These calls do nothing outside `record_
 from mlscale.core.inputs.fingerprints import Fingerprint
 from mlscale.core.inputs.recorder import (
     InputRecorder,
-    current_fingerprints,
-    recording,
+    get_current_fingerprints,
+    record_inputs,
     track_digest,
     track_input,
     track_inputs,
@@ -18,8 +18,8 @@ from mlscale.core.inputs.user_files import watch_user_code
 __all__ = [
     "Fingerprint",
     "InputRecorder",
-    "current_fingerprints",
-    "recording",
+    "get_current_fingerprints",
+    "record_inputs",
     "track_digest",
     "track_input",
     "track_inputs",

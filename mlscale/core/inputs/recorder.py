@@ -187,7 +187,7 @@ def get_active_recorder() -> InputRecorder | None:
 
 
 @contextlib.contextmanager
-def recording(recorder: InputRecorder | None = None) -> Iterator[InputRecorder]:
+def record_inputs(recorder: InputRecorder | None = None) -> Iterator[InputRecorder]:
     """Record the inputs that are read in this block, in any thread."""
     recorder = recorder or InputRecorder()
     _recorders.append(recorder)
@@ -233,7 +233,7 @@ def track_digest(label: str, digest: str) -> None:
         recorder.flush()
 
 
-def current_fingerprints() -> list[Fingerprint]:
+def get_current_fingerprints() -> list[Fingerprint]:
     """Return the inputs that this process has read so far, in the order of reading."""
     recorder = get_active_recorder()
     return list(recorder.tracked.values()) if recorder else []

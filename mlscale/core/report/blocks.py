@@ -13,7 +13,7 @@ Cell: TypeAlias = str | int | float | bool | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Card:
+class MetricCard:
     """A headline metric at the top of an HTML report, already formatted as text.
 
     Args:
@@ -61,16 +61,16 @@ class Column:
     def show(self, cell: Cell) -> str:
         """Format a cell of this column for display."""
         if cell is None:
-            return numbers.MISSING
+            return numbers.MISSING_VALUE_TEXT
         if self.kind == "yes_no":
             return "yes" if cell else "no"
         if isinstance(cell, str):
             return cell
         if self.kind == "magnitude":
-            return numbers.magnitude(cell, self.digits)
+            return numbers.format_magnitude(cell, self.digits)
         if self.kind == "mixed":
-            return numbers.headline(cell)
-        return numbers.fixed(100 * cell if self.kind == "percent" else cell, self.digits)
+            return numbers.format_headline(cell)
+        return numbers.format_fixed(100 * cell if self.kind == "percent" else cell, self.digits)
 
     def sort_key(self, cell: Cell) -> str:
         """Return a cell's sort key: its unrounded value, or "" if it is missing."""
@@ -123,7 +123,7 @@ class FigureBlock:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Snippet:
+class CodeSnippet:
     """Preformatted text in an HTML report, such as a command. One click selects all of it.
 
     Args:
@@ -136,7 +136,7 @@ class Snippet:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Widget:
+class ReportWidget:
     """An interactive report element that a study's own script renders.
 
     Args:
@@ -153,21 +153,25 @@ class Widget:
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class KeyValueList:
     """A list of labeled text values in an HTML report."""
 
     entries: Mapping[str, str]
 
     @classmethod
-    def of(cls, values: Mapping[str, Any]) -> Facts:
+    def from_values(cls, values: Mapping[str, Any]) -> KeyValueList:
         """Create a key-value list from JSON values, such as a result's protocol, skipping None."""
         formatted = {
-            name: numbers.in_words(value) for name, value in values.items() if value is not None
+            name: numbers.format_json_value(value)
+            for name, value in values.items()
+            if value is not None
         }
         return cls({name.replace("_", " "): text for name, text in formatted.items()})
 
 
-Block: TypeAlias = SortableTable | FigureBlock | HeatMap | Snippet | Widget | Facts
+ReportBlock: TypeAlias = (
+    SortableTable | FigureBlock | HeatMap | CodeSnippet | ReportWidget | KeyValueList
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,7 +186,7 @@ class Section:
     """
 
     title: str
-    blocks: tuple[Block, ...]
+    blocks: tuple[ReportBlock, ...]
     export_name: str = ""
 
 
@@ -202,14 +206,14 @@ class Report:
 
     title: str
     status: str = "complete"
-    facts: Facts = field(default_factory=lambda: Facts({}))
+    facts: KeyValueList = field(default_factory=lambda: KeyValueList({}))
     notes: tuple[str, ...] = ()
-    cards: tuple[Card, ...] = ()
+    cards: tuple[MetricCard, ...] = ()
     sections: tuple[Section, ...] = ()
     details: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     @property
-    def widgets(self) -> tuple[Widget, ...]:
+    def widgets(self) -> tuple[ReportWidget, ...]:
         """The interactive widgets in all sections of the report."""
         blocks = (block for section in self.sections for block in section.blocks)
-        return tuple(block for block in blocks if isinstance(block, Widget))
+        return tuple(block for block in blocks if isinstance(block, ReportWidget))

@@ -16,10 +16,17 @@ from mlscale.core import environment
 from mlscale.core.config import to_dict
 from mlscale.core.files import to_json
 from mlscale.core.report.assets import read_asset
-from mlscale.core.report.blocks import Block, Card, Facts, Report, Section, SortableTable
+from mlscale.core.report.blocks import (
+    KeyValueList,
+    MetricCard,
+    Report,
+    ReportBlock,
+    Section,
+    SortableTable,
+)
 from mlscale.core.report.exports import export_table
-from mlscale.core.results import clean
-from mlscale.core.safe_text import visible
+from mlscale.core.results import to_jsonable
+from mlscale.core.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,17 +35,17 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 
-def report_on(
+def build_report(
     run: Run,
     result: Result,
     *,
     title: str,
-    cards: tuple[Card, ...] = (),
+    cards: tuple[MetricCard, ...] = (),
     sections: tuple[Section, ...] = (),
 ) -> Report:
     """Build a report from a study's cards and sections plus the run's metadata and notes."""
     config = to_dict(run.config)
-    env_info = environment.describe(str(config.get("device", "cpu")))
+    env_info = environment.describe_environment(str(config.get("device", "cpu")))
     facts = {
         "study": result.study,
         "seed": str(config.get("seed", "")),
@@ -49,7 +56,7 @@ def report_on(
     return Report(
         title=title,
         status=result.status,
-        facts=Facts({name: text for name, text in facts.items() if text}),
+        facts=KeyValueList({name: text for name, text in facts.items() if text}),
         notes=tuple(dict.fromkeys((*run.notes, *result.notes))),
         cards=cards,
         sections=sections,
@@ -57,7 +64,7 @@ def report_on(
     )
 
 
-def write_page(run: Run, report: Report) -> None:
+def write_html_report(run: Run, report: Report) -> None:
     """Write `report.html`, and export its tables to `tables/` as CSV, Markdown and LaTeX."""
     run.write("report.html", render_html(report))
     name_counts: Counter[str] = Counter()
@@ -85,7 +92,7 @@ def render_html(report: Report) -> str:
     template.globals.update(
         data_uri=_data_uri,
         kind_of=_get_block_type,
-        json=lambda document: to_json(clean(document)),
+        json=lambda document: to_json(to_jsonable(document)),
         script_data=_script_data,
     )
     scripts = [script, *(widget.script for widget in report.widgets)]
@@ -101,10 +108,10 @@ def render_html(report: Report) -> str:
 def _escape_template_value(value: Any) -> Any:
     """Escape control characters in a template value, unless it is trusted markup."""
     is_text = isinstance(value, str) and not isinstance(value, Markup)
-    return visible(value, keep="\n\t") if is_text else value
+    return escape_control_chars(value, keep="\n\t") if is_text else value
 
 
-def _get_block_type(block: Block) -> str:
+def _get_block_type(block: ReportBlock) -> str:
     return type(block).__name__
 
 
@@ -115,7 +122,7 @@ def _data_uri(svg: str) -> str:
 
 def _script_data(values: Mapping[str, Any]) -> Markup:
     """Serialize values as JSON that cannot close the enclosing script element."""
-    return Markup(to_json(clean(values), indent=None).replace("<", "\\u003c"))  # noqa: S704
+    return Markup(to_json(to_jsonable(values), indent=None).replace("<", "\\u003c"))  # noqa: S704
 
 
 def _compute_csp_hash(script: str) -> str:

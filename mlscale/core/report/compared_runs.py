@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, TypedDict
 from mlscale.core.errors import UserError
 from mlscale.core.metrics_log import read_records
 from mlscale.core.report.blocks import Column, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.curves import choose_x_axis, curves_block, curves_of
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.curves import build_curves_block, choose_x_axis, extract_curves
 from mlscale.core.results import Result
 from mlscale.core.stored_runs import read_run
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.core.stored_runs import StoredRun
 
-PARTS = {"settings": "Settings that differ", "metrics": "Results"}
+COMPARISON_TITLES = {"settings": "Settings that differ", "metrics": "Results"}
 """Section title for each compared key of the `runs` table."""
 
 
@@ -66,7 +66,7 @@ def compare_runs(run: Run, paths: Sequence[Path], over: str | None) -> Result:
         run.note("no curves to plot: these runs logged no steps, epochs or episodes")
     else:
         for label, run_records in zip(labels, records, strict=True):
-            for name, key_curves in curves_of(run_records, axis, label=label).items():
+            for name, key_curves in extract_curves(run_records, axis, label=label).items():
                 curves.setdefault(name, []).extend(key_curves)
         shared = {
             name: key_curves
@@ -124,23 +124,23 @@ def _flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, An
 def _write_report(run: Run, result: Result, curves: Mapping[str, list[Curve]], axis: str) -> None:
     sections = []
     if curves:
-        sections.append(Section("Training curves", (curves_block(run, curves, axis),)))
+        sections.append(Section("Training curves", (build_curves_block(run, curves, axis),)))
     rows = result.tables["runs"]
-    for part, title in PARTS.items():
-        table = table_by_run(rows, part)
+    for part, title in COMPARISON_TITLES.items():
+        table = build_comparison_table(rows, part)
         if table.rows:
             sections.append(Section(title, (table,)))
     title = f"Comparison of {len(rows)} runs"
-    write_page(run, report_on(run, result, title=title, sections=tuple(sections)))
+    write_html_report(run, build_report(run, result, title=title, sections=tuple(sections)))
 
 
-def table_by_run(rows: Sequence[Mapping[str, Any]], part: str) -> SortableTable:
+def build_comparison_table(rows: Sequence[Mapping[str, Any]], part: str) -> SortableTable:
     """Build a table of the runs' "settings" or "metrics", with one column per run."""
     kind: Any = "text" if part == "settings" else "mixed"
     show = _format_setting if part == "settings" else lambda number: number
     names = dict.fromkeys(name for row in rows for name in row[part])
     return SortableTable(
-        caption=f"{PARTS[part]}, by run",
+        caption=f"{COMPARISON_TITLES[part]}, by run",
         columns=(
             Column("name", "long", short="name"),
             *(

@@ -6,9 +6,9 @@ import textwrap
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import add_legend, draw, look, short
+from mlscale.core.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.blocks import FigureBlock
-from mlscale.core.report.numbers import compact
+from mlscale.core.report.numbers import format_compact
 from mlscale.core.report.panels import resolve_panels
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def choose_x_axis(records: Records, requested: str | None = None) -> str | None:
     return None
 
 
-def curves_of(
+def extract_curves(
     records: Records,
     axis: str,
     *,
@@ -117,12 +117,12 @@ def compute_curves_height_in(num_panels: int) -> float:
     return 0.3 + PANEL_HEIGHT_IN * -(-num_panels // NUM_PANEL_COLUMNS)
 
 
-def curves_block(
+def build_curves_block(
     run: Run, curves: Mapping[str, Sequence[Curve]], axis: str, *, panels: Sequence[Panel] = ()
 ) -> FigureBlock:
     """Plot the training curves, save them as `figures/curves.*` and return the report block."""
     resolved = resolve_panels(curves, panels)
-    svg = draw(
+    svg = render_figure(
         run,
         "curves",
         lambda figure: plot_training_curves(figure, curves, axis, panels=panels),
@@ -154,7 +154,7 @@ def plot_training_curves(
         if position > len(resolved) - NUM_PANEL_COLUMNS:
             axes.set_xlabel(axis)
     if len(labels) > 1:
-        styles = {label: look(index) for index, label in enumerate(labels)}
+        styles = {label: get_series_style(index) for index, label in enumerate(labels)}
         handles = [_make_handle(label, s.color, s.dashes) for label, s in styles.items()]
         add_legend(figure, handles)
 
@@ -166,9 +166,9 @@ def _plot_panel(
     is_shared, has_several_runs = len(panel.curves) > 1, len(labels) > 1
     handles = []
     for index, (key, key_label) in enumerate(panel.curves.items()):
-        key_style = look(index)
+        key_style = get_series_style(index)
         for curve in curves[key]:
-            run_style = look(labels.index(curve.label))
+            run_style = get_series_style(labels.index(curve.label))
             axes.plot(
                 curve.x,
                 curve.y,
@@ -187,9 +187,9 @@ def _plot_panel(
             edgecolor="none",
             ncols=1 + (len(handles) - 1) // 5,
         )
-    title = short(panel.title, 2 * MAX_TITLE_LINE_CHARS)
+    title = truncate_label(panel.title, 2 * MAX_TITLE_LINE_CHARS)
     axes.set_title(textwrap.fill(title, MAX_TITLE_LINE_CHARS))
-    axes.xaxis.set_major_formatter(lambda value, _: compact(value))
+    axes.xaxis.set_major_formatter(lambda value, _: format_compact(value))
     axes.margins(x=0.01)
 
 
@@ -197,4 +197,4 @@ def _make_handle(label: str, color: str, dashes: Any) -> Any:
     """Create a legend handle that is not attached to any axes."""
     from matplotlib.lines import Line2D
 
-    return Line2D([], [], color=color, linestyle=dashes, label=short(label, 40))
+    return Line2D([], [], color=color, linestyle=dashes, label=truncate_label(label, 40))

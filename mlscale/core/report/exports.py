@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
-from mlscale.core.report.numbers import MINUS, MISSING
-from mlscale.core.safe_text import csv_cell, visible
+from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT
+from mlscale.core.safe_text import escape_control_chars, escape_csv_cell
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -33,8 +33,8 @@ _LATEX_ESCAPES = {
     "<": r"\textless{}",
     ">": r"\textgreater{}",
     "|": r"\textbar{}",
-    MINUS: "$-$",
-    MISSING: "--",
+    MINUS_SIGN: "$-$",
+    MISSING_VALUE_TEXT: "--",
     "\N{NO-BREAK SPACE}": "~",
 }
 
@@ -43,7 +43,7 @@ _MARKDOWN_SPECIAL = re.compile(r"[\\|*`<\[~$]|(?<!\w)_|_(?!\w)|&(?=#?\w+;)")
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class ExportTable:
     """A results table for export as CSV, Markdown or LaTeX.
 
     Attributes:
@@ -66,7 +66,7 @@ class Table:
     @classmethod
     def from_records(
         cls, records: Sequence[Mapping[str, Cell]], footer: Sequence[Mapping[str, Cell]] = ()
-    ) -> Table:
+    ) -> ExportTable:
         """Build a table from records, with one column per key in order of first appearance."""
         columns = tuple(dict.fromkeys(key for record in (*records, *footer) for key in record))
 
@@ -100,26 +100,26 @@ def export_table(table: SortableTable) -> dict[str, str]:
         tuple(column.show(cell) for column, cell in zip(table.columns, row, strict=True))
         for row in table.rows
     )
-    display_table = Table(
+    display_table = ExportTable(
         names, formatted, numeric=tuple(column.is_numeric for column in table.columns)
     )
     return {
-        "csv": to_csv(Table(names, exact)),
+        "csv": to_csv(ExportTable(names, exact)),
         "md": to_markdown(display_table),
         "tex": to_latex(display_table),
     }
 
 
-def to_csv(table: Table) -> str:
+def to_csv(table: ExportTable) -> str:
     """Format a table as CSV, with unrounded floats, blank missing values and escaped formulas."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     for row in (table.columns, *table.rows, *table.footer):
-        writer.writerow([csv_cell(_join_lines(c) if isinstance(c, str) else c) for c in row])
+        writer.writerow([escape_csv_cell(_join_lines(c) if isinstance(c, str) else c) for c in row])
     return text.getvalue()
 
 
-def to_markdown(table: Table, *, num_digits: int = 2) -> str:
+def to_markdown(table: ExportTable, *, num_digits: int = 2) -> str:
     """Format a table as GitHub-flavored Markdown."""
 
     def line(cells: Sequence[str]) -> str:
@@ -133,7 +133,7 @@ def to_markdown(table: Table, *, num_digits: int = 2) -> str:
     return "".join(line(cells) for cells in (names, rules, *rows))
 
 
-def to_latex(table: Table, *, num_digits: int = 2) -> str:
+def to_latex(table: ExportTable, *, num_digits: int = 2) -> str:
     """Format a table as a LaTeX tabular with booktabs rules."""
 
     def line(cells: Sequence[str]) -> str:
@@ -173,11 +173,13 @@ def _join_lines(text: str) -> str:
 
 
 def _escape_markdown(text: str) -> str:
-    return _MARKDOWN_SPECIAL.sub(r"\\\g<0>", visible(_join_lines(text)))
+    return _MARKDOWN_SPECIAL.sub(r"\\\g<0>", escape_control_chars(_join_lines(text)))
 
 
 def _escape_latex(text: str) -> str:
-    escaped = "".join(_LATEX_ESCAPES.get(char, char) for char in visible(_join_lines(text)))
+    escaped = "".join(
+        _LATEX_ESCAPES.get(char, char) for char in escape_control_chars(_join_lines(text))
+    )
     # The previous row's line break would parse a leading [ or * as its argument.
     return f"{{{escaped[0]}}}{escaped[1:]}" if escaped.startswith(("[", "*")) else escaped
 

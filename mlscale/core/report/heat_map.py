@@ -10,7 +10,7 @@ NUM_GRADIENT_STOPS = 21
 
 
 @dataclass(frozen=True, slots=True)
-class HeatCell:
+class HeatMapCell:
     """One cell of a heat map.
 
     Args:
@@ -28,8 +28,8 @@ class HeatCell:
         """Inline CSS for the cell's background and text colors."""
         if self.level is None:
             return ""
-        background = colors.colour(self.level)
-        return f"background:{background};color:{colors.ink(background)}"
+        background = colors.level_to_color(self.level)
+        return f"background:{background};color:{colors.choose_text_color(background)}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +48,7 @@ class HeatMap:
     caption: str
     corner: str
     columns: tuple[str, ...]
-    rows: tuple[tuple[str, tuple[HeatCell | None, ...]], ...]
+    rows: tuple[tuple[str, tuple[HeatMapCell | None, ...]], ...]
     scale: tuple[tuple[float, str], ...]
     scale_title: str
 
@@ -69,5 +69,5 @@ class HeatMap:
     def gradient(self) -> str:
         """Inline CSS for the color bar's gradient."""
         last = NUM_GRADIENT_STOPS - 1
-        stops = ",".join(colors.colour(k / last) for k in range(NUM_GRADIENT_STOPS))
+        stops = ",".join(colors.level_to_color(k / last) for k in range(NUM_GRADIENT_STOPS))
         return f"background:linear-gradient(to right,{stops})"

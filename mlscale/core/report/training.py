@@ -6,13 +6,13 @@ import shlex
 from typing import TYPE_CHECKING
 
 from mlscale.core.config import to_dict
-from mlscale.core.report.blocks import Card, Facts, Section, Snippet
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.curves import choose_x_axis, curves_block, curves_of
-from mlscale.core.report.numbers import headline
+from mlscale.core.report.blocks import CodeSnippet, KeyValueList, MetricCard, Section
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.curves import build_curves_block, choose_x_axis, extract_curves
+from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import format_metric_title
-from mlscale.core.safe_text import command_line
-from mlscale.core.trust import resume_command
+from mlscale.core.safe_text import format_shell_command
+from mlscale.core.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,7 +26,7 @@ RUN_PLACEHOLDER = "RUN"
 """Stands for the run directory in a command template."""
 
 
-def write_training_page(
+def write_training_report(
     run: Run,
     result: Result,
     *,
@@ -49,38 +49,42 @@ def write_training_page(
         return
     sections = []
     axis = choose_x_axis(run.records)
-    if axis and (curves := curves_of(run.records, axis, panels=panels)):
-        figure = curves_block(run, curves, axis, panels=panels)
+    if axis and (curves := extract_curves(run.records, axis, panels=panels)):
+        figure = build_curves_block(run, curves, axis, panels=panels)
         sections.append(Section("Training curves", (figure,)))
     sections.extend(extra_sections)
     if result.status != "complete":
-        command = resume_command(run.path, to_dict(run.config))
-        sections.append(Section("Next steps", (Snippet(caption="Resume the run:", text=command),)))
+        command = format_resume_command(run.path, to_dict(run.config))
+        sections.append(
+            Section("Next steps", (CodeSnippet(caption="Resume the run:", text=command),))
+        )
     else:
         snippet = _build_next_commands(run.path, next_commands)
         sections.append(Section("Next steps", (snippet,)))
     if result.protocol:
-        sections.append(Section("Protocol", (Facts.of(result.protocol),)))
+        sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     cards = tuple(
-        Card(name=format_metric_title(name), value=headline(metric.value), unit=metric.unit)
+        MetricCard(
+            name=format_metric_title(name), value=format_headline(metric.value), unit=metric.unit
+        )
         for name, metric in result.metrics.items()
     )
     title = f"{run.study.replace('.', ' ')}: {run.path.resolve().name}"
-    report = report_on(run, result, title=title, cards=cards, sections=tuple(sections))
-    write_page(run, report)
+    report = build_report(run, result, title=title, cards=cards, sections=tuple(sections))
+    write_html_report(run, report)
 
 
 def expand_command(template: str, run_dir: Path) -> str:
     """Substitute the run directory for `RUN` in a command and quote every argument for a shell."""
     arguments = shlex.split(template)
-    return command_line(run_dir if arg == RUN_PLACEHOLDER else arg for arg in arguments)
+    return format_shell_command(run_dir if arg == RUN_PLACEHOLDER else arg for arg in arguments)
 
 
-def _build_next_commands(run_dir: Path, templates: Sequence[str]) -> Snippet:
+def _build_next_commands(run_dir: Path, templates: Sequence[str]) -> CodeSnippet:
     """Build the snippet of follow-up commands for a complete run."""
     commands = [expand_command(text, run_dir) for text in (*templates, "mlscale runs show RUN")]
     caption = (
         "Run these commands from the directory in which you started training. To compare this "
         "run with others, pass their directories to mlscale runs compare."
     )
-    return Snippet(caption=caption, text="\n".join(commands))
+    return CodeSnippet(caption=caption, text="\n".join(commands))

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from mlscale.core.data.source import Source
-from mlscale.core.seeding import derive_seed, generator
+from mlscale.core.data.source import DataSource
+from mlscale.core.seeding import derive_seed, make_rng
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -85,7 +85,7 @@ class Task:
     train: IndexedDataset
     test: IndexedDataset
     num_classes: int
-    source: Source
+    source: DataSource
     build: Build
     vmap_safe: bool
     augment: Augment = no_augmentation
@@ -132,11 +132,11 @@ def sample_subset_indices(
 
     if max_examples is None or max_examples >= num_examples:
         return np.arange(num_examples)
-    sampled = generator(seed, "max_train").choice(num_examples, max_examples, replace=False)
+    sampled = make_rng(seed, "max_train").choice(num_examples, max_examples, replace=False)
     return np.sort(sampled)
 
 
-def evaluate(
+def evaluate_models(
     task: Task,
     examples: IndexedDataset,
     outputs: Callable[[Tensor], Iterator[Tensor]],

@@ -59,7 +59,7 @@ def make_cifar_resnet(num_blocks: int, num_channels: int, num_classes: int) -> n
     width_in = 16
     for width in (16, 32, 64):
         for _ in range(num_blocks):
-            layers.append(PlainBlock(width_in, width))
+            layers.append(BasicBlock(width_in, width))
             width_in = width
     return _init_weights(nn.Sequential(*layers, *_make_classifier_head(64, num_classes)))
 
@@ -102,7 +102,7 @@ class ConvBatchNorm(nn.Sequential):
         )
 
 
-class PlainBlock(nn.Module):
+class BasicBlock(nn.Module):
     """A ResNet basic block of two 3 x 3 convolutions, with stride 2 if the channels increase.
 
     The shortcut has no parameters: it subsamples the input and zero-pads the new channels.

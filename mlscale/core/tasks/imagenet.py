@@ -12,7 +12,7 @@ import numpy as np
 
 from mlscale.core.data.hub_images import load_hub_images
 from mlscale.core.data.image_folder import list_images
-from mlscale.core.data.source import Source, hash_arrays, hash_texts
+from mlscale.core.data.source import DataSource, hash_arrays, hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
 from mlscale.core.tasks.base import Task, sample_subset_indices
@@ -87,7 +87,9 @@ class LazyImages:
 
         pixels = np.empty((index.size, 3, self._size, self._size), np.uint8)
         for position, image_index in enumerate(self._indices[index.ravel()].tolist()):
-            pixels[position] = self._images.square(image_index, self._size, self._crop_fraction)
+            pixels[position] = self._images.load_center_crop(
+                image_index, self._size, self._crop_fraction
+            )
         shaped = torch.from_numpy(pixels.reshape(*index.shape, *pixels.shape[1:]))
         return self._scale(shaped), torch.from_numpy(self.labels[index])
 
@@ -125,7 +127,7 @@ def make_imagenet_task(
     )
 
 
-def _load_from_directory(folder: Path) -> tuple[LabelledImages, LabelledImages, Source]:
+def _load_from_directory(folder: Path) -> tuple[LabelledImages, LabelledImages, DataSource]:
     track_inputs([folder / "train", folder / "val"])
     train, test = list_images(folder / "train"), list_images(folder / "val")
     unmatched = sorted({*train.classes} ^ {*test.classes})
@@ -133,7 +135,7 @@ def _load_from_directory(folder: Path) -> tuple[LabelledImages, LabelledImages, 
         raise UserError(
             f"class {unmatched[0]!r} is in only one of the train and val directories of {folder}"
         )
-    source = Source(
+    source = DataSource(
         name="image folder",
         origin=f"folder {folder}",
         version="",
@@ -144,7 +146,7 @@ def _load_from_directory(folder: Path) -> tuple[LabelledImages, LabelledImages, 
     return train, test, source
 
 
-def _load_from_hub() -> tuple[LabelledImages, LabelledImages, Source]:
+def _load_from_hub() -> tuple[LabelledImages, LabelledImages, DataSource]:
     train, test = (
         load_hub_images(HUB_DATASET_ID, split, image="image", label="label")
         for split in ("train", "validation")
@@ -153,7 +155,7 @@ def _load_from_hub() -> tuple[LabelledImages, LabelledImages, Source]:
         raise UserError(
             f"the train and validation splits of {HUB_DATASET_ID} have different classes"
         )
-    source = Source(
+    source = DataSource(
         name="ImageNet",
         origin=f"hub {HUB_DATASET_ID}",
         version=train.version,

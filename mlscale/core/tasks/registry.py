@@ -6,7 +6,7 @@ import importlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, cast
 
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.inputs import track_digest
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def make_task(
         UserError: The task is unknown, or its data is unavailable.
     """
     if name not in TASKS:
-        raise unknown_name("task", name, TASKS, listing=f"tasks: {', '.join(TASKS)}")
+        raise make_unknown_name_error("task", name, TASKS, listing=f"tasks: {', '.join(TASKS)}")
     if max_train is not None and max_train < 1:
         raise UserError(f"a task needs at least one training example, got {max_train}")
     if data_dir is not None and not data_dir.is_dir():

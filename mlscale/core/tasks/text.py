@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.texts import load_text, load_wikitext2, load_wikitext2_words
+from mlscale.core.data.texts import load_text_dataset, load_wikitext2, load_wikitext2_words
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.base import Task, sample_subset_indices
 from mlscale.core.tasks.text_models import BYTE_VOCAB_SIZE, ByteGPT, ByteLSTM, WordLSTM
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
-    from mlscale.core.data.source import Source
+    from mlscale.core.data.source import DataSource
     from mlscale.core.tasks.base import Build
 
     Text = NDArray[np.integer[Any]]
@@ -77,7 +77,7 @@ class TokenBlocks:
 
 
 def make_token_blocks(
-    texts: Sequence[Text], seq_len: int, *, split: str, unit: str, source: Source
+    texts: Sequence[Text], seq_len: int, *, split: str, unit: str, source: DataSource
 ) -> TokenBlocks:
     """Split the texts of one dataset split into blocks of `seq_len` tokens.
 
@@ -111,7 +111,7 @@ def make_byte_lm_task(
     Raises:
         UserError: The text is unavailable or shorter than one block.
     """
-    load = load_wikitext2 if name.startswith("wikitext2") else load_text
+    load = load_wikitext2 if name.startswith("wikitext2") else load_text_dataset
     build: Build = ByteLSTM if name.endswith("lstm") else partial(ByteGPT, BYTE_SEQ_LEN)
     loaded = load(data_dir)
     train, test = (

@@ -60,7 +60,9 @@ class ByteGPT(nn.Module):
         super().__init__()
         self.embed = nn.Embedding(BYTE_VOCAB_SIZE, width)
         self.position = nn.Embedding(max_positions, width)
-        self.blocks = nn.Sequential(*(Block(width, num_heads) for _ in range(num_layers)))
+        self.blocks = nn.Sequential(
+            *(TransformerBlock(width, num_heads) for _ in range(num_layers))
+        )
         self.norm = nn.LayerNorm(width)
         self.head = nn.Linear(width, BYTE_VOCAB_SIZE, bias=False)
         for name, parameter in self.named_parameters():
@@ -77,7 +79,7 @@ class ByteGPT(nn.Module):
         return logits_BTV
 
 
-class Block(nn.Module):
+class TransformerBlock(nn.Module):
     """A pre-norm transformer block: causal self-attention, then an MLP with 4x expansion."""
 
     def __init__(self, width: int, num_heads: int) -> None:

@@ -9,16 +9,16 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Protocol
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.errors import WorkFailed
-from mlscale.core.interrupts import deferred_interrupts
+from mlscale.core.interrupts import defer_interrupts
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
 
-CHECKPOINTS = "checkpoints"
+CHECKPOINTS_DIR = "checkpoints"
 
 
 class Trainable(Protocol):
@@ -35,14 +35,14 @@ class Trainable(Protocol):
             WorkFailed: Training cannot continue, e.g. because the loss is NaN.
         """
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the full state needed to resume, as tensors and JSON-serializable values."""
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the training state from the tensors and values of a checkpoint."""
 
 
-class Checkpoints:
+class CheckpointManager:
     """Saves and restores a run's checkpoints, together with the length of its metrics log.
 
     Args:
@@ -56,7 +56,11 @@ class Checkpoints:
 
     def steps(self) -> list[int]:
         """Return the steps of the existing checkpoints, in ascending order."""
-        return [] if self._run.path is None else checkpoint_steps(self._run.path / CHECKPOINTS)
+        return (
+            []
+            if self._run.path is None
+            else list_checkpoint_steps(self._run.path / CHECKPOINTS_DIR)
+        )
 
     def resume(self, trainable: Trainable) -> None:
         """Restore the latest checkpoint, if any, and roll the metrics log back to it."""
@@ -64,8 +68,8 @@ class Checkpoints:
         if run.path is None or not steps:
             run.rewind(0)
             return
-        tensors, state = load_checkpoint(run.path / CHECKPOINTS, steps[-1])
-        trainable.load(tensors, state)
+        tensors, state = load_checkpoint(run.path / CHECKPOINTS_DIR, steps[-1])
+        trainable.load_state_dict(tensors, state)
         run.rewind(int(state["num_records"]))
         run.note(f"resuming from the checkpoint at {self._unit} {steps[-1]:,}")
         self._saved_at = steps[-1]
@@ -74,13 +78,13 @@ class Checkpoints:
         """Save a checkpoint, unless the current step has already been saved."""
         if self._run.path is None or trainable.step == self._saved_at:
             return
-        tensors, state = trainable.saved()
+        tensors, state = trainable.state_dict()
         state = {**state, "num_records": len(self._run.records)}
-        save_checkpoint(self._run.path / CHECKPOINTS, trainable.step, tensors, state)
+        save_checkpoint(self._run.path / CHECKPOINTS_DIR, trainable.step, tensors, state)
         self._saved_at = trainable.step
 
 
-def train(
+def run_training_loop(
     trainable: Trainable,
     run: Run,
     last_step: int,
@@ -103,15 +107,15 @@ def train(
         WorkFailed: Training cannot continue. Earlier checkpoints are kept.
         KeyboardInterrupt: Ctrl-C or SIGTERM was received. The current state is saved first.
     """
-    checkpoints = Checkpoints(run, unit)
+    checkpoints = CheckpointManager(run, unit)
     checkpoints.resume(trainable)
     saved_at, saved_s = trainable.step, time.monotonic()
-    with deferred_interrupts() as interrupts:
+    with defer_interrupts() as interrupts:
         while trainable.step < last_step and not interrupts.pending:
             try:
                 trainable.advance()
             except WorkFailed as error:
-                raise at_step(error, trainable.step, checkpoints, unit) from error
+                raise add_step_context(error, trainable.step, checkpoints, unit) from error
             by_steps = every_steps is not None and trainable.step - saved_at >= every_steps
             if by_steps or (every_s is not None and time.monotonic() - saved_s >= every_s):
                 checkpoints.save(trainable)
@@ -124,8 +128,8 @@ def train(
         checkpoints.save(trainable)
 
 
-def at_step(
-    error: WorkFailed, step: int, checkpoints: Checkpoints, unit: str = "step"
+def add_step_context(
+    error: WorkFailed, step: int, checkpoints: CheckpointManager, unit: str = "step"
 ) -> WorkFailed:
     """Return a copy of a training error that also names the step and the last checkpoint."""
     saved_steps = checkpoints.steps()

@@ -11,10 +11,12 @@ if TYPE_CHECKING:
     from torch.nn import Parameter
     from torch.optim import Optimizer
 
-PARAMETER = "parameter"
+PARAMETER_KEY_PREFIX = "parameter"
 
 
-def decay_groups(parameters: Collection[Parameter], weight_decay: float) -> list[dict[str, Any]]:
+def build_weight_decay_groups(
+    parameters: Collection[Parameter], weight_decay: float
+) -> list[dict[str, Any]]:
     """Build optimizer parameter groups that apply weight decay to matrices but not to vectors."""
     return [
         {
@@ -25,7 +27,7 @@ def decay_groups(parameters: Collection[Parameter], weight_decay: float) -> list
     ]
 
 
-def stored(
+def collect_training_state(
     parameters: Mapping[str, Tensor],
     optimizer: Optimizer,
     gather: Callable[[Tensor], Tensor] = lambda tensor: tensor,
@@ -42,13 +44,13 @@ def stored(
     """
     tensors = {}
     for name, parameter in parameters.items():
-        tensors[f"{PARAMETER}/{name}"] = gather(parameter.detach())
+        tensors[f"{PARAMETER_KEY_PREFIX}/{name}"] = gather(parameter.detach())
         for key, value in optimizer.state[parameter].items():
             tensors[f"{key}/{name}"] = gather(value)
     return tensors
 
 
-def restore(
+def load_training_state(
     parameters: Mapping[str, Tensor], optimizer: Optimizer, tensors: Mapping[str, Tensor]
 ) -> None:
     """Load parameters and optimizer state from checkpoint tensors, ignoring unrelated keys."""
@@ -62,7 +64,7 @@ def restore(
     with torch.no_grad():
         for name, parameter in parameters.items():
             state = states[name]
-            parameter.copy_(state.pop(PARAMETER))
+            parameter.copy_(state.pop(PARAMETER_KEY_PREFIX))
             optimizer.state[parameter] = {
                 key: value.to(parameter.device) for key, value in state.items()
             }

@@ -8,21 +8,23 @@ from typing import Literal
 DecayShape = Literal["linear", "cosine", "constant"]
 
 
-def rise_and_fall(progress: float, *, warmup: float, fall: DecayShape, last: float = 0.0) -> float:
+def compute_warmup_decay_factor(
+    progress: float, *, warmup: float, decay: DecayShape, final_factor: float = 0.0
+) -> float:
     """Compute the learning rate multiplier for linear warmup from 0 to 1 followed by decay.
 
     Args:
         progress: Fraction of training completed, in [0, 1].
         warmup: Fraction of training spent in warmup.
-        fall: Shape of the decay.
-        last: Multiplier at the end of training.
+        decay: Shape of the decay.
+        final_factor: Multiplier at the end of training.
     """
     if progress < warmup:
         return progress / warmup
-    return fallen((progress - warmup) / max(1e-12, 1 - warmup), fall, last)
+    return compute_decay_factor((progress - warmup) / max(1e-12, 1 - warmup), decay, final_factor)
 
 
-def fallen(progress: float, decay: DecayShape, final_factor: float = 0.0) -> float:
+def compute_decay_factor(progress: float, decay: DecayShape, final_factor: float = 0.0) -> float:
     """Compute the learning rate multiplier partway through a decay from 1 to `final_factor`."""
     remaining = {
         "linear": 1 - progress,

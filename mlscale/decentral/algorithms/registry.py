@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.decentral.algorithms.choco import Choco
 from mlscale.decentral.algorithms.d2 import D2
 from mlscale.decentral.algorithms.diloco import DEFAULT_OUTER_LR, DEFAULT_OUTER_MOMENTUM, DiLoCo
@@ -40,7 +40,7 @@ def find_algorithm(name: str) -> type[Algorithm]:
     """Return the algorithm class for a name, or raise `UserError` if it is unknown."""
     if name not in ALGORITHMS:
         listing = f"algorithms: {', '.join(ALGORITHMS)}"
-        raise unknown_name("algorithm", name, ALGORITHMS, listing=listing)
+        raise make_unknown_name_error("algorithm", name, ALGORITHMS, listing=listing)
     return ALGORITHMS[name]
 
 
@@ -82,5 +82,7 @@ def make_algorithm(
     if algorithm_class is not Choco:
         return algorithm_class(x, mixer, **options)
     if codec not in CODECS:
-        raise unknown_name("codec", codec, CODECS, listing=f"codecs: {', '.join(CODECS)}")
+        raise make_unknown_name_error(
+            "codec", codec, CODECS, listing=f"codecs: {', '.join(CODECS)}"
+        )
     return Choco(x, mixer, CODECS[codec])

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
@@ -97,7 +97,7 @@ class BenchConfig(TrainingRecipe, JobSettings):
 
     def __post_init__(self) -> None:
         """Validate the fields, topologies, algorithms and engines."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         check_world_sizes(self.n)
         check_graph_names(tuple(name for name in self.graphs if name != ADA_GRAPH_NAME))
@@ -169,7 +169,7 @@ BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {"tiny": make_tiny_bench_c
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReportConfig(Seeded):
+class ReportConfig(SeededConfig):
     """Configuration of `mlscale decentral report`."""
 
     runs: tuple[Path, ...] = opt(
@@ -180,6 +180,6 @@ class ReportConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and the list of runs."""
-        check_fields(self)
+        validate_fields(self)
         if not self.runs or len(set(self.runs)) != len(self.runs):
             raise UserError("RUN... must list at least one run directory, without duplicates")

@@ -8,8 +8,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import INK, add_legend, look, short
-from mlscale.core.report.numbers import tick
+from mlscale.core.figures import TEXT_COLOR, add_legend, get_series_style, truncate_label
+from mlscale.core.report.numbers import format_percent_tick
 from mlscale.decentral.bench.summary import find_baseline_row, group_comparable_rows
 from mlscale.decentral.rows import CellRow, get_cell, get_metric_summary
 
@@ -43,12 +43,20 @@ def plot_accuracy_vs_metric(
 
     # One topology: its seeds, and its mean with confidence intervals.
     def plot_row(axes: Axes, row: CellRow, k: int) -> Any:
-        style, x, y = look(k), get_metric_summary(row, metric), get_metric_summary(row, "accuracy")
+        style, x, y = (
+            get_series_style(k),
+            get_metric_summary(row, metric),
+            get_metric_summary(row, "accuracy"),
+        )
         axes.plot(
             x["values"], y["values"], style.marker, color=style.color, alpha=0.35, markersize=3.5
         )
         (handle,) = axes.plot(
-            x["mean"], y["mean"], style.marker, color=style.color, label=short(row["label"])
+            x["mean"],
+            y["mean"],
+            style.marker,
+            color=style.color,
+            label=truncate_label(row["label"]),
         )
         axes.errorbar(
             x["mean"],
@@ -73,13 +81,15 @@ def plot_accuracy_vs_metric(
         if baseline is not None and baseline["accuracy"] is not None:
             line = axes.axhline(
                 baseline["accuracy"]["mean"],
-                color=INK,
+                color=TEXT_COLOR,
                 linewidth=1.0,
                 linestyle=":",
                 label="all-reduce",
             )
             if baseline["accuracy"]["ci95"]:
-                axes.axhspan(*baseline["accuracy"]["ci95"], color=INK, alpha=0.07, linewidth=0)
+                axes.axhspan(
+                    *baseline["accuracy"]["ci95"], color=TEXT_COLOR, alpha=0.07, linewidth=0
+                )
             handles["all-reduce"] = line
     _add_legend_if_any(figure, handles)
 
@@ -91,7 +101,7 @@ def plot_metric_curves(figure: Figure, rows: Sequence[CellRow], metric: str, tit
     """
 
     def plot_row(axes: Axes, row: CellRow, k: int) -> Any:
-        style, curve = look(k), get_cell(row, "curves")[metric]
+        style, curve = get_series_style(k), get_cell(row, "curves")[metric]
         epochs = get_cell(row, "curves")["epoch"]
         shown = [y is not None and y > MIN_PLOTTED_DISTANCE for y in curve["mean"]]
         if curve["low"] is not None and any(shown):
@@ -105,7 +115,11 @@ def plot_metric_curves(figure: Figure, rows: Sequence[CellRow], metric: str, tit
             y if is_shown else math.nan for y, is_shown in zip(curve["mean"], shown, strict=True)
         ]
         (handle,) = axes.plot(
-            epochs, mean, color=style.color, linestyle=style.dashes, label=short(row["label"])
+            epochs,
+            mean,
+            color=style.color,
+            linestyle=style.dashes,
+            label=truncate_label(row["label"]),
         )
         return handle
 
@@ -161,7 +175,7 @@ def _get_error_bars(summary: SeedSummary) -> list[list[float]] | None:
 
 def _label_accuracy_axis(axes: Axes) -> None:
     axes.set_ylabel("Test accuracy of the mean model")
-    axes.yaxis.set_major_formatter(lambda value, _: tick(round(value, 6)))
+    axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))
 
 
 def _add_legend_if_any(figure: Figure, handles: dict[str, Any]) -> None:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import WorkFailed
-from mlscale.core.files import remove_written
+from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.decentral.training.config import TrainConfig
@@ -75,7 +75,7 @@ def _open_job_run(config: TrainConfig, directory: str | None, reporter: _RecordS
         return Run("decentral.train", config, reporter=reporter)
     path = Path(directory)
     if not (path / "result.json").exists():  # an earlier attempt was killed during startup
-        remove_written(path)
+        remove_if_only_run_files(path)
     return open_run("decentral.train", config, out=path, reporter=reporter)
 
 
@@ -95,7 +95,7 @@ class PerTensorEvaluator(EpochEvaluator):
 
 def train_from_checkpoint(config: TrainConfig, run: Run) -> None:
     """Train from the last checkpoint, logging each epoch."""
-    use_threads()
+    set_torch_threads()
     keep_freed_memory()
     run.device = choose_device(config)
     setup = build_training_setup(config)

@@ -7,10 +7,15 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.figures import draw
-from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import counted, fixed, interval_of, percent
+from mlscale.core.figures import render_figure
+from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import (
+    format_count,
+    format_fixed,
+    format_percent,
+    format_summary_interval,
+)
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.figures import (
     compute_figure_height,
@@ -60,24 +65,24 @@ def write_report(
         sections.append(Section("Dispersion by tensor", (build_tensors_table(tables["tensors"]),)))
     if graphs := select_graphs_to_plot(plotted_configs):
         sections.append(_build_topology_section(run, graphs))
-    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
+    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     if tables["scales"]:
         sections.append(
             Section("Training length", (build_training_length_table(tables["scales"]),), "scales")
         )
-    report = report_on(
+    report = build_report(
         run,
         result,
         title=title,
         cards=_build_cards(rows, tables["correlations"]),
         sections=tuple(sections),
     )
-    write_page(run, report)
+    write_html_report(run, report)
 
 
 def _build_finding_sections(verdict: Sequence[Mapping[str, Any]]) -> list[Section]:
     return [
-        Section(f"Findings {_describe_group(entry)}", (Facts(entry["sentences"]),))
+        Section(f"Findings {_describe_group(entry)}", (KeyValueList(entry["sentences"]),))
         for entry in verdict
         if entry["sentences"]
     ]
@@ -132,31 +137,33 @@ def _build_figure_sections(run: Run, rows: Sequence[CellRow]) -> list[Section]:
     for name, plot, metric, title, caption in figures:
         if metric != "neighbours" or any(row["neighbours"] for row in rows):
             plot_figure = functools.partial(plot, rows=rows, metric=metric, title=title)
-            svg = draw(run, name, plot_figure, height_in=compute_figure_height(rows))
+            svg = render_figure(run, name, plot_figure, height_in=compute_figure_height(rows))
             blocks.append(FigureBlock(svg=svg, caption=caption, alt=caption.split(".")[0]))
     return [Section("Accuracy and consensus", tuple(blocks))]
 
 
-def _build_cards(rows: Sequence[CellRow], correlated: Sequence[CorrelationRow]) -> tuple[Card, ...]:
+def _build_cards(
+    rows: Sequence[CellRow], correlated: Sequence[CorrelationRow]
+) -> tuple[MetricCard, ...]:
     baselines = (
-        Card(
+        MetricCard(
             name=f"{row['label']}, n = {row['n']}: accuracy",
-            value=percent(row["accuracy"]["mean"], 4),
-            interval=interval_of(row["accuracy"], factor=100),
-            n=counted(len(row["seeds"]), "seed"),
+            value=format_percent(row["accuracy"]["mean"], 4),
+            interval=format_summary_interval(row["accuracy"], factor=100),
+            n=format_count(len(row["seeds"]), "seed"),
         )
         for row in rows
         if row["algorithm"] == BASELINE_ALGORITHM and row["accuracy"] is not None
     )
     correlation_cards = (
-        Card(
+        MetricCard(
             name=(
                 f"{get_metric_label(row['measure'])} vs. accuracy, n = {row['n']}, "
                 f"{row['algorithm']}"
             ),
-            value=fixed(row["mean"]),
-            interval=interval_of(row),
-            n=f"{row['graphs']} graphs, {counted(len(row['seeds']), 'seed')}",
+            value=format_fixed(row["mean"]),
+            interval=format_summary_interval(row),
+            n=f"{row['graphs']} graphs, {format_count(len(row['seeds']), 'seed')}",
             unit="rank correlation",
         )
         for row in correlated

@@ -9,8 +9,8 @@ import dataclasses
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import BETTER, INTERVAL_METHOD, side
-from mlscale.core.report.numbers import counted, estimate, points
+from mlscale.core.comparison import INTERVAL_METHOD, VERDICT_BY_SIGN, get_interval_sign
+from mlscale.core.report.numbers import format_count, format_mean_with_ci, format_percentage_points
 from mlscale.core.results import Metric, Result
 from mlscale.decentral.bench.config import ADA_GRAPH_NAME
 from mlscale.decentral.bench.summary import (
@@ -28,7 +28,7 @@ from mlscale.decentral.rows import CellRow, CorrelationRow, get_cell, get_metric
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.decentral.bench.config import BenchConfig
     from mlscale.decentral.bench.training_runs import TrainingLength, TrainingRun
 
@@ -53,7 +53,7 @@ def build_bench_result(
     config: BenchConfig,
     *,
     scales: Sequence[TrainingLength],
-    status: Status,
+    status: RunStatus,
 ) -> Result:
     """Build the benchmark's result from its training runs."""
     protocol = {
@@ -79,7 +79,7 @@ def compare_training_runs(
     training_runs: Sequence[TrainingRun],
     *,
     protocol: Mapping[str, Any],
-    status: Status = "complete",
+    status: RunStatus = "complete",
     scales: Sequence[Mapping[str, Any]] = (),
 ) -> Result:
     """Compare training runs: one row per configuration, rank correlations and findings."""
@@ -134,14 +134,16 @@ def build_findings(
 
 
 def _format_correlation(row: CorrelationRow) -> str:
-    seeds = counted(len(row["seeds"]), "seed")
+    seeds = format_count(len(row["seeds"]), "seed")
     if row["tied_seeds"]:
-        seeds += f" ({counted(len(row['tied_seeds']), 'seed')} excluded for ties)"
-    return f"rank correlation {estimate(row)} over {row['graphs']} graphs, {seeds}"
+        seeds += f" ({format_count(len(row['tied_seeds']), 'seed')} excluded for ties)"
+    return f"rank correlation {format_mean_with_ci(row)} over {row['graphs']} graphs, {seeds}"
 
 
 def _format_points(summary: Mapping[str, Any]) -> str:
-    return estimate(summary, functools.partial(points, digits=2), " points")
+    return format_mean_with_ci(
+        summary, functools.partial(format_percentage_points, digits=2), " points"
+    )
 
 
 def _describe_degree_effect(group_rows: Sequence[CellRow], rho: CorrelationRow | None) -> str:
@@ -153,7 +155,7 @@ def _describe_degree_effect(group_rows: Sequence[CellRow], rho: CorrelationRow |
         0: "Degree and accuracy show no significant correlation",
         None: "Too few seeds to test whether degree and accuracy are correlated",
     }
-    sentence = f"{words[side(rho['ci95'])]}: {_format_correlation(rho)}."
+    sentence = f"{words[get_interval_sign(rho['ci95'])]}: {_format_correlation(rho)}."
     ordered = sorted(
         group_rows, key=lambda row: float(get_metric_summary(row, "neighbours")["mean"])
     )
@@ -188,7 +190,7 @@ def _describe_dispersion_effect(group_rows: Sequence[CellRow], rho: CorrelationR
             "Too few seeds to test whether dispersion of tensor norms and accuracy are correlated"
         ),
     }
-    return f"{words[side(rho['ci95'])]}: Gini {_format_correlation(rho)}."
+    return f"{words[get_interval_sign(rho['ci95'])]}: Gini {_format_correlation(rho)}."
 
 
 def _describe_baseline_differences(group_rows: Sequence[CellRow]) -> str:
@@ -207,7 +209,7 @@ def _describe_baseline_differences(group_rows: Sequence[CellRow]) -> str:
         entries = [
             f"{label} {_format_points(difference)}"
             for label, difference in compared
-            if side(difference["ci95"]) == sign
+            if get_interval_sign(difference["ci95"]) == sign
         ]
         if entries:
             parts.append(f"{words}: {'; '.join(entries)}.")
@@ -243,7 +245,8 @@ def _describe_ada(group_rows: Sequence[CellRow], baseline: CellRow | None) -> st
             nearest_ratio = num_bytes / get_metric_summary(nearest, "sent_bytes_per_step")["mean"]
             parts.append(
                 f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
-                f"{nearest_ratio:.2f} times as much): {BETTER[side(gap['ci95'])]}, "
+                f"{nearest_ratio:.2f} times as much): "
+                f"{VERDICT_BY_SIGN[get_interval_sign(gap['ci95'])]}, "
                 f"{_format_points(gap)}."
             )
     return " ".join(parts)

@@ -14,9 +14,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
+from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.engine.make import make_engine
-from mlscale.core.environment import usable_cpus
+from mlscale.core.environment import count_usable_cpus
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.bench.report import write_report
@@ -68,13 +68,13 @@ def run(config: BenchConfig, run: Run) -> Result:
     engine = make_engine(
         config.engine,
         num_workers=config.workers
-        or (None if processes_per_job == 1 else max(1, usable_cpus() // processes_per_job)),
+        or (None if processes_per_job == 1 else max(1, count_usable_cpus() // processes_per_job)),
         threads_per_worker=1,
         silence_limit_s=config.silence_limit_s,
         preload=PRELOADED_MODULES,
     )
-    grid = Grid(work=WORKER_ENTRY_POINT, jobs=jobs, key_of=_format_job_key)
-    finished = grid.finished(run)
+    grid = Grid(work=WORKER_ENTRY_POINT, jobs=jobs, get_job_key=_format_job_key)
+    finished = grid.group_records(run)
     epochs = {
         job.key: int(job.payload["training"]["epochs"])
         for job in jobs
@@ -93,7 +93,7 @@ def run(config: BenchConfig, run: Run) -> Result:
     if config.report and run.path is not None:
         plotted_configs = config.drawn(scales[min(config.n)].epochs)
         write_report(run, result, plotted_configs, title=f"DBench on {config.task}")
-    return ended.checked(result)
+    return ended.raise_on_failure(result)
 
 
 def make_jobs(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.metrics_log import read_records
-from mlscale.core.safe_text import command_line
+from mlscale.core.safe_text import format_shell_command
 from mlscale.core.stored_runs import read_run
 from mlscale.decentral.algorithms.compatibility import GRAPHLESS_ALGORITHMS
 from mlscale.decentral.bench.config import BenchConfig
@@ -85,7 +85,7 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
         run.note(f"{path} is {stored.status}: using its partial results")
     records = read_records(path / "metrics.jsonl")
     if not any("epoch" in record for record in records):
-        resume = command_line(["mlscale", "runs", "resume", path])
+        resume = format_shell_command(["mlscale", "runs", "resume", path])
         raise UserError(f"{path} has no finished epoch", f"resume with: {resume}")
     where = str(path / "config.json")
     if stored.study == BENCH_STUDY:

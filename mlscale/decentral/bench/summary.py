@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from mlscale.core.comparison import by_seed, curve_over_seeds, difference, over_seeds, spearman
+from mlscale.core.comparison import (
+    compute_paired_difference,
+    index_by_seed,
+    spearman,
+    summarize_seed_curves,
+    summarize_seeds,
+)
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
 from mlscale.decentral.rows import CellRow, CorrelationRow, TensorRow, get_cell
@@ -18,7 +24,7 @@ from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.comparison import Difference
+    from mlscale.core.comparison import MeanDifference
     from mlscale.decentral.bench.training_runs import TrainingRun
 
 CURVE_METRICS = ("accuracy", "disagreement", "gini")
@@ -47,7 +53,7 @@ def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[CellRow]:
         }
         run_metrics = [training.compute_metrics() for training in trained]
         for name in BENCH_METRIC_UNITS:
-            row[name] = over_seeds([item[name] for item in run_metrics])
+            row[name] = summarize_seeds([item[name] for item in run_metrics])
         if cell.graph is None:
             row["neighbours"] = None  # global averaging has no degree
         row["curves"] = _average_curves(trained)
@@ -60,12 +66,12 @@ def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[CellRow]:
     return rows
 
 
-def compute_accuracy_difference(first: CellRow, second: CellRow) -> Difference | None:
+def compute_accuracy_difference(first: CellRow, second: CellRow) -> MeanDifference | None:
     """Return the first configuration's accuracy minus the second's, paired by seed."""
     first_by_seed, second_by_seed = (
-        by_seed(row["seeds"], row["accuracy"]) for row in (first, second)
+        index_by_seed(row["seeds"], row["accuracy"]) for row in (first, second)
     )
-    return difference(first_by_seed, second_by_seed)
+    return compute_paired_difference(first_by_seed, second_by_seed)
 
 
 def group_comparable_rows(
@@ -99,10 +105,10 @@ def compute_correlations(rows: Sequence[CellRow]) -> list[CorrelationRow]:
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
         if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
             continue
-        accuracy = [by_seed(row["seeds"], row["accuracy"]) for row in group_rows]
+        accuracy = [index_by_seed(row["seeds"], row["accuracy"]) for row in group_rows]
         common = [seed for seed in accuracy[0] if all(seed in entry for entry in accuracy)]
         for name in CORRELATED_METRICS:
-            metric = [by_seed(row["seeds"], get_cell(row, name)) for row in group_rows]
+            metric = [index_by_seed(row["seeds"], get_cell(row, name)) for row in group_rows]
             rho_by_seed = {
                 seed: spearman(
                     [entry[seed] for entry in metric], [entry[seed] for entry in accuracy]
@@ -111,7 +117,7 @@ def compute_correlations(rows: Sequence[CellRow]) -> list[CorrelationRow]:
                 if all(seed in entry for entry in metric)
             }
             defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
-            rho = over_seeds(list(defined.values()))
+            rho = summarize_seeds(list(defined.values()))
             if rho is not None:
                 names = {"variant": variant, "n": n, "algorithm": algorithm, "measure": name}
                 tied = [seed for seed, entry in rho_by_seed.items() if entry is None]
@@ -147,7 +153,7 @@ def _average_curves(training_runs: Sequence[TrainingRun]) -> dict[str, Any] | No
     epochs = list(zip(*(training.epochs for training in training_runs), strict=False))
     curves: dict[str, Any] = {"epoch": [records[0]["epoch"] for records in epochs]}
     for name in CURVE_METRICS:
-        curves[name] = curve_over_seeds(
+        curves[name] = summarize_seed_curves(
             np.transpose([[record[name] for record in records] for records in epochs])
         )
     return curves

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, SortableTable
-from mlscale.core.report.numbers import interval_of, mean_of
+from mlscale.core.report.numbers import format_summary_interval, get_scaled_mean
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.rows import CellKeys, CellRow, CorrelationRow, TensorRow, get_cell
 
@@ -53,12 +53,12 @@ def build_accuracy_table(rows: Sequence[CellRow]) -> SortableTable:
         rows=tuple(
             (
                 *_get_key_cells(row),
-                mean_of(row["neighbours"]),
-                mean_of(row["accuracy"]),
-                interval_of(row["accuracy"], factor=100),
-                mean_of(row["difference"]),
-                interval_of(row["difference"], factor=100),
-                mean_of(row["local_accuracy"]),
+                get_scaled_mean(row["neighbours"]),
+                get_scaled_mean(row["accuracy"]),
+                format_summary_interval(row["accuracy"], factor=100),
+                get_scaled_mean(row["difference"]),
+                format_summary_interval(row["difference"], factor=100),
+                get_scaled_mean(row["local_accuracy"]),
                 len(row["seeds"]),
                 *(len(get_cell(row, name)) for name in missing),
             )
@@ -70,14 +70,14 @@ def build_accuracy_table(rows: Sequence[CellRow]) -> SortableTable:
 def build_traffic_table(rows: Sequence[CellRow]) -> SortableTable:
     """Build the table of consensus distance, dispersion, traffic and training time."""
     baseline_bytes = {
-        (row["variant"], row["n"]): mean_of(row["sent_bytes_per_step"])
+        (row["variant"], row["n"]): get_scaled_mean(row["sent_bytes_per_step"])
         for row in rows
         if row["algorithm"] == BASELINE_ALGORITHM
     }
 
     def traffic_ratio(row: CellRow) -> float | None:
         sent, baseline = (
-            mean_of(row["sent_bytes_per_step"]),
+            get_scaled_mean(row["sent_bytes_per_step"]),
             baseline_bytes.get((row["variant"], row["n"])),
         )
         return sent / baseline if sent is not None and baseline else None
@@ -107,11 +107,11 @@ def build_traffic_table(rows: Sequence[CellRow]) -> SortableTable:
         rows=tuple(
             (
                 *_get_key_cells(row),
-                mean_of(row["disagreement"]),
-                *(mean_of(get_cell(row, name), 1e3) for name in DISPERSION_KEYS),
-                mean_of(row["sent_bytes_per_step"], 1e-6),
+                get_scaled_mean(row["disagreement"]),
+                *(get_scaled_mean(get_cell(row, name), 1e3) for name in DISPERSION_KEYS),
+                get_scaled_mean(row["sent_bytes_per_step"], 1e-6),
                 traffic_ratio(row),
-                mean_of(row["seconds"]),
+                get_scaled_mean(row["seconds"]),
             )
             for row in rows
         ),
@@ -138,7 +138,7 @@ def build_correlations_table(rows: Sequence[CorrelationRow]) -> SortableTable:
                 row["n"],
                 row["algorithm"],
                 row["mean"],
-                interval_of(row),
+                format_summary_interval(row),
                 row["graphs"],
                 len(row["seeds"]),
             )

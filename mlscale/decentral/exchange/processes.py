@@ -189,7 +189,7 @@ class ProcessMixer:
             return x_P
         mean_P = upcast_half(x_P.clone())
         start_s = time.monotonic()
-        self.monitor.begun += 1
+        self.monitor.num_exchanges += 1
         with self.monitor.watch():
             dist.all_reduce(mean_P)
         self.traffic.waited_s += time.monotonic() - start_s
@@ -197,7 +197,7 @@ class ProcessMixer:
         return mean_P.div_(self._num_ranks).to(x_P.dtype)
 
     def _post_round(self, x_P: Tensor, mixing: MixingMatrix) -> list[_Bucket]:
-        self.monitor.begun += 1
+        self.monitor.num_exchanges += 1
         sources, targets = self._get_neighbors(mixing)
         if not sources and not targets:
             return []
@@ -281,7 +281,7 @@ class ProcessMixer:
 
     def _handle_lost_peer(self, peer: int, error: RuntimeError) -> None:
         if not self._tolerate_failures:
-            raise self.monitor.missing(error, peer) from None
+            raise self.monitor.diagnose(error, peer) from None
         self.lost.add(peer)
 
 
@@ -303,7 +303,7 @@ class DoublingMixer(ProcessMixer):
         return super().start(x_P, step) if doubling is None else self._start_doubling(x_P, doubling)
 
     def _start_doubling(self, x_P: Tensor, doubling: DoublingPlan) -> ExchangeHandle:
-        self.monitor.begun += 1
+        self.monitor.num_exchanges += 1
         first, *others = doubling.rounds
         buckets = [self._post_to(x_P, part, first) for part in self._split_into_buckets(x_P)]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.plan.config import check_graph_names, check_world_sizes
 
@@ -13,7 +13,7 @@ MAX_ANALYZED_RANKS = 2048
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GraphsConfig(Seeded):
+class GraphsConfig(SeededConfig):
     """Configuration of `mlscale decentral graphs`."""
 
     n: tuple[int, ...] = opt(
@@ -47,6 +47,6 @@ class GraphsConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields, the numbers of ranks and the topology names."""
-        check_fields(self)
+        validate_fields(self)
         check_world_sizes(self.n)
         check_graph_names(self.graph)

@@ -19,7 +19,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.text_files import read_text
+from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input
 from mlscale.decentral.graphs.edge_text import RawEdge, tokenize_edge_list
@@ -77,7 +77,7 @@ def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default
         UserError: The file is unreadable or malformed, or the graph is not strongly connected.
     """
     track_input(path)
-    text, _ = read_text(path)
+    text, _ = read_text_file(path)
     edges = parse_edges(text, num_ranks, str(path))
     name = f"file:{path}"
     has_weight = [edge.weight is not None for edge in edges]

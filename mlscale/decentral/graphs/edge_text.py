@@ -8,10 +8,10 @@ import re
 from dataclasses import dataclass
 from fractions import Fraction
 
-from mlscale.core.data.header import fold
-from mlscale.core.data.numbers import Decimal, find_decimal, parse_number
+from mlscale.core.data.header import normalize_column_name
+from mlscale.core.data.numbers import DecimalSeparator, detect_decimal_separator, parse_number
 from mlscale.core.errors import UserError
-from mlscale.core.safe_text import visible
+from mlscale.core.safe_text import escape_control_chars
 
 EDGE_FORMAT_HINT = (
     'write "0 1", "0 1 0.25" with a weight, or "0 > 1" for a directed edge from 0 to 1'
@@ -102,7 +102,7 @@ class TokenizedEdgeList:
 
     lines: list[TokenizedLine]
     columns: dict[str, int]
-    decimal: Decimal
+    decimal: DecimalSeparator
     is_directed: bool
 
     def parse_raw_edges(self, num_ranks: int) -> list[RawEdge]:
@@ -123,7 +123,7 @@ class TokenizedEdgeList:
                 for name in ("one", "other", "weight")
             )
             if columns.get("kind", len(cells)) < len(cells):
-                one_way = fold(cells[columns["kind"]]) == "directed"
+                one_way = normalize_column_name(cells[columns["kind"]]) == "directed"
         elif len(cells) in (2, 3):
             one, other, weight = *cells[:2], cells[2] if len(cells) == 3 else ""
         else:
@@ -187,11 +187,11 @@ def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
     Raises:
         UserError: The networkx attributes of an edge are malformed.
     """
-    name = visible(file)
+    name = escape_control_chars(file)
     contents: list[tuple[int, str]] = []
     is_directed = False
     for number, line in enumerate(text.split("\n"), start=1):
-        content = visible(COMMENT_PATTERN.sub("", line).strip(), keep="\t")
+        content = escape_control_chars(COMMENT_PATTERN.sub("", line).strip(), keep="\t")
         if content:
             contents.append((number, content))
         elif not contents:
@@ -209,7 +209,7 @@ def tokenize_edge_list(text: str, file: str) -> TokenizedEdgeList:
     if columns:
         del lines[0]
     cells = (cell for line in lines for cell in line.cells if "." in cell or "," in cell)
-    decimal = find_decimal(cells, semicolons=delimiter == ";")
+    decimal = detect_decimal_separator(cells, semicolons=delimiter == ";")
     return TokenizedEdgeList(lines, columns, "." if decimal == "?" else decimal, is_directed)
 
 
@@ -259,7 +259,7 @@ def _tokenize_line(where: str, line: int, content: str, delimiter: str | None) -
 
 def _parse_header(first: TokenizedLine) -> dict[str, int]:
     """Return the column index of each field, or {} if the first line is not a header."""
-    names = [fold(cell) for cell in first.cells]
+    names = [normalize_column_name(cell) for cell in first.cells]
     indices = {
         field: next(index for index, name in enumerate(names) if name in aliases)
         for field, aliases in HEADER_COLUMN_NAMES.items()

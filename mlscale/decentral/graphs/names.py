@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 
 WeightingRuleName = Literal["default", "uniform", "metropolis"]
 MixingFormName = Literal["plain", "lazy", "damped"]
@@ -136,7 +136,9 @@ def parse_graph_name(name: str, extra_names: tuple[str, ...] = ()) -> ParsedGrap
             return ParsedGraphName(family, _parse_parameter(name, family, tail if dash else ""))
     number = int(tail) if re.fullmatch("[0-9]{1,9}", tail) else None
     choices = [*(family.format_name(number) for family in TOPOLOGY_FAMILIES), *extra_names]
-    raise unknown_name("graph", name, choices, listing=format_available_graphs(extra_names))
+    raise make_unknown_name_error(
+        "graph", name, choices, listing=format_available_graphs(extra_names)
+    )
 
 
 def _parse_parameter(name: str, family: TopologyFamily, text: str) -> int:

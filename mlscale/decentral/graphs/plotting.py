@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.figures import MUTED, PALETTE, WIDTH_IN, bare, draw, short
+from mlscale.core.figures import (
+    FIGURE_WIDTH_IN,
+    MUTED_COLOR,
+    SERIES_COLORS,
+    hide_axes_frame,
+    render_figure,
+    truncate_label,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -50,7 +57,7 @@ def plot_graph(graph: Graph, run: Run) -> str:
                 axes.set_visible(False)
 
     size = 1.5 * PANEL_SIZE_IN if num_panels == 1 else PANEL_SIZE_IN
-    return draw(
+    return render_figure(
         run,
         get_figure_stem(graph),
         paint,
@@ -62,7 +69,7 @@ def plot_graph(graph: Graph, run: Run) -> str:
 def plot_first_rounds(graphs: Mapping[str, Graph], run: Run, name: str) -> str:
     """Plot the first gossip round of each graph in one figure, save it, and return it as SVG."""
     panels = [
-        (f"{short(title)}{_format_round_label(graph, 0)}", graph.at(0))
+        (f"{truncate_label(title)}{_format_round_label(graph, 0)}", graph.at(0))
         for title, graph in graphs.items()
     ]
     return plot_mixing_panels(panels, run, name)
@@ -79,7 +86,9 @@ def plot_mixing_panels(panels: Sequence[tuple[str, MixingMatrix]], run: Run, nam
         for axes in grid[len(panels) :]:
             axes.set_visible(False)
 
-    return draw(run, name, paint, height_in=num_rows * (WIDTH_IN / PANELS_PER_ROW + 0.3))
+    return render_figure(
+        run, name, paint, height_in=num_rows * (FIGURE_WIDTH_IN / PANELS_PER_ROW + 0.3)
+    )
 
 
 def get_figure_stem(graph: Graph) -> str:
@@ -89,7 +98,7 @@ def get_figure_stem(graph: Graph) -> str:
 
 
 def _format_title(graph: Graph, step: int) -> str:
-    title = f"{short(graph.name)}, n = {graph.num_ranks}" if step == 0 else ""
+    title = f"{truncate_label(graph.name)}, n = {graph.num_ranks}" if step == 0 else ""
     return f"{title}{_format_round_label(graph, step)}"
 
 
@@ -101,7 +110,7 @@ def _format_round_label(graph: Graph, step: int) -> str:
 
 
 def _plot_panel(axes: Axes, mixing: MixingMatrix, title: str) -> None:
-    bare(axes)
+    hide_axes_frame(axes)
     axes.set_xticks([])
     axes.set_yticks([])
     axes.set_aspect("equal")
@@ -122,7 +131,10 @@ def _plot_circle(axes: Axes, mixing: MixingMatrix) -> None:
     width = 0.4 + 1.0 * sparsity
     size = 5.0 if mixing.num_ranks <= MAX_LABELED_RANKS else 2.5
     lines = LineCollection(
-        list(points_N2[both_E2]), colors=PALETTE[0], linewidths=width, alpha=0.3 + 0.6 * sparsity
+        list(points_N2[both_E2]),
+        colors=SERIES_COLORS[0],
+        linewidths=width,
+        alpha=0.3 + 0.6 * sparsity,
     )
     axes.add_collection(lines)
     if len(one_way_E2):
@@ -133,14 +145,14 @@ def _plot_circle(axes: Axes, mixing: MixingMatrix) -> None:
             angles="xy",
             scale_units="xy",
             scale=1,
-            color=PALETTE[1],
+            color=SERIES_COLORS[1],
             width=0.004 * width,
             headwidth=1.2 * size,
             headlength=1.6 * size,
             headaxislength=1.4 * size,
             alpha=0.3 + 0.6 * sparsity,
         )
-    axes.plot(*points_N2.T, "o", color=MUTED, markersize=size, zorder=3)
+    axes.plot(*points_N2.T, "o", color=MUTED_COLOR, markersize=size, zorder=3)
     if mixing.num_ranks <= MAX_LABELED_RANKS:
         for rank, (x, y) in enumerate(1.14 * points_N2):
             axes.text(x, y, str(rank), ha="center", va="center", fontsize=7)

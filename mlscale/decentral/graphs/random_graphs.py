@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.decentral.graphs.mixing import MixingMatrix
 
 
@@ -24,7 +24,7 @@ def build_equi_static(num_ranks: int, num_offsets: int, seed: int) -> MixingMatr
     """
     if num_ranks == 1:
         return MixingMatrix.from_rows([[(0, 1.0)]])
-    rng = generator(seed, "equi", num_ranks, num_offsets)
+    rng = make_rng(seed, "equi", num_ranks, num_offsets)
     offsets_M = rng.integers(1, num_ranks, num_offsets)
     while math.gcd(num_ranks, *offsets_M.tolist()) > 1:
         offsets_M = rng.integers(1, num_ranks, num_offsets)
@@ -76,7 +76,7 @@ class RandomMatching:
 
     def at(self, step: int) -> MixingMatrix:
         """Return the mixing matrix of a zero-based step."""
-        order = generator(self.seed, "matching", step).permutation(self.num_ranks)
+        order = make_rng(self.seed, "matching", step).permutation(self.num_ranks)
         half = self.num_ranks // 2
         first, second = order[:half], order[half : 2 * half]
         self_weights_N = np.ones(self.num_ranks)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.decentral.rows import GraphRow, get_cell
 
 if TYPE_CHECKING:
@@ -40,15 +40,17 @@ def build_properties_table(rows: Sequence[GraphRow]) -> SortableTable:
 def write_report(run: Run, result: Result, plots: Mapping[str, str]) -> None:
     """Write `report.html` to the run directory."""
     from mlscale.core.report.build import (  # deferred: terminal output needs no templates
-        report_on,
-        write_page,
+        build_report,
+        write_html_report,
     )
 
     graphs = Section(
         "Mixing properties",
-        (build_properties_table(result.tables["graphs"]), Facts(result.protocol)),
+        (build_properties_table(result.tables["graphs"]), KeyValueList(result.protocol)),
         "graphs",
     )
     figures = tuple(FigureBlock(svg=svg, caption=title, alt=title) for title, svg in plots.items())
     sections = (graphs, Section("Topology plots", figures))
-    write_page(run, report_on(run, result, title="Communication topologies", sections=sections))
+    write_html_report(
+        run, build_report(run, result, title="Communication topologies", sections=sections)
+    )

@@ -9,7 +9,7 @@ import re
 from dataclasses import dataclass
 from decimal import Decimal
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.errors import UserError
 from mlscale.decentral.graphs.names import parse_graph_name
 
@@ -35,7 +35,7 @@ MAX_PLANNED_RANKS = 4096
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PlanConfig(Seeded):
+class PlanConfig(SeededConfig):
     """Configuration of `mlscale decentral plan`."""
 
     params: str = opt(
@@ -75,7 +75,7 @@ class PlanConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields, the topology names and the quantities with units."""
-        check_fields(self)
+        validate_fields(self)
         check_world_sizes(self.n)
         check_graph_names(self.graph)
         _ = self.num_params, self.bandwidth_bytes_per_s, self.latency_s

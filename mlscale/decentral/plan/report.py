@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.blocks import Column, Facts, Section, SortableTable
+from mlscale.core.report.blocks import Column, KeyValueList, Section, SortableTable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,18 +53,20 @@ def build_cost_table(rows: Sequence[PlanRow]) -> SortableTable:
 def write_report(run: Run, result: Result) -> None:
     """Write `report.html` to the run directory."""
     from mlscale.core.report.build import (  # deferred: terminal output needs no templates
-        report_on,
-        write_page,
+        build_report,
+        write_html_report,
     )
 
     sections = tuple(
         Section(
             f"n = {entry['n']}",
             (
-                Facts({"Summary": " ".join(entry["sentences"])}),
+                KeyValueList({"Summary": " ".join(entry["sentences"])}),
                 build_cost_table([row for row in result.tables["plan"] if row["n"] == entry["n"]]),
             ),
         )
         for entry in result.tables["verdict"]
     )
-    write_page(run, report_on(run, result, title="Communication cost per step", sections=sections))
+    write_html_report(
+        run, build_report(run, result, title="Communication cost per step", sections=sections)
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.report.numbers import headline
+from mlscale.core.report.numbers import format_headline
 from mlscale.core.results import Result
 from mlscale.decentral.exchange.costs import (
     SendCounts,
@@ -182,12 +182,12 @@ def summarize_costs(rows: Sequence[PlanRow], latency_us: float) -> list[str]:
 
 def format_megabytes(num_bytes: float) -> str:
     """Format bytes as megabytes with four significant digits, e.g. "204.5 MB"."""
-    return f"{headline(num_bytes / 1e6)} MB"
+    return f"{format_headline(num_bytes / 1e6)} MB"
 
 
 def format_latency(us: float) -> str:
     """Format a latency in microseconds with a suitable unit, e.g. "10 us" or "3.145 ms"."""
-    return f"{headline(us)} us" if us < 1000 else f"{headline(us / 1000)} ms"
+    return f"{format_headline(us)} us" if us < 1000 else f"{format_headline(us / 1000)} ms"
 
 
 def _get_traffic_ratio(row: PlanRow) -> float:

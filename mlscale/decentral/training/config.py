@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.core.config import BadValue, Seeded, check_fields, opt
+from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.torchrun import get_torchrun_world_size
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
@@ -36,7 +36,7 @@ CodecName = Literal["top-k", "sign", "quantise"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainingRecipe(Seeded):
+class TrainingRecipe(SeededConfig):
     """Task and optimizer options that `decentral train` and `decentral bench` share."""
 
     task: str = opt(
@@ -128,7 +128,7 @@ class TrainingRecipe(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and the device name."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
 
 
@@ -162,7 +162,7 @@ class TrainConfig(TrainingRecipe):
         8,
         help="Number of replicas: one per GPU, or CPU processes if there are too few GPUs.",
         ge=1,
-        found=get_torchrun_world_size,
+        detect=get_torchrun_world_size,
         section="Execution",
     )
     engine: EngineName = opt(
@@ -193,10 +193,12 @@ class TrainConfig(TrainingRecipe):
 
     def __post_init__(self) -> None:
         """Validate the fields, the device name and the failure policy."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         if self.on_failure == "continue" and self.engine == "simulate":
-            raise BadValue(("on_failure",), "continue requires --engine processes", has_flag=True)
+            raise InvalidOptionError(
+                ("on_failure",), "continue requires --engine processes", has_flag=True
+            )
 
 
 def make_tiny_config() -> TrainConfig:

@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch import nn
 
-from mlscale.core.checkpoints import checkpoint_steps, load_arrays
-from mlscale.core.seeding import generator
-from mlscale.core.tasks.base import evaluate
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint_arrays
+from mlscale.core.seeding import make_rng
+from mlscale.core.tasks.base import evaluate_models
 from mlscale.decentral.algorithms.compatibility import NUM_RANDOM_ROUNDS_CHECKED
 from mlscale.decentral.exchange.flat import ParameterLayout
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
@@ -187,7 +187,7 @@ class MeanModel:
             with torch.no_grad():
                 yield self._model(x_B)
 
-        losses, accuracies = evaluate(self._task, self._task.test, outputs, 1, self._device)
+        losses, accuracies = evaluate_models(self._task, self._task.test, outputs, 1, self._device)
         return losses[0], accuracies[0]
 
     def to_safetensors(self) -> bytes:
@@ -213,7 +213,7 @@ class MeanModel:
         count = min(BATCH_NORM_CALIBRATION_EXAMPLES, len(self._task.train))
         indices = np.linspace(0, len(self._task.train) - 1, count).astype(np.int64)
         # Shuffle: image directories are sorted by class, and each batch should cover all classes.
-        indices = generator(self._seed, "statistics").permutation(indices)
+        indices = make_rng(self._seed, "statistics").permutation(indices)
         with torch.no_grad():
             for start in range(0, count, BATCH_NORM_CALIBRATION_BATCH_SIZE):
                 x_B, _ = self._task.train.take(
@@ -234,9 +234,11 @@ def load_mean_parameters(directory: Path) -> NDArray[np.float32]:
         UserError: The checkpoint is missing or corrupt.
     """
     directories = sorted(directory.glob("rank-*")) or [directory]
-    newest = {path: max(checkpoint_steps(path), default=0) for path in directories}
+    newest = {path: max(list_checkpoint_steps(path), default=0) for path in directories}
     last = max(newest.values())
-    rows = [load_arrays(path, last, "x")[""] for path in directories if newest[path] == last]
+    rows = [
+        load_checkpoint_arrays(path, last, "x")[""] for path in directories if newest[path] == last
+    ]
     x_NP = np.concatenate([np.atleast_2d(row) for row in rows])
     mean_P: NDArray[np.float32] = x_NP.mean(axis=0, dtype=np.float64).astype(np.float32)
     return mean_P

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -128,7 +128,7 @@ def make_batch_indices(
     """
     if not len(shard) or batch_size < 1:
         raise ValueError(f"cannot form batches of size {batch_size} from {len(shard)} examples")
-    shuffled = generator(seed, "batches", rank, epoch).permutation(shard)
+    shuffled = make_rng(seed, "batches", rank, epoch).permutation(shard)
     width = min(batch_size, len(shard))
     num_batches = len(shard) // width
     return shuffled[: num_batches * width].reshape(num_batches, width)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from mlscale.core.tasks.base import evaluate
+from mlscale.core.tasks.base import evaluate_models
 from mlscale.decentral.exchange.flat import FlatModel
 from mlscale.decentral.training.observer import ReplicaEpochReport
 from mlscale.decentral.training.trainer import train_epoch
@@ -99,7 +99,7 @@ def train_replica_epochs(
             trainer, setup.steps_per_epoch, batches.get_batch, setup.lr
         )
         is_evaluated = rank in setup.get_evaluated_ranks(epoch)
-        _, accuracies = evaluate(
+        _, accuracies = evaluate_models(
             task, task.test, replica.outputs, int(is_evaluated), str(replica.x.device)
         )
         report = ReplicaEpochReport(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.core.figures import short
-from mlscale.core.report.blocks import Facts, FigureBlock, Section
+from mlscale.core.figures import truncate_label
+from mlscale.core.report.blocks import FigureBlock, KeyValueList, Section
 from mlscale.decentral.algorithms.compatibility import GRAPHLESS_ALGORITHMS
 from mlscale.decentral.graphs.plotting import MAX_CIRCLE_RANKS, plot_graph, plot_mixing_panels
 from mlscale.decentral.training.setup import build_topology_schedule
@@ -62,9 +62,9 @@ def format_schedule_titles(
     for (start, graph), end in zip(schedule, ends, strict=True):
         epochs = f"epoch {end}" if end == start + 1 else f"epochs {start + 1}-{end}"
         status = " (not reached)" if start > num_finished_epochs else ""
-        titles.append(f"{short(graph.name)}\n{epochs}{status}")
+        titles.append(f"{truncate_label(graph.name)}\n{epochs}{status}")
     return titles
 
 
 def _build_text_section(text: str) -> Section:
-    return Section(SECTION_TITLE, (Facts({"topology": text}),))
+    return Section(SECTION_TITLE, (KeyValueList({"topology": text}),))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.devices import choice_in_words, resolve_device, use_threads
+from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
@@ -24,7 +24,7 @@ from mlscale.decentral.training.setup import build_training_setup
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.decentral.training.config import TrainConfig
     from mlscale.decentral.training.setup import TrainingSetup
@@ -52,7 +52,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: A loss became NaN or infinite, or a replica failed. Checkpoints are kept.
         KeyboardInterrupt: Ctrl-C or SIGTERM. The last finished epoch was saved.
     """
-    use_threads()
+    set_torch_threads()
     with contextlib.ExitStack() as stack:
         # Replicas run either on this machine or in one torchrun process each.
         world = torchrun_world()
@@ -67,11 +67,11 @@ def run(config: TrainConfig, run: Run) -> Result:
         setup = build_training_setup(config)
         for note in (
             *setup.warnings,
-            setup.task.source.sentence(),
+            setup.task.source.format_summary(),
             *_generate_notes(config, run.device),
         ):
             run.note(note)
-        run.reporter.note(choice_in_words("float32", run.device))
+        run.reporter.note(describe_compute_setup("float32", run.device))
 
         # Train from the last checkpoint, evaluating after each epoch.
         observer = EpochEvaluator(setup, run, run.device)
@@ -145,7 +145,7 @@ def _describe_unused_gpus(config: TrainConfig) -> str:
     return f"; {flag} {num_gpus} would use the available GPUs"
 
 
-def build_result(setup: TrainingSetup, run: Run, status: Status) -> Result:
+def build_result(setup: TrainingSetup, run: Run, status: RunStatus) -> Result:
     """Build the result from the epochs that the run has logged."""
     last = run.records[-1] if run.records else {}
     return Result(

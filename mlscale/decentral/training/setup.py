@@ -14,10 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import derive_seed, generator
+from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.tasks.base import Task
 from mlscale.core.tasks.registry import make_task
-from mlscale.core.training.schedules import fallen
+from mlscale.core.training.schedules import compute_decay_factor
 from mlscale.decentral.algorithms.compatibility import (
     check_fault_tolerant,
     check_optimizer_compatible,
@@ -86,7 +86,7 @@ class TrainingSetup:
         if epoch < config.warmup_epochs:
             return config.lr + (peak_lr - config.lr) * epoch / config.warmup_epochs
         progress = (epoch - config.warmup_epochs) / max(config.epochs - config.warmup_epochs, 1e-9)
-        return peak_lr * fallen(progress, config.schedule)
+        return peak_lr * compute_decay_factor(progress, config.schedule)
 
     def get_evaluated_ranks(self, epoch: int) -> list[int]:
         """Return the ranks that are evaluated individually after a zero-based epoch."""
@@ -225,7 +225,7 @@ def partition_examples(config: TrainConfig, task: Task) -> list[NDArray[np.int64
     Raises:
         UserError: There are too few examples, or a Dirichlet split has no labels.
     """
-    rng = generator(config.seed, "split")
+    rng = make_rng(config.seed, "split")
     if config.split == "iid":
         return partition_iid(len(task.train), config.gpus, rng)
     if task.train.labels is None:

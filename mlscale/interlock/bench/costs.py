@@ -16,10 +16,10 @@ from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
 
-from mlscale.interlock.config import reach_of
-from mlscale.interlock.plan.simulation import pipeline_period, simulate
-from mlscale.interlock.schedule import RANKS, Task, first_task
-from mlscale.interlock.training.learner import Learner
+from mlscale.interlock.config import parse_strategy_reach
+from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
+from mlscale.interlock.schedule import TASK_PRIORITIES, StageTask, make_forward_task
+from mlscale.interlock.training.learner import StageTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
     from mlscale.interlock.config import BenchConfig
     from mlscale.interlock.stage import Stage
-    from mlscale.interlock.training.learner import Pipeline
+    from mlscale.interlock.training.learner import PipelineSetup
 
-    Schedule = Iterable[tuple[int, Task]]
+    Schedule = Iterable[tuple[int, StageTask]]
     """(stage index, task) pairs in execution order."""
 
 CHECKPOINTED_STRATEGY = "end-to-end, checkpointed"
@@ -58,7 +58,7 @@ class CostRow(TypedDict):
     hop_bytes: list[int]
 
 
-class Kept:
+class ActivationMemoryTracker:
     """Tracks the bytes that autograd saves for backward passes, counting each storage once.
 
     Args:
@@ -77,9 +77,9 @@ class Kept:
             for tensor in itertools.chain(module.parameters(), module.buffers())
         }
         self._ref_counts: Counter[int] = Counter()
-        self.now = self.most = 0
+        self.current_bytes = self.peak_bytes = 0
 
-    def watching(self) -> saved_tensors_hooks:
+    def track(self) -> saved_tensors_hooks:
         """Return a context manager that counts tensors saved inside it until they are freed."""
         return saved_tensors_hooks(self._pack, lambda held: held.values)
 
@@ -87,15 +87,15 @@ class Kept:
         saved, storage = _SavedTensor(values.detach()), values.untyped_storage()
         address, size = storage.data_ptr(), storage.nbytes()
         if address not in self._weights:
-            self.now += 0 if self._ref_counts[address] else size
-            self.most = max(self.most, self.now)
+            self.current_bytes += 0 if self._ref_counts[address] else size
+            self.peak_bytes = max(self.peak_bytes, self.current_bytes)
             self._ref_counts[address] += 1
             weakref.finalize(saved, self._release, address, size)
         return saved
 
     def _release(self, address: int, size: int) -> None:
         self._ref_counts[address] -= 1
-        self.now -= 0 if self._ref_counts[address] else size
+        self.current_bytes -= 0 if self._ref_counts[address] else size
 
 
 class _SavedTensor:
@@ -105,7 +105,7 @@ class _SavedTensor:
         self.values = values
 
 
-class Recomputed(nn.Module):
+class CheckpointedLayer(nn.Module):
     """Applies activation checkpointing: saves the layer's input and recomputes the rest."""
 
     def __init__(self, layer: nn.Module) -> None:
@@ -120,7 +120,7 @@ class Recomputed(nn.Module):
         return output
 
 
-def measure_costs(config: BenchConfig, pipeline: Pipeline) -> list[CostRow]:
+def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[CostRow]:
     """Measure the costs of each strategy and of end-to-end training with checkpointing.
 
     A strategy that switches halfway ("a+b") gets one row per half. `pipeline` may be that of any of
@@ -130,20 +130,23 @@ def measure_costs(config: BenchConfig, pipeline: Pipeline) -> list[CostRow]:
     rows: list[CostRow] = []
     for name in [*names, CHECKPOINTED_STRATEGY]:
         strategy = "end-to-end" if name == CHECKPOINTED_STRATEGY else name
-        reach, num_micro_batches = reach_of(strategy, config.stages), config.micro_batches
+        reach, num_micro_batches = (
+            parse_strategy_reach(strategy, config.stages),
+            config.micro_batches,
+        )
         settings = config.training(strategy, config.lrs[0], config.seed, num_micro_batches)
         strategy_pipeline = pipeline._replace(config=settings)
-        learners = [Learner(strategy_pipeline, index, None) for index in range(config.stages)]
+        learners = [StageTrainer(strategy_pipeline, index, None) for index in range(config.stages)]
         stages = [learner.stage for learner in learners]
-        period = pipeline_period(config.stages, num_micro_batches)
+        period = compute_1f1b_period(config.stages, num_micro_batches)
         busy = 3 / period  # forward costs 1 time unit, backward costs 2
         if name == CHECKPOINTED_STRATEGY:
             period *= RECOMPUTE_TIME_FACTOR
             for stage in stages:
-                stage.body = nn.Sequential(*map(Recomputed, stage.body.children()))
-        order: Schedule = one_f_one_b(config.stages, num_micro_batches)
+                stage.body = nn.Sequential(*map(CheckpointedLayer, stage.body.children()))
+        order: Schedule = make_1f1b_schedule(config.stages, num_micro_batches)
         if reach < config.stages:
-            timeline = simulate(
+            timeline = simulate_pipeline(
                 config.stages,
                 reach,
                 num_parts=num_micro_batches,
@@ -156,12 +159,14 @@ def measure_costs(config: BenchConfig, pipeline: Pipeline) -> list[CostRow]:
                 for event in timeline.done
                 if event.task.batch == WARMUP_BATCHES
             ]
-        micro_batches = [learners[0].examples(0, 0, part) for part in range(num_micro_batches)]
-        activation_bytes, hop_bytes = play(stages, order, micro_batches)
+        micro_batches = [
+            learners[0].get_micro_batch(0, 0, part) for part in range(num_micro_batches)
+        ]
+        activation_bytes, hop_bytes = measure_batch(stages, order, micro_batches)
         rows.append(
             {
                 "strategy": name,
-                "speedup": pipeline_period(config.stages, num_micro_batches) / period,
+                "speedup": compute_1f1b_period(config.stages, num_micro_batches) / period,
                 "busy": busy,
                 "activation_bytes": activation_bytes,
                 "hop_bytes": hop_bytes,
@@ -170,19 +175,19 @@ def measure_costs(config: BenchConfig, pipeline: Pipeline) -> list[CostRow]:
     return rows
 
 
-def one_f_one_b(num_stages: int, num_parts: int) -> Schedule:
+def make_1f1b_schedule(num_stages: int, num_parts: int) -> Schedule:
     """Return the (stage, task) execution order of one batch in a 1F1B pipeline."""
     last, times = num_stages - 1, []
     for stage, part in itertools.product(range(num_stages), range(num_parts)):
         # Time slots since the batch began. A stage warms up with one forward per remaining stage.
         begin = stage + part * (1 if part <= last - stage else 2)
-        times.append((begin, stage, first_task(0, part)))
+        times.append((begin, stage, make_forward_task(0, part)))
         end = 2 * num_stages - 1 - stage + 2 * part
-        times.append((end, stage, Task(RANKS["weights"], 0, part, "weights", last)))
+        times.append((end, stage, StageTask(TASK_PRIORITIES["weights"], 0, part, "weights", last)))
     return [(stage, task) for _, stage, task in sorted(times)]
 
 
-def play(
+def measure_batch(
     stages: Sequence[Stage], order: Schedule, parts: Sequence[tuple[Tensor, Tensor]]
 ) -> tuple[list[int], list[int]]:
     """Run one batch through all stages, measuring activation memory and communication.
@@ -195,21 +200,21 @@ def play(
     Returns:
         The peak activation bytes of each stage, and the bytes sent between adjacent stages.
     """
-    trackers = [Kept(stage.body, stage.head) for stage in stages]
+    trackers = [ActivationMemoryTracker(stage.body, stage.head) for stage in stages]
     hop_bytes = [0] * (len(stages) - 1)
     inbox = {(0, part, -1): inputs for part, (inputs, _) in enumerate(parts)}
     for index, task in order:
         stage, part, output = stages[index], task.part, None
-        with trackers[index].watching():
+        with trackers[index].track():
             if task.kind == "forward":
                 output = stage.forward(part, inbox.pop((index, part, -1)))
             elif task.kind != "head":
-                output = stage.back(part, task.loss, inbox.pop((index, part, task.loss), None))
+                output = stage.backward(part, task.loss, inbox.pop((index, part, task.loss), None))
             if task.kind == "head" or (task.kind == "forward" and stage.route.is_last):
-                stage.learn_head(part, parts[part][1])
+                stage.compute_loss(part, parts[part][1])
                 output = None
         if output is not None:
             neighbor = index + (1 if task.kind == "forward" else -1)
             inbox[neighbor, part, task.loss] = output
             hop_bytes[min(index, neighbor)] += output.nbytes
-    return [tracker.most for tracker in trackers], hop_bytes
+    return [tracker.peak_bytes for tracker in trackers], hop_bytes

@@ -5,10 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, draw, look
-from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import fixed, interval_of, significant
+from mlscale.core.figures import add_legend, get_series_style, render_figure
+from mlscale.core.report.blocks import (
+    Column,
+    FigureBlock,
+    KeyValueList,
+    MetricCard,
+    Section,
+    SortableTable,
+)
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import format_fixed, format_significant, format_summary_interval
 from mlscale.core.sweep_report import plot_mean_curve
 
 if TYPE_CHECKING:
@@ -28,7 +35,9 @@ LOG_TICKS_MIN_RATIO = 5
 def write_report(run: Run, result: Result) -> None:
     """Plot accuracy and loss, and write `report.html` to the run directory."""
     rows, protocol = result.tables["strategies"], result.protocol
-    svg = draw(run, "strategies", lambda figure: plot_strategies(figure, rows), height_in=3.4)
+    svg = render_figure(
+        run, "strategies", lambda figure: plot_strategies(figure, rows), height_in=3.4
+    )
     caption = (
         "Left: final accuracy with 95% t-intervals over seeds, against the predicted speedup. "
         "Right: test loss, averaged over seeds."
@@ -37,25 +46,27 @@ def write_report(run: Run, result: Result) -> None:
         svg=svg, caption=caption, alt="Accuracy vs. speedup, and test loss per epoch"
     )
     cards = tuple(
-        Card(
+        MetricCard(
             name=row["strategy"],
-            value=f"{fixed(100 * row['accuracy']['mean'], 1)}%",
-            interval=interval_of(row["accuracy"], 1, 100),
-            unit=f"accuracy at {fixed(row['speedup'])}x the speed of 1F1B",
+            value=f"{format_fixed(100 * row['accuracy']['mean'], 1)}%",
+            interval=format_summary_interval(row["accuracy"], 1, 100),
+            unit=f"accuracy at {format_fixed(row['speedup'])}x the speed of 1F1B",
         )
         for row in rows
     )
     sections = (
-        Section("Accuracy and speedup", (block, strategies_table(rows))),
+        Section("Accuracy and speedup", (block, build_strategies_table(rows))),
         Section(
             "Is it worth leaving 1F1B?",
-            (Facts({"summary": result.tables["answer"], **result.tables["found"]}),),
+            (KeyValueList({"summary": result.tables["answer"], **result.tables["found"]}),),
         ),
-        Section("Activation memory and communication", (costs_table(result.tables["costs"]),)),
-        Section("Protocol", (Facts.of(protocol),)),
+        Section(
+            "Activation memory and communication", (build_costs_table(result.tables["costs"]),)
+        ),
+        Section("Protocol", (KeyValueList.from_values(protocol),)),
     )
     title = f"Interlocking backpropagation with {protocol['stages']} stages on {protocol['task']}"
-    write_page(run, report_on(run, result, title=title, cards=cards, sections=sections))
+    write_html_report(run, build_report(run, result, title=title, cards=cards, sections=sections))
 
 
 def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
@@ -65,7 +76,7 @@ def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
     left, right = figure.subplots(1, 2)
     handles = []
     for series, row in enumerate(rows):
-        style, accuracy = look(series), row["accuracy"]
+        style, accuracy = get_series_style(series), row["accuracy"]
         low, high = accuracy["ci95"] or (accuracy["mean"], accuracy["mean"])
         left.vlines(row["speedup"], 100 * low, 100 * high, color=style.color)
         left.plot(row["speedup"], 100 * accuracy["mean"], color=style.color, marker=style.marker)
@@ -81,7 +92,7 @@ def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
     add_legend(figure, handles)
 
 
-def strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
+def build_strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
     """Build the table of accuracy and predicted speedup, with one row per strategy."""
     return SortableTable(
         caption=(
@@ -104,7 +115,7 @@ def strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
                 row["lr"],
                 len(row["seeds"]),
                 row["accuracy"]["mean"],
-                interval_of(row["accuracy"], 1, 100),
+                format_summary_interval(row["accuracy"], 1, 100),
                 row["test_loss"]["mean"],
                 row.get("noninferiority") or format_verdict(row.get("verdict", "")),
                 row["speedup"],
@@ -114,11 +125,11 @@ def strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
     )
 
 
-def costs_table(rows: Sequence[CostRow]) -> SortableTable:
+def build_costs_table(rows: Sequence[CostRow]) -> SortableTable:
     """Build the table of activation memory per stage and traffic between adjacent stages."""
 
     def format_megabytes(values: Sequence[int]) -> str:
-        return ", ".join(significant(value / 1e6) for value in values)
+        return ", ".join(format_significant(value / 1e6) for value in values)
 
     return SortableTable(
         caption=(

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, NamedTuple, NotRequired
 
 from mlscale.core.comparison import (
     INTERVAL_METHOD,
-    Difference,
+    MeanDifference,
     assess_noninferiority,
     summarize_values,
 )
-from mlscale.core.report.numbers import estimate, fixed, points
+from mlscale.core.report.numbers import format_fixed, format_mean_with_ci, format_percentage_points
 from mlscale.core.results import Result
 from mlscale.core.sweep import (
     LR_SELECTION_METHOD,
@@ -23,11 +23,11 @@ from mlscale.core.sweep import (
     make_metric,
     select_best_lr,
 )
-from mlscale.interlock.config import reach_of
-from mlscale.interlock.plan.simulation import pipeline_period, simulate
+from mlscale.interlock.config import parse_strategy_reach
+from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
 
 if TYPE_CHECKING:
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
     from mlscale.interlock.bench.costs import CostRow
@@ -49,7 +49,7 @@ class StrategyRow(LearningRateRow):
     missing_seeds: list[int]
     curve: list[float]
     speedup: NotRequired[float]
-    difference: NotRequired[Difference | None]
+    difference: NotRequired[MeanDifference | None]
     verdict: NotRequired[str]
     noninferiority: NotRequired[str | None]
 
@@ -72,7 +72,7 @@ def make_sweep(config: BenchConfig) -> SeedSweep:
 
 
 def compare_strategies_with_1f1b(
-    config: BenchConfig, run: Run, costs: list[CostRow], *, status: Status
+    config: BenchConfig, run: Run, costs: list[CostRow], *, status: RunStatus
 ) -> Result:
     """Compare the strategies over the completed training runs, and attach their measured costs."""
     sweep = make_sweep(config)
@@ -154,15 +154,15 @@ def predict_speedup(strategy: str, config: BenchConfig) -> float:
     """Predict a strategy's speedup over 1F1B, averaged over all epochs."""
     halves = strategy.split("+")
     periods = [
-        simulate(
+        simulate_pipeline(
             config.stages,
-            reach_of(half, config.stages),
+            parse_strategy_reach(half, config.stages),
             num_parts=config.micro_batches,
             head=config.head,
         ).period
         for half in halves
     ]
-    return pipeline_period(config.stages, config.micro_batches) / (sum(periods) / len(periods))
+    return compute_1f1b_period(config.stages, config.micro_batches) / (sum(periods) / len(periods))
 
 
 def _add_baseline_comparison(row: StrategyRow, baseline: StrategyRow, margin: float) -> None:
@@ -196,7 +196,8 @@ def recommend_strategy(assessments: list[StrategyAssessment], margin: float) -> 
     for entry in faster:
         if entry.noninferiority == "non-inferior":
             return (
-                f"yes, for {entry.strategy}: {fixed(entry.speedup)} times as fast (predicted), "
+                f"yes, for {entry.strategy}: {format_fixed(entry.speedup)} times as fast "
+                "(predicted), "
                 f"and an accuracy loss beyond {limit} is ruled out"
             )
     undecided = [entry.strategy for entry in faster if entry.noninferiority == "inconclusive"]
@@ -212,7 +213,10 @@ def _describe(row: StrategyRow) -> str:
     """Describe a strategy's speed and accuracy relative to 1F1B."""
     if row["difference"] is None:
         return "no completed seed in common with end-to-end training"
-    quality = f"accuracy {estimate(row['difference'], points, ' points')}, {row['noninferiority']}"
+    quality = (
+        f"accuracy {format_mean_with_ci(row['difference'], format_percentage_points, ' points')}, "
+        f"{row['noninferiority']}"
+    )
     if row["speedup"] <= 1:
-        return f"no faster than 1F1B (speedup {fixed(row['speedup'])}); {quality}"
-    return f"{fixed(row['speedup'])} times as fast as 1F1B; {quality}"
+        return f"no faster than 1F1B (speedup {format_fixed(row['speedup'])}); {quality}"
+    return f"{format_fixed(row['speedup'])} times as fast as 1F1B; {quality}"

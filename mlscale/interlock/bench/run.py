@@ -12,18 +12,18 @@ import torch
 from torch import nn
 
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
+from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.engine.jobs import Progress, Record
-from mlscale.core.engine.make import engine_for
 from mlscale.core.errors import WorkFailed
 from mlscale.core.sweep import run_sweep
-from mlscale.core.tasks.base import evaluate
+from mlscale.core.tasks.base import evaluate_models
 from mlscale.interlock.bench.costs import measure_costs
 from mlscale.interlock.bench.report import write_report
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, make_sweep
 from mlscale.interlock.config import TrainConfig
-from mlscale.interlock.stage import take_gradients
-from mlscale.interlock.training.learner import Learner, make_pipeline
+from mlscale.interlock.stage import accumulate_pipeline_gradients
+from mlscale.interlock.training.learner import StageTrainer, build_pipeline_setup
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -44,7 +44,7 @@ def run(config: BenchConfig, run: Run) -> Result:
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
     run.device = "cpu"
-    pipeline = make_pipeline(config.training("end-to-end", config.lrs[0], config.seed))
+    pipeline = build_pipeline_setup(config.training("end-to-end", config.lrs[0], config.seed))
     if config.micro_batches < config.stages:
         run.note(
             f"1F1B needs at least {config.stages} micro-batches; with {config.micro_batches}, the "
@@ -56,25 +56,27 @@ def run(config: BenchConfig, run: Run) -> Result:
 
     sweep = make_sweep(config)
     grid = sweep.make_grid(WORK_FUNCTION, sweep.make_jobs(make_payload))
-    engine = engine_for(config, ("cpu",), ("torch._dynamo",))  # imported by the FLOP counter
+    engine = make_engine_from_settings(
+        config, ("cpu",), ("torch._dynamo",)
+    )  # imported by the FLOP counter
     outcome = run_sweep(run, grid, engine, unit="epochs", job_size=config.epochs)
     result = compare_strategies_with_1f1b(
         config, run, measure_costs(config, pipeline), status=outcome.status
     )
     if run.path is not None and result.tables["strategies"]:
         write_report(run, result)
-    return outcome.checked(result)
+    return outcome.raise_on_failure(result)
 
 
 def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Train one model and yield the per-epoch evaluations that are not yet logged; see `Work`."""
-    use_threads()
+    set_torch_threads()
     config = from_dict(TrainConfig, payload["settings"], where="job settings")
     job_fields: Record = {"strategy": payload["name"], "lr": config.lr, "seed": config.seed}
-    pipeline = make_pipeline(config)
-    learners = [Learner(pipeline, index, None) for index in range(config.stages)]
+    pipeline = build_pipeline_setup(config)
+    learners = [StageTrainer(pipeline, index, None) for index in range(config.stages)]
     stages = [learner.stage for learner in learners]
     network = nn.Sequential(*(stage.body for stage in stages))
     for epoch in range(config.epochs):
@@ -83,7 +85,9 @@ def train_job(
             learner.begin_epoch(epoch)
         try:
             for batch in range(pipeline.num_batches):
-                take_gradients(stages, [learners[0].examples(epoch, batch, 0)])
+                accumulate_pipeline_gradients(
+                    stages, [learners[0].get_micro_batch(epoch, batch, 0)]
+                )
                 for learner in learners:
                     learner.step(epoch, batch)
                 yield None
@@ -92,7 +96,7 @@ def train_job(
             return
         network.eval()
         with torch.no_grad():
-            losses, accuracies = evaluate(
+            losses, accuracies = evaluate_models(
                 pipeline.task, pipeline.task.test, lambda x_B: iter([network(x_B)])
             )
         record = {

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict
 
-from mlscale.core.report.blocks import Column, Facts, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
+from mlscale.core.report.blocks import Column, KeyValueList, Section, SortableTable
+from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.results import Result
 from mlscale.interlock.config import get_strategy_name
-from mlscale.interlock.plan.simulation import compute_1f1b_break_even, simulate
+from mlscale.interlock.plan.simulation import compute_1f1b_break_even, simulate_pipeline
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,7 +44,7 @@ def run(config: PlanConfig, run: Run) -> Result:
     for stages in config.stages:
         for reach in [*range(1, min(MAX_PLANNED_REACH, stages - 1) + 1), stages]:
             for num_micro_batches in config.micro_batches:
-                timeline = simulate(
+                timeline = simulate_pipeline(
                     stages, reach, num_parts=num_micro_batches, head=config.head, hop=config.hop
                 )
                 rows.append(
@@ -73,10 +73,10 @@ def run(config: PlanConfig, run: Run) -> Result:
     if run.path is not None:
         sections = (
             Section("Strategies", (build_plan_table(rows),)),
-            Section("Protocol", (Facts.of(result.protocol),)),
+            Section("Protocol", (KeyValueList.from_values(result.protocol),)),
         )
-        write_page(
-            run, report_on(run, result, title="Predicted pipeline throughput", sections=sections)
+        write_html_report(
+            run, build_report(run, result, title="Predicted pipeline throughput", sections=sections)
         )
     return result
 

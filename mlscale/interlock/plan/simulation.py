@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from mlscale.interlock.routing import compute_gradient_routes
-from mlscale.interlock.schedule import StageQueue, Task, first_task, iter_enabled_tasks
+from mlscale.interlock.schedule import StageQueue, StageTask, iter_enabled_tasks, make_forward_task
 
 FORWARD_TIME, INPUT_GRAD_TIME, FULL_BACKWARD_TIME = 1.0, 1.0, 2.0
 EVENT_TIME_TOLERANCE = 1e-9
@@ -27,7 +27,7 @@ class ScheduledTask(NamedTuple):
     stage: int
     begin: float
     end: float
-    task: Task
+    task: StageTask
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class PipelineTimeline:
     busy: tuple[float, ...]
 
 
-def simulate(
+def simulate_pipeline(
     num_stages: int,
     reach: int,
     *,
@@ -67,14 +67,14 @@ def simulate(
     pipeline = PipelineSimulator(num_stages, reach, num_parts, head, hop)
     for batch in range(num_batches):
         for part in range(num_parts):
-            pipeline.workers[0].enqueue(first_task(batch, part))
+            pipeline.workers[0].enqueue(make_forward_task(batch, part))
     while pipeline.start_ready_tasks():
         pipeline.advance()
     return _build_timeline(pipeline.done, num_stages, num_batches)
 
 
 class PipelineSimulator:
-    """The stages and event queue of a pipeline simulation. See `simulate` for the arguments.
+    """The stages and event queue of a pipeline simulation; see `simulate_pipeline`.
 
     Attributes:
         done: The tasks that have been started.
@@ -94,7 +94,7 @@ class PipelineSimulator:
         }
         self._now = 0.0
         self._sequence = itertools.count()
-        self._events: list[tuple[float, int, int, Task, bool]] = []
+        self._events: list[tuple[float, int, int, StageTask, bool]] = []
         """Time, sequence number, stage, task, and whether the task finishes (True) or arrives."""
         self.done: list[ScheduledTask] = []
 
@@ -109,7 +109,7 @@ class PipelineSimulator:
                 self._push(end, stage, task, is_over=True)
         return bool(self._events)
 
-    def _push(self, time: float, stage: int, task: Task, *, is_over: bool) -> None:
+    def _push(self, time: float, stage: int, task: StageTask, *, is_over: bool) -> None:
         heapq.heappush(self._events, (time, next(self._sequence), stage, task, is_over))
 
     def advance(self) -> None:
@@ -122,7 +122,7 @@ class PipelineSimulator:
             else:
                 self.workers[stage].enqueue(task)
 
-    def _finish_task(self, stage: int, task: Task) -> None:
+    def _finish_task(self, stage: int, task: StageTask) -> None:
         worker = self.workers[stage]
         worker.is_busy = False
         for other, follow_up in iter_enabled_tasks(task, stage, self._routes):
@@ -158,6 +158,6 @@ def compute_1f1b_break_even(num_stages: int, reach: int, head: float) -> float:
     return 3 * (num_stages - 1) / (reach - 1 + head)
 
 
-def pipeline_period(num_stages: int, num_parts: int) -> float:
+def compute_1f1b_period(num_stages: int, num_parts: int) -> float:
     """Return the time per batch of GPipe and 1F1B, 3 (M + K - 1) / M."""
     return 3 * (num_parts + num_stages - 1) / num_parts

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.interlock.training.learner import Learner, Pipeline
+    from mlscale.interlock.training.learner import PipelineSetup, StageTrainer
 
 BASELINE_SCHEDULES = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}
 
@@ -33,7 +33,7 @@ class BaselinePipelineStage:
     """
 
     def __init__(
-        self, pipeline: Pipeline, learner: Learner, examples: tuple[Tensor, Tensor]
+        self, pipeline: PipelineSetup, learner: StageTrainer, examples: tuple[Tensor, Tensor]
     ) -> None:
         config, stage = pipeline.config, learner.stage
         self._pipeline, self._learner = pipeline, learner
@@ -75,7 +75,7 @@ class BaselinePipelineStage:
 
     def _get_batch(self, epoch: int, batch: int) -> tuple[Tensor, Tensor]:
         micro_batches = [
-            self._learner.examples(epoch, batch, index)
+            self._learner.get_micro_batch(epoch, batch, index)
             for index in range(self._pipeline.config.micro_batches)
         ]
         inputs, targets = zip(*micro_batches, strict=True)

@@ -12,10 +12,10 @@ from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.registry import make_task
-from mlscale.core.training.optimizers import restore, stored
-from mlscale.core.training.order import Order
-from mlscale.core.training.schedules import rise_and_fall
-from mlscale.interlock.config import reach_of
+from mlscale.core.training.optimizers import collect_training_state, load_training_state
+from mlscale.core.training.sampler import EpochSampler
+from mlscale.core.training.schedules import compute_warmup_decay_factor
+from mlscale.interlock.config import parse_strategy_reach
 from mlscale.interlock.partition import (
     build_auxiliary_head,
     choose_split_points,
@@ -40,7 +40,7 @@ BUFFER_KEY_PREFIX = "buffer"
 STAGE_DIR_PREFIX = "stage-"
 
 
-class Pipeline(NamedTuple):
+class PipelineSetup(NamedTuple):
     """The configuration, task and split points that all pipeline stages share.
 
     Attributes:
@@ -61,7 +61,7 @@ class Pipeline(NamedTuple):
         config = self.config
         is_finishing = config.finish is not None and epoch >= config.finish_at * config.epochs
         strategy = config.finish if is_finishing and config.finish else config.strategy
-        return compute_gradient_routes(config.stages, reach_of(strategy, config.stages))
+        return compute_gradient_routes(config.stages, parse_strategy_reach(strategy, config.stages))
 
     def build_network(self) -> tuple[nn.Module, list[nn.Module]]:
         """Build the initialized network, and return it with each stage's slice of it."""
@@ -69,7 +69,7 @@ class Pipeline(NamedTuple):
         return model, split_into_stages(get_sequential_layers(model), self.split_points)
 
 
-def make_pipeline(config: TrainConfig, split_points: Sequence[int] = ()) -> Pipeline:
+def build_pipeline_setup(config: TrainConfig, split_points: Sequence[int] = ()) -> PipelineSetup:
     """Load the task and choose the split points of the pipeline.
 
     Args:
@@ -94,10 +94,10 @@ def make_pipeline(config: TrainConfig, split_points: Sequence[int] = ()) -> Pipe
     chosen_points = choose_split_points(
         layers, config.stages, example, split_points or config.cut, config.balance
     )
-    return Pipeline(config, task, chosen_points)
+    return PipelineSetup(config, task, chosen_points)
 
 
-class Learner:
+class StageTrainer:
     """Owns one pipeline stage with its optimizer, data order and checkpoints.
 
     Args:
@@ -108,11 +108,15 @@ class Learner:
     """
 
     def __init__(
-        self, pipeline: Pipeline, stage_index: int, checkpoint_dir: Path | None, device: str = "cpu"
+        self,
+        pipeline: PipelineSetup,
+        stage_index: int,
+        checkpoint_dir: Path | None,
+        device: str = "cpu",
     ) -> None:
         config, task = pipeline.config, pipeline.task
         self._pipeline, self._checkpoint_dir, self.device = pipeline, checkpoint_dir, device
-        self._order = Order(len(task.train), config.seed)
+        self._order = EpochSampler(len(task.train), config.seed)
         _, bodies = pipeline.build_network()
         # With --finish, the stage needs an auxiliary head if either strategy uses one.
         stage_routes = [pipeline.get_routes(epoch)[stage_index] for epoch in (0, config.epochs - 1)]
@@ -146,7 +150,7 @@ class Learner:
         """Switch the stage to the gradient route of an epoch."""
         self.stage.route = self._pipeline.get_routes(epoch)[self.stage.number]
 
-    def examples(self, epoch: int, batch: int, micro_batch: int) -> tuple[Tensor, Tensor]:
+    def get_micro_batch(self, epoch: int, batch: int, micro_batch: int) -> tuple[Tensor, Tensor]:
         """Return the inputs and targets of a micro-batch, which are identical on all stages."""
         config, task = self._pipeline.config, self._pipeline.task
         size = config.batch // config.micro_batches
@@ -163,7 +167,9 @@ class Learner:
         """
         config, num_batches = self._pipeline.config, self._pipeline.num_batches
         progress = (epoch * num_batches + batch + 0.5) / (config.epochs * num_batches)
-        lr = config.lr * rise_and_fall(progress, warmup=config.warmup, fall=config.schedule)
+        lr = config.lr * compute_warmup_decay_factor(
+            progress, warmup=config.warmup, decay=config.schedule
+        )
         for group in self._optimizer.param_groups:
             group["lr"] = lr
         loss = self.stage.step()
@@ -174,7 +180,7 @@ class Learner:
     def save(self, epochs: int) -> None:
         """Save the stage's checkpoint after the given number of epochs."""
         if self._checkpoint_dir is not None:
-            tensors = stored(self.parameters, self._optimizer)
+            tensors = collect_training_state(self.parameters, self._optimizer)
             save_checkpoint(
                 self._checkpoint_dir, epochs, tensors | self._named_buffers(), {"epochs": epochs}
             )
@@ -183,7 +189,7 @@ class Learner:
         """Load the stage's checkpoint after the given number of epochs."""
         if self._checkpoint_dir is not None:
             tensors, _ = load_checkpoint(self._checkpoint_dir, epochs)
-            restore(self.parameters, self._optimizer, tensors)
+            load_training_state(self.parameters, self._optimizer, tensors)
             for name, buffer in self._named_buffers().items():
                 buffer.copy_(tensors[name])
 

@@ -8,8 +8,8 @@ import torch
 from safetensors.torch import save
 
 from mlscale.core.checkpoints import load_checkpoint
-from mlscale.core.tasks.base import evaluate
-from mlscale.core.training.optimizers import PARAMETER
+from mlscale.core.tasks.base import evaluate_models
+from mlscale.core.training.optimizers import PARAMETER_KEY_PREFIX
 from mlscale.interlock.training.learner import BUFFER_KEY_PREFIX, get_stage_checkpoint_dir
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.runs import Run
-    from mlscale.interlock.training.learner import Pipeline
+    from mlscale.interlock.training.learner import PipelineSetup
 
 
 class PipelineEvaluator:
@@ -29,7 +29,7 @@ class PipelineEvaluator:
         bodies: Each stage's slice of the evaluated network, which receives the trained weights.
     """
 
-    def __init__(self, pipeline: Pipeline, run: Run, checkpoints: Path, traces: Path) -> None:
+    def __init__(self, pipeline: PipelineSetup, run: Run, checkpoints: Path, traces: Path) -> None:
         self._pipeline, self._run = pipeline, run
         self.checkpoints, self.traces = checkpoints, traces
         self._model, self.bodies = pipeline.build_network()
@@ -47,7 +47,7 @@ class PipelineEvaluator:
             )
             with torch.no_grad():
                 for prefix, named_tensors in (
-                    (PARAMETER, body.named_parameters()),
+                    (PARAMETER_KEY_PREFIX, body.named_parameters()),
                     (BUFFER_KEY_PREFIX, body.named_buffers()),
                 ):
                     for name, tensor in named_tensors:
@@ -62,7 +62,7 @@ class PipelineEvaluator:
         """
         task, model, last = self._pipeline.task, self._model.eval(), reports[-1]
         with torch.no_grad():
-            losses, accuracies = evaluate(task, task.test, lambda x_B: iter([model(x_B)]))
+            losses, accuracies = evaluate_models(task, task.test, lambda x_B: iter([model(x_B)]))
         record = {"epoch": epoch + 1, "loss": last["loss"]}
         if "seconds" in last:
             record["seconds"] = max(report["seconds"] for report in reports)

@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
 from mlscale.core.distributed.local import (
     EpochCollector,
     EpochCounter,
@@ -19,14 +19,18 @@ from mlscale.core.distributed.local import (
 )
 from mlscale.core.engine.jobs import Progress
 from mlscale.interlock.config import TrainConfig
-from mlscale.interlock.training.learner import Learner, get_stage_checkpoint_dir, make_pipeline
+from mlscale.interlock.training.learner import (
+    StageTrainer,
+    build_pipeline_setup,
+    get_stage_checkpoint_dir,
+)
 from mlscale.interlock.training.worker import train_stage_epochs, write_trace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from mlscale.core.engine.jobs import Record
-    from mlscale.interlock.training.learner import Pipeline
+    from mlscale.interlock.training.learner import PipelineSetup
     from mlscale.interlock.training.observer import PipelineEvaluator
 
 WORKER_ENTRY_POINT = "mlscale.interlock.training.processes:train_stage"
@@ -34,7 +38,9 @@ PRELOADED_MODULES = ("torch.fx.experimental.symbolic_shapes",)
 """Modules that the first backward pass with an explicit gradient would otherwise import."""
 
 
-def train_in_processes(pipeline: Pipeline, start_epoch: int, observer: PipelineEvaluator) -> None:
+def train_in_processes(
+    pipeline: PipelineSetup, start_epoch: int, observer: PipelineEvaluator
+) -> None:
     """Train each pipeline stage in its own process.
 
     Raises:
@@ -91,12 +97,14 @@ def train_stage(
         MissingRankError: Another stage exited or timed out.
     """
     del finished  # the payload's "start_epoch" determines where training resumes
-    use_threads()
+    set_torch_threads()
     keep_freed_memory()
     config = from_dict(TrainConfig, dict(payload["config"]), where="config")
     rank, start_epoch = int(payload["rank"]), int(payload["start_epoch"])
-    pipeline = make_pipeline(config, payload["split_points"])
-    learner = Learner(pipeline, rank, get_stage_checkpoint_dir(Path(payload["checkpoints"]), rank))
+    pipeline = build_pipeline_setup(config, payload["split_points"])
+    learner = StageTrainer(
+        pipeline, rank, get_stage_checkpoint_dir(Path(payload["checkpoints"]), rank)
+    )
     if start_epoch:
         learner.load(start_epoch)
     init_local_process_group(payload, "cpu", config.silence_limit_s)

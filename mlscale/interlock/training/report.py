@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import PALETTE, add_legend, draw
-from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.curves import curves_block, curves_of
-from mlscale.core.report.numbers import headline
+from mlscale.core.figures import SERIES_COLORS, add_legend, render_figure
+from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.curves import build_curves_block, extract_curves
+from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import Panel
 
 if TYPE_CHECKING:
@@ -49,14 +49,16 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
     if run.path is None:
         return
     sections = []
-    curves = curves_of(run.records, "epoch", panels=CURVE_PANELS)
+    curves = extract_curves(run.records, "epoch", panels=CURVE_PANELS)
     if curves:
         sections.append(
-            Section("Learning curves", (curves_block(run, curves, "epoch", panels=CURVE_PANELS),))
+            Section(
+                "Learning curves", (build_curves_block(run, curves, "epoch", panels=CURVE_PANELS),)
+            )
         )
     stages = read_traces(traces)
     if any(stages):  # GPipe and 1F1B record no traces
-        svg = draw(
+        svg = render_figure(
             run,
             "timeline",
             lambda figure: plot_timeline(figure, stages),
@@ -69,17 +71,21 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
             alt="Timeline of forward and backward passes by pipeline stage",
         )
         sections.append(Section("Pipeline timeline", (block,)))
-    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
+    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     cards = tuple(
-        Card(
-            name=name.replace("_", " ").capitalize(), value=headline(metric.value), unit=metric.unit
+        MetricCard(
+            name=name.replace("_", " ").capitalize(),
+            value=format_headline(metric.value),
+            unit=metric.unit,
         )
         for name, metric in result.metrics.items()
     )
     title = (
         f"{result.protocol['task']} with {len(result.protocol['layers_in_stages'])} pipeline stages"
     )
-    write_page(run, report_on(run, result, title=title, cards=cards, sections=tuple(sections)))
+    write_html_report(
+        run, build_report(run, result, title=title, cards=cards, sections=tuple(sections))
+    )
 
 
 def read_traces(directory: Path) -> list[list[TraceSpan]]:
@@ -92,7 +98,7 @@ def plot_timeline(figure: Figure, stages: Sequence[Sequence[TraceSpan]]) -> None
     """Plot the pipeline timeline with one row per stage and one bar per task."""
     axes = figure.add_subplot()
     origin_s = min(span[1] for stage in stages for span in stage)
-    colors: Mapping[str, Any] = dict(zip(TASK_LABELS, PALETTE, strict=False))
+    colors: Mapping[str, Any] = dict(zip(TASK_LABELS, SERIES_COLORS, strict=False))
     handles: dict[str, Any] = {}
     for row, stage in enumerate(stages):
         for kind, color in colors.items():

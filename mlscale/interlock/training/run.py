@@ -11,19 +11,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import choice_in_words, use_threads
+from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.distributed.training import find_common_checkpoint
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
-from mlscale.core.trust import resume_command
+from mlscale.core.trust import format_resume_command
 from mlscale.interlock.partition import get_sequential_layers
-from mlscale.interlock.stage import take_gradients
+from mlscale.interlock.stage import accumulate_pipeline_gradients
 from mlscale.interlock.training.learner import (
     STAGE_DIR_PREFIX,
-    Learner,
+    StageTrainer,
+    build_pipeline_setup,
     get_stage_checkpoint_dir,
-    make_pipeline,
 )
 from mlscale.interlock.training.observer import PipelineEvaluator
 from mlscale.interlock.training.processes import train_in_processes
@@ -37,12 +37,12 @@ from mlscale.interlock.training.torchrun import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.interlock.config import TrainConfig
-    from mlscale.interlock.training.learner import Pipeline
+    from mlscale.interlock.training.learner import PipelineSetup
 
-    Engine = Callable[[Pipeline, int, PipelineEvaluator], None]
+    Engine = Callable[[PipelineSetup, int, PipelineEvaluator], None]
 
 SPLIT_POINTS_FILE = "stages.json"
 
@@ -54,7 +54,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         UserError: The network cannot be split as requested, or the data is unavailable.
         WorkFailed: A stage failed, exited or timed out. The checkpoints are kept.
     """
-    use_threads()
+    set_torch_threads()
     with contextlib.ExitStack() as stack:
         temporary = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mlscale-")))
         directory, world = run.path or temporary, torchrun_world()
@@ -76,7 +76,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         run.rewind(start_epoch)
 
         # Train, and evaluate the full network after each epoch.
-        run.reporter.note(choice_in_words("float32", run.device))
+        run.reporter.note(describe_compute_setup("float32", run.device))
         observer = PipelineEvaluator(pipeline, run, directory / "checkpoints", temporary)
         try:
             engine(pipeline, start_epoch, observer)
@@ -86,7 +86,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             )
             saved_epoch = find_common_checkpoint(run, config.stages, STAGE_DIR_PREFIX)
             if saved_epoch and run.path is not None:
-                resume = f"resume with: {resume_command(run.path, to_dict(config))}"
+                resume = f"resume with: {format_resume_command(run.path, to_dict(config))}"
                 error.hint = error.hint or resume
             error.partial = build_result(pipeline, run, "failed")
             write_report(run, error.partial, observer.traces)
@@ -99,9 +99,9 @@ def run(config: TrainConfig, run: Run) -> Result:
     return result
 
 
-def prepare_pipeline(config: TrainConfig, run: Run, directory: Path) -> tuple[Pipeline, int]:
+def prepare_pipeline(config: TrainConfig, run: Run, directory: Path) -> tuple[PipelineSetup, int]:
     """Build the pipeline, and return it with the number of epochs that are already finished."""
-    pipeline = make_pipeline(config, _read_split_points(directory))
+    pipeline = build_pipeline_setup(config, _read_split_points(directory))
     start_epoch = find_common_checkpoint(run, config.stages, STAGE_DIR_PREFIX)
     if start_epoch:
         run.note(f"resuming from the checkpoint of epoch {start_epoch:,}")
@@ -120,12 +120,12 @@ def _read_split_points(directory: Path) -> list[int]:
 
 
 def train_in_single_process(
-    pipeline: Pipeline, start_epoch: int, observer: PipelineEvaluator
+    pipeline: PipelineSetup, start_epoch: int, observer: PipelineEvaluator
 ) -> None:
     """Train all stages sequentially in this process (`--engine one`)."""
     config = pipeline.config
     learners = [
-        Learner(pipeline, index, get_stage_checkpoint_dir(observer.checkpoints, index))
+        StageTrainer(pipeline, index, get_stage_checkpoint_dir(observer.checkpoints, index))
         for index in range(config.stages)
     ]
     for learner in learners:
@@ -137,10 +137,10 @@ def train_in_single_process(
             learner.begin_epoch(epoch)
         for batch in range(pipeline.num_batches):
             micro_batches = [
-                learners[0].examples(epoch, batch, micro_batch)
+                learners[0].get_micro_batch(epoch, batch, micro_batch)
                 for micro_batch in range(config.micro_batches)
             ]
-            take_gradients([learner.stage for learner in learners], micro_batches)
+            accumulate_pipeline_gradients([learner.stage for learner in learners], micro_batches)
             losses.append([learner.step(epoch, batch) for learner in learners][-1])
             observer.show_progress(epoch, batch)
         for learner in learners:
@@ -149,7 +149,7 @@ def train_in_single_process(
         observer.log_epoch(epoch, [{"loss": sum(losses) / len(losses)}])
 
 
-def build_result(pipeline: Pipeline, run: Run, status: Status) -> Result:
+def build_result(pipeline: PipelineSetup, run: Run, status: RunStatus) -> Result:
     """Build the result from the epochs that the run has logged."""
     config, last = pipeline.config, run.records[-1] if run.records else {}
     units = {"accuracy": "fraction of test targets", "test_loss": "nats"}

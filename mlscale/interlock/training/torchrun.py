@@ -22,9 +22,9 @@ from mlscale.core.distributed.training import (
 from mlscale.core.errors import UserError
 from mlscale.interlock.training.learner import (
     STAGE_DIR_PREFIX,
-    Learner,
+    StageTrainer,
+    build_pipeline_setup,
     get_stage_checkpoint_dir,
-    make_pipeline,
 )
 from mlscale.interlock.training.worker import train_stage_epochs, write_trace
 
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import World
     from mlscale.interlock.config import TrainConfig
-    from mlscale.interlock.training.learner import Pipeline
+    from mlscale.interlock.training.learner import PipelineSetup
     from mlscale.interlock.training.observer import PipelineEvaluator
 
 WEIGHTS_TAG = 1 << 20
@@ -67,8 +67,8 @@ def check_torchrun_config(config: TrainConfig, world: World) -> None:
 
 
 def broadcast_pipeline(
-    start: tuple[Pipeline, int] | None, config: TrainConfig, session: Session
-) -> tuple[Pipeline, int]:
+    start: tuple[PipelineSetup, int] | None, config: TrainConfig, session: Session
+) -> tuple[PipelineSetup, int]:
     """Return the pipeline with rank 0's split points, and the number of finished epochs.
 
     Args:
@@ -80,13 +80,18 @@ def broadcast_pipeline(
         UserError: The ranks have different inputs.
     """
     split_points, start_epoch = session.broadcast(start and [start[0].split_points, start[1]])
-    pipeline = start[0] if start else make_pipeline(config, split_points)
+    pipeline = start[0] if start else build_pipeline_setup(config, split_points)
     check_same_data(session, pipeline.task.source)
     return pipeline, start_epoch
 
 
 def train_torchrun_stage(
-    pipeline: Pipeline, start_epoch: int, observer: PipelineEvaluator, *, run: Run, session: Session
+    pipeline: PipelineSetup,
+    start_epoch: int,
+    observer: PipelineEvaluator,
+    *,
+    run: Run,
+    session: Session,
 ) -> None:
     """Train this torchrun process's pipeline stage, and log each epoch on rank 0.
 
@@ -106,7 +111,7 @@ def train_torchrun_stage(
     with explain_failures(run, session, STAGE_DIR_PREFIX):
         directory = find_shared_checkpoint_dir(run, session, resumes=start_epoch > 0)
         stage_dir = None if directory is None else get_stage_checkpoint_dir(directory, world.rank)
-        learner = Learner(pipeline, world.rank, stage_dir, run.device)
+        learner = StageTrainer(pipeline, world.rank, stage_dir, run.device)
         if start_epoch:
             learner.load(start_epoch)
         for epoch, batch, report in train_stage_epochs(pipeline, learner, start_epoch):

@@ -19,9 +19,9 @@ from mlscale.core.errors import WorkFailed
 from mlscale.interlock.config import BASELINE_STRATEGIES
 from mlscale.interlock.schedule import (
     StageQueue,
-    Task,
-    first_task,
+    StageTask,
     iter_enabled_tasks,
+    make_forward_task,
     make_task_for_message,
 )
 
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.interlock.routing import GradientRoute
-    from mlscale.interlock.training.learner import Learner, Pipeline
+    from mlscale.interlock.training.learner import PipelineSetup, StageTrainer
 
 MAX_BATCHES_IN_FLIGHT = 2
 """Number of batches that a stage may send ahead of its neighbor's receives."""
 NUM_TRACED_BATCHES = 3
 """Number of batches at the end of an epoch whose tasks are recorded for the timeline."""
 
-ReceivedTensor = tuple[Task, "Tensor"]
+ReceivedTensor = tuple[StageTask, "Tensor"]
 TraceSpan = tuple[str, float, float]
 """Task kind, start time and end time in seconds."""
 MessageGroups = dict[tuple[int, int, int], "dist.ProcessGroup"]
@@ -93,8 +93,8 @@ class StageCommunicator:
 
     def __init__(
         self,
-        pipeline: Pipeline,
-        learner: Learner,
+        pipeline: PipelineSetup,
+        learner: StageTrainer,
         epoch: int,
         examples: tuple[Tensor, Tensor],
         monitor: RankMonitor,
@@ -130,7 +130,7 @@ class StageCommunicator:
                         dist.recv(torch.empty(1), peer, tag=tag)
                     dist.recv(tensor, peer, group, tag)
                 except RuntimeError as error:
-                    self._inbox.put(self._monitor.missing(error, peer))
+                    self._inbox.put(self._monitor.diagnose(error, peer))
                     return
                 task = make_task_for_message(
                     batch, micro_batch, loss, self._routes[self._stage_index]
@@ -173,7 +173,7 @@ class StageCommunicator:
             ):
                 self._wait(self._pending_sends.pop(0)[0])
         except RuntimeError as error:
-            raise self._monitor.missing(error, peer) from None
+            raise self._monitor.diagnose(error, peer) from None
 
     def _wait(self, work: dist.Work | None) -> None:
         if work is not None:
@@ -194,15 +194,19 @@ class StageEpochRunner:
     """Executes one stage's tasks for an epoch, in priority order as their inputs arrive."""
 
     def __init__(
-        self, pipeline: Pipeline, learner: Learner, epoch: int, communicator: StageCommunicator
+        self,
+        pipeline: PipelineSetup,
+        learner: StageTrainer,
+        epoch: int,
+        communicator: StageCommunicator,
     ) -> None:
         self._pipeline, self._learner, self._epoch = pipeline, learner, epoch
         self._communicator, self._routes = communicator, pipeline.get_routes(epoch)
         self._stage, self._stage_index = learner.stage, learner.stage.number
         self._worker = StageQueue(learner.stage.route)
-        self._received: dict[Task, Tensor] = {}
+        self._received: dict[StageTask, Tensor] = {}
         self._targets: dict[int, Tensor] = {}
-        self._deferred: dict[int, Task] = {}
+        self._deferred: dict[int, StageTask] = {}
         self.trace: list[TraceSpan] = []
         """Timeline of the last batches."""
 
@@ -212,7 +216,7 @@ class StageEpochRunner:
         start_s, losses = time.perf_counter(), []
         for batch in range(self._pipeline.num_batches):
             for micro_batch in range(0 if self._stage_index else num_micro_batches):
-                worker.enqueue(first_task(batch, micro_batch))
+                worker.enqueue(make_forward_task(batch, micro_batch))
             while worker.batch == batch:
                 self._enqueue_received()
                 if worker.ready:
@@ -236,7 +240,7 @@ class StageEpochRunner:
             self._received[task] = values
             self._worker.enqueue(task)
 
-    def _execute(self, task: Task) -> None:
+    def _execute(self, task: StageTask) -> None:
         """Execute a task, and enqueue the local tasks that it unblocks."""
         if task.kind == "weights" and not self._worker.can_finish(task):
             self._deferred[task.part] = task
@@ -245,9 +249,9 @@ class StageEpochRunner:
         if task.kind == "forward":
             self._forward(task)
         elif task.kind == "head":
-            self._stage.learn_head(task.part, self._targets[task.part])
+            self._stage.compute_loss(task.part, self._targets[task.part])
         else:
-            input_grad = self._stage.back(task.part, task.loss, self._received.pop(task, None))
+            input_grad = self._stage.backward(task.part, task.loss, self._received.pop(task, None))
             if input_grad is not None:
                 self._communicator.send(input_grad, self._stage_index - 1, task.loss)
             if task.kind == "weights":
@@ -262,20 +266,20 @@ class StageEpochRunner:
             if stage_index == self._stage_index:
                 self._worker.enqueue(follow_up)
 
-    def _forward(self, task: Task) -> None:
-        inputs, targets = self._learner.examples(self._epoch, task.batch, task.part)
+    def _forward(self, task: StageTask) -> None:
+        inputs, targets = self._learner.get_micro_batch(self._epoch, task.batch, task.part)
         self._targets[task.part] = targets
         if self._stage_index:
             inputs = self._received.pop(task)
         hidden = self._stage.forward(task.part, inputs)
         if self._stage.route.is_last:
-            self._stage.learn_head(task.part, targets)
+            self._stage.compute_loss(task.part, targets)
         else:
             self._communicator.send(hidden, self._stage_index + 1)
 
 
 def train_stage_epochs(
-    pipeline: Pipeline, learner: Learner, start_epoch: int
+    pipeline: PipelineSetup, learner: StageTrainer, start_epoch: int
 ) -> Iterator[tuple[int, int, dict[str, Any] | None]]:
     """Train one stage in the default process group, which contains all stages.
 
@@ -323,7 +327,7 @@ def write_trace(directory: Path, stage_index: int, trace: Sequence[TraceSpan]) -
     (directory / f"{stage_index}.json").write_text(json.dumps(trace), "utf-8")
 
 
-def _make_example_tensors(pipeline: Pipeline, learner: Learner) -> tuple[Tensor, Tensor]:
+def _make_example_tensors(pipeline: PipelineSetup, learner: StageTrainer) -> tuple[Tensor, Tensor]:
     """Return an example input and output of the stage for one micro-batch."""
     size = pipeline.config.batch // pipeline.config.micro_batches
     hidden, _ = pipeline.task.train.take(np.arange(size))

@@ -23,17 +23,21 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.source import Source
+from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
-from mlscale.core.files import to_json, write_atomic, writing
+from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import WordAlignment, check_tokenizer_compatibility
 from mlscale.pretrain.data.distributed import load_on_all_ranks
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, load_or_train_tokenizer
-from mlscale.tokenize.corpus.read import corpus_of
-from mlscale.tokenize.encoding.choose import coder_for
-from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.encoding.reader import Ids, open_ids
-from mlscale.tokenize.encoding.writing import TOKENS_A_BYTE, number_in_documents, write_ids
+from mlscale.tokenize.corpus.read import open_configured_corpus
+from mlscale.tokenize.encoding.reader import TokenIdFile, open_ids
+from mlscale.tokenize.encoding.selection import make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
+from mlscale.tokenize.encoding.writing import (
+    TOKENS_PER_FLAG_BYTE,
+    compute_document_word_indices,
+    write_ids,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -42,8 +46,8 @@ if TYPE_CHECKING:
     from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.distributed import TrainingGroup
-    from mlscale.tokenize.encoding.coded import Coded
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.encoding.token_codes import TokenCodes
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 CORPUS_DIR_NAME = "text"
 HELD_OUT_EVERY = 50
@@ -110,10 +114,10 @@ class TokenizedCorpus:
         source: Provenance of the corpus.
     """
 
-    ids: Ids
+    ids: TokenIdFile
     chars_D: NDArray[np.int64]
     held_out: tuple[str, ...]
-    source: Source
+    source: DataSource
 
     def read(self, documents: NDArray[np.int64]) -> DocumentTokens:
         """Read the tokens of the given documents, in the given order."""
@@ -121,9 +125,9 @@ class TokenizedCorpus:
         sizes = self.ids.end_D[documents] - begins
         edges = np.cumsum(sizes) - sizes
         source_index_N = np.arange(int(sizes.sum())) + np.repeat(begins - edges, sizes)
-        bit_offset_N = 2 * (source_index_N % TOKENS_A_BYTE)
-        bits_N = self.ids.word_bits[source_index_N // TOKENS_A_BYTE] << bit_offset_N
-        word_N, in_word_N = number_in_documents(
+        bit_offset_N = 2 * (source_index_N % TOKENS_PER_FLAG_BYTE)
+        bits_N = self.ids.word_bits[source_index_N // TOKENS_PER_FLAG_BYTE] << bit_offset_N
+        word_N, in_word_N = compute_document_word_indices(
             (bits_N & 0x80).astype(bool), (bits_N & 0x40).astype(bool), edges
         )
         return DocumentTokens(
@@ -161,7 +165,7 @@ def has_legacy_corpus(directory: Path) -> bool:
 
 
 def load_tokenized_corpus(
-    config: RunConfig, tokenizer: Tokenizer, stream: Stream, run: Run, directory: Path
+    config: RunConfig, tokenizer: Tokenizer, stream: TokenStream, run: Run, directory: Path
 ) -> TokenizedCorpus:
     """Load the tokenized corpus from a directory, tokenizing it first if it is not there.
 
@@ -178,15 +182,15 @@ def load_tokenized_corpus(
         ids=open_ids(directory / f"{TOKEN_IDS_STEM}.bin"),
         chars_D=np.load(directory / CHAR_COUNTS_FILE, allow_pickle=False),
         held_out=tuple(metadata["held_out"]),
-        source=Source(**metadata["source"]),
+        source=DataSource(**metadata["source"]),
     )
 
 
 def write_tokenized_corpus(
-    config: RunConfig, tokenizer: Tokenizer, stream: Stream, run: Run, directory: Path
+    config: RunConfig, tokenizer: Tokenizer, stream: TokenStream, run: Run, directory: Path
 ) -> None:
     """Read the corpus, hold out validation documents, and write the tokenized rest to disk."""
-    corpus = corpus_of(config, run)
+    corpus = open_configured_corpus(config, run)
     held_out: list[str] = []
     documents = iter_documents(corpus.blocks(run.reporter.progress), config.passage_chars)
     chars = write_tokenized_documents(
@@ -234,22 +238,22 @@ def _split_off_validation(
 
 
 def write_tokenized_documents(
-    texts: Iterable[str], tokenizer: Tokenizer, stream: Stream, directory: Path
+    texts: Iterable[str], tokenizer: Tokenizer, stream: TokenStream, directory: Path
 ) -> list[int]:
     """Tokenize nonempty documents into a directory and return their lengths in characters."""
-    coder, chars = coder_for(tokenizer, stream), list[int]()
+    coder, chars = make_bulk_encoder(tokenizer, stream), list[int]()
     size = max(tokenizer.vocabulary.values()) + 1
     metadata: dict[str, Any] = {"tokenizer": {"vocabulary_size": size}, "num_tokens": 0}
 
-    def coded() -> Iterator[Coded]:
+    def coded() -> Iterator[TokenCodes]:
         remaining = iter(texts)
         while group := list(itertools.islice(remaining, DOCUMENTS_PER_CHUNK)):
             chars.extend(map(len, group))
-            encoded = coder.code(b"".join(START + text.encode() for text in group))
+            encoded = coder.code(b"".join(TEXT_START_BYTE + text.encode() for text in group))
             metadata["num_tokens"] += len(encoded.codes_T)  # `write_ids` writes the metadata last
             yield encoded
 
-    with writing(directory):
+    with translate_write_errors(directory):
         directory.mkdir(parents=True, exist_ok=True)
     write_ids(directory / TOKEN_IDS_STEM, coded(), metadata)
     file = io.BytesIO()

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.training.distributed import TrainingGroup
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-from mlscale.tokenize.corpus.read import corpus_of
+from mlscale.tokenize.corpus.read import open_configured_corpus
 
 
 def load_on_all_ranks(
@@ -72,7 +72,7 @@ def _hash_local_corpus(config: RunConfig, run: Run) -> str:
     """Return the digest of this machine's copy of the corpus, or "" if it has none."""
     if not config.corpus or not all(Path(name).exists() for name in config.corpus):
         return ""
-    corpus = corpus_of(config, run)
+    corpus = open_configured_corpus(config, run)
     for _ in corpus.blocks(run.reporter.progress):  # the digest is computed while reading
         pass
     return corpus.source().sha256

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.pretrain.boundaries import BoundaryEmbedding
-    from mlscale.tokenize.tokenizer.tokenizer import Encoded
+    from mlscale.tokenize.tokenizer.tokenizer import EncodedText
 
 IntArray = NDArray[np.int64]
 TYPE_IDS_KEY = "token_type_ids"
@@ -57,7 +57,7 @@ class TokenizedInput:
 
 
 def build_model_input(
-    texts: Sequence[Encoded],
+    texts: Sequence[EncodedText],
     specials: SpecialTokenIds,
     table: BoundaryEmbedding | None,
     length: int,

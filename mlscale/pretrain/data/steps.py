@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.pretrain.model.batches import (
     MaskedTokens,
     PackedBatch,
@@ -78,7 +78,7 @@ class DocumentSampler:
 
     def _shuffle(self, epoch: int) -> None:
         self._epoch = epoch
-        self._order_D = generator(self._seed, "order", epoch).permutation(len(self._chars_D))
+        self._order_D = make_rng(self._seed, "order", epoch).permutation(len(self._chars_D))
         cumulative_chars_D = np.cumsum(self._chars_D[self._order_D])
         targets = np.linspace(0, cumulative_chars_D[-1], self.steps_per_epoch + 1)
         self._step_offsets = np.searchsorted(cumulative_chars_D, targets[1:-1], side="left") + 1
@@ -168,7 +168,7 @@ class StepLoader:
         documents = self._order.documents(step)
         doc_tokens = self._text.read(documents)
         ids_N, words = doc_tokens.ids_N, doc_tokens.words
-        rng = generator(config.seed, "masks", step)
+        rng = make_rng(config.seed, "masks", step)
         chosen_N = self._boundary.choose(words, config.mask_frac, rng)
         tokens = MaskedTokens(
             ids_N=apply_mlm_masking(

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import write_atomic, writing
+from mlscale.core.files import translate_write_errors, write_atomic
 from mlscale.pretrain.model.batches import SpecialTokenIds
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
-from mlscale.tokenize.tokenizer.saving import OURS, files_of
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.saving import METADATA_FILE, serialize_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.config import VocabularyConfig
-from mlscale.tokenize.train.run import name_of
+from mlscale.tokenize.train.run import get_variant_name
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import alphabet_of_corpus, read_words
+from mlscale.tokenize.train.words import compute_character_coverage, count_corpus_words
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -78,15 +78,19 @@ def load_or_train_tokenizer(
     """
     if config.tokenizer is not None:
         return load_tokenizer(config.tokenizer, note=run.note, legacy=legacy)
-    variant = Variant(model="bpe", spaces="default" if boundary.needs == "marks" else "prime")
-    tokenizer_dir = directory / name_of(variant)
-    if not (tokenizer_dir / OURS).is_file():
+    variant = TokenizerVariant(
+        model="bpe", spaces="default" if boundary.needs == "marks" else "prime"
+    )
+    tokenizer_dir = directory / get_variant_name(variant)
+    if not (tokenizer_dir / METADATA_FILE).is_file():
         run.note("no --tokenizer given: training a BPE tokenizer on the corpus first")
         train_tokenizer(config, variant, run, tokenizer_dir)
     return load_tokenizer(tokenizer_dir)
 
 
-def train_tokenizer(config: RunConfig, variant: Variant, run: Run, tokenizer_dir: Path) -> None:
+def train_tokenizer(
+    config: RunConfig, variant: TokenizerVariant, run: Run, tokenizer_dir: Path
+) -> None:
     """Train a tokenizer on the corpus and save it to `tokenizer_dir`.
 
     Raises:
@@ -100,15 +104,17 @@ def train_tokenizer(config: RunConfig, variant: Variant, run: Run, tokenizer_dir
         long_lines=config.long_lines,
         max_line_bytes=config.max_line_bytes,
     )
-    corpus, words = read_words(vocabulary_config, run)
-    alphabet = alphabet_of_corpus(words, vocabulary_config.coverage)
-    if alphabet.left_out:
+    corpus, words = count_corpus_words(vocabulary_config, run)
+    alphabet = compute_character_coverage(words, vocabulary_config.coverage)
+    if alphabet.excluded:
         run.note(
-            f"{len(alphabet.left_out):,} rare characters are not in the tokenizer's vocabulary"
+            f"{len(alphabet.excluded):,} rare characters are not in the tokenizer's vocabulary"
         )
     vocabulary = train_vocabulary(variant, words, config.vocab_size, alphabet)
-    with writing(tokenizer_dir):
+    with translate_write_errors(tokenizer_dir):
         tokenizer_dir.mkdir(parents=True, exist_ok=True)
-    files = files_of(variant, vocabulary, corpus=corpus.source().to_json())
-    for name in sorted(files, key=lambda name: name == OURS):  # write the completion marker last
+    files = serialize_tokenizer(variant, vocabulary, corpus=corpus.source().to_json())
+    for name in sorted(
+        files, key=lambda name: name == METADATA_FILE
+    ):  # write the completion marker last
         write_atomic(tokenizer_dir / name, files[name])

@@ -20,8 +20,13 @@ from typing import TYPE_CHECKING, Any, NotRequired, Protocol
 
 import numpy as np
 
-from mlscale.core.comparison import SeedSummary, over_seeds, side, with_texts
-from mlscale.core.seeding import generator
+from mlscale.core.comparison import (
+    SeedSummary,
+    compute_combined_interval,
+    get_interval_sign,
+    summarize_seeds,
+)
+from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.job import BAG_OF_WORDS_BASELINE, PRETRAINED_MODEL
 from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, unpack
 from mlscale.pretrain.finetune.scores import POOLED_METRICS, compute_primary_metric, count_outcomes
@@ -113,7 +118,7 @@ class TaskScores:
         Pairs without a common seed are skipped.
 
         Returns:
-            The seeds common to all pairs, the `values`, `mean` and `ci95` of `over_seeds`, and
+            The seeds common to all pairs, the `values`, `mean` and `ci95` of `summarize_seeds`, and
             `p_texts`, the permutation test p-value. If a record lacks predictions, `p_texts` is
             omitted and the interval covers seeds only. None if there is no common seed.
         """
@@ -125,7 +130,7 @@ class TaskScores:
             sum(first[seed][0] - second[seed][0] for first, second in matched) / len(matched)
             for seed in seeds
         ]
-        summary = over_seeds(values)
+        summary = summarize_seeds(values)
         if summary is None:
             return None
         first, second = (
@@ -140,7 +145,7 @@ class TaskScores:
                 "ci95": summary["ci95"],
             }
         resampled = resample_difference(self._task, self._task.eval_split, first, second)
-        ci95 = with_texts(summary, resampled.variance, resampled.num_texts)
+        ci95 = compute_combined_interval(summary, resampled.variance, resampled.num_texts)
         return {
             "seeds": seeds,
             "values": values,
@@ -155,7 +160,11 @@ def get_significant_sign(difference: ScoreDifference) -> int | None:
 
     Returns None for a single seed, unless the permutation test already rules out significance.
     """
-    return 0 if difference.get("p_texts", 0) > SIGNIFICANCE_LEVEL else side(difference["ci95"])
+    return (
+        0
+        if difference.get("p_texts", 0) > SIGNIFICANCE_LEVEL
+        else get_interval_sign(difference["ci95"])
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +266,7 @@ def _sample_resamples(
     num_units: int, num_resamples: int
 ) -> tuple[list[NDArray[Any]], list[NDArray[Any]]]:
     """Sample chunks of (B, N) bootstrap repeat counts and permutation swap indicators."""
-    rng = generator(0, "texts measured on")
+    rng = make_rng(0, "texts measured on")
     repeats, is_swapped = [], []
     for _ in range(0, num_resamples, RESAMPLES_PER_CHUNK):
         repeats.append(

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import BadValue, Seeded, check_fields, opt
+from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 
@@ -15,7 +15,7 @@ BaselineName = Literal["random-start", "bag-of-words"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FinetuneConfig(Seeded, JobSettings):
+class FinetuneConfig(SeededConfig, JobSettings):
     """Config of `mlscale pretrain finetune`."""
 
     ckpt: Path = opt(
@@ -144,10 +144,10 @@ class FinetuneConfig(Seeded, JobSettings):
 
     def __post_init__(self) -> None:
         """Validate the fields and reject duplicate baselines."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         if len(set(self.floors)) != len(self.floors):
-            raise BadValue(
+            raise InvalidOptionError(
                 ("floors",), "must not contain duplicates", has_flag=True, cli_name="baselines"
             )
 

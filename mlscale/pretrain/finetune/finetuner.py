@@ -14,11 +14,16 @@ import numpy as np
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
-from mlscale.core.seeding import derive_seed, generator
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.training import eager
-from mlscale.core.training.optimizers import PARAMETER, decay_groups, restore, stored
-from mlscale.core.training.schedules import rise_and_fall
+from mlscale.core.training.optimizers import (
+    PARAMETER_KEY_PREFIX,
+    build_weight_decay_groups,
+    collect_training_state,
+    load_training_state,
+)
+from mlscale.core.training.schedules import compute_warmup_decay_factor
 from mlscale.pretrain.data.model_inputs import IntArray, TokenizedInput
 from mlscale.pretrain.finetune.model import get_task_head, make_task_model, save_finetuned_model
 
@@ -138,7 +143,9 @@ class Finetuner:
         self._parameters = list(self.model.parameters())
         self._best_weights: dict[str, Tensor] = {}
         self._optimizer = eager.AdamW(
-            decay_groups(self._parameters, config.weight_decay), lr=self._lr, fused=True
+            build_weight_decay_groups(self._parameters, config.weight_decay),
+            lr=self._lr,
+            fused=True,
         )
 
     def advance(self) -> float:
@@ -154,7 +161,7 @@ class Finetuner:
         self.step += 1
         # The decay reaches zero one step after the last, so that the last step still updates.
         end, warmup = self._total + 1, self._config.warmup_frac * self._total / (self._total + 1)
-        lr = self._lr * rise_and_fall(self.step / end, warmup=warmup, fall="linear")
+        lr = self._lr * compute_warmup_decay_factor(self.step / end, warmup=warmup, decay="linear")
         for group in self._optimizer.param_groups:
             group["lr"] = lr
         self._optimizer.step()
@@ -163,7 +170,7 @@ class Finetuner:
 
     def _make_epoch_batches(self, epoch: int) -> list[IntArray]:
         """Return the example indices of each batch of an epoch, shuffled and grouped by length."""
-        rng = generator(self._seed, "order", epoch)
+        rng = make_rng(self._seed, "order", epoch)
         order = rng.permutation(len(self._length_N))
         size = self._config.batch
         pools = [
@@ -273,24 +280,24 @@ class Finetuner:
         best_weights = {
             f"{BEST_WEIGHTS_PREFIX}/{name}": tensor for name, tensor in self._best_weights.items()
         }
-        tensors = stored(dict(self.model.named_parameters()), self._optimizer)
+        tensors = collect_training_state(dict(self.model.named_parameters()), self._optimizer)
         save_checkpoint(directory, self.step, best_weights | tensors, state)
 
     def load_checkpoint(self, directory: Path) -> dict[str, Any] | None:
         """Load the last checkpoint and return its loop state, or None if there is no usable one."""
-        steps = checkpoint_steps(directory)
+        steps = list_checkpoint_steps(directory)
         if not steps:
             return None
         tensors, state = load_checkpoint(directory, steps[-1])
         parameters = dict(self.model.named_parameters())
-        if any(f"{PARAMETER}/{name}" not in tensors for name in parameters):
+        if any(f"{PARAMETER_KEY_PREFIX}/{name}" not in tensors for name in parameters):
             return None  # saved by an earlier version with a different head
         best_weights = {
             key: tensor
             for key, tensor in tensors.items()
             if key.startswith(f"{BEST_WEIGHTS_PREFIX}/")
         }
-        restore(
+        load_training_state(
             parameters,
             self._optimizer,
             {key: tensor for key, tensor in tensors.items() if key not in best_weights},

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
-from mlscale.core.data.hub import PREFIX as HUB
-from mlscale.core.data.hub_models import hub_name
-from mlscale.core.devices import use_threads
+from mlscale.core.data.hub import HUB_PREFIX as HUB
+from mlscale.core.data.hub_models import parse_hub_model_id
+from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.finetuner import Finetuner
@@ -58,7 +58,7 @@ def run_finetune_job(
     names: Record = {**payload["names"], "data": payload["data"]}
     config = from_dict(FinetuneConfig, dict(payload["config"]), where="job config")
     if payload["device"] == "cpu":
-        use_threads()
+        set_torch_threads()
         keep_freed_memory()
     task = load_configured_task(config)
     if task.source.sha256 != payload["data"]:
@@ -120,7 +120,7 @@ def make_paths_absolute(config: FinetuneConfig) -> FinetuneConfig:
     is_name = config.task in BUILTIN_TASK_NAMES or config.task.startswith(HUB)
     return replace(
         config,
-        ckpt=config.ckpt if hub_name(config.ckpt) else config.ckpt.absolute(),
+        ckpt=config.ckpt if parse_hub_model_id(config.ckpt) else config.ckpt.absolute(),
         task=config.task if is_name else str(Path(config.task).absolute()),
         data=config.data and config.data.absolute(),
     )
@@ -139,7 +139,7 @@ def select_train_examples(task: Task, config: FinetuneConfig) -> Sequence[Exampl
     """Return the training examples, subsampled to `train_texts` independently of the seed."""
     if config.train_texts is None or config.train_texts >= len(task.train):
         return task.train
-    order = generator(0, "texts").permutation(len(task.train))[: config.train_texts]
+    order = make_rng(0, "texts").permutation(len(task.train))[: config.train_texts]
     return [task.train[index] for index in sorted(order)]
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from mlscale.core.files import writing
+from mlscale.core.files import translate_write_errors
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tokenizer_files import save_transformers_tokenizer
 from mlscale.pretrain.export import (
@@ -212,7 +212,7 @@ def select_best_model(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[s
     for outcome in sorted(outcomes, key=lambda outcome: (-outcome["dev"], outcome["seed"])):
         candidate_dir = get_candidate_dir(run.path, outcome["seed"])
         if candidate_dir.is_dir():
-            with writing(target):
+            with translate_write_errors(target):
                 move_files(candidate_dir, target)
         elif previous is None or previous["seed"] != outcome["seed"]:
             run.note(f"no saved model found for seed {outcome['seed']}")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.blocks import Column, Facts, Section, SortableTable
-from mlscale.core.report.heat_map import HeatCell, HeatMap
-from mlscale.core.report.numbers import fixed, interval_of
+from mlscale.core.report.blocks import Column, KeyValueList, Section, SortableTable
+from mlscale.core.report.heat_map import HeatMap, HeatMapCell
+from mlscale.core.report.numbers import format_fixed, format_summary_interval
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -20,19 +20,24 @@ SCORE_DECIMALS = 3
 
 def write_report(run: Run, result: Result) -> None:
     """Write `report.html` to the run directory."""
-    from mlscale.core.report.build import report_on, write_page  # not needed for terminal output
+    from mlscale.core.report.build import (  # not needed for terminal output
+        build_report,
+        write_html_report,
+    )
 
     tables = result.tables
-    blocks: list[SortableTable | Facts] = [scores_table(tables, result.protocol["headline"])]
+    blocks: list[SortableTable | KeyValueList] = [
+        build_scores_table(tables, result.protocol["headline"])
+    ]
     if tables["differences"]:
         blocks = [
-            Facts({"finding": tables["verdict"]}),
+            KeyValueList({"finding": tables["verdict"]}),
             *blocks,
-            floors_table(tables["differences"]),
+            build_baselines_table(tables["differences"]),
         ]
     sections = [Section("Scores", tuple(blocks))]
     if tables["classes"]:
-        sections.append(Section("Per-class metrics", (classes_table(tables["classes"]),)))
+        sections.append(Section("Per-class metrics", (build_classes_table(tables["classes"]),)))
     if tables["confusion"]:
         maps = tuple(
             _build_confusion_heat_map(model, tables["confusion"]["labels"], counts)
@@ -40,10 +45,10 @@ def write_report(run: Run, result: Result) -> None:
         )
         sections.append(Section("Confusion matrix", maps))
     title = f"Fine-tuning on {result.protocol['task']}"
-    write_page(run, report_on(run, result, title=title, sections=tuple(sections)))
+    write_html_report(run, build_report(run, result, title=title, sections=tuple(sections)))
 
 
-def scores_table(tables: Mapping[str, Any], primary_metric: str) -> SortableTable:
+def build_scores_table(tables: Mapping[str, Any], primary_metric: str) -> SortableTable:
     """Build the table of each model's metrics, with a confidence interval for the primary one."""
     rows = [row for row in tables["models"] if row["scores"]]
     names = [name for name in rows[0]["scores"] if name != primary_metric] if rows else []
@@ -61,7 +66,7 @@ def scores_table(tables: Mapping[str, Any], primary_metric: str) -> SortableTabl
                 row["model"],
                 len(row["seeds"]),
                 row["scores"][primary_metric]["mean"],
-                interval_of(row["scores"][primary_metric], SCORE_DECIMALS),
+                format_summary_interval(row["scores"][primary_metric], SCORE_DECIMALS),
                 *(row["scores"][name]["mean"] for name in names),
             )
             for row in rows
@@ -74,7 +79,7 @@ def _score_column(name: str) -> Column:
     return Column(title, "number", SCORE_DECIMALS, short=title)
 
 
-def floors_table(rows: Sequence[BaselineRow]) -> SortableTable:
+def build_baselines_table(rows: Sequence[BaselineRow]) -> SortableTable:
     """Build the table of the pretrained model's improvement over each baseline."""
     has_p = all(row.get("p_texts") is not None for row in rows)  # missing in older runs
     return SortableTable(
@@ -93,13 +98,18 @@ def floors_table(rows: Sequence[BaselineRow]) -> SortableTable:
             ),
         ),
         rows=tuple(
-            (row["floor"], row["mean"], interval_of(row, SCORE_DECIMALS), row.get("p_texts"))
+            (
+                row["floor"],
+                row["mean"],
+                format_summary_interval(row, SCORE_DECIMALS),
+                row.get("p_texts"),
+            )
             for row in rows
         ),
     )
 
 
-def classes_table(rows: Sequence[ClassRow]) -> SortableTable:
+def build_classes_table(rows: Sequence[ClassRow]) -> SortableTable:
     """Build the table of per-class precision, recall, F1 and support."""
     titles = ("precision", "recall", "F1")
     return SortableTable(
@@ -127,12 +137,12 @@ def classes_table(rows: Sequence[ClassRow]) -> SortableTable:
 def _build_confusion_heat_map(model: str, labels: list[str], counts: list[list[float]]) -> HeatMap:
     """Build a confusion matrix heat map, with rows for true classes and row-normalized colors."""
 
-    def cell(true: int, predicted: int) -> HeatCell:
+    def cell(true: int, predicted: int) -> HeatMapCell:
         count, row_total = counts[true][predicted], sum(counts[true])
         fraction = count / row_total if row_total else None
-        text = fixed(count, 0 if count == round(count) else 1)
+        text = format_fixed(count, 0 if count == round(count) else 1)
         percent = "" if fraction is None else f"\n{100 * fraction:.0f}% of {labels[true]}"
-        return HeatCell(
+        return HeatMapCell(
             text, fraction, f"{labels[true]} predicted as {labels[predicted]}: {text}{percent}"
         )
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import numpy as np
 
 from mlscale.core.comparison import SeedSummary, summarize_values
-from mlscale.core.report.numbers import counted
+from mlscale.core.report.numbers import format_count
 from mlscale.core.results import Metric, Result
 from mlscale.pretrain.finetune.comparison import ScoreDifference, TaskScores, get_significant_sign
 from mlscale.pretrain.finetune.job import PRETRAINED_MODEL, select_train_examples
@@ -26,7 +26,7 @@ from mlscale.pretrain.finetune.scores import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.pretrain.finetune.config import FinetuneConfig
     from mlscale.pretrain.finetune.predictions import Predictions
@@ -74,7 +74,7 @@ class ClassTables(TypedDict):
 
 
 def build_finetune_result(
-    run: Run, config: FinetuneConfig, task: Task, trained: LoadedEncoder, *, status: Status
+    run: Run, config: FinetuneConfig, task: Task, trained: LoadedEncoder, *, status: RunStatus
 ) -> Result:
     """Summarize the fine-tuning records and write the HTML report."""
     rows = build_model_rows(run.records, (PRETRAINED_MODEL, *config.floors))
@@ -137,7 +137,7 @@ def note_diverged_runs(run: Run, num_diverged: int) -> None:
     """Report training runs that the means and intervals exclude."""
     if num_diverged:
         run.note(
-            f"{counted(num_diverged, 'training run')} diverged; scores and intervals exclude "
+            f"{format_count(num_diverged, 'training run')} diverged; scores and intervals exclude "
             "diverged runs, which favors the affected models"
         )
 

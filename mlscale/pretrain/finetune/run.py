@@ -9,10 +9,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import devices_for_jobs, resolve_device
+from mlscale.core.devices import list_job_devices, resolve_device
+from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.engine.make import engine_for
-from mlscale.core.files import remove_written
+from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
@@ -61,14 +61,14 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     trained = load_trained(config.ckpt, legacy=legacy)
     task = load_configured_task(config)
     check_dataset_unchanged(task, run.records)
-    run.note(task.source.sentence())
+    run.note(task.source.format_summary())
     for note in (*trained.notes, *task.notes):
         run.note(note)
     # Create one job per model and seed.
     checkpoint_dir = (
         None if run.path is None or config.engine == "ray" else run.path / JOB_CHECKPOINTS_DIR_NAME
     )
-    devices = devices_for_jobs(run.device)
+    devices = list_job_devices(run.device)
     jobs = make_finetune_jobs(
         config,
         data=task.source.sha256,
@@ -77,9 +77,9 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         run_dir=run.path,
         legacy=legacy,
     )
-    grid = retrain_legacy_heads(run, Grid(work=JOB_FUNCTION, jobs=jobs, key_of=get_job_key))
+    grid = retrain_legacy_heads(run, Grid(work=JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key))
     # Run the unfinished jobs.
-    engine = engine_for(config, devices, PRELOADED_MODULES)
+    engine = make_engine_from_settings(config, devices, PRELOADED_MODULES)
     steps = config.epochs * -(-len(select_train_examples(task, config)) // config.batch)
 
     def begin() -> None:
@@ -95,7 +95,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         begin=begin,
     )
     if checkpoint_dir is not None and not grid_result.failures:
-        remove_written(checkpoint_dir)
+        remove_if_only_run_files(checkpoint_dir)
     # Compare the models and save the best one.
     result = build_finetune_result(run, config, task, trained, status=grid_result.status)
     kept = select_best_model(
@@ -104,7 +104,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     result = replace(result, protocol={**result.protocol, "model": kept})
     if kept and trained.for_tuning().boundary.table:
         run.note("the model takes boundary_ids in addition to input_ids; see model/README.md")
-    return grid_result.checked(result)
+    return grid_result.raise_on_failure(result)
 
 
 def retrain_legacy_heads(run: Run, grid: Grid) -> Grid:
@@ -113,7 +113,7 @@ def retrain_legacy_heads(run: Run, grid: Grid) -> Grid:
     Their scores would otherwise be averaged with those of the current head. A finished grid is
     returned unchanged.
     """
-    finished = grid.finished(run)
+    finished = grid.group_records(run)
     if all(grid.is_done(job, finished[job.key]) for job in grid.jobs):
         return grid
     has_head = {
@@ -128,7 +128,10 @@ def retrain_legacy_heads(run: Run, grid: Grid) -> Grid:
             f"retraining {len(older)} models that an earlier version fine-tuned with another head"
         )
     return replace(
-        grid, key_of=lambda record: "" if _identify_model(record) in older else grid.key_of(record)
+        grid,
+        get_job_key=lambda record: (
+            "" if _identify_model(record) in older else grid.get_job_key(record)
+        ),
     )
 
 

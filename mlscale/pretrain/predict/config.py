@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 
@@ -16,7 +16,7 @@ MASK_SPELLINGS = (MASK_PLACEHOLDER, "<mask>")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PredictConfig(Seeded):
+class PredictConfig(SeededConfig):
     """Config of `mlscale pretrain predict`."""
 
     model: Path = opt(
@@ -51,7 +51,7 @@ class PredictConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and the output file's extension."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         if self.file is not None and self.file.suffix.lower() not in OUTPUT_SUFFIXES:
             raise UserError(
@@ -70,7 +70,7 @@ def set_output_file(config: PredictConfig, out: Path | None) -> PredictConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FillConfig(Seeded):
+class FillConfig(SeededConfig):
     """Config of `mlscale pretrain fill`."""
 
     texts: tuple[str, ...] = opt(
@@ -96,7 +96,7 @@ class FillConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and check that every text contains a mask."""
-        check_fields(self)
+        validate_fields(self)
         for text in self.texts:
             if not any(mask in text for mask in MASK_SPELLINGS):
                 raise UserError(

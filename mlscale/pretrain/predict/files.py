@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.binary_tables import is_parquet, is_workbook
-from mlscale.core.data.header import fold
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.json_records import is_json
-from mlscale.core.data.tables import SUFFIXES, open_table
-from mlscale.core.data.text_files import PACKED, find_text, kept
-from mlscale.core.errors import UserError, nearest
-from mlscale.core.files import to_json, writing
-from mlscale.core.results import clean
-from mlscale.core.safe_text import csv_cell
+from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
+from mlscale.core.data.text_files import COMPRESSED_SUFFIXES, detect_text_file, ensure_regular_file
+from mlscale.core.errors import UserError, find_closest_match
+from mlscale.core.files import to_json, translate_write_errors
+from mlscale.core.results import to_jsonable
+from mlscale.core.safe_text import escape_csv_cell
 from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, TEXT_COLUMNS, TEXT_PAIR_COLUMNS
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def open_prediction_inputs(config: PredictConfig) -> Iterator[PredictionInputs]:
         row = InputRow((config.texts, *pair), (config.texts, *pair))
         yield PredictionInputs(("text", "pair")[: len(row.texts)], 1, lambda: iter([row]))
         return
-    with kept(Path(config.texts)) as (path, name):
+    with ensure_regular_file(Path(config.texts)) as (path, name):
         if _has_one_text_per_line(path, name, config):
             yield _read_lines(path, name)
             return
@@ -102,10 +102,12 @@ def _is_file(text: str) -> bool:
     except (OSError, ValueError):  # too long to be a file name
         return False
     # Do not treat a mistyped file name, such as reviews.cvs, as a text.
-    looks_like_name = " " not in text and nearest(Path(text).suffix, SUFFIXES | PACKED)
+    looks_like_name = " " not in text and find_closest_match(
+        Path(text).suffix, TABLE_SUFFIXES | COMPRESSED_SUFFIXES
+    )
     if looks_like_name or Path(text).is_dir():
         siblings = [path.name for path in Path(text).parent.glob("*")]
-        close = nearest(Path(text).name, siblings)
+        close = find_closest_match(Path(text).name, siblings)
         problem = "is a directory" if Path(text).is_dir() else "no such file"
         raise UserError(f"{text}: {problem}", close and f"did you mean {close!r}?")
     return False
@@ -118,20 +120,22 @@ def _has_one_text_per_line(path: Path, name: str, config: PredictConfig) -> bool
     suffixes = [suffix.lower() for suffix in Path(config.texts).suffixes]
     if TEXT_FILE_SUFFIX in suffixes:
         return True
-    if config.texts != "-" and SUFFIXES & set(suffixes):
+    if config.texts != "-" and TABLE_SUFFIXES & set(suffixes):
         return False
-    text_file = find_text(path, name)
+    text_file = detect_text_file(path, name)
     if is_json(text_file):
         return False
     with text_file.open() as stream:
         first = stream.readline()
-    known = {fold(column) for column in KNOWN_COLUMNS}
-    return not any(fold(cell) in known for cell in first.replace("\t", ",").split(","))
+    known = {normalize_column_name(column) for column in KNOWN_COLUMNS}
+    return not any(
+        normalize_column_name(cell) in known for cell in first.replace("\t", ",").split(",")
+    )
 
 
 def _read_lines(path: Path, name: str) -> PredictionInputs:
     """Read each nonblank line of a file as one text."""
-    text_file = find_text(path, name)
+    text_file = detect_text_file(path, name)
 
     def rows() -> Iterator[InputRow]:
         with text_file.open() as stream:
@@ -166,7 +170,7 @@ def _find_text_columns(table: Table, config: PredictConfig) -> list[int]:
     named = [column for column in (config.text, config.pair) if column is not None]
     for name in named:
         if name not in table.names:
-            close = nearest(name, table.names)
+            close = find_closest_match(name, table.names)
             raise table.error(
                 f"column {name!r} not found",
                 f"did you mean {close!r}?" if close else f"columns: {', '.join(table.names)}",
@@ -175,11 +179,11 @@ def _find_text_columns(table: Table, config: PredictConfig) -> list[int]:
         return [table.names.index(column) for column in named]
     if config.pair is None:
         for pair in TEXT_PAIR_COLUMNS:
-            both = table.places({name: (name,) for name in pair})
+            both = table.find_columns({name: (name,) for name in pair})
             if len(both) == 2:
                 return [both[name] for name in pair]
     others = {name: (name,) for name in TEXT_COLUMNS if name != config.pair}
-    candidates = list(table.places(others).values())
+    candidates = list(table.find_columns(others).values())
     if not candidates and len(table.names) == 1 + len(named):
         candidates = [index for index, name in enumerate(table.names) if name != config.pair]
     if not candidates:
@@ -206,7 +210,7 @@ def open_prediction_writer(
     """
     temp_path = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     make_writer = _make_csv_writer if path.suffix.lower() == ".csv" else _make_jsonl_writer
-    with writing(path):
+    with translate_write_errors(path):
         try:
             with temp_path.open("w", encoding="utf-8", newline="") as file:
                 yield make_writer(file, columns, keys)
@@ -222,12 +226,15 @@ def _make_csv_writer(
 ) -> Callable[[Sequence[Any], Prediction], None]:
     writer = csv.writer(file, lineterminator="\n")
     writer.writerow(
-        [csv_cell(cell) for cell in (*columns, *deduplicate_field_names(keys, columns))]
+        [escape_csv_cell(cell) for cell in (*columns, *deduplicate_field_names(keys, columns))]
     )
 
     def write(cells: Sequence[Any], prediction: Prediction) -> None:
         writer.writerow(
-            [csv_cell(_flatten_cell(cell)) for cell in (*cells, *(prediction[key] for key in keys))]
+            [
+                escape_csv_cell(_flatten_cell(cell))
+                for cell in (*cells, *(prediction[key] for key in keys))
+            ]
         )
 
     return write
@@ -262,7 +269,7 @@ def _make_jsonl_writer(
 def _to_json_value(cell: Any) -> Any:
     """Convert a cell to a JSON value, turning unsupported types such as bytes into strings."""
     try:
-        return json.loads(json.dumps(clean(cell), default=str))
+        return json.loads(json.dumps(to_jsonable(cell), default=str))
     except ValueError:
         return str(cell)
 

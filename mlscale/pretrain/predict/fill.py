@@ -19,8 +19,8 @@ from mlscale.pretrain.data.model_inputs import build_model_input
 from mlscale.pretrain.predict.config import MASK_PLACEHOLDER, MASK_SPELLINGS
 from mlscale.pretrain.runs import resolve_model_path
 from mlscale.pretrain.trained import collapse_whitespace, load_trained
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION
-from mlscale.tokenize.tokenizer.tokenizer import Encoded
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX
+from mlscale.tokenize.tokenizer.tokenizer import EncodedText
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,12 +29,14 @@ if TYPE_CHECKING:
     from mlscale.pretrain.data.model_inputs import TokenizedInput
     from mlscale.pretrain.predict.config import FillConfig
     from mlscale.pretrain.trained import LoadedEncoder
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 IntArray = NDArray[np.int64]
 
 
-def encode_masked_text(text: str, tokenizer: Tokenizer, mask: int, stream: Stream) -> Encoded:
+def encode_masked_text(
+    text: str, tokenizer: Tokenizer, mask: int, stream: TokenStream
+) -> EncodedText:
     """Tokenize a text, treating each mask as one token of the word that it touches.
 
     Args:
@@ -58,8 +60,8 @@ def encode_masked_text(text: str, tokenizer: Tokenizer, mask: int, stream: Strea
     return encoded
 
 
-def _make_encoding(ids_T: IntArray, word_T: IntArray, in_word_T: IntArray) -> Encoded:
-    return Encoded(
+def _make_encoding(ids_T: IntArray, word_T: IntArray, in_word_T: IntArray) -> EncodedText:
+    return EncodedText(
         ids_T=ids_T,
         word_T=word_T,
         in_word_T=in_word_T,
@@ -68,7 +70,9 @@ def _make_encoding(ids_T: IntArray, word_T: IntArray, in_word_T: IntArray) -> En
     )
 
 
-def _concatenate_encodings(left: Encoded, right: Encoded, *, continues_word: bool) -> Encoded:
+def _concatenate_encodings(
+    left: EncodedText, right: EncodedText, *, continues_word: bool
+) -> EncodedText:
     """Concatenate two encodings. If `continues_word`, `right` extends the last word of `left`."""
     continues_word = continues_word and len(left.ids_T) > 0
     last = int(left.word_T.max(initial=-1))
@@ -83,7 +87,7 @@ def _concatenate_encodings(left: Encoded, right: Encoded, *, continues_word: boo
     )
 
 
-def _encode_after_mask(part: str, tokenizer: Tokenizer, stream: Stream) -> Encoded:
+def _encode_after_mask(part: str, tokenizer: Tokenizer, stream: TokenStream) -> EncodedText:
     """Tokenize the text after a mask as if it were in the middle of a text.
 
     A letter or a bracket, whichever cannot merge with the text, is prepended and then dropped.
@@ -95,8 +99,8 @@ def _encode_after_mask(part: str, tokenizer: Tokenizer, stream: Stream) -> Encod
         encoded.word_T[kept_T],
         encoded.in_word_T[kept_T],
     )
-    if part[0].isalnum() and tokenizer.marker == CONTINUATION and len(ids_T):
-        token = CONTINUATION + tokenizer.surface(int(ids_T[0]))
+    if part[0].isalnum() and tokenizer.marker == CONTINUATION_PREFIX and len(ids_T):
+        token = CONTINUATION_PREFIX + tokenizer.id_to_text(int(ids_T[0]))
         ids_T[0] = tokenizer.vocabulary.get(token, ids_T[0])
     has_word_T = word_T >= 0
     if has_word_T.any():
@@ -145,7 +149,7 @@ def _get_mask_token(trained: LoadedEncoder) -> str:
     """Return the spelling of the model's mask token, or raise a `UserError` if it has none."""
     if trained.specials.mask < 0:
         raise UserError(f"the tokenizer {trained.tokenizer.name} has no mask token")
-    return trained.tokenizer.surface(trained.specials.mask)
+    return trained.tokenizer.id_to_text(trained.specials.mask)
 
 
 def _append_token(before: str, token: int, trained: LoadedEncoder) -> str:
@@ -154,10 +158,10 @@ def _append_token(before: str, token: int, trained: LoadedEncoder) -> str:
     If the tokenizer has no boundary markers, the spacing of the text is kept.
     """
     tokenizer = trained.tokenizer
-    piece, surface = tokenizer.backend.id_to_token(token) or "", tokenizer.surface(token)
+    piece, surface = tokenizer.backend.id_to_token(token) or "", tokenizer.id_to_text(token)
     if not tokenizer.marker:
         return before + surface
-    continues_word = piece.startswith(tokenizer.marker) is (tokenizer.marker == CONTINUATION)
+    continues_word = piece.startswith(tokenizer.marker) is (tokenizer.marker == CONTINUATION_PREFIX)
     if continues_word:
         return before.rstrip(" ") + surface
     is_separated = not (before[-1:].isalnum() and surface[:1].isalnum())

@@ -21,9 +21,9 @@ from mlscale.pretrain.data.tokenizer import train_tokenizer
 from mlscale.pretrain.study.config import TokenizerAlgorithm
 from mlscale.pretrain.training.config import BoundaryName, ScaleName
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
-from mlscale.tokenize.tokenizer.saving import OURS
-from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.train.run import name_of
+from mlscale.tokenize.tokenizer.saving import METADATA_FILE
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
+from mlscale.tokenize.train.run import get_variant_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.pretrain.data.corpus import TokenizedCorpus
     from mlscale.pretrain.study.config import StudyConfig
-    from mlscale.tokenize.tokenizer.splitting import Spaces
+    from mlscale.tokenize.tokenizer.splitting import SpaceTreatment
 
 CELL_KEYS = ("scale", "tokenizer", "boundary")
 """Record keys that identify a grid cell."""
 GENERATED_FILE_PATTERNS = (
     "tokenizer.json",
     "tokenizer_config.json",
-    OURS,
+    METADATA_FILE,
     f"{TOKEN_IDS_STEM}.*",
     CHAR_COUNTS_FILE,
     CORPUS_METADATA_FILE,
@@ -63,7 +63,7 @@ class GridCell:
     boundary: BoundaryName
 
     @property
-    def spaces(self) -> Spaces:
+    def spaces(self) -> SpaceTreatment:
         """The tokenizer's `--spaces` setting. Only `marker` uses word-boundary markers."""
         return "default" if get_boundary_method(self.boundary).needs == "marks" else "prime"
 
@@ -95,7 +95,7 @@ def get_cell_key(record: Mapping[str, object]) -> tuple[object, ...]:
 
 def get_tokenizer_dir(corpus_dir: Path, cell: GridCell) -> Path:
     """Return the directory of a cell's tokenizer within the corpus directory."""
-    return corpus_dir / name_of(Variant(model=cell.tokenizer, spaces=cell.spaces))
+    return corpus_dir / get_variant_name(TokenizerVariant(model=cell.tokenizer, spaces=cell.spaces))
 
 
 def prepare_corpora(
@@ -116,8 +116,8 @@ def prepare_corpora(
         run_config = config.pretraining(
             cell.boundary, cell.scale, seed=config.seed, tokenizer=tokenizer_dir
         )
-        if not (tokenizer_dir / OURS).is_file():
-            variant = Variant(model=cell.tokenizer, spaces=cell.spaces)
+        if not (tokenizer_dir / METADATA_FILE).is_file():
+            variant = TokenizerVariant(model=cell.tokenizer, spaces=cell.spaces)
             train_tokenizer(run_config, variant, run, tokenizer_dir)
         tokenizer, boundary = load_tokenizer(tokenizer_dir), get_boundary_method(cell.boundary)
         check_tokenizer_compatibility(boundary, tokenizer)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import BadValue, check_fields, opt
+from mlscale.core.config import InvalidOptionError, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
@@ -117,14 +117,16 @@ class StudyConfig(CorpusConfig, JobSettings):
 
     def __post_init__(self) -> None:
         """Validate the grid and the pretraining config of each model size."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         for name in ("tasks", "tokenizers", "boundaries", "scales"):
             values = getattr(self, name)
             if not values or len(set(values)) != len(values):
-                raise BadValue((name,), "must list one or more distinct values", has_flag=True)
+                raise InvalidOptionError(
+                    (name,), "must list one or more distinct values", has_flag=True
+                )
         if "none" not in self.boundaries:
-            raise BadValue(
+            raise InvalidOptionError(
                 ("boundaries",),
                 "must include none, the reference for the other methods",
                 has_flag=True,

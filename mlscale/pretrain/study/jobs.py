@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.reporter import Silent
+from mlscale.core.reporter import SilentReporter
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
 from mlscale.pretrain.data.corpus import CORPUS_DIR_NAME, TokenizedCorpus
@@ -58,7 +58,7 @@ MODELS_DIR_NAME, FINETUNE_CHECKPOINTS_DIR_NAME = "models", "tuning"
 """Directory names: the study's encoders, and each encoder's fine-tuning checkpoints."""
 
 
-class ProgressTracker(Silent):
+class ProgressTracker(SilentReporter):
     """A silent reporter that tracks a training run's progress.
 
     Attributes:

@@ -8,7 +8,7 @@ from mlscale.core.results import Metric, Result
 from mlscale.pretrain.study.cells import make_grid_cells
 from mlscale.pretrain.study.run import load_study_tasks
 from mlscale.pretrain.training.config import MODEL_SCALES
-from mlscale.tokenize.corpus.read import corpus_of
+from mlscale.tokenize.corpus.read import open_configured_corpus
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
@@ -40,7 +40,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         * min(1.0, (config.train_texts or len(task.train)) / len(task.train))
         for task in tasks
     )
-    num_chars = sum(map(len, corpus_of(config, run).blocks(run.reporter.progress)))
+    num_chars = sum(map(len, open_configured_corpus(config, run).blocks(run.reporter.progress)))
     # Estimate the cost of each model size.
     cells = make_grid_cells(config)
     rows: list[dict[str, Any]] = []

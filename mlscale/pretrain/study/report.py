@@ -6,9 +6,17 @@ import functools
 import itertools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import INK, MUTED, add_legend, bare, draw, look, paint_over_seeds
-from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.numbers import interval_of, mean_of
+from mlscale.core.figures import (
+    MUTED_COLOR,
+    TEXT_COLOR,
+    add_legend,
+    get_series_style,
+    hide_axes_frame,
+    plot_seed_summary,
+    render_figure,
+)
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
+from mlscale.core.report.numbers import format_summary_interval, get_scaled_mean
 from mlscale.pretrain.finetune.report import SCORE_DECIMALS
 from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
@@ -52,12 +60,14 @@ def plot_difference_forest(figure: Figure, rows: Sequence[CellRow], xlabel: str)
     positions = range(len(rows), 0, -1)
     for position, row in zip(positions, rows, strict=True):
         if difference := row["to_none"]:
-            paint_over_seeds(axes, position, difference, look(tokenizers.index(row["tokenizer"])))
-    axes.axvline(0.0, color=MUTED, linewidth=0.9, linestyle=":")
+            plot_seed_summary(
+                axes, position, difference, get_series_style(tokenizers.index(row["tokenizer"]))
+            )
+    axes.axvline(0.0, color=MUTED_COLOR, linewidth=0.9, linestyle=":")
     axes.set_xlabel(xlabel)
     axes.locator_params(axis="x", nbins=MAX_X_TICKS)
     axes.set_ylim(0.5, len(rows) + 0.5)  # keep the last row off the axis line
-    bare(axes, grid="x")
+    hide_axes_frame(axes, grid="x")
     axes.set_yticks(list(positions), [f"{row['tokenizer']}, {row['boundary']}" for row in rows])
 
 
@@ -83,12 +93,12 @@ def plot_learning_curves(figure: Figure, rows: Sequence[PretrainingRow]) -> None
 
 
 def _plot_curve(axes: Axes, row: PretrainingRow, style_index: int) -> Any:
-    color = INK if row["boundary"] == "none" else look(style_index).color
+    color = TEXT_COLOR if row["boundary"] == "none" else get_series_style(style_index).color
     (handle,) = axes.plot(
         [chars / 1e6 for chars in row["curve"]["chars"]],
         row["curve"][VALIDATION_NLL_KEY],
         color=color,
-        linestyle=look(style_index).dashes,
+        linestyle=get_series_style(style_index).dashes,
         linewidth=1.2,
         label=row["boundary"],
     )
@@ -97,23 +107,26 @@ def _plot_curve(axes: Axes, row: PretrainingRow, style_index: int) -> Any:
 
 def write_report(run: Run, result: Result) -> None:
     """Plot the figures and write `report.html` to the run directory."""
-    from mlscale.core.report.build import report_on, write_page  # not needed for terminal output
+    from mlscale.core.report.build import (  # not needed for terminal output
+        build_report,
+        write_html_report,
+    )
 
     tables = result.tables
     findings = {f"{finding['task']}, {finding['scale']}": finding for finding in tables["answers"]}
     facts = {name: finding["answer"] for name, finding in findings.items()}
-    sections = [Section("Findings", (Facts(facts),))]
+    sections = [Section("Findings", (KeyValueList(facts),))]
     for name, rows in itertools.groupby(
         tables["cells"], lambda row: f"{row['task']}, {row['scale']}"
     ):
         sections.append(_build_task_section(run, name, list(rows), findings[name]))
     for scale, rows in itertools.groupby(tables["pretraining"], lambda row: row["scale"]):
         sections.append(_build_pretraining_section(run, scale, list(rows)))
-    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
-    report = report_on(
+    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
+    report = build_report(
         run, result, title="Do encoders need word boundaries?", sections=tuple(sections)
     )
-    write_page(run, report)
+    write_html_report(run, report)
 
 
 def _build_task_section(
@@ -150,12 +163,12 @@ def build_cells_table(rows: Sequence[CellRow], caption: str = "") -> SortableTab
                 row["tokenizer"],
                 row["boundary"],
                 len(row["seeds"]),
-                mean_of(row["trained"]),
-                mean_of(row["random-start"]),
-                mean_of(row["bag-of-words"]),
-                interval_of(row["trained"], SCORE_DECIMALS),
-                mean_of(row["to_none"]),
-                interval_of(row["to_none"], SCORE_DECIMALS),
+                get_scaled_mean(row["trained"]),
+                get_scaled_mean(row["random-start"]),
+                get_scaled_mean(row["bag-of-words"]),
+                format_summary_interval(row["trained"], SCORE_DECIMALS),
+                get_scaled_mean(row["to_none"]),
+                format_summary_interval(row["to_none"], SCORE_DECIMALS),
             )
             for row in rows
         ),
@@ -186,10 +199,10 @@ def _build_pretraining_section(run: Run, scale: str, rows: Sequence[PretrainingR
                 len(row["seeds"]),
                 len(row["diverged"]),
                 row["tokens"],
-                mean_of(row[VALIDATION_NLL_KEY]),
-                interval_of(row[VALIDATION_NLL_KEY], SCORE_DECIMALS),
-                mean_of(row["to_none"]),
-                interval_of(row["to_none"], SCORE_DECIMALS),
+                get_scaled_mean(row[VALIDATION_NLL_KEY]),
+                format_summary_interval(row[VALIDATION_NLL_KEY], SCORE_DECIMALS),
+                get_scaled_mean(row["to_none"]),
+                format_summary_interval(row["to_none"], SCORE_DECIMALS),
             )
             for row in rows
         ),
@@ -197,7 +210,7 @@ def _build_pretraining_section(run: Run, scale: str, rows: Sequence[PretrainingR
     trained = [row for row in rows if row["curve"]["chars"]]
     curves = []
     if trained:
-        svg = draw(
+        svg = render_figure(
             run,
             f"curves-{scale}",
             functools.partial(plot_learning_curves, rows=trained),
@@ -224,7 +237,7 @@ def _build_forest_figure(
     if not compared:
         return ()
     xlabel = f"{rows[0]['score'].replace('_', ' ')} difference from none"
-    svg = draw(
+    svg = render_figure(
         run,
         "to-none-" + "".join(c if c.isalnum() else "-" for c in name.lower()),
         functools.partial(plot_difference_forest, rows=compared, xlabel=xlabel),

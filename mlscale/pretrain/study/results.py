@@ -33,7 +33,7 @@ from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.pretrain.finetune.comparison import PairedDifference
     from mlscale.pretrain.study.jobs import StudySetup
@@ -202,7 +202,7 @@ def _describe_effects(
     return "; ".join(parts)
 
 
-def build_study_result(run: Run, setup: StudySetup, *, status: Status) -> Result:
+def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Result:
     """Summarize the study's records and write the HTML report."""
     tasks = {task.name: task for task in setup.tasks.values()}
     task_scores = {

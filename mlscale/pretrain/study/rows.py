@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict
 
-from mlscale.core.comparison import Difference, SeedSummary
+from mlscale.core.comparison import MeanDifference, SeedSummary
 
 if TYPE_CHECKING:
     from mlscale.pretrain.finetune.comparison import PairedDifference
@@ -33,7 +33,7 @@ class CellRow(_BaselineScores):
     seeds: list[int]
     diverged: list[int]
     trained: SeedSummary | None
-    above: dict[str, Difference | None]
+    above: dict[str, MeanDifference | None]
     to_none: PairedDifference | None
 
 
@@ -61,7 +61,7 @@ class PretrainingRow(TypedDict):
     tokens: int | None
     validation_nll_per_char: SeedSummary | None
     curve: LearningCurve
-    to_none: Difference | None
+    to_none: MeanDifference | None
 
 
 class FindingRow(TypedDict):

@@ -14,12 +14,12 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import devices_for_jobs, resolve_device
-from mlscale.core.engine.make import engine_for
+from mlscale.core.devices import list_job_devices, resolve_device
+from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.errors import UserError
-from mlscale.core.files import remove_written
+from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.grid import Grid, GridProgress, run_grid
-from mlscale.core.training.loop import CHECKPOINTS
+from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.data.corpus import corpus_directory
 from mlscale.pretrain.data.steps import DocumentSampler
 from mlscale.pretrain.export import MODEL_DIR_NAME
@@ -74,7 +74,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         cells=cells,
         texts=texts,
         tasks=tasks,
-        devices=devices_for_jobs(run.device),
+        devices=list_job_devices(run.device),
         number_format=number_format,
         folder=run.path.absolute(),
     )
@@ -84,14 +84,14 @@ def run(config: StudyConfig, run: Run) -> Result:
         Grid(
             work=JOB_FUNCTION,
             jobs=jobs,
-            key_of=get_job_key,
+            get_job_key=get_job_key,
             is_done=is_job_done,
-            tidy=_remove_job_checkpoints,
-            what="jobs",
+            cleanup=_remove_job_checkpoints,
+            job_label="jobs",
         ),
     )
     # Run the unfinished jobs and compare the results.
-    engine = engine_for(config, setup.devices, PRELOADED_MODULES)
+    engine = make_engine_from_settings(config, setup.devices, PRELOADED_MODULES)
     ended = run_grid(
         run,
         grid,
@@ -99,7 +99,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         take=GridProgress(run, "chars", {job.key: count_job_chars(job) for job in jobs}).take,
         begin=lambda: record_dtype(number_format, run),
     )
-    return ended.checked(build_study_result(run, setup, status=ended.status))
+    return ended.raise_on_failure(build_study_result(run, setup, status=ended.status))
 
 
 def load_study_tasks(config: StudyConfig, run: Run) -> dict[str, Task]:
@@ -119,7 +119,7 @@ def load_study_tasks(config: StudyConfig, run: Run) -> dict[str, Task]:
         check_dataset_unchanged(
             task, [record for record in run.records if record.get("task") == task.name]
         )
-        for note in (task.source.sentence(), *task.notes):
+        for note in (task.source.format_summary(), *task.notes):
             run.note(_adapt_kind_advice(note))
         tasks[spec] = task
     return tasks
@@ -137,6 +137,6 @@ def _remove_job_checkpoints(job: Job) -> None:
     """Remove the checkpoints of a finished job, keeping its exported model."""
     if job.payload["pretraining"]:
         run_dir = Path(job.payload["pretraining"]["folder"])
-        remove_written(run_dir / FINETUNE_CHECKPOINTS_DIR_NAME)
+        remove_if_only_run_files(run_dir / FINETUNE_CHECKPOINTS_DIR_NAME)
         if (run_dir / MODEL_DIR_NAME).is_dir():  # otherwise the checkpoints are the only copy
-            remove_written(run_dir / CHECKPOINTS)
+            remove_if_only_run_files(run_dir / CHECKPOINTS_DIR)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import by_seed, difference, over_seeds
+from mlscale.core.comparison import compute_paired_difference, index_by_seed, summarize_seeds
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
     PRETRAINED_MODEL,
@@ -57,7 +57,8 @@ def build_task_rows(
             ]
             models = build_model_rows([*cell_records, *bag_records], COMPARED_MODELS)
             pretrained, random, bag = (
-                by_seed(model_row["seeds"], model_row["scores"].get(score)) for model_row in models
+                index_by_seed(model_row["seeds"], model_row["scores"].get(score))
+                for model_row in models
             )
             if bag:  # its single score is paired with every seed
                 bag = dict.fromkeys(pretrained, next(iter(bag.values())))
@@ -76,8 +77,8 @@ def build_task_rows(
                     "random-start": models[1]["scores"].get(score),
                     "bag-of-words": models[2]["scores"].get(score),
                     "above": {
-                        RANDOM_INIT_BASELINE: difference(pretrained, random),
-                        BAG_OF_WORDS_BASELINE: difference(pretrained, bag),
+                        RANDOM_INIT_BASELINE: compute_paired_difference(pretrained, random),
+                        BAG_OF_WORDS_BASELINE: compute_paired_difference(pretrained, bag),
                     },
                     "to_none": None
                     if cell.boundary == "none"
@@ -133,7 +134,7 @@ def build_pretraining_rows(
                 "diverged": sorted(outcomes.keys() - set(done)),
                 "parameters": outcomes[done[0]]["parameters"] if done else None,
                 "tokens": final_validations[done[0]]["tokens"] if final_validations else None,
-                "validation_nll_per_char": over_seeds(
+                "validation_nll_per_char": summarize_seeds(
                     [record[VALIDATION_NLL_KEY] for record in final_validations.values()]
                 ),
                 "curve": _mean_curve([steps[seed] for seed in done]),
@@ -163,8 +164,8 @@ def _compare_to_none(rows: Sequence[PretrainingRow]) -> None:
         row["to_none"] = (
             None
             if other is row
-            else difference(
-                by_seed(row["seeds"], row[VALIDATION_NLL_KEY]),
-                by_seed(other["seeds"], other[VALIDATION_NLL_KEY]),
+            else compute_paired_difference(
+                index_by_seed(row["seeds"], row[VALIDATION_NLL_KEY]),
+                index_by_seed(other["seeds"], other[VALIDATION_NLL_KEY]),
             )
         )

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from mlscale.core.config import check_fields, opt
+from mlscale.core.config import opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 from mlscale.tokenize.corpus.config import CorpusConfig
@@ -250,7 +250,7 @@ class RunConfig(CorpusConfig):
 
     def __post_init__(self) -> None:
         """Validate the fields and check that a batch holds at least two documents."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         if self.step_chars < 2 * self.passage_chars:
             raise UserError(

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from mlscale.core.devices import own_device, resolve_device
+from mlscale.core.devices import resolve_device, select_rank_device
 from mlscale.core.distributed import MissingRankError, RankMonitor, join_world
 from mlscale.core.distributed.agreement import ANY_PATH, get_shared_settings
 from mlscale.core.distributed.launch import explain_missing_rank
@@ -159,12 +159,12 @@ class DdpGroup(TrainingGroup):
         Raises:
             MissingRankError: Another rank has exited or timed out.
         """
-        self._monitor.begun += 1
+        self._monitor.num_exchanges += 1
         try:
             yield
         except RuntimeError as error:
             if is_transport_error(error):
-                raise self._monitor.missing(error) from error
+                raise self._monitor.diagnose(error) from error
             raise
 
 
@@ -240,7 +240,7 @@ def join_training_group(config: RunConfig) -> Iterator[TrainingGroup]:
         world,
         "pretrain.run",
         settings,
-        choose_device=functools.partial(own_device, config.device, world),
+        choose_device=functools.partial(select_rank_device, config.device, world),
         timeout_s=config.silence_limit_s,
     ) as session:
         yield (FsdpGroup if config.sharded else DdpGroup)(session)

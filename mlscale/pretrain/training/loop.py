@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.distributed import MissingRankError
 from mlscale.core.errors import WorkFailed
-from mlscale.core.interrupts import Interrupts, deferred_interrupts
-from mlscale.core.torchrun import ToldElsewhereError
-from mlscale.core.training.loop import CHECKPOINTS, Checkpoints, at_step
+from mlscale.core.interrupts import InterruptState, defer_interrupts
+from mlscale.core.torchrun import AlreadyReportedError
+from mlscale.core.training.loop import CHECKPOINTS_DIR, CheckpointManager, add_step_context
 from mlscale.pretrain.training.trainer import DivergedError
 
 if TYPE_CHECKING:
@@ -120,10 +120,10 @@ class PretrainingLoop:
         self._validation, self._run, self._peak_flops = validation, run, peak_flops
         self._totals = RunningTotals()
         self._record_every = max(1, -(-steps.total // config.num_records))
-        self._checkpoints = Checkpoints(run)
+        self._checkpoints = CheckpointManager(run)
         self._saved_at = 0  # equal on all ranks; only rank 0 has the checkpoints
         self._saved_s = time.monotonic()
-        self._interrupts = Interrupts()
+        self._interrupts = InterruptState()
         self._should_stop = False  # equal on all ranks
         self._progress_text = "steps"  # shown next to the progress bar
 
@@ -141,17 +141,19 @@ class PretrainingLoop:
         """
         self._resume()
         try:
-            with deferred_interrupts() as self._interrupts:
+            with defer_interrupts() as self._interrupts:
                 self._take_steps()
         except WorkFailed as error:
             group = self._trainer.group
             if isinstance(error, DivergedError):
                 self._delete_checkpoint(self.step)
                 if 0 < group.rank == group.local_rank:  # all ranks diverge in the same step
-                    raise ToldElsewhereError(error.message) from None
+                    raise AlreadyReportedError(error.message) from None
             if group.rank:  # only rank 0 knows which checkpoints exist
                 raise
-            raise at_step(group.explain(error), self.step + 1, self._checkpoints) from error
+            raise add_step_context(
+                group.explain(error), self.step + 1, self._checkpoints
+            ) from error
 
     def _take_steps(self) -> None:
         """Run the remaining steps, saving a checkpoint on completion, interrupt or a lost rank."""
@@ -207,13 +209,13 @@ class PretrainingLoop:
             f"steps, loss {record['loss']:.3f}, {record['tokens_per_s']:,.0f} tokens/s"
         )
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the checkpoint's tensors and state. With sharding, all ranks must call this."""
-        return self._trainer.saved(), {"tally": asdict(self._totals)}
+        return self._trainer.state_dict(), {"tally": asdict(self._totals)}
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the trainer and the running totals from a checkpoint."""
-        self._trainer.load(tensors, self._saved_at)
+        self._trainer.load_state_dict(tensors, self._saved_at)
         self._totals = RunningTotals(**state["tally"])
 
     def _save(self) -> None:
@@ -221,21 +223,21 @@ class PretrainingLoop:
         if self._run.path is not None:
             self._checkpoints.save(self)
         elif self._config.sharded and self.step != self._saved_at:
-            self._trainer.saved()  # rank 0 needs this rank's shard
+            self._trainer.state_dict()  # rank 0 needs this rank's shard
         self._saved_at = self.step
 
     def _resume(self) -> None:
         """Restore the last checkpoint on all ranks and truncate the log to it."""
         self._saved_at = self._trainer.sum_across_ranks(max(self._checkpoints.steps(), default=0))
         if self._saved_at and self._run.path is None:
-            self._trainer.load(None, self._saved_at)
+            self._trainer.load_state_dict(None, self._saved_at)
         else:
             self._checkpoints.resume(self)
 
     def _delete_checkpoint(self, step: int) -> None:
         """Delete a step's checkpoint, if it exists, because training diverges from it."""
         if step in self._checkpoints.steps() and self._run.path is not None:
-            checkpoint_dir = self._run.path / CHECKPOINTS / str(step)
+            checkpoint_dir = self._run.path / CHECKPOINTS_DIR / str(step)
             hidden = checkpoint_dir.with_name(
                 f".{step}.old"
             )  # a kill must not leave a partial checkpoint

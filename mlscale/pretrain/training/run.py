@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.checkpoints import checkpoint_steps
-from mlscale.core.devices import choice_in_words, share_of_cores, use_threads
+from mlscale.core.checkpoints import list_checkpoint_steps
+from mlscale.core.devices import count_cores_per_rank, describe_compute_setup, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
-from mlscale.core.training.loop import CHECKPOINTS
+from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import corpus_directory, load_tokenizer_and_corpus
 from mlscale.pretrain.data.steps import StepLoader
@@ -33,7 +33,7 @@ from mlscale.pretrain.training.trainer import MaskedLMTrainer, measure_peak_flop
 from mlscale.pretrain.training.validate import WholeWordValidator
 
 if TYPE_CHECKING:
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.pretrain.training.config import RunConfig
 
@@ -64,7 +64,7 @@ def run(config: RunConfig, run: Run) -> Result:
     _check_unfinished(run)
     world = torchrun_world()
     _check_sizes(config, world.size if world else 1)
-    use_threads(config.threads or share_of_cores(world))
+    set_torch_threads(config.threads or count_cores_per_rank(world))
     keep_freed_memory()
     with join_training_group(config) as group, corpus_directory(run) as corpus_dir:
         run.device = group.device
@@ -72,7 +72,7 @@ def run(config: RunConfig, run: Run) -> Result:
         # Tokenize the corpus and set up the batches.
         boundary = get_boundary_method(config.boundary)
         tokenizer, corpus = load_tokenizer_and_corpus(config, boundary, run, group, corpus_dir)
-        run.note(corpus.source.sentence())
+        run.note(corpus.source.format_summary())
         specials = find_special_token_ids(tokenizer)
         steps = StepLoader(
             corpus, config, boundary, specials=specials, text_ids=get_regular_token_ids(tokenizer)
@@ -113,7 +113,7 @@ def run(config: RunConfig, run: Run) -> Result:
         # Train and export the model.
         peak_flops = group.size * measure_peak_flops(group.device, DTYPES[number_format])
         record_dtype(number_format, run)
-        run.reporter.note(choice_in_words(number_format, run.device))
+        run.reporter.note(describe_compute_setup(number_format, run.device))
         try:
             PretrainingLoop(config, trainer, steps, validation, run, peak_flops=peak_flops).train()
         except WorkFailed as error:
@@ -127,7 +127,7 @@ def run(config: RunConfig, run: Run) -> Result:
 
 def _check_unfinished(run: Run) -> None:
     """Reject retraining a finished run whose checkpoints were deleted, as `pretrain study` does."""
-    if run.path is None or checkpoint_steps(run.path / CHECKPOINTS):
+    if run.path is None or list_checkpoint_steps(run.path / CHECKPOINTS_DIR):
         return
     if (run.path / MODEL_DIR_NAME / "config.json").is_file():
         raise UserError(
@@ -154,7 +154,7 @@ def _check_sizes(config: RunConfig, world_size: int) -> None:
         )
 
 
-def build_pretraining_result(run: Run, protocol: dict[str, Any], status: Status) -> Result:
+def build_pretraining_result(run: Run, protocol: dict[str, Any], status: RunStatus) -> Result:
     """Build the pretraining result from the last logged value of each metric."""
     last: dict[str, Any] = {}
     for record in run.records:

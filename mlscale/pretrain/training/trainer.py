@@ -18,8 +18,8 @@ from torch import nn
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training import eager
-from mlscale.core.training.optimizers import decay_groups, stored
-from mlscale.core.training.schedules import rise_and_fall
+from mlscale.core.training.optimizers import build_weight_decay_groups, collect_training_state
+from mlscale.core.training.schedules import compute_warmup_decay_factor
 from mlscale.pretrain.model.objective import move_batch_to_device
 
 if TYPE_CHECKING:
@@ -43,8 +43,11 @@ ADAMW_STATE_KEYS = ("exp_avg", "exp_avg_sq", "step")
 
 def compute_learning_rate(config: RunConfig, progress: float) -> float:
     """Return the learning rate at `progress` in (0, 1]: linear warmup, then decay."""
-    return config.largest_lr * rise_and_fall(
-        progress, warmup=config.warmup_frac, fall=config.schedule, last=config.final_lr_frac
+    return config.largest_lr * compute_warmup_decay_factor(
+        progress,
+        warmup=config.warmup_frac,
+        decay=config.schedule,
+        final_factor=config.final_lr_frac,
     )
 
 
@@ -153,7 +156,7 @@ class MaskedLMTrainer:
         self._wrapped: Any = group.wrap(objective)
         self._parameters = dict(objective.named_parameters())
         self._optimizer = eager.AdamW(
-            decay_groups(self._parameters.values(), config.weight_decay),
+            build_weight_decay_groups(self._parameters.values(), config.weight_decay),
             lr=0.0,
             betas=(config.beta1, config.beta2),
             eps=config.eps,
@@ -248,12 +251,12 @@ class MaskedLMTrainer:
         for name, parameter in model.named_parameters():
             parameter.copy_(weights[f"model.{name}"])
 
-    def saved(self) -> dict[str, Tensor]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the parameters and the optimizer state. All ranks must call this together."""
-        return stored(self._parameters, self._optimizer, self.group.full_tensor)
+        return collect_training_state(self._parameters, self._optimizer, self.group.full_tensor)
 
     @torch.no_grad()
-    def load(self, tensors: Mapping[str, Tensor] | None, step: int) -> None:
+    def load_state_dict(self, tensors: Mapping[str, Tensor] | None, step: int) -> None:
         """Restore the parameters and the optimizer state. All ranks must call this together.
 
         Args:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.pretrain.boundaries import WordAlignment
 from mlscale.pretrain.model.batches import (
     MaskedTokens,
@@ -155,7 +155,7 @@ def sample_masked_words(text: str, text_index: int) -> list[tuple[int, int]]:
     Words are separated by whitespace. The sample depends only on the text and `text_index`.
     """
     spans = [match.span() for match in WORD_PATTERN.finditer(text)]
-    selected = generator(0, "validation", text_index).random(len(spans)) < VALIDATION_MASK_PROB
+    selected = make_rng(0, "validation", text_index).random(len(spans)) < VALIDATION_MASK_PROB
     return [span for span, is_chosen in zip(spans, selected, strict=True) if is_chosen]
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch
 from torch import Tensor
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, INPUT_IDS_KEY
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from mlscale.quant.calibration.examples import Inputs
+    from mlscale.quant.calibration.examples import ModelInputs
 
 OutputKind = Literal["words", "classes", "scores", "hidden states"]
 """Kind of model output.
@@ -37,7 +37,7 @@ SCORE_PROBLEM_TYPES = ("regression", "multi_label_classification")
 
 
 @dataclass(frozen=True, slots=True)
-class Output:
+class ForwardOutput:
     """A model's output for one batch.
 
     Args:
@@ -55,14 +55,14 @@ class Output:
         """The values flattened to (R, V), with one row per position or example."""
         return self.values.flatten(0, -2)
 
-    def of_example(self, index: int) -> Tensor:
+    def get_example(self, index: int) -> Tensor:
         """Return one example's values as (N, V); N is 1 for per-example predictions."""
         values = self.values[index]
         return values[None] if values.dim() == 1 else values
 
 
 @dataclass(frozen=True, slots=True)
-class LazyLogitsOutput(Output):
+class LazyLogitsOutput(ForwardOutput):
     """Language model output whose logits are computed lazily, one example at a time.
 
     The logits of a whole batch can take as much memory as the model.
@@ -73,15 +73,15 @@ class LazyLogitsOutput(Output):
 
     head: Callable[[Tensor], Tensor] = field(kw_only=True)
 
-    def of_example(self, index: int) -> Tensor:
+    def get_example(self, index: int) -> Tensor:
         """Return the logits (N, V) of one example."""
         with torch.inference_mode():
             return self.head(self.values[index])
 
 
 def make_lazy_logits_forward(
-    model: Any, forward: Callable[[Inputs], Output], sample_inputs: Inputs
-) -> Callable[[Inputs], Output]:
+    model: Any, forward: Callable[[ModelInputs], ForwardOutput], sample_inputs: ModelInputs
+) -> Callable[[ModelInputs], ForwardOutput]:
     """Wrap `forward` so that it stops before the LM head and returns lazy logits.
 
     Returns `forward` unchanged if the model post-processes its logits, as with Gemma's
@@ -96,7 +96,7 @@ def make_lazy_logits_forward(
     if not isinstance(head, torch.nn.Linear):
         return forward
 
-    def run(inputs: Inputs, num_positions: int | None) -> tuple[Output, list[Tensor]]:
+    def run(inputs: ModelInputs, num_positions: int | None) -> tuple[ForwardOutput, list[Tensor]]:
         head_inputs: list[Tensor] = []
 
         def truncate_input(_: nn.Module, arguments: tuple[Tensor, ...]) -> Tensor:
@@ -113,7 +113,7 @@ def make_lazy_logits_forward(
     return lambda inputs: LazyLogitsOutput("words", run(inputs, 1)[1][0], head=head)
 
 
-def make_forward(model: nn.Module) -> Callable[[Inputs], Output]:
+def make_forward(model: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:
     """Return a function from the arguments (B, ...) of a transformers model to its output."""
     accepted = inspect.signature(model.forward).parameters
     config = getattr(model, "config", None)
@@ -121,7 +121,7 @@ def make_forward(model: nn.Module) -> Callable[[Inputs], Output]:
     vocab_size = int(getattr(config, "vocab_size", None) or 0)
     are_scores = getattr(config, "problem_type", None) in SCORE_PROBLEM_TYPES
 
-    def forward(inputs: Inputs) -> Output:
+    def forward(inputs: ModelInputs) -> ForwardOutput:
         options: dict[str, Any] = {"use_cache": False} if "use_cache" in accepted else {}
         if INPUT_IDS_KEY in inputs:
             if "attention_mask" in accepted:
@@ -138,7 +138,7 @@ def make_forward(model: nn.Module) -> Callable[[Inputs], Output]:
         except (IndexError, RuntimeError, TypeError, ValueError) as error:
             raise UserError(
                 f"the model cannot run with only {' and '.join(inputs)} as input: "
-                f"{one_line(error)}",
+                f"{summarize_error(error)}",
                 "only text, image and audio models are supported",
             ) from error
 
@@ -158,7 +158,7 @@ def _ensure_pad_token_id(config: Any) -> Iterator[None]:
             config.pad_token_id = None
 
 
-def _convert_output(result: Any, vocab_size: int | None, *, are_scores: bool) -> Output:
+def _convert_output(result: Any, vocab_size: int | None, *, are_scores: bool) -> ForwardOutput:
     """Extract the tensor to compare from a Transformers model output.
 
     Args:
@@ -170,17 +170,17 @@ def _convert_output(result: Any, vocab_size: int | None, *, are_scores: bool) ->
     if isinstance(logits, Tensor):
         logits = _flatten_spatial(logits)
         if are_scores or logits.shape[-1] == 1:  # a softmax over one class is constant
-            return Output("scores", logits)
+            return ForwardOutput("scores", logits)
         is_text = vocab_size is not None and logits.dim() == 3 and logits.shape[-1] >= vocab_size
         boxes = getattr(result, "pred_boxes", None)
-        return Output("words" if is_text else "classes", logits, boxes)
+        return ForwardOutput("words" if is_text else "classes", logits, boxes)
     if isinstance(getattr(result, "start_logits", None), Tensor):  # extractive question answering
-        return Output("classes", torch.stack([result.start_logits, result.end_logits], 1))
+        return ForwardOutput("classes", torch.stack([result.start_logits, result.end_logits], 1))
     for name in ("prediction_logits", "last_hidden_state"):
         values = getattr(result, name, None)
         if isinstance(values, Tensor):
             kind: OutputKind = "hidden states" if name == "last_hidden_state" else "words"
-            return Output(kind, _flatten_spatial(values))
+            return ForwardOutput(kind, _flatten_spatial(values))
     raise TypeError(
         f"expected logits or hidden states in the model's {type(result).__name__} output"
     )

@@ -20,31 +20,35 @@ from torch import Tensor
 
 from mlscale.quant.metrics.values import (
     OUTLIER_MIN_POSITION_FRACTION,
-    OutlierFeatures,
+    OutlierFeatureCounter,
     RoundTripError,
-    at_least,
-    beyond_deviations,
-    crest_rows,
+    crest_factor_per_token,
     find_massive_activations,
-    kurtosis_rows,
+    kurtosis_per_token,
+    make_deviation_rule,
+    make_magnitude_rule,
     predicted_a8_db,
     std_per_token,
 )
-from mlscale.quant.schemes.quantizers import magnitude
+from mlscale.quant.schemes.quantizers import absmax
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from torch import nn
 
-    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.rows import InputMetrics, MassiveActivationRow, ResidualRow
     from mlscale.quant.analysis.wiring import LayerConnectivity
 
 
 MAX_INPUT_SAMPLE_ROWS = 256
 """Maximum number of rows per call that are sampled for mean statistics."""
-OUTLIER_RULES = {"6.0": at_least(6.0), "4.2": at_least(4.2), "mean + 4 std": beyond_deviations(4.0)}
+OUTLIER_RULES = {
+    "6.0": make_magnitude_rule(6.0),
+    "4.2": make_magnitude_rule(4.2),
+    "mean + 4 std": make_deviation_rule(4.0),
+}
 OUTLIER_THRESHOLD = 6.0
 
 
@@ -55,7 +59,7 @@ class InputStatistics:
     Attributes:
         maxima_I: (I,) maximum magnitude of each feature over all rows.
         outliers_I: (I,) number of sampled rows in which a feature reaches the LLM.int8() threshold.
-        most_rows: Maximum number of rows sampled per call; None to use all rows.
+        max_rows: Maximum number of rows sampled per call; None to use all rows.
         num_rows: Number of rows seen.
         num_sampled: Number of rows sampled.
         num_calls: Number of calls seen.
@@ -68,7 +72,7 @@ class InputStatistics:
 
     maxima_I: Tensor
     outliers_I: Tensor
-    most_rows: int | None = MAX_INPUT_SAMPLE_ROWS
+    max_rows: int | None = MAX_INPUT_SAMPLE_ROWS
     num_rows: int = 0
     num_sampled: int = 0
     num_calls: int = 0
@@ -80,18 +84,18 @@ class InputStatistics:
 
     def add(self, x_RI: Tensor) -> Tensor:
         """Update the statistics with input rows and return the sampled rows (S, I)."""
-        self.maxima_I = torch.maximum(self.maxima_I, magnitude(x_RI, dim=0))
+        self.maxima_I = torch.maximum(self.maxima_I, absmax(x_RI, dim=0))
         x_SI = x_RI
-        if self.most_rows is not None:
-            x_SI = x_RI[sample_row_indices(len(x_RI), self.most_rows, self.num_calls)]
+        if self.max_rows is not None:
+            x_SI = x_RI[sample_row_indices(len(x_RI), self.max_rows, self.num_calls)]
         self.num_rows += len(x_RI)
         self.num_sampled += len(x_SI)
         self.num_calls += 1
         self.outliers_I = self.outliers_I + (x_SI.abs() >= OUTLIER_THRESHOLD).sum(dim=0)
         self.error.add(x_SI)
-        self.crest_sum += float(crest_rows(x_SI).sum())
+        self.crest_sum += float(crest_factor_per_token(x_SI).sum())
         self.std_sum += float(std_per_token(x_SI).sum())
-        kurtosis_S = kurtosis_rows(x_SI)
+        kurtosis_S = kurtosis_per_token(x_SI)
         defined_S = kurtosis_S[~kurtosis_S.isnan()]
         self.kurtosis_sum += float(defined_S.sum())
         self.num_kurtosis += len(defined_S)
@@ -139,7 +143,9 @@ class InputStatisticsPass:
 
     def __init__(self, wiring: LayerConnectivity, features_in: dict[str, int]) -> None:
         self.by_name: dict[str, InputStatistics] = {}
-        self.outliers = {rule: OutlierFeatures(mask_fn) for rule, mask_fn in OUTLIER_RULES.items()}
+        self.outliers = {
+            rule: OutlierFeatureCounter(mask_fn) for rule, mask_fn in OUTLIER_RULES.items()
+        }
         self._group_leaders: set[str] = set()
         self._calls: dict[str, int] = {}
         for first, *others in wiring.groups():
@@ -153,7 +159,7 @@ class InputStatisticsPass:
         """Reset the call counters before a forward pass."""
         self._calls.clear()
 
-    def __call__(self, product: Product) -> Tensor:
+    def __call__(self, product: MatmulCall) -> Tensor:
         """Record the layer's inputs and return the unquantized output."""
         name = product.linear.name
         if name in self._group_leaders and len(product.rows):
@@ -200,7 +206,7 @@ class _MassiveFeature:
     sequences: set[int]
 
 
-class Residual:
+class ResidualMonitor:
     """Records massive activations and maximum magnitudes in the output of each block."""
 
     def __init__(self, model: nn.Module, blocks: Sequence[str]) -> None:
@@ -211,7 +217,7 @@ class Residual:
         self._calls: dict[str, int] = {}
 
     @contextlib.contextmanager
-    def watching(self, sequences: tuple[int, ...]) -> Iterator[None]:
+    def record(self, sequences: tuple[int, ...]) -> Iterator[None]:
         """Record block outputs while a batch with the given sequence indices runs."""
         self._sequences = sequences
         self._calls = dict.fromkeys(self._blocks, 0)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Product:
+class MatmulCall:
     """An intercepted multiplication by a layer's weight, not yet computed.
 
     Args:
@@ -55,12 +55,12 @@ class Product:
 class MatmulHandler(Protocol):
     """Callback that computes the result of an intercepted matmul."""
 
-    def __call__(self, product: Product) -> Tensor:
+    def __call__(self, product: MatmulCall) -> Tensor:
         """Return the result that the model continues with."""
 
 
 @contextlib.contextmanager
-def intercepted(
+def intercept_matmuls(
     model: nn.Module, linears: Sequence[Linear], handler: MatmulHandler
 ) -> Iterator[None]:
     """Route every multiplication by a weight of `linears` through `handler` in this context.
@@ -148,7 +148,7 @@ class _InterceptionMode(TorchFunctionMode):
         if linear is None:
             return None
         return self._handler(
-            Product(
+            MatmulCall(
                 linear,
                 input,
                 lambda: func(input, weight, bias),
@@ -164,7 +164,7 @@ class _InterceptionMode(TorchFunctionMode):
         if linear is None:
             return None
         exact = lambda: func(*args)  # noqa: E731
-        return self._handler(Product(linear, x_RI, exact, lambda y_RO: y_RO.add_(bias)))
+        return self._handler(MatmulCall(linear, x_RI, exact, lambda y_RO: y_RO.add_(bias)))
 
     def _matmul(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
         """Handle `x @ weight.T`, as in Falcon, and `weight @ x`, as in Mamba's `dt_proj`."""
@@ -215,7 +215,7 @@ class _InterceptionMode(TorchFunctionMode):
             y = y_BOL.reshape(len(images), len(weight), *size)
             return y if is_batch else y[0]
 
-        return self._handler(Product(linear, patches_BLI, exact, shaped))
+        return self._handler(MatmulCall(linear, patches_BLI, exact, shaped))
 
 
 def _memory_key(tensor: Tensor) -> tuple[int, int]:
@@ -229,12 +229,12 @@ def _get_layout(matrix: Tensor) -> list[tuple[int, int]]:
     return [(size, stride if size > 1 else 0) for size, stride in sides]
 
 
-def _make_unbiased_call(linear: Linear, x: Tensor, exact: Callable[[], Tensor]) -> Product:
-    return Product(linear, x, exact, lambda y_RO: y_RO.view(*x.shape[:-1], -1))
+def _make_unbiased_call(linear: Linear, x: Tensor, exact: Callable[[], Tensor]) -> MatmulCall:
+    return MatmulCall(linear, x, exact, lambda y_RO: y_RO.view(*x.shape[:-1], -1))
 
 
-def _make_expert_call(linear: Linear, x_RI: Tensor, w_IO: Tensor) -> Product:
-    return Product(linear, x_RI, lambda: x_RI @ w_IO, lambda y_RO: y_RO)
+def _make_expert_call(linear: Linear, x_RI: Tensor, w_IO: Tensor) -> MatmulCall:
+    return MatmulCall(linear, x_RI, lambda: x_RI @ w_IO, lambda y_RO: y_RO)
 
 
 def _with_bias(y_RO: Tensor, bias: Tensor | None) -> Tensor:

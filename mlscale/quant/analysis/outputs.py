@@ -15,12 +15,21 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.quant.analysis.inputs import sample_rows_stratified
-from mlscale.quant.metrics.outputs import decibels
-from mlscale.quant.runtime.kernels import int_product, quantise_tokens, rescaled
-from mlscale.quant.schemes.llm_int8 import THRESHOLD, MixedTokens, half, outlier_features
-from mlscale.quant.schemes.quantizers import magnitude, quantise_rows, round_trip_rows
+from mlscale.quant.metrics.outputs import power_ratio_db
+from mlscale.quant.runtime.kernels import dequantize_accumulators, int8_matmul, quantize_per_token
+from mlscale.quant.schemes.llm_int8 import (
+    OUTLIER_THRESHOLD,
+    FakeLlmInt8Linear,
+    find_outlier_features,
+    round_to_float16,
+)
+from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows, quantize_rows
 from mlscale.quant.schemes.registry import SCHEMES
-from mlscale.quant.schemes.smoothquant import SmoothedTokens, Smoothquant, smoothing_scale
+from mlscale.quant.schemes.smoothquant import (
+    FakeSmoothedLinear,
+    SmoothQuant,
+    compute_smoothquant_scales,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -28,7 +37,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.quant.analysis.inputs import InputStatistics
-    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.wiring import LayerConnectivity
     from mlscale.quant.linears import Linear
     from mlscale.quant.schemes.registry import Scheme
@@ -56,7 +65,7 @@ class OutputStatistics:
 
     def db(self) -> dict[str, float]:
         """Return the SQNR in dB by scheme; infinite if there is no error."""
-        return {name: decibels(self.signal, noise) for name, noise in self.noise.items()}
+        return {name: power_ratio_db(self.signal, noise) for name, noise in self.noise.items()}
 
 
 class OutputSqnrPass:
@@ -80,7 +89,7 @@ class OutputSqnrPass:
         self._inputs, self._scales, self._schemes = inputs, scales, tuple(schemes)
         self.by_name = {name: OutputStatistics() for name in inputs}
 
-    def __call__(self, product: Product) -> Tensor:
+    def __call__(self, product: MatmulCall) -> Tensor:
         """Measure each scheme's error on sampled rows and return the unquantized output."""
         name, x_RI, w_OI = product.linear.name, product.rows, product.linear.weight
         if not len(x_RI):  # an expert that received no tokens
@@ -94,7 +103,7 @@ class OutputSqnrPass:
         stats.signal += _weighted_sum_of_squares(y_SO, weight_S)
         for scheme, quantized_SO in iter_quantized_outputs(
             x_SI,
-            magnitude(x_RI, dim=0),
+            absmax(x_RI, dim=0),
             w_OI,
             schemes=self._schemes,
             maxima_I=self._inputs[name].maxima_I,
@@ -112,7 +121,7 @@ def compute_smoothing_scales(
     scales: dict[str, Tensor] = {}
     for group in wiring.groups():
         weights = [linears[name].weight for name in group]
-        scale_I = smoothing_scale(inputs[group[0]].maxima_I, weights)
+        scale_I = compute_smoothquant_scales(inputs[group[0]].maxima_I, weights)
         scales |= dict.fromkeys(group, scale_I)
     return scales
 
@@ -148,8 +157,8 @@ def iter_quantized_outputs(
         maxima_I: (I,) calibrated feature maxima.
         scale_I: (I,) SmoothQuant scales.
     """
-    rounded_OI = round_trip_rows(w_OI)
-    rounded_SI = round_trip_rows(x_SI)
+    rounded_OI = fake_quantize_rows(w_OI)
+    rounded_SI = fake_quantize_rows(x_SI)
     w8a8_SO = rounded_SI @ rounded_OI.T
     for name in schemes:
         if name == "w8":
@@ -164,13 +173,13 @@ def iter_quantized_outputs(
             outliers_OI = w_OI if name == "llm-int8" else rounded_OI
             yield name, _llm_int8_matmul(x_SI, call_maxima_I, rounded_OI, outliers_OI)
         elif name == "smoothquant":
-            yield name, SmoothedTokens(round_trip_rows(w_OI * scale_I), scale_I).output(x_SI)
+            yield name, FakeSmoothedLinear(fake_quantize_rows(w_OI * scale_I), scale_I).output(x_SI)
         else:
             yield name, SCHEMES[name].prepare(w_OI, maxima_I).output(x_SI)
 
 
 def _has_outliers(maxima_I: Tensor) -> bool:
-    return bool((maxima_I >= THRESHOLD).any())
+    return bool((maxima_I >= OUTLIER_THRESHOLD).any())
 
 
 def _llm_int8_matmul(
@@ -178,7 +187,7 @@ def _llm_int8_matmul(
 ) -> Tensor:
     """Compute the LLM.int8() matmul, appending a row of maxima so that no outlier is missed."""
     rows = torch.cat((x_SI, call_maxima_I[None]))
-    return MixedTokens(rounded_OI, w_OI, THRESHOLD).output(rows)[:-1]
+    return FakeLlmInt8Linear(rounded_OI, w_OI, OUTLIER_THRESHOLD).output(rows)[:-1]
 
 
 class QuantizingHandler:
@@ -201,7 +210,7 @@ class QuantizingHandler:
         self._scheme, self._inputs, self._scales = scheme, inputs, scales
         self._kept = frozenset(kept)
 
-    def __call__(self, product: Product) -> Tensor:
+    def __call__(self, product: MatmulCall) -> Tensor:
         """Return the layer's quantized output."""
         name = product.linear.name
         if name in self._kept or not len(product.rows):  # an expert may receive no tokens
@@ -215,7 +224,7 @@ class QuantizingHandler:
 
     def _get_scheme(self, name: str) -> Scheme:
         if self._scheme == "smoothquant":
-            return Smoothquant(self._scales[name])
+            return SmoothQuant(self._scales[name])
         return SCHEMES[self._scheme]
 
 
@@ -235,14 +244,18 @@ def integer_matmul(scheme: str, x_TI: Tensor, w_OI: Tensor, scale_I: Tensor) -> 
         return _w8a8_matmul(x_TI / scale_I, w_OI * scale_I)
     if scheme == "w8a8":
         return _w8a8_matmul(x_TI, w_OI)
-    outliers_K = outlier_features(x_TI)
+    outliers_K = find_outlier_features(x_TI)
     if not len(outliers_K):
         return _w8a8_matmul(x_TI, w_OI)
     y_TO = _w8a8_matmul(x_TI.index_fill(1, outliers_K, 0.0), w_OI)
-    return y_TO.addmm_(half(x_TI[:, outliers_K]), half(w_OI[:, outliers_K]).T)
+    return y_TO.addmm_(
+        round_to_float16(x_TI[:, outliers_K]), round_to_float16(w_OI[:, outliers_K]).T
+    )
 
 
 def _w8a8_matmul(x_TI: Tensor, w_OI: Tensor) -> Tensor:
-    weight = quantise_rows(w_OI)
-    codes_TI, scale_T1 = quantise_tokens(x_TI)
-    return rescaled(int_product(codes_TI, weight.codes), scale_T1, weight.scale.flatten(), None)
+    weight = quantize_rows(w_OI)
+    codes_TI, scale_T1 = quantize_per_token(x_TI)
+    return dequantize_accumulators(
+        int8_matmul(codes_TI, weight.codes), scale_T1, weight.scale.flatten(), None
+    )

@@ -17,18 +17,23 @@ from torch.nn import functional as F
 
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import WorkFailed
-from mlscale.core.transformers_models import NO_LIMIT
-from mlscale.quant.analysis.damage import SensitivityEstimator, compare, judge, parts_of
+from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.quant.analysis.forward import make_forward, make_lazy_logits_forward
-from mlscale.quant.analysis.inputs import InputStatisticsPass, Residual
-from mlscale.quant.analysis.intercept import intercepted
+from mlscale.quant.analysis.inputs import InputStatisticsPass, ResidualMonitor
+from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.output_error import (
+    SensitivityEstimator,
+    make_error_accumulator,
+    make_output_comparison,
+    select_gradient_inputs,
+)
 from mlscale.quant.analysis.outputs import (
     OutputSqnrPass,
     QuantizingHandler,
     compute_smoothing_scales,
 )
-from mlscale.quant.analysis.wiring import find_wiring
-from mlscale.quant.calibration.examples import shortened
+from mlscale.quant.analysis.wiring import trace_connectivity
+from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.linears import find_linears
 
 if TYPE_CHECKING:
@@ -37,20 +42,20 @@ if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.damage import OutputComparison
-    from mlscale.quant.analysis.forward import Output, OutputKind
-    from mlscale.quant.analysis.intercept import MatmulHandler, Product
+    from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
+    from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
+    from mlscale.quant.analysis.output_error import OutputComparison
     from mlscale.quant.analysis.rows import ActivationHeatmap
-    from mlscale.quant.calibration.examples import Batch, Examples, Inputs
+    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData, ModelInputs
 
 
 TRACE_SEQ_LEN = 16
 """Number of tokens used to trace a model's layer connectivity."""
-JUDGED = "w8a8"
+PRIMARY_SCHEME = "w8a8"
 """Scheme used for sensitivity prediction, `--sweep` and `--target-kl`."""
 
 
-class Steps:
+class ProgressCounter:
     """Counts completed steps and reports progress to a run's reporter.
 
     Attributes:
@@ -67,7 +72,7 @@ class Steps:
 
 
 @dataclass(frozen=True, slots=True)
-class Calibration:
+class CalibrationStats:
     """Statistics collected by the first analysis pass.
 
     Args:
@@ -77,7 +82,7 @@ class Calibration:
     """
 
     inputs: InputStatisticsPass
-    residual: Residual
+    residual: ResidualMonitor
     scales: dict[str, Tensor]
 
 
@@ -107,24 +112,24 @@ class Prober:
     def __init__(
         self,
         model: nn.Module,
-        examples: Examples,
+        examples: CalibrationData,
         *,
         batch_tokens: int = 1024,
-        tell: Callable[[str], None] = lambda work: None,
-        forward: Callable[[Inputs], Output] | None = None,
+        on_progress: Callable[[str], None] = lambda work: None,
+        forward: Callable[[ModelInputs], ForwardOutput] | None = None,
     ) -> None:
         self.model, self.examples, self._batch_tokens = model, examples, batch_tokens
-        self._on_progress = tell
+        self._on_progress = on_progress
         self.coverage = find_linears(model)
         self.linears = {linear.name: linear for linear in self.coverage.linears}
         self.forward = forward or make_forward(model)
-        trace_inputs = shortened(examples.inputs[0], TRACE_SEQ_LEN)
+        trace_inputs = to_truncated_batch(examples.inputs[0], TRACE_SEQ_LEN)
         self.kind: OutputKind = "words"
 
         def run_trace() -> None:
             self.kind = self.forward(trace_inputs).kind
 
-        self.wiring = find_wiring(model, self.coverage.linears, run_trace)
+        self.wiring = trace_connectivity(model, self.coverage.linears, run_trace)
         self.lean_forward = self.forward
         if self.kind == "words":
             self.lean_forward = make_lazy_logits_forward(model, self.forward, trace_inputs)
@@ -133,7 +138,7 @@ class Prober:
         """Return the number of batches in one pass over the calibration data."""
         return sum(1 for _ in self.examples.batches(self._batch_tokens))
 
-    def calibrate(self) -> Calibration:
+    def calibrate(self) -> CalibrationStats:
         """Run the first pass and return the input statistics of every layer.
 
         Raises:
@@ -141,41 +146,41 @@ class Prober:
         """
         features_in = {name: linear.weight.shape[1] for name, linear in self.linears.items()}
         inputs = InputStatisticsPass(self.wiring, features_in)
-        residual = Residual(self.model, self.wiring.blocks)
+        residual = ResidualMonitor(self.model, self.wiring.blocks)
         for batch in self._batches():
             inputs.begin()
-            with residual.watching(batch.numbers):
+            with residual.record(batch.numbers):
                 self._run(batch, inputs)
             self._on_progress("input statistics")
         _check_finite(inputs)
         scales = compute_smoothing_scales(self.linears, self.wiring, inputs.by_name)
-        return Calibration(inputs, residual, scales)
+        return CalibrationStats(inputs, residual, scales)
 
     def measure(
-        self, calibration: Calibration, *, schemes: Sequence[str], whole: Sequence[str]
+        self, calibration: CalibrationStats, *, schemes: Sequence[str], end_to_end: Sequence[str]
     ) -> tuple[OutputSqnrPass, dict[str, OutputComparison]]:
         """Run the second pass and return the per-layer SQNR and the end-to-end error.
 
         Args:
             calibration: Statistics from the first pass.
             schemes: Schemes to evaluate on each layer separately.
-            whole: Schemes to evaluate with all layers quantized.
+            end_to_end: Schemes to evaluate with all layers quantized.
         """
         outputs = OutputSqnrPass(calibration.inputs.by_name, calibration.scales, schemes)
-        comparisons = {name: compare(self.kind) for name in whole}
+        comparisons = {name: make_output_comparison(self.kind) for name in end_to_end}
         for batch in self._batches():
             self._measure_batch(batch, calibration, outputs, comparisons)
         return outputs, comparisons
 
     def _measure_batch(
         self,
-        batch: Batch,
-        calibration: Calibration,
+        batch: CalibrationBatch,
+        calibration: CalibrationStats,
         outputs: OutputSqnrPass,
         comparisons: Mapping[str, OutputComparison],
     ) -> None:
         """Measure one batch. Its outputs are freed on return, before the next batch runs."""
-        with torch.inference_mode(), intercepted(self.model, self.coverage.linears, outputs):
+        with torch.inference_mode(), intercept_matmuls(self.model, self.coverage.linears, outputs):
             reference = self.forward(batch.inputs)
         return_freed_memory()
         self._on_progress("per-layer error")
@@ -184,29 +189,29 @@ class Prober:
             return_freed_memory()
             self._on_progress(f"end-to-end error: {name}")
 
-    def damage(
+    def quantization_error(
         self,
-        calibration: Calibration,
+        calibration: CalibrationStats,
         *,
-        scheme: str = JUDGED,
+        scheme: str = PRIMARY_SCHEME,
         kept: Collection[str] = (),
     ) -> float:
         """Measure the end-to-end error with every layer quantized except those in `kept`."""
-        accumulator = judge(self.kind)
+        accumulator = make_error_accumulator(self.kind)
         for batch in self._batches():
             reference = self._run(batch, None)
             accumulator.add(
                 batch, reference, self._run(batch, self.swap(calibration, scheme, kept))
             )
-        return accumulator.damage
+        return accumulator.quantization_error
 
-    def predict(self, *, scheme: str = JUDGED, seed: int = 0) -> dict[str, float]:
+    def predict(self, *, scheme: str = PRIMARY_SCHEME, seed: int = 0) -> dict[str, float]:
         """Predict each layer's sensitivity: the end-to-end error if only it is quantized."""
         return_freed_memory()
         sensitivity = SensitivityEstimator(
             self.model, self.coverage.linears, self.forward, scheme=scheme, seed=seed
         )
-        for inputs in parts_of(self.examples):
+        for inputs in select_gradient_inputs(self.examples):
             sensitivity.add(inputs)
             self._on_progress("gradients")
         return sensitivity.compute_scores()
@@ -214,22 +219,22 @@ class Prober:
     def record_heatmaps(self, names: Collection[str]) -> dict[str, ActivationHeatmap]:
         """Return heatmaps of the given layers' input magnitudes on the first example."""
         recorder = HeatmapRecorder(names)
-        with torch.inference_mode(), intercepted(self.model, self.coverage.linears, recorder):
-            self.lean_forward(shortened(self.examples.inputs[0], NO_LIMIT))
+        with torch.inference_mode(), intercept_matmuls(self.model, self.coverage.linears, recorder):
+            self.lean_forward(to_truncated_batch(self.examples.inputs[0], UNLIMITED_CONTEXT_LENGTH))
         return recorder.by_name
 
-    def _batches(self) -> Sequence[Batch]:
+    def _batches(self) -> Sequence[CalibrationBatch]:
         return list(self.examples.batches(self._batch_tokens))
 
-    def _run(self, batch: Batch, handler: MatmulHandler | None) -> Output:
+    def _run(self, batch: CalibrationBatch, handler: MatmulHandler | None) -> ForwardOutput:
         with torch.inference_mode():
             if handler is None:
                 return self.lean_forward(batch.inputs)
-            with intercepted(self.model, self.coverage.linears, handler):
+            with intercept_matmuls(self.model, self.coverage.linears, handler):
                 return self.lean_forward(batch.inputs)
 
     def swap(
-        self, calibration: Calibration, scheme: str, kept: Collection[str] = ()
+        self, calibration: CalibrationStats, scheme: str, kept: Collection[str] = ()
     ) -> QuantizingHandler:
         """Create a matmul handler that quantizes every layer except those in `kept`."""
         return QuantizingHandler(scheme, calibration.inputs.by_name, calibration.scales, kept)
@@ -260,7 +265,7 @@ class HeatmapRecorder:
         self._names = frozenset(names)
         self.by_name: dict[str, ActivationHeatmap] = {}
 
-    def __call__(self, product: Product) -> Tensor:
+    def __call__(self, product: MatmulCall) -> Tensor:
         """Record the input heatmap if needed and return the unquantized output."""
         name = product.linear.name
         if name in self._names and name not in self.by_name and len(product.rows):

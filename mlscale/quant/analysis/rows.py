@@ -61,7 +61,8 @@ class PerplexityChange(TypedDict):
 class OutputMetrics(TypedDict):
     """End-to-end error of a quantized model. Metrics that do not apply to the output are None.
 
-    `damage` is the scalar quantization error: KL divergence for logits, mean squared error for
+    `damage` is the scalar quantization error: KL divergence for logits, mean squared
+    error for
     scores, and relative squared error for hidden states.
     """
 
@@ -180,7 +181,8 @@ class AdditivityTable(TypedDict):
 class AdviceTable(TypedDict):
     """The `advice` table: the layers to keep in 16-bit precision and the settings of each tool.
 
-    `damage`, `is_below` and `num_measured` describe the search for `--target-kl`, if there was one.
+    `damage`, `is_below` and `num_measured` describe the search for `--target-kl`, if
+    there was one.
     """
 
     target: float | None

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.comparison import spearman
-from mlscale.quant.analysis.damage import judge
-from mlscale.quant.analysis.intercept import intercepted
-from mlscale.quant.analysis.layers import returning
-from mlscale.quant.analysis.prober import JUDGED
+from mlscale.quant.analysis.block_replay import replay_outputs
+from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.output_error import make_error_accumulator
+from mlscale.quant.analysis.prober import PRIMARY_SCHEME
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -23,18 +23,18 @@ if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.damage import Judge
-    from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.intercept import MatmulHandler
-    from mlscale.quant.analysis.prober import Calibration, Prober
+    from mlscale.quant.analysis.output_error import ErrorAccumulator
+    from mlscale.quant.analysis.prober import CalibrationStats, Prober
     from mlscale.quant.analysis.rows import AdditivityTable, LayerRow
-    from mlscale.quant.calibration.examples import Batch, Inputs
+    from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
     from mlscale.quant.linears import Linear
 
 
 def run_sensitivity_sweep(
     prober: Prober,
-    calibration: Calibration,
+    calibration: CalibrationStats,
     rows: Sequence[LayerRow],
     run: Run,
     num_sequences: int,
@@ -51,16 +51,16 @@ def run_sensitivity_sweep(
     done = {record["linear"]: record["damage"] for record in run.records if "linear" in record}
     subset, _ = prober.examples.split(num_sequences)
     runners = [
-        Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
+        SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
         for batch in subset.batches(subset.num_positions)
     ]
-    handler = prober.swap(calibration, JUDGED)
+    handler = prober.swap(calibration, PRIMARY_SCHEME)
 
     def measure_error(linears: Sequence[Linear]) -> float:
-        accumulator = judge(prober.kind)
+        accumulator = make_error_accumulator(prober.kind)
         for runner in runners:
             runner.accumulate_error(accumulator, linears, handler)
-        return accumulator.damage
+        return accumulator.quantization_error
 
     # Quantize each layer on its own, then all layers together.
     for number, row in enumerate(rows, start=1):
@@ -83,7 +83,7 @@ def run_sensitivity_sweep(
     }
 
 
-class Sweep:
+class SweepRunner:
     """Runs one batch repeatedly, with different layers quantized.
 
     Args:
@@ -101,8 +101,8 @@ class Sweep:
         self,
         model: nn.Module,
         blocks: Sequence[str],
-        forward: Callable[[Inputs], Output],
-        batch: Batch,
+        forward: Callable[[ModelInputs], ForwardOutput],
+        batch: CalibrationBatch,
     ) -> None:
         self._model, self._forward, self._batch = model, forward, batch
         self._blocks = list(blocks)
@@ -112,7 +112,7 @@ class Sweep:
         self.replays_blocks = self._verify_replay()
 
     def accumulate_error(
-        self, accumulator: Judge, linears: Sequence[Linear], handler: MatmulHandler
+        self, accumulator: ErrorAccumulator, linears: Sequence[Linear], handler: MatmulHandler
     ) -> None:
         """Run the batch with `linears` routed through `handler` and accumulate the error."""
         block_indices = [self._find_block_index(linear.name) for linear in linears]
@@ -120,12 +120,12 @@ class Sweep:
         with (
             torch.inference_mode(),
             self._skip_blocks(num_skipped),
-            intercepted(self._model, linears, handler),
+            intercept_matmuls(self._model, linears, handler),
         ):
             quantized = self._forward(self._batch.inputs)
         accumulator.add(self._batch, self.reference_output, quantized)
 
-    def _run_and_cache(self) -> Output:
+    def _run_and_cache(self) -> ForwardOutput:
         def store_output(module: nn.Module, inputs: Any, output: Any) -> None:
             self._block_outputs.append(output)
             order.append(module)
@@ -159,4 +159,4 @@ class Sweep:
     def _skip_blocks(self, num_blocks: int) -> AbstractContextManager[None]:
         """Replay the cached outputs of the first `num_blocks` blocks instead of running them."""
         cached = zip(self._modules[:num_blocks], self._block_outputs[:num_blocks], strict=True)
-        return returning(dict(cached))
+        return replay_outputs(dict(cached))

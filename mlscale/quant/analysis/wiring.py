@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from mlscale.quant.analysis.intercept import Product, intercepted
+from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
 from mlscale.quant.fused import Group, find_fused_groups
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class LayerConnectivity:
         return list(groups.values())
 
 
-def find_wiring(
+def trace_connectivity(
     model: nn.Module,
     linears: Sequence[Linear],
     run: Callable[[], Any],
@@ -92,7 +92,7 @@ def find_wiring(
             norm_outputs.append((names[module], output))
             written[_identify(output)] = names[module]
 
-    def handler(product: Product) -> Tensor:
+    def handler(product: MatmulCall) -> Tensor:
         x, name = product.x, product.linear.name
         calls[name] += 1
         order[name] = None
@@ -108,7 +108,7 @@ def find_wiring(
     names = {module: name for name, module in norms.items()}
     handles = [module.register_forward_hook(record_norm_output) for module in norms.values()]
     try:
-        with torch.inference_mode(), intercepted(model, linears, handler):
+        with torch.inference_mode(), intercept_matmuls(model, linears, handler):
             run()
     finally:
         for handle in handles:

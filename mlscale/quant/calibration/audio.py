@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.source import Source, hash_arrays
-from mlscale.core.errors import UserError, one_line
-from mlscale.quant.calibration.examples import Examples
+from mlscale.core.data.source import DataSource, hash_arrays
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.calibration.images import (
     describe_too_few_examples,
     find_media_files,
@@ -45,7 +45,7 @@ SYNTHETIC_AUDIO_NOTE = (
 
 def load_calibration_audio(
     directory: Path | None, checkpoint: Checkpoint, num_examples: int, *, seed: int = 0
-) -> Examples:
+) -> CalibrationData:
     """Load and preprocess calibration audio.
 
     Args:
@@ -83,7 +83,7 @@ def load_calibration_audio(
         )
         main = "input_features" if "input_features" in features else "input_values"
         inputs.append({main: features[main][0].float()})
-    source = Source(
+    source = DataSource(
         name=name,
         origin=origin,
         version="",
@@ -91,7 +91,7 @@ def load_calibration_audio(
         sha256=hash_arrays(waveforms),
         hashed="type, shape and bytes of the sounds",
     )
-    return Examples(inputs=tuple(inputs), source=source, kind=kind, notes=tuple(notes))
+    return CalibrationData(inputs=tuple(inputs), source=source, kind=kind, notes=tuple(notes))
 
 
 def _find_wav_files(directory: Path) -> list[Path]:
@@ -123,7 +123,7 @@ def read_wav(path: Path, rate: int) -> tuple[Waveform, int]:
             file_rate, samples = wavfile.read(path)
     except Exception as error:  # noqa: BLE001 - a malformed file can raise any exception
         raise UserError(
-            f"{path} cannot be read as WAV: {one_line(error)}", CONVERT_TO_WAV_HINT
+            f"{path} cannot be read as WAV: {summarize_error(error)}", CONVERT_TO_WAV_HINT
         ) from None
     waveform_S = _to_mono_float(np.asarray(samples))
     if not len(waveform_S) or not file_rate:

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from mlscale.core.data.source import Source
+from mlscale.core.data.source import DataSource
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-Inputs = Mapping[str, Tensor]
+ModelInputs = Mapping[str, Tensor]
 """Keyword arguments of a model's forward pass."""
 INPUT_IDS_KEY, DECODER_INPUT_IDS_KEY = "input_ids", "decoder_input_ids"
 """Argument names of the input token IDs and the decoder's token IDs."""
@@ -40,7 +40,7 @@ AUDIO_SAMPLES_PER_TOKEN = 320
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Examples:
+class CalibrationData:
     """Calibration examples with their targets and provenance.
 
     Args:
@@ -52,9 +52,9 @@ class Examples:
         notes: Messages for the user about truncation and assumptions.
     """
 
-    inputs: tuple[Inputs, ...]
+    inputs: tuple[ModelInputs, ...]
     targets: tuple[Tensor, ...] = ()
-    source: Source
+    source: DataSource
     kind: str
     notes: tuple[str, ...] = ()
 
@@ -73,7 +73,7 @@ class Examples:
         """Total number of tokens, or token equivalents, in all examples."""
         return sum(map(estimate_num_tokens, self.inputs))
 
-    def batches(self, max_positions: int) -> Iterator[Batch]:
+    def batches(self, max_positions: int) -> Iterator[CalibrationBatch]:
         """Yield batches of equally shaped examples with at most `max_positions` positions."""
         order = sorted(range(len(self.inputs)), key=self._get_shape)
         for _, group in itertools.groupby(order, key=self._get_shape):
@@ -82,23 +82,23 @@ class Examples:
             for start in range(0, len(indices), size):
                 yield self._collate(indices[start : start + size])
 
-    def split(self, num_first: int) -> tuple[Examples, Examples]:
+    def split(self, num_first: int) -> tuple[CalibrationData, CalibrationData]:
         """Split the data into the first `num_first` examples and the rest."""
         return self._select(slice(num_first)), self._select(slice(num_first, None))
 
-    def select_single_batches(self, max_seq_len: int, token_budget: int) -> list[Inputs]:
+    def select_single_batches(self, max_seq_len: int, token_budget: int) -> list[ModelInputs]:
         """Return truncated single-example batches (1, ...) until they reach `token_budget`."""
-        parts: list[Inputs] = []
+        parts: list[ModelInputs] = []
         for example in self.inputs:
             if sum(map(estimate_num_tokens, parts)) >= token_budget:
                 break
-            parts.append(shortened(example, max_seq_len))
+            parts.append(to_truncated_batch(example, max_seq_len))
         return parts
 
     def _get_shape(self, index: int) -> tuple[int, ...]:
         return tuple(size for tensor in self.inputs[index].values() for size in tensor.shape)
 
-    def _collate(self, indices: list[int]) -> Batch:
+    def _collate(self, indices: list[int]) -> CalibrationBatch:
         inputs = {
             name: torch.stack([self.inputs[index][name] for index in indices])
             for name in self.inputs[indices[0]]
@@ -106,14 +106,14 @@ class Examples:
         targets_BN = None
         if self.targets:
             targets_BN = torch.stack([self.targets[index] for index in indices])
-        return Batch(tuple(indices), inputs, targets_BN)
+        return CalibrationBatch(tuple(indices), inputs, targets_BN)
 
-    def _select(self, part: slice) -> Examples:
+    def _select(self, part: slice) -> CalibrationData:
         return replace(self, inputs=self.inputs[part], targets=self.targets[part])
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class CalibrationBatch:
     """A batch of calibration examples that have the same shape.
 
     Args:
@@ -123,11 +123,11 @@ class Batch:
     """
 
     numbers: tuple[int, ...]
-    inputs: Inputs
+    inputs: ModelInputs
     targets_BN: Tensor | None = None
 
 
-def estimate_num_tokens(inputs: Inputs) -> int:
+def estimate_num_tokens(inputs: ModelInputs) -> int:
     """Estimate the compute cost of model inputs as an equivalent number of tokens."""
     return sum(
         max(1, tensor.numel() // VALUES_PER_TOKEN.get(name, AUDIO_SAMPLES_PER_TOKEN))
@@ -136,7 +136,7 @@ def estimate_num_tokens(inputs: Inputs) -> int:
     )
 
 
-def shortened(inputs: Inputs, max_seq_len: int) -> Inputs:
+def to_truncated_batch(inputs: ModelInputs, max_seq_len: int) -> ModelInputs:
     """Convert an example to a batch of one (1, ...), truncating tokens to `max_seq_len`."""
     return {
         name: tensor[None, :max_seq_len]

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.image_folder import SUFFIXES
-from mlscale.core.data.source import Source, hash_arrays
-from mlscale.core.errors import UserError, one_line
-from mlscale.core.report.numbers import counted
+from mlscale.core.data.image_folder import IMAGE_SUFFIXES
+from mlscale.core.data.source import DataSource, hash_arrays
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.report.numbers import format_count
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.loading.words import printable
+from mlscale.quant.calibration.examples import CalibrationData
+from mlscale.quant.loading.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -32,7 +32,7 @@ MAX_IMAGE_PIXELS = 50_000_000
 
 def load_calibration_images(
     directory: Path | None, checkpoint: Checkpoint, num_examples: int
-) -> Examples:
+) -> CalibrationData:
     """Load and preprocess calibration images.
 
     Args:
@@ -48,7 +48,7 @@ def load_calibration_images(
         images, origin = crop_sample_photographs(num_examples), "scikit-learn and matplotlib"
         name, notes = "crops of three sample photographs", list[str]()
     else:
-        paths = find_media_files(directory, SUFFIXES, "images")
+        paths = find_media_files(directory, IMAGE_SUFFIXES, "images")
         images = [read_image(path) for path in paths[:num_examples]]
         origin, name = str(directory), f"images in {directory.name or directory}"
         notes = describe_too_few_examples(len(paths), num_examples, "image")
@@ -57,7 +57,7 @@ def load_calibration_images(
         with quiet_transformers():
             processed = processor(images=image, return_tensors="pt")
         inputs.append({"pixel_values": processed["pixel_values"][0]})
-    source = Source(
+    source = DataSource(
         name=name,
         origin=origin,
         version="",
@@ -65,7 +65,7 @@ def load_calibration_images(
         sha256=hash_arrays(images),
         hashed="type, shape and bytes of the images",
     )
-    return Examples(inputs=tuple(inputs), source=source, kind="images", notes=tuple(notes))
+    return CalibrationData(inputs=tuple(inputs), source=source, kind="images", notes=tuple(notes))
 
 
 def load_processor(checkpoint: Checkpoint, *, audio: bool = False) -> Any:
@@ -90,7 +90,7 @@ def load_processor(checkpoint: Checkpoint, *, audio: bool = False) -> Any:
                 checkpoint.folder, local_files_only=True, trust_remote_code=False
             )
     except Exception as error:  # noqa: BLE001 - a malformed file can raise any exception
-        reason = printable(one_line(error), 160)
+        reason = sanitize_for_display(summarize_error(error), 160)
         raise UserError(
             f"cannot load {checkpoint.folder / PREPROCESSOR_CONFIG_FILE}: {reason}", hint
         ) from None
@@ -123,7 +123,10 @@ def describe_too_few_examples(num_available: int, num_requested: int, noun: str)
     if num_available >= num_requested:
         return []
     return [
-        f"using {counted(num_available, noun)} instead of {num_requested}: no more are available"
+        (
+            f"using {format_count(num_available, noun)} instead of {num_requested}: no more are "
+            "available"
+        )
     ]
 
 
@@ -146,7 +149,7 @@ def read_image(path: Path) -> ImageArray:
                 )
             return np.asarray(ImageOps.exif_transpose(opened).convert("RGB"))
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
-        raise UserError(f"{path} cannot be read as an image: {one_line(error)}") from None
+        raise UserError(f"{path} cannot be read as an image: {summarize_error(error)}") from None
 
 
 def crop_sample_photographs(num_crops: int) -> list[ImageArray]:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.quant.calibration.answers import gives_answers, with_answers
 from mlscale.quant.calibration.audio import load_calibration_audio
+from mlscale.quant.calibration.decoder_targets import add_generated_targets, is_encoder_decoder
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
 from mlscale.quant.calibration.images import load_calibration_images
-from mlscale.quant.calibration.pairs import pairs_of
-from mlscale.quant.calibration.sequences import sequences_of
+from mlscale.quant.calibration.pairs import load_text_pairs
+from mlscale.quant.calibration.sequences import load_text_calibration_data
 
 if TYPE_CHECKING:
     from mlscale.core.reporter import Reporter
-    from mlscale.quant.calibration.examples import Examples
+    from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.probe.config import ProbeConfig
     from mlscale.quant.quantize.config import QuantizeConfig
@@ -28,9 +28,9 @@ MODALITY_BY_INPUT_NAME = {
 """Config field that supplies the calibration data, by the model's `main_input_name`."""
 
 
-def examples_of(
+def load_calibration_data(
     config: ProbeConfig | QuantizeConfig, checkpoint: Checkpoint, reporter: Reporter | None = None
-) -> Examples:
+) -> CalibrationData:
     """Load the calibration inputs and targets for a checkpoint's model.
 
     Encoder-decoder models use the targets in a `--text` table if there are any, and generate their
@@ -48,7 +48,7 @@ def examples_of(
                 f"--{option} does not apply to {type(model).__name__}, which takes {modality}",
                 f"use --{modality} instead, or omit --{option} to use the default calibration data",
             )
-    needs_targets = gives_answers(model)
+    needs_targets = is_encoder_decoder(model)
     if modality == "images":
         examples = load_calibration_images(config.images, checkpoint, config.sequences)
     elif modality == "audio":
@@ -56,9 +56,9 @@ def examples_of(
             config.audio, checkpoint, config.sequences, seed=config.seed
         )
     elif needs_targets and (
-        pairs := pairs_of(config.text, checkpoint, config.length, config.sequences)
+        pairs := load_text_pairs(config.text, checkpoint, config.length, config.sequences)
     ):
         return pairs
     else:
-        examples = sequences_of(config, checkpoint, reporter)
-    return with_answers(examples, model) if needs_targets else examples
+        examples = load_text_calibration_data(config, checkpoint, reporter)
+    return add_generated_targets(examples, model) if needs_targets else examples

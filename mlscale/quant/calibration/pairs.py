@@ -10,23 +10,34 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.core.data.source import Source, hash_texts
+from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.tables import open_table
-from mlscale.quant.calibration.answers import attach_decoder_targets
-from mlscale.quant.calibration.examples import Examples
+from mlscale.quant.calibration.decoder_targets import attach_decoder_targets
+from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.calibration.images import describe_too_few_examples
-from mlscale.quant.calibration.sequences import of_ids
-from mlscale.quant.calibration.text import TEXTS, is_table_file
+from mlscale.quant.calibration.sequences import ids_to_inputs
+from mlscale.quant.calibration.text import TEXT_COLUMN_NAMES, is_table_file
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
 
-SOURCE_COLUMN_NAMES = (*TEXTS, "source", "input", "question", "prompt", "src")
-ANSWERED = ("target", "answer", "output", "summary", "highlights", "translation", "response", "tgt")
+SOURCE_COLUMN_NAMES = (*TEXT_COLUMN_NAMES, "source", "input", "question", "prompt", "src")
+TARGET_COLUMN_NAMES = (
+    "target",
+    "answer",
+    "output",
+    "summary",
+    "highlights",
+    "translation",
+    "response",
+    "tgt",
+)
 """Recognized names of the target column, in order of preference."""
 
 
-def pairs_of(text: str, checkpoint: Checkpoint, length: int, num_examples: int) -> Examples | None:
+def load_text_pairs(
+    text: str, checkpoint: Checkpoint, length: int, num_examples: int
+) -> CalibrationData | None:
     """Load source and target pairs, or return None if `text` is not a table with both columns.
 
     Args:
@@ -41,8 +52,8 @@ def pairs_of(text: str, checkpoint: Checkpoint, length: int, num_examples: int) 
     path, tokenizer = Path(text), checkpoint.tokenizer
     if tokenizer is None or not text or not is_table_file(path) or not path.is_file():
         return None
-    with open_table(path, known=(*SOURCE_COLUMN_NAMES, *ANSWERED)) as table:
-        places = table.places({"text": SOURCE_COLUMN_NAMES, "answer": ANSWERED})
+    with open_table(path, known=(*SOURCE_COLUMN_NAMES, *TARGET_COLUMN_NAMES)) as table:
+        places = table.find_columns({"text": SOURCE_COLUMN_NAMES, "answer": TARGET_COLUMN_NAMES})
         if len(places) < 2:
             return None
         rows = (row for _, row in table.rows())
@@ -59,7 +70,7 @@ def pairs_of(text: str, checkpoint: Checkpoint, length: int, num_examples: int) 
         ]
         for side in zip(*selected, strict=True)
     )
-    source = Source(
+    source = DataSource(
         name=path.name,
         origin=str(path),
         version="",
@@ -68,5 +79,7 @@ def pairs_of(text: str, checkpoint: Checkpoint, length: int, num_examples: int) 
         hashed="the texts, line by line",
     )
     notes += describe_too_few_examples(len(pairs), num_examples, "pair")
-    examples = Examples(inputs=of_ids(texts), source=source, kind="text", notes=tuple(notes))
+    examples = CalibrationData(
+        inputs=ids_to_inputs(texts), source=source, kind="text", notes=tuple(notes)
+    )
     return attach_decoder_targets(examples, targets, checkpoint.model)

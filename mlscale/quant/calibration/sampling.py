@@ -13,10 +13,10 @@ from typing import Any
 import torch
 from transformers import GenerationConfig
 
-from mlscale.core.data.source import Source, hash_arrays
-from mlscale.core.reporter import Reporter, Silent
+from mlscale.core.data.source import DataSource, hash_arrays
+from mlscale.core.reporter import Reporter, SilentReporter
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.calibration.examples import INPUT_IDS_KEY, Examples
+from mlscale.quant.calibration.examples import INPUT_IDS_KEY, CalibrationData
 
 CAUSAL_LM_SUFFIXES = ("ForCausalLM", "LMHeadModel")
 SAMPLING_BATCH_SIZE = 32
@@ -33,7 +33,7 @@ def is_causal_lm(model: Any) -> bool:
 
 def sample_sequences(
     model: Any, num_sequences: int, length: int, *, seed: int, reporter: Reporter | None = None
-) -> Examples | None:
+) -> CalibrationData | None:
     """Sample sequences at temperature 1; None if generation fails, e.g. on non-finite logits."""
     vocab_size = model.get_input_embeddings().num_embeddings
     bos_id = getattr(model.config, "bos_token_id", None)
@@ -47,7 +47,7 @@ def sample_sequences(
                 first_B1.fill_(bos_id)
             ids_BN = torch.cat(
                 [
-                    _generate(model, ids, length, reporter or Silent())
+                    _generate(model, ids, length, reporter or SilentReporter())
                     for ids in torch.split(first_B1, SAMPLING_BATCH_SIZE)
                 ]
             )
@@ -55,7 +55,7 @@ def sample_sequences(
         return None
     finally:
         model.generation_config = original
-    source = Source(
+    source = DataSource(
         name="sampled tokens",
         origin=f"the model's own predictions at temperature 1, seed {seed}",
         version="",
@@ -64,7 +64,9 @@ def sample_sequences(
         hashed="type, shape and bytes of the array",
     )
     inputs = tuple({INPUT_IDS_KEY: ids_N} for ids_N in ids_BN)
-    return Examples(inputs=inputs, source=source, kind="sampled", notes=(SAMPLED_TOKENS_NOTE,))
+    return CalibrationData(
+        inputs=inputs, source=source, kind="sampled", notes=(SAMPLED_TOKENS_NOTE,)
+    )
 
 
 def _generate(model: Any, first_B1: torch.Tensor, length: int, reporter: Reporter) -> torch.Tensor:

@@ -15,19 +15,19 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from mlscale.core.data.source import Source, hash_arrays
+from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.errors import UserError
-from mlscale.core.report.numbers import counted
-from mlscale.core.transformers_models import NO_LIMIT, most_positions
-from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY, Examples
+from mlscale.core.report.numbers import format_count
+from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, infer_context_length
+from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY, CalibrationData
 from mlscale.quant.calibration.sampling import is_causal_lm, sample_sequences
 from mlscale.quant.calibration.text import (
     describe_text_option,
-    first_ids,
     get_special_token_ids,
     read_calibration_text,
+    tokenize_prefix,
 )
-from mlscale.quant.loading.checkpoint import vocabulary_size
+from mlscale.quant.loading.checkpoint import get_vocab_size
 from mlscale.quant.loading.tokenizers import read_special_ids
 
 if TYPE_CHECKING:
@@ -51,17 +51,17 @@ MASKED_LM_SUFFIXES = ("ForMaskedLM", "ForPreTraining")
 """Class name suffixes of masked language models."""
 
 
-def sequences_of(
+def load_text_calibration_data(
     config: ProbeConfig | QuantizeConfig, checkpoint: Checkpoint, reporter: Reporter | None = None
-) -> Examples:
+) -> CalibrationData:
     """Load the calibration sequences for a text model, masked if it is a masked language model.
 
     Raises:
         UserError: The calibration text is invalid.
     """
     tokenizer, settings = checkpoint.tokenizer, checkpoint.config or {}
-    tokenizer_limit = getattr(tokenizer, "model_max_length", NO_LIMIT)
-    max_length = int(min(most_positions(checkpoint.model, settings), tokenizer_limit))
+    tokenizer_limit = getattr(tokenizer, "model_max_length", UNLIMITED_CONTEXT_LENGTH)
+    max_length = int(min(infer_context_length(checkpoint.model, settings), tokenizer_limit))
     length = min(config.length, max_length)
     sequences = None
     if tokenizer is None and not config.text and is_causal_lm(checkpoint.model):
@@ -71,7 +71,7 @@ def sequences_of(
     sequences = sequences or load_sequences(
         config.text,
         tokenizer=tokenizer,
-        vocabulary=vocabulary_size(checkpoint),
+        vocabulary=get_vocab_size(checkpoint),
         length=length,
         num_sequences=config.sequences,
         pad_id=settings.get("pad_token_id"),
@@ -103,7 +103,7 @@ def load_sequences(
     num_sequences: int,
     pad_id: int | None = None,
     seed: int = 0,
-) -> Examples:
+) -> CalibrationData:
     """Load the token sequences that a `--text` value refers to.
 
     Args:
@@ -129,12 +129,12 @@ def load_sequences(
     return sequences
 
 
-def of_ids(ids: Iterable[Tensor]) -> tuple[dict[str, Tensor], ...]:
+def ids_to_inputs(ids: Iterable[Tensor]) -> tuple[dict[str, Tensor], ...]:
     """Wrap each token ID tensor (N,) in a dict of model arguments."""
     return tuple({INPUT_IDS_KEY: ids_N} for ids_N in ids)
 
 
-def mask_tokens(sequences: Examples, tokenizer: Any, *, seed: int = 0) -> Examples:
+def mask_tokens(sequences: CalibrationData, tokenizer: Any, *, seed: int = 0) -> CalibrationData:
     """Mask random positions for masked language modeling and set them as the targets.
 
     Args:
@@ -150,16 +150,16 @@ def mask_tokens(sequences: Examples, tokenizer: Any, *, seed: int = 0) -> Exampl
         is_masked_N &= ~torch.isin(ids_N, special)
         masked.append(ids_N.masked_fill(is_masked_N, tokenizer.mask_token_id))
         targets.append(ids_N.masked_fill(~is_masked_N, IGNORE_INDEX))
-    return replace(sequences, inputs=of_ids(masked), targets=tuple(targets))
+    return replace(sequences, inputs=ids_to_inputs(masked), targets=tuple(targets))
 
 
-def clear_targets(sequences: Examples, note: str) -> Examples:
+def clear_targets(sequences: CalibrationData, note: str) -> CalibrationData:
     """Mark every position as unpredicted, for a masked language model without masks."""
     targets = tuple(torch.full_like(ids_N, IGNORE_INDEX) for ids_N in sequences.ids)
     return replace(sequences, targets=targets, notes=(*sequences.notes, note))
 
 
-def _from_text(text: str, tokenizer: Any, length: int, num_sequences: int) -> Examples:
+def _from_text(text: str, tokenizer: Any, length: int, num_sequences: int) -> CalibrationData:
     characters, source, source_notes = read_calibration_text(text)
     prefix, suffix = get_special_token_ids(tokenizer)
     content_length = length - len(prefix) - len(suffix)
@@ -168,7 +168,7 @@ def _from_text(text: str, tokenizer: Any, length: int, num_sequences: int) -> Ex
             f"--seq-len {length} leaves no room for text after {len(prefix + suffix)} special "
             "tokens"
         )
-    ids = first_ids(characters, tokenizer, content_length * num_sequences)
+    ids = tokenize_prefix(characters, tokenizer, content_length * num_sequences)
     notes = [*source_notes]
     if len(ids) < MIN_SEQUENCE_TOKENS:
         raise UserError(
@@ -187,15 +187,17 @@ def _from_text(text: str, tokenizer: Any, length: int, num_sequences: int) -> Ex
         for start in range(0, len(ids) - content_length + 1, content_length)
     ]
     notes += _describe_shortfall(len(chunks), num_sequences)
-    return Examples(
-        inputs=of_ids(torch.tensor([*prefix, *chunk, *suffix]) for chunk in chunks[:num_sequences]),
+    return CalibrationData(
+        inputs=ids_to_inputs(
+            torch.tensor([*prefix, *chunk, *suffix]) for chunk in chunks[:num_sequences]
+        ),
         source=source,
         kind="text",
         notes=tuple(notes),
     )
 
 
-def _from_ids(path: Path, length: int, num_sequences: int, pad_id: int | None) -> Examples:
+def _from_ids(path: Path, length: int, num_sequences: int, pad_id: int | None) -> CalibrationData:
     rows, source = read_token_ids(path, length, pad_id)
     rows = [row_N for row_N in rows if len(row_N) >= min(MIN_SEQUENCE_TOKENS, length)]
     if not rows:
@@ -203,8 +205,8 @@ def _from_ids(path: Path, length: int, num_sequences: int, pad_id: int | None) -
             f"{path} has no sequence of {min(MIN_SEQUENCE_TOKENS, length)} tokens or more",
             "each row must be a sequence of token IDs, padded with negative values if necessary",
         )
-    return Examples(
-        inputs=of_ids(torch.from_numpy(row_N) for row_N in rows[:num_sequences]),
+    return CalibrationData(
+        inputs=ids_to_inputs(torch.from_numpy(row_N) for row_N in rows[:num_sequences]),
         source=source,
         kind="ids",
         notes=tuple(_describe_shortfall(len(rows), num_sequences)),
@@ -216,7 +218,8 @@ def _describe_shortfall(num_available: int, num_requested: int) -> list[str]:
         return []
     return [
         (
-            f"using {counted(num_available, 'sequence')} instead of {num_requested}: the text is "
+            f"using {format_count(num_available, 'sequence')} instead of {num_requested}: the "
+            "text is "
             "too short"
         )
     ]
@@ -224,7 +227,7 @@ def _describe_shortfall(num_available: int, num_requested: int) -> list[str]:
 
 def _sample_random_tokens(
     text: str, vocabulary: int | None, length: int, num_sequences: int, seed: int
-) -> Examples:
+) -> CalibrationData:
     if text:
         raise UserError(
             f"cannot tokenize {text}: the checkpoint has no tokenizer",
@@ -238,7 +241,7 @@ def _sample_random_tokens(
         )
     rng = torch.Generator().manual_seed(seed)
     ids_BN = torch.randint(vocabulary, (num_sequences, length), generator=rng)
-    source = Source(
+    source = DataSource(
         name="random tokens",
         origin=f"sampled uniformly from {vocabulary:,} token IDs, seed {seed}",
         version="",
@@ -250,10 +253,12 @@ def _sample_random_tokens(
         "WARNING: no tokenizer was found, so the model runs on RANDOM tokens and the layer "
         "ranking is unreliable; pass --tokenizer HUB_ID_OR_DIR or --text ids.npy"
     )
-    return Examples(inputs=of_ids(ids_BN), source=source, kind="random", notes=(note,))
+    return CalibrationData(
+        inputs=ids_to_inputs(ids_BN), source=source, kind="random", notes=(note,)
+    )
 
 
-def _check_ids(sequences: Examples, vocabulary: int | None) -> None:
+def _check_ids(sequences: CalibrationData, vocabulary: int | None) -> None:
     largest = max(int(ids_N.max()) for ids_N in sequences.ids)
     smallest = min(int(ids_N.min()) for ids_N in sequences.ids)
     if smallest < 0:
@@ -269,7 +274,9 @@ def _check_ids(sequences: Examples, vocabulary: int | None) -> None:
         )
 
 
-def read_token_ids(path: Path, length: int, pad_id: int | None) -> tuple[list[TokenArray], Source]:
+def read_token_ids(
+    path: Path, length: int, pad_id: int | None
+) -> tuple[list[TokenArray], DataSource]:
     """Read token sequences and their provenance from a `.npy` file.
 
     A 1-D array is split into sequences. Each row of a 2-D array is one sequence, stripped of
@@ -292,7 +299,7 @@ def read_token_ids(path: Path, length: int, pad_id: int | None) -> tuple[list[To
         rows = list(array[: len(array) // size * size].reshape(-1, size))
     else:
         rows = [_strip_padding(row_N, pad_id)[:length] for row_N in array]
-    source = Source(
+    source = DataSource(
         name=path.name,
         origin=str(path),
         version="",

@@ -10,11 +10,11 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.hub import load_split, parse_set
-from mlscale.core.data.source import Source
-from mlscale.core.data.tables import SUFFIXES, open_table
-from mlscale.core.data.text_files import PACKED
-from mlscale.core.data.text_files import read_text as read_text_file
+from mlscale.core.data.hub import load_hub_split, parse_dataset_spec
+from mlscale.core.data.source import DataSource
+from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
+from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
+from mlscale.core.data.text_files import read_text_file as read_text_file
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 TEXT_OPTION_HINT = "--text takes a file, hf:NAME or ids.npy"
-TEXTS = ("text", "content", "sentence", "document", "passage", "article", "body")
+TEXT_COLUMN_NAMES = ("text", "content", "sentence", "document", "passage", "article", "body")
 """Recognized names of the text column, in order of preference."""
 COLUMN_DETECTION_ROWS = 100
 """Number of rows inspected to find the text column if none has a recognized name."""
@@ -34,7 +34,7 @@ TOKENIZE_MARGIN_TOKENS = 16
 """Extra tokens to encode so that the last requested token is not from a truncated word."""
 
 
-def read_calibration_text(text: str) -> tuple[str, Source, tuple[str, ...]]:
+def read_calibration_text(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
     """Read the text that a `--text` value refers to, and return it with its source and notes.
 
     For a table, this is the content of its text column.
@@ -43,7 +43,7 @@ def read_calibration_text(text: str) -> tuple[str, Source, tuple[str, ...]]:
         UserError: The text is unreadable, binary or empty.
     """
     if not text:
-        return *prose(), ()
+        return *load_default_text(), ()
     if text.startswith("hf:"):
         return *_from_hub(text), ()
     path = Path(text)
@@ -76,20 +76,22 @@ def _read_file(path: Path) -> tuple[str, tuple[str, ...]]:
 
 def is_table_file(path: Path) -> bool:
     """Return whether a file's extension indicates a table. Any other file is plain text."""
-    suffixes = [suffix.lower() for suffix in path.suffixes if suffix.lower() not in PACKED]
-    return bool(suffixes) and suffixes[-1] in SUFFIXES - {".txt"}
+    suffixes = [
+        suffix.lower() for suffix in path.suffixes if suffix.lower() not in COMPRESSED_SUFFIXES
+    ]
+    return bool(suffixes) and suffixes[-1] in TABLE_SUFFIXES - {".txt"}
 
 
 def _read_text_column(path: Path) -> tuple[str, tuple[str, ...]]:
     """Return a table's text column joined by blank lines, and notes that name the column."""
-    with open_table(path, known=TEXTS) as table:
-        column = table.places({"text": TEXTS}).get("text")
+    with open_table(path, known=TEXT_COLUMN_NAMES) as table:
+        column = table.find_columns({"text": TEXT_COLUMN_NAMES}).get("text")
         if column is None:
             column = _find_wordiest_column(
                 row for _, row in itertools.islice(table.rows(), COLUMN_DETECTION_ROWS)
             )
         if column is None:
-            raise table.error("no text column found", f"name the column {TEXTS[0]!r}")
+            raise table.error("no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}")
         texts = (str(row[column] or "") for _, row in table.rows())
         characters = "\n\n".join(text for text in texts if text.strip())
         return characters, (*table.notes, f"reading text from column {table.names[column]!r}")
@@ -105,11 +107,11 @@ def _find_wordiest_column(rows: Iterable[Sequence[Any]]) -> int | None:
     return column if num_words else None
 
 
-def _from_hub(text: str) -> tuple[str, Source]:
-    dataset = parse_set(text)
+def _from_hub(text: str) -> tuple[str, DataSource]:
+    dataset = parse_dataset_spec(text)
     name = dataset.repository
     try:
-        split = load_split(name, dataset.config, dataset.split or "train")
+        split = load_hub_split(name, dataset.config, dataset.split or "train")
     except UserError as error:
         raise UserError(error.message, "pass a local file with --text FILE") from error
     rows = itertools.islice(split, MAX_HUB_ROWS)
@@ -133,8 +135,8 @@ def _get_row_text(row: Mapping[str, Any], column: str | None) -> str:
     return text if isinstance(text, str) else "" if column else next(iter(strings), "")
 
 
-def _make_source(name: str, origin: str, data: bytes) -> Source:
-    return Source(
+def _make_source(name: str, origin: str, data: bytes) -> DataSource:
+    return DataSource(
         name=name,
         origin=origin,
         version="",
@@ -149,7 +151,7 @@ def describe_text_option(text: str) -> str:
     return text or "the default text"
 
 
-def first_ids(characters: str, tokenizer: Any, num_tokens: int) -> list[int]:
+def tokenize_prefix(characters: str, tokenizer: Any, num_tokens: int) -> list[int]:
     """Return up to `num_tokens` leading token IDs of a text, without tokenizing all of it."""
     end = INITIAL_CHARS_PER_TOKEN * num_tokens
     while True:
@@ -175,7 +177,7 @@ MIN_LETTER_FRACTION = 0.93
 """Minimum fraction of letters and spaces for a paragraph to count as prose."""
 
 
-def prose() -> tuple[str, Source]:
+def load_default_text() -> tuple[str, DataSource]:
     """Return the default calibration text, prose from the Python reference, and its source.
 
     Raises:
@@ -193,7 +195,7 @@ def prose() -> tuple[str, Source]:
         text for page in topics.values() for text in extract_prose_paragraphs(page)
     }
     text = "\n\n".join(sorted(unique_paragraphs, key=_hash))
-    source = Source(
+    source = DataSource(
         name="prose from the Python language reference",
         origin="standard library, pydoc_data",
         version=platform.python_version(),

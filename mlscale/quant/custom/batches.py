@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from mlscale.core.data.source import Source, hash_arrays
+from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.errors import UserError
-from mlscale.core.user_code import user_errors
-from mlscale.quant.calibration.examples import Batch, Examples
+from mlscale.core.user_code import translate_user_errors
+from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import nn
 
-    from mlscale.quant.calibration.examples import Inputs
+    from mlscale.quant.calibration.examples import ModelInputs
 
 BATCH_INDEX_KEY = "batch_index"
 MAX_GRADIENT_BATCHES = 2
@@ -57,7 +57,7 @@ class ForwardArguments:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class UserBatches(Examples):
+class UserBatches(CalibrationData):
     """Calibration data in which each entry of `inputs` is the index of a user-supplied batch.
 
     Args:
@@ -76,19 +76,19 @@ class UserBatches(Examples):
         """Number of examples, since positions within them are unknown."""
         return self.num_examples
 
-    def get_call(self, inputs: Inputs) -> ForwardArguments:
+    def get_call(self, inputs: ModelInputs) -> ForwardArguments:
         """Return the batch that an entry of `inputs` refers to."""
         return self.calls[int(inputs[BATCH_INDEX_KEY])]
 
-    def batches(self, max_positions: int) -> Iterator[Batch]:
+    def batches(self, max_positions: int) -> Iterator[CalibrationBatch]:
         """Yield the user's batches unchanged, ignoring the size limit."""
         start = 0
         for inputs in self.inputs:
             size = self.get_call(inputs).size
-            yield Batch(tuple(range(start, start + size)), inputs)
+            yield CalibrationBatch(tuple(range(start, start + size)), inputs)
             start += size
 
-    def select_single_batches(self, max_seq_len: int, token_budget: int) -> list[Inputs]:
+    def select_single_batches(self, max_seq_len: int, token_budget: int) -> list[ModelInputs]:
         """Return the batches on which gradients are computed."""
         return list(self.inputs[:MAX_GRADIENT_BATCHES])
 
@@ -115,7 +115,7 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
             f"{label} returned {type(batches).__name__} as its batches",
             "expected a list, DataLoader or generator of batches",
         )
-    with user_errors(f"reading the batches of {label}"):
+    with translate_user_errors(f"reading the batches of {label}"):
         items = list(itertools.islice(batches, max_batches))
     if not items:
         raise UserError(f"{label} returned no batches")
@@ -126,7 +126,7 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
     masks = [call.kwargs.get("attention_mask") for call in calls]
     if any(isinstance(mask, Tensor) and not mask.all() for mask in masks):
         notes.append("the batches contain padding, which is measured like any other position")
-    source = Source(
+    source = DataSource(
         name="the factory's batches",
         origin=reference,
         version="",

@@ -9,14 +9,14 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.user_code import load_function, user_errors
+from mlscale.core.user_code import load_user_function, translate_user_errors
 from mlscale.quant.custom.batches import read_batches
 from mlscale.quant.loading.build import describe_shape_mismatch
 from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification
 from mlscale.quant.loading.checks import BUFFER_NAME_PATTERN, check_finite
 from mlscale.quant.loading.contents import drop_tied_weights, locate_checkpoint, read_weights
+from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.loading.unwrap import strip_wrapper_names
-from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -38,7 +38,7 @@ def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBa
     Raises:
         UserError: The factory fails or returns something else, or the weights do not fit.
     """
-    factory = load_function(config.model_factory, MODEL_FACTORY_FLAG)
+    factory = load_user_function(config.model_factory, MODEL_FACTORY_FLAG)
     source = locate_checkpoint(config.ckpt, run)
     if source.format == "gguf":
         raise UserError(
@@ -50,7 +50,7 @@ def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBa
     label = f"{MODEL_FACTORY_FLAG} {config.model_factory}"
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(config.seed)  # random or shuffled batches follow --seed
-        with user_errors(label):
+        with translate_user_errors(label):
             returned = factory()
         model, batches = _unpack(returned, label)
         examples = read_batches(batches, model, config.sequences, config.model_factory)
@@ -99,7 +99,7 @@ def _unpack(returned: Any, label: str) -> tuple[nn.Module, Any]:
             f"{label} returned a TorchScript module, whose layers cannot be instrumented",
             "return the eager nn.Module that it was compiled from",
         )
-    with user_errors(f"moving the module of {label} to the CPU"):
+    with translate_user_errors(f"moving the module of {label} to the CPU"):
         model.to("cpu").float().eval()
     return model, batches
 
@@ -135,7 +135,7 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
             )
         if model_state[name].is_floating_point() and not tensor.is_floating_point():
             raise UserError(f"{path} stores {name} as {tensor.dtype}", "pass unquantized weights")
-    with user_errors(f"loading {path} into {type(model).__name__}"):
+    with translate_user_errors(f"loading {path} into {type(model).__name__}"):
         report = model.load_state_dict(renamed_state, strict=False)
     loaded = {
         id(model_state[name]) for name in renamed_state if name in model_state
@@ -148,16 +148,16 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
         and not _is_constant(name, model_state[name])
     ]
     if missing:
-        raise UserError(f"{problem}: missing keys: {listed(missing, 3)}", hint)
+        raise UserError(f"{problem}: missing keys: {format_name_list(missing, 3)}", hint)
     if unexpected := [
         name for name in report.unexpected_keys if not BUFFER_NAME_PATTERN.fullmatch(name)
     ]:
-        raise UserError(f"{problem}: unexpected keys: {listed(unexpected, 3)}", hint)
+        raise UserError(f"{problem}: unexpected keys: {format_name_list(unexpected, 3)}", hint)
     if not prefix:
         return []
     ignored_names = [name for name in state if not name.startswith(prefix)]
-    ignored = f"; ignored {listed(ignored_names, 3)}" if ignored_names else ""
-    return [f"loaded the tensors under the prefix {listed([prefix])}{ignored}"]
+    ignored = f"; ignored {format_name_list(ignored_names, 3)}" if ignored_names else ""
+    return [f"loaded the tensors under the prefix {format_name_list([prefix])}{ignored}"]
 
 
 def _is_constant(name: str, tensor: Tensor) -> bool:

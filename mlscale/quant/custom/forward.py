@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.user_code import user_errors
-from mlscale.quant.analysis.forward import Output
+from mlscale.core.user_code import translate_user_errors
+from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.custom.batches import map_tensors
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.forward import OutputKind
-    from mlscale.quant.calibration.examples import Inputs
+    from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.custom.batches import UserBatches
     from mlscale.quant.probe.config import ModelOutput
 
@@ -43,7 +43,7 @@ PREFERRED_OUTPUT_KEYS = ("logits", "out", "output", "last_hidden_state")
 
 def make_custom_forward(
     model: nn.Module, examples: UserBatches, output: ModelOutput, run: Run
-) -> Callable[[Inputs], Output]:
+) -> Callable[[ModelInputs], ForwardOutput]:
     """Return a function that runs the module on one of the user's batches.
 
     Raises:
@@ -52,11 +52,14 @@ def make_custom_forward(
     """
     name = type(model).__name__
 
-    def call(inputs: Inputs) -> Any:
+    def call(inputs: ModelInputs) -> Any:
         batch = examples.get_call(inputs)
         # The module may modify its inputs in place, or sample noise even in evaluation mode.
         args, kwargs = map_tensors((batch.args, batch.kwargs), Tensor.clone)
-        with torch.random.fork_rng(devices=[]), user_errors(f"the forward pass of {name}"):
+        with (
+            torch.random.fork_rng(devices=[]),
+            translate_user_errors(f"the forward pass of {name}"),
+        ):
             torch.default_generator.manual_seed(0)
             return model(*args, **kwargs)
 
@@ -84,11 +87,11 @@ def make_custom_forward(
         output = "scores"  # a softmax over one class is constant
     are_probabilities = output == "logits" and _is_distribution(_flatten(first))
 
-    def forward(inputs: Inputs) -> Output:
+    def forward(inputs: ModelInputs) -> ForwardOutput:
         values = _flatten(_select_tensor(call(inputs), name)[1])
         if are_probabilities:
             values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
-        return Output(OUTPUT_KINDS[output], values)
+        return ForwardOutput(OUTPUT_KINDS[output], values)
 
     return forward
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.config import Seeded, opt
+from mlscale.core.config import SeededConfig, opt
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DiffConfig(Seeded):
+class DiffConfig(SeededConfig):
     """Config for `mlscale quant diff`."""
 
     first: Path = opt(

@@ -6,9 +6,9 @@ import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.diff.rows import LayerDiffRow, MetricChange, ModelDiffRow
-from mlscale.quant.loading.words import listed
+from mlscale.quant.loading.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -96,7 +96,7 @@ def compare_probes(first: Mapping[str, Any], second: Mapping[str, Any]) -> Probe
             tuple(_get_comparability_notes(first, second, unmatched)),
         )
     except (AttributeError, KeyError, TypeError) as error:
-        raise UserError(f"invalid probe result: {one_line(error)}") from None
+        raise UserError(f"invalid probe result: {summarize_error(error)}") from None
 
 
 def _compare_layer_rows(before: Mapping[str, Any], after: Mapping[str, Any]) -> LayerDiffRow:
@@ -178,7 +178,7 @@ def _get_comparability_notes(
         )
     for side, names in unmatched.items():
         if names:
-            notes.append(f"layers found only in the {side} run: {listed(names, 3)}")
+            notes.append(f"layers found only in the {side} run: {format_name_list(names, 3)}")
     return notes
 
 

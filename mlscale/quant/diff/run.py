@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.hub_models import local_model
+from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.quant.diff.probes import compare_probes, is_probe_run, read_probe_result
@@ -40,7 +40,7 @@ def run(config: DiffConfig, run: Run) -> Result:
 
 def _diff_checkpoints(config: DiffConfig, run: Run) -> Result:
     first, second = read_checkpoint_pair(
-        local_model(config.first), local_model(config.second), trust=config.trust
+        resolve_model_path(config.first), resolve_model_path(config.second), trust=config.trust
     )
     for note in dict.fromkeys((*first.notes, *second.notes)):
         run.note(note)

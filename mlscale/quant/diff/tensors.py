@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from mlscale.quant.loading.checks import without_tied
+from mlscale.quant.loading.checks import deduplicate_tied
 from mlscale.quant.loading.load import load_checkpoint
-from mlscale.quant.metrics.outputs import decibels, sum_of_squares
+from mlscale.quant.metrics.outputs import power_ratio_db, sum_of_squares
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER
 from mlscale.quant.runtime.restore import (
     dequantize_stored_weight,
@@ -111,7 +111,7 @@ def _read_float_checkpoint(path: Path, *, trust: bool) -> CheckpointTensors:
     checkpoint = load_checkpoint(path, trust=trust)
     model = None
     if checkpoint.model is not None:
-        model = _wrap_tensors(without_tied(checkpoint.model.state_dict())[0])
+        model = _wrap_tensors(deduplicate_tied(checkpoint.model.state_dict())[0])
     weight_notes = (f"{path}: {checkpoint.weights_note}",) if checkpoint.weights_note else ()
     return CheckpointTensors(
         checkpoint.kind, _wrap_tensors(checkpoint.state), model, (*checkpoint.notes, *weight_notes)
@@ -235,7 +235,7 @@ def _compare_tensor(name: str, first: LazyTensors, second: LazyTensors) -> Tenso
     return row | {
         "status": "same" if noise == 0 else "changed",
         "relative_change": relative,
-        "sqnr_db": decibels(signal, noise),
+        "sqnr_db": power_ratio_db(signal, noise),
         "max_change": float(change.abs().max()) if change.numel() else 0.0,
         "squares": signal,
         "change_squares": noise,

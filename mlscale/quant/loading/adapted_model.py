@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING, Any
 
 import transformers
 
-from mlscale.core.data.hub_models import hub_name
+from mlscale.core.data.hub_models import parse_hub_model_id
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.adapters import merge_adapter, overlay_weights
-from mlscale.quant.loading.build import ConfigMismatchError, NoClassError, make_config
+from mlscale.quant.loading.build import ConfigMismatchError, NoModelClassError, make_config
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.contents import locate_checkpoint, read_weights, validate_weights
+from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.loading.identify.catalog import find_by_name
 from mlscale.quant.loading.identify.hub_files import HubFiles
 from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
 from mlscale.quant.loading.identify.resolve import identify_model
 from mlscale.quant.loading.identify.task_heads import build_from_base_config
 from mlscale.quant.loading.tokenizers import has_tokenizer
-from mlscale.quant.loading.words import printable
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
@@ -59,14 +59,18 @@ def load_with_adapter(
 
     # Load the base model's weights and config.
     name = _get_base_name(source, adapter, overrides.like)
-    run.note(f"{source.path} is a LoRA adapter; loading its base model {printable(name)}")
+    run.note(
+        f"{source.path} is a LoRA adapter; loading its base model {sanitize_for_display(name)}"
+    )
     base = locate_checkpoint(Path(name), run)
     if base.format == "gguf":
         raise UserError(f"cannot merge an adapter into the GGUF file {base.file}", BASE_MODEL_HINT)
     base_weights = read_weights(base, trust=False)
     config = find_config(base.path, base_weights.settings, overrides.model_config, overrides.heads)
     if config.model_type is None:
-        raise UserError(f"the base model {printable(name)} has no config.json", BASE_MODEL_HINT)
+        raise UserError(
+            f"the base model {sanitize_for_display(name)} has no config.json", BASE_MODEL_HINT
+        )
 
     # Build the model class for the adapter's task, including the adapter's full tensors.
     try:
@@ -75,9 +79,10 @@ def load_with_adapter(
         contents = validate_weights(base, replace(base_weights, state=state)).to_float32()
         has_task = adapter.settings.get("task_type") in PEFT_TASK_MAPPINGS
         checkpoint = build_from_base_config(contents, config, model_class if has_task else None)
-    except (NoClassError, ConfigMismatchError) as error:
+    except (NoModelClassError, ConfigMismatchError) as error:
         raise UserError(
-            f"{source.path} is incompatible with the base model {printable(name)}: {error}",
+            f"{source.path} is incompatible with the base model {sanitize_for_display(name)}: "
+            f"{error}",
             BASE_MODEL_HINT,
         ) from None
 
@@ -98,12 +103,13 @@ def _get_base_name(source: WeightsFile, adapter: LoraAdapter, like: str) -> str:
     name = like or adapter.settings.get("base_model_name_or_path")
     if not isinstance(name, str) or not name:
         raise UserError(f"the adapter {source.path} does not name its base model", BASE_MODEL_HINT)
-    if Path(name).exists() or hub_name(name):
+    if Path(name).exists() or parse_hub_model_id(name):
         return name
     if known := find_by_name(name):
         return known.repo
     raise UserError(
-        f"the base model {printable(name)} of {source.path} was not found", BASE_MODEL_HINT
+        f"the base model {sanitize_for_display(name)} of {source.path} was not found",
+        BASE_MODEL_HINT,
     )
 
 
@@ -112,5 +118,5 @@ def _get_task_class(adapter: LoraAdapter, settings: Any) -> Any:
     mapping: Any = getattr(transformers, PEFT_TASK_MAPPINGS.get(str(task), "MODEL_MAPPING"))
     model_class = mapping.get(type(make_config(settings)), None)
     if model_class is None:
-        raise NoClassError(f"Transformers has no {task} class for {settings['model_type']}")
+        raise NoModelClassError(f"Transformers has no {task} class for {settings['model_type']}")
     return model_class

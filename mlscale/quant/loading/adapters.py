@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.checks import check_finite
 from mlscale.quant.loading.configs import read_config
 from mlscale.quant.loading.contents import drop_tied_weights
-from mlscale.quant.loading.words import listed, printable
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
@@ -81,7 +81,7 @@ def find_adapter(source: WeightsFile, state: Mapping[str, Tensor]) -> LoraAdapte
             full[SAVED_MODULE_PATTERN.sub("", plain).replace(".base_layer.", ".")] = tensor
     if len(adapter_names) > 1:
         raise UserError(
-            f"{source.file} contains several adapters: {listed(sorted(adapter_names))}",
+            f"{source.file} contains several adapters: {format_name_list(sorted(adapter_names))}",
             "save the one to use with save_pretrained",
         )
     check_finite(lora, source.file)
@@ -105,7 +105,8 @@ def _read_settings(source: WeightsFile) -> Mapping[str, Any]:
     if settings.get("peft_type") != "LORA" or settings.get("megatron_config"):
         kind = "Megatron" if settings.get("megatron_config") else settings.get("peft_type")
         raise UserError(
-            f"{source.path} is a {printable(str(kind))} adapter; only LoRA adapters are merged",
+            f"{source.path} is a {sanitize_for_display(str(kind))} adapter; only LoRA adapters "
+            "are merged",
             "merge it with PEFT's merge_and_unload, and save the result",
         )
     if find_spec("peft") is None:
@@ -149,7 +150,7 @@ def merge_adapter(checkpoint: Checkpoint, adapter: LoraAdapter) -> Checkpoint:
             _untie_targets(model, root, adapter)
             _merge(root, adapter)
     except Exception as error:  # noqa: BLE001 - PEFT raises many types for a bad config
-        reason = printable(" ".join(str(error).split()) or one_line(error), 240)
+        reason = sanitize_for_display(" ".join(str(error).split()) or summarize_error(error), 240)
         raise UserError(
             f"the adapter {adapter.path} does not fit {type(model).__name__}: {reason}", hint
         ) from None
@@ -183,7 +184,9 @@ def _merge(model: Any, adapter: LoraAdapter) -> None:
     state = {f"{PEFT_PREFIX}{name}": tensor.float() for name, tensor in adapter.lora.items()}
     report: Any = peft.set_peft_model_state_dict(wrapped, state)
     if report.unexpected_keys:
-        raise ValueError(f"the model has no layer for {listed(report.unexpected_keys, 2)}")
+        raise ValueError(
+            f"the model has no layer for {format_name_list(report.unexpected_keys, 2)}"
+        )
     if missing := [name for name in report.missing_keys if LORA_TENSOR_PATTERN.fullmatch(name)]:
-        raise ValueError(f"the adapter lacks {listed(missing, 2)}")
+        raise ValueError(f"the adapter lacks {format_name_list(missing, 2)}")
     wrapped.merge_and_unload(safe_merge=True)

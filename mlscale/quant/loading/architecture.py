@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from transformers.activations import ACT2FN
 
-from mlscale.core.report.numbers import counted
+from mlscale.core.report.numbers import format_count
 from mlscale.quant.loading.configs import ArchitectureHints, parse_architecture_hints
 from mlscale.quant.loading.families.albert import ALBERT_FAMILY
 from mlscale.quant.loading.families.base import ConfigInferenceError, ModelFamily, ModelTensors
@@ -24,7 +24,7 @@ from mlscale.quant.loading.families.gpt_neox import GPT_NEOX_FAMILY
 from mlscale.quant.loading.families.llama import LLAMA_FAMILY
 from mlscale.quant.loading.families.llama_meta import META_LLAMA_FAMILY
 from mlscale.quant.loading.families.opt import OPT_FAMILY
-from mlscale.quant.loading.words import listed, printable
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checks import PartitionedTensors
@@ -161,8 +161,8 @@ def _infer_architecture(
     if not match.has_lm_head and config["architectures"][0].endswith(LM_HEAD_CLASS_SUFFIXES):
         notes.append("the checkpoint has no LM head weight, so it is tied to the input embeddings")
     if match.unused:
-        unused = printable(listed(match.unused), 400)
-        notes.append(f"{counted(len(match.unused), 'tensor')} not part of the model: {unused}")
+        unused = sanitize_for_display(format_name_list(match.unused), 400)
+        notes.append(f"{format_count(len(match.unused), 'tensor')} not part of the model: {unused}")
     return Architecture(
         config=config,
         family=config["model_type"],
@@ -246,7 +246,7 @@ def match_family(
         if not prefixes:
             continue
         if len(prefixes) > 1:
-            shown = listed(prefix or "no prefix" for prefix in prefixes)
+            shown = format_name_list(prefix or "no prefix" for prefix in prefixes)
             raise ConfigInferenceError(f"the checkpoint contains several models: {shown}")
         return _build_match(family, prefixes[0], weights, buffers, hints)
     return None

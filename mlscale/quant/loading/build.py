@@ -18,11 +18,11 @@ import transformers
 from torch import Tensor
 from transformers import PreTrainedConfig, PreTrainedModel
 
-from mlscale.core.errors import UserError, one_line
-from mlscale.core.report.numbers import counted
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.report.numbers import format_count
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.configs import CONFIG_FILE_NAMES, drop_ignored_keys
-from mlscale.quant.loading.words import listed, printable
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -64,7 +64,7 @@ def build_model(architecture: Architecture, path: Path) -> BuildResult:
     try:
         with quiet_transformers():
             return _build_first_matching_class(architecture)
-    except NoClassError as error:
+    except NoModelClassError as error:
         return BuildResult(model=None, failure_reason=str(error))
     except ConfigMismatchError as error:
         if architecture.is_inferred:
@@ -107,11 +107,14 @@ def _build_first_matching_class(architecture: Architecture) -> BuildResult:
             notes.append(f"loaded as {cls.__name__}, since {first_error}")
         if unused:
             notes.append(
-                f"{counted(len(unused), 'tensor')} in the checkpoint not used by {cls.__name__}: "
-                f"{listed(unused)}"
+                f"{format_count(len(unused), 'tensor')} in the checkpoint not used by "
+                f"{cls.__name__}: "
+                f"{format_name_list(unused)}"
             )
         return BuildResult(model=model, notes=tuple(notes))
-    raise first_error or NoClassError(f"Transformers has no model class for {config.model_type}")
+    raise first_error or NoModelClassError(
+        f"Transformers has no model class for {config.model_type}"
+    )
 
 
 def load_model_as_class(
@@ -132,7 +135,8 @@ def load_model_as_class(
         model, missing, unexpected = _from_pretrained(cls, config, tensors, pooler=False)
     if missing:
         raise ConfigMismatchError(
-            f"{cls.__name__} needs tensors that the checkpoint lacks: {listed(missing, 3)}"
+            f"{cls.__name__} needs tensors that the checkpoint lacks: "
+            f"{format_name_list(missing, 3)}"
         )
     if architecture.is_inferred:
         disallowed = [name for name in unexpected if not re.fullmatch(architecture.spare, name)]
@@ -140,7 +144,8 @@ def load_model_as_class(
         disallowed = _find_extra_layers(unexpected, expected)
     if disallowed:
         raise ConfigMismatchError(
-            f"{cls.__name__} with this config does not expect the tensors {listed(disallowed)}"
+            f"{cls.__name__} with this config does not expect the tensors "
+            f"{format_name_list(disallowed)}"
         )
     return model, unexpected
 
@@ -170,7 +175,7 @@ def _from_pretrained(
         raise make_missing_library_error(error) from None
     except Exception as error:  # noqa: BLE001 - an invalid config can raise any exception
         raise ConfigMismatchError(
-            f"cannot build the model: {printable(one_line(error), 200)}"
+            f"cannot build the model: {sanitize_for_display(summarize_error(error), 200)}"
         ) from None
     for name, actual, expected in sorted(report["mismatched_keys"]):
         raise ConfigMismatchError(describe_shape_mismatch(name, actual, expected))
@@ -236,7 +241,8 @@ def find_shape_mismatch(
 def describe_shape_mismatch(name: str, actual: Iterable[int], expected: Iterable[int]) -> str:
     """Format an error message for a tensor whose shape differs from the model's."""
     return (
-        f"{printable(name)} has shape {list(actual)} in the checkpoint, but the model expects "
+        f"{sanitize_for_display(name)} has shape {list(actual)} in the checkpoint, but the model "
+        "expects "
         f"{list(expected)}"
     )
 
@@ -250,7 +256,7 @@ def _list_prefixes(name: str) -> list[str]:
     return ["", *(name[: index + 1] for index, char in enumerate(name) if char == ".")]
 
 
-class NoClassError(Exception):
+class NoModelClassError(Exception):
     """Transformers has no supported model class for the config."""
 
 
@@ -268,8 +274,9 @@ def make_config(settings: Mapping[str, Any]) -> PreTrainedConfig:
     model_type = settings["model_type"]
     if model_type not in transformers.CONFIG_MAPPING:
         version = transformers.__version__
-        raise NoClassError(
-            f"Transformers {version} does not support the model type {printable(model_type)!r}"
+        raise NoModelClassError(
+            f"Transformers {version} does not support the model type "
+            f"{sanitize_for_display(model_type)!r}"
         )
     try:
         safe = _decode_floats(drop_ignored_keys(dict(settings)))
@@ -278,8 +285,9 @@ def make_config(settings: Mapping[str, Any]) -> PreTrainedConfig:
             safe.pop("architectures", None)  # some versions of transformers validate it
         config: PreTrainedConfig = transformers.CONFIG_MAPPING[model_type].from_dict(safe)
     except Exception as error:  # noqa: BLE001 - config values may have any type
-        raise NoClassError(
-            f"invalid config for model type {model_type}: {printable(one_line(error), 200)}"
+        raise NoModelClassError(
+            f"invalid config for model type {model_type}: "
+            f"{sanitize_for_display(summarize_error(error), 200)}"
         ) from None
     check_layer_count(config)
     return config
@@ -320,11 +328,11 @@ def list_candidate_classes(config: PreTrainedConfig) -> list[type[PreTrainedMode
         for candidate in named
         if isinstance(candidate, type) and _is_multimodal(candidate)
     ]:
-        raise NoClassError(
+        raise NoModelClassError(
             f"{multimodal[0].__name__} is a multimodal model, which is not supported"
         )
     if not supported:
-        raise NoClassError(
+        raise NoModelClassError(
             f"{config.model_type} has no model class that takes only text, images or audio"
         )
     return list(dict.fromkeys(supported))
@@ -390,7 +398,8 @@ def make_missing_library_error(error: ImportError) -> UserError:
     name = match[1] if match else error.name
     if not name:
         return UserError(
-            f"the model requires a library that is not installed: {printable(one_line(error), 200)}"
+            "the model requires a library that is not installed: "
+            f"{sanitize_for_display(summarize_error(error), 200)}"
         )
     return UserError(
         f"the model requires the library {name}, which is not installed", f"pip install {name}"
@@ -440,5 +449,5 @@ def build_meta_state_dict(
         raise make_missing_library_error(error) from None
     except Exception as error:  # noqa: BLE001 - an invalid config can raise any exception
         raise ConfigMismatchError(
-            f"cannot build the model: {printable(one_line(error), 200)}"
+            f"cannot build the model: {sanitize_for_display(summarize_error(error), 200)}"
         ) from None

@@ -103,7 +103,7 @@ def takes_text(model: Any) -> bool:
     return getattr(model, "main_input_name", None) == "input_ids"
 
 
-def vocabulary_size(checkpoint: Checkpoint) -> int | None:
+def get_vocab_size(checkpoint: Checkpoint) -> int | None:
     """Return the number of rows of a checkpoint's embedding table, if known."""
     for key in VOCAB_SIZE_KEYS:
         value = (checkpoint.config or {}).get(key)

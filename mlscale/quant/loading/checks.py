@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError
-from mlscale.core.report.numbers import counted
+from mlscale.core.report.numbers import format_count
 from mlscale.quant.loading import unsupported_formats
-from mlscale.quant.loading.words import listed, printable
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -79,17 +79,19 @@ def partition_tensors(state: Mapping[str, Tensor], path: Path) -> PartitionedTen
     integers = [name for name, tensor in weights.items() if _is_counter_or_index(tensor)]
     notes = []
     if empty:
-        notes.append(f"skipped {counted(len(empty), 'empty tensor')}: {listed(empty)}")
+        notes.append(
+            f"skipped {format_count(len(empty), 'empty tensor')}: {format_name_list(empty)}"
+        )
     if integers:
-        notes.append(f"skipped integer counters and indices: {listed(integers)}")
+        notes.append(f"skipped integer counters and indices: {format_name_list(integers)}")
     kept = {name: tensor for name, tensor in weights.items() if name not in {*empty, *integers}}
     if not kept:
         descriptions = [
-            f"{name} ({_get_dtype_name(tensor)}, {counted(tensor.numel(), 'element')})"
+            f"{name} ({_get_dtype_name(tensor)}, {format_count(tensor.numel(), 'element')})"
             for name, tensor in tensors.items()
         ]
         raise UserError(
-            f"{path} contains no weights, only {listed(descriptions, 3)}",
+            f"{path} contains no weights, only {format_name_list(descriptions, 3)}",
             "pass the file with the model weights",
         )
     return PartitionedTensors(weights=kept, buffers=buffers, notes=tuple(notes))
@@ -108,12 +110,13 @@ def check_finite(weights: Mapping[str, Tensor], path: Path) -> None:
             bad.append(name)
     if bad:
         raise UserError(
-            f"{path} has NaN or infinity in {counted(len(bad), 'tensor')}: {listed(bad)}",
+            f"{path} has NaN or infinity in {format_count(len(bad), 'tensor')}: "
+            f"{format_name_list(bad)}",
             "training diverged or the file is corrupt; try an earlier checkpoint",
         )
 
 
-def without_tied(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, str]]:
+def deduplicate_tied(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Remove weights that are aliases of another tensor in the state dict.
 
     Returns:
@@ -148,7 +151,8 @@ def _reject_quantized(tensors: Mapping[str, Tensor], path: Path) -> None:
     for format_name, pattern in QUANTIZED_TENSOR_PATTERNS.items():
         if matches := [name for name in tensors if pattern.fullmatch(name)]:
             raise UserError(
-                f"{path} is already quantized ({format_name}: it contains {listed(matches, 2)})",
+                f"{path} is already quantized ({format_name}: it contains "
+                f"{format_name_list(matches, 2)})",
                 USE_UNQUANTIZED_HINT,
             )
 
@@ -157,7 +161,8 @@ def _check_dense(tensors: Mapping[str, Tensor], path: Path) -> None:
     for name, tensor in tensors.items():
         if tensor.layout is not torch.strided or tensor.is_quantized or tensor.is_nested:
             raise UserError(
-                f"{path} stores {printable(name)} as a tensor that is not dense: {tensor.layout}, "
+                f"{path} stores {sanitize_for_display(name)} as a tensor that is not dense: "
+                f"{tensor.layout}, "
                 f"{tensor.dtype}",
                 USE_UNQUANTIZED_HINT
                 if tensor.is_quantized
@@ -165,14 +170,14 @@ def _check_dense(tensors: Mapping[str, Tensor], path: Path) -> None:
             )
         if tensor.is_meta:
             raise UserError(
-                f"{path} stores {printable(name)} on the meta device, without values",
+                f"{path} stores {sanitize_for_display(name)} on the meta device, without values",
                 "save the model after its weights are loaded",
             )
         num_stored = tensor.untyped_storage().nbytes() // tensor.element_size()
         if tensor.numel() > max(num_stored, MAX_BROADCAST_ELEMENTS):
             raise UserError(
                 f"{path} is corrupt: it declares {tensor.numel():,} elements for "
-                f"{printable(name)} but stores {num_stored:,}",
+                f"{sanitize_for_display(name)} but stores {num_stored:,}",
                 "download or save it again",
             )
 
@@ -188,7 +193,8 @@ def _check_types(weights: Mapping[str, Tensor], path: Path) -> None:
         if tensor.dtype in floats or _is_counter_or_index(tensor):
             continue
         raise UserError(
-            f"{path} stores {printable(name)} as {_get_dtype_name(tensor)}, expected floating "
+            f"{path} stores {sanitize_for_display(name)} as {_get_dtype_name(tensor)}, expected "
+            "floating "
             "point with at least 16 bits; it may be already quantized",
             USE_UNQUANTIZED_HINT,
         )

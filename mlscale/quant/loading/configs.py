@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.loading.file_formats import get_regular_file_size, make_read_error
-from mlscale.quant.loading.words import amount
+from mlscale.quant.loading.formatting import format_bytes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -155,14 +155,14 @@ def _is_config(settings: Mapping[str, Any]) -> bool:
 def _read_json_object(path: Path) -> dict[str, Any]:
     if get_regular_file_size(path) > MAX_CONFIG_BYTES:
         raise UserError(
-            f"{path} is larger than {amount(MAX_CONFIG_BYTES)}, too large for a model config"
+            f"{path} is larger than {format_bytes(MAX_CONFIG_BYTES)}, too large for a model config"
         )
     try:
         content = json.loads(path.read_text(encoding="utf-8-sig"))
     except OSError as error:
         raise make_read_error(path, error) from None
     except (ValueError, RecursionError) as error:
-        raise UserError(f"{path} is not valid JSON: {one_line(error)}") from None
+        raise UserError(f"{path} is not valid JSON: {summarize_error(error)}") from None
     if not isinstance(content, dict):
         raise UserError(f"{path} is not a model config: expected a JSON object")
     return content

@@ -7,23 +7,23 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.hub_models import local_model
+from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import BuildResult, build_model
 from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, RawWeights
 from mlscale.quant.loading.checks import (
     PartitionedTensors,
     check_finite,
+    deduplicate_tied,
     partition_tensors,
-    without_tied,
 )
-from mlscale.quant.loading.dequantize import dequantised, is_compressed_tensors
+from mlscale.quant.loading.dequantize import dequantize_state_dict, is_compressed_tensors
 from mlscale.quant.loading.directories import resolve_run_model_dir, select_weights_file
 from mlscale.quant.loading.file_formats import FileFormat, detect_file_format
+from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.loading.pickled import read_pickled
-from mlscale.quant.loading.shards import read_index, read_safetensors
+from mlscale.quant.loading.shards import read_safetensors, read_sharded_checkpoint
 from mlscale.quant.loading.unwrap import extract_state_dict, strip_wrapper_names
-from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -76,7 +76,7 @@ class CheckpointContents:
 
     def to_float32(self) -> CheckpointContents:
         """Return the contents in float32, so that models built from them share their memory."""
-        unique, tied = without_tied(self.tensors.weights)
+        unique, tied = deduplicate_tied(self.tensors.weights)
         converted = {name: tensor.float() for name, tensor in unique.items()}
         weights = {name: converted[tied.get(name, name)] for name in self.tensors.weights}
         return replace(self, tensors=replace(self.tensors, weights=weights))
@@ -84,7 +84,7 @@ class CheckpointContents:
 
 def locate_checkpoint(name: Path, run: Run) -> WeightsFile:
     """Like `locate_weights`, but also accept a Hub ID, whose weights are downloaded."""
-    path = local_model(name)
+    path = resolve_model_path(name)
     if path != name:
         run.note(f"{name} from the Hugging Face Hub, commit {path.name[:12]}")
     return locate_weights(path)
@@ -115,7 +115,7 @@ def read_weights(source: WeightsFile, *, trust: bool) -> RawWeights:
     if source.format == "safetensors":
         weights = RawWeights(kind="safetensors", state=read_safetensors(source.file), settings={})
     elif source.format == "index":
-        weights = read_index(source.file, trust=trust)
+        weights = read_sharded_checkpoint(source.file, trust=trust)
     else:
         content, pickle_notes = read_pickled(source.file, source.format, trust=trust)
         weights, notes = extract_state_dict(content, source.file), (*notes, *pickle_notes)
@@ -131,7 +131,7 @@ def validate_weights(source: WeightsFile, weights: RawWeights) -> CheckpointCont
     """
     state, weights_note = weights.state, ""
     if is_compressed_tensors(state):
-        state, weights_note = dequantised(state, source.file)
+        state, weights_note = dequantize_state_dict(state, source.file)
     tensors = partition_tensors(state, source.file)
     check_finite(tensors.weights, source.file)
     is_hugging_face = source.path.is_dir() and (source.path / "config.json").is_file()
@@ -190,6 +190,6 @@ def build_checkpoint(
 
 def drop_tied_weights(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:
     """Return the weights with each tied tensor listed once, and a note if any were tied."""
-    unique, tied = without_tied(weights)
+    unique, tied = deduplicate_tied(weights)
     pairs = [f"{name} = {kept}" for name, kept in tied.items()]
-    return unique, [f"tied weights, counted once: {listed(pairs)}"] if tied else []
+    return unique, [f"tied weights, counted once: {format_name_list(pairs)}"] if tied else []

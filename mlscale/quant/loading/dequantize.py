@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.words import printable
+from mlscale.quant.loading.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -55,7 +55,7 @@ def _is_8bit(tensor: Tensor) -> bool:
     return tensor.dtype in FP8_DTYPE_LABELS or tensor.dtype == torch.int8
 
 
-def dequantised(state: Mapping[str, Tensor], path: Path) -> tuple[dict[str, Tensor], str]:
+def dequantize_state_dict(state: Mapping[str, Tensor], path: Path) -> tuple[dict[str, Tensor], str]:
     """Dequantize a compressed-tensors state dict; return it with a note for the user.
 
     Raises:
@@ -145,6 +145,6 @@ def _broadcast_to_weight(values: Tensor, like_OI: Tensor, group_I: Tensor | None
 def _make_unsupported_error(path: Path, module_name: str, reason: str) -> UserError:
     return UserError(
         f"{path} is quantized with an unsupported compressed-tensors scheme: "
-        f"{printable(module_name)} ({reason})",
+        f"{sanitize_for_display(module_name)} ({reason})",
         "pass the original unquantized checkpoint",
     )

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.errors import UserError
 from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.file_formats import make_read_error
-from mlscale.quant.loading.words import listed
+from mlscale.quant.loading.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -63,7 +63,7 @@ def select_weights_file(folder: Path) -> WeightsFileChoice:
         raise make_read_error(folder, error) from None
     names = {entry.name for entry in entries}
     if standard := [name for name in STANDARD_WEIGHT_FILES if name in names]:
-        note = f"{folder} also contains {listed(standard[1:])}; using {standard[0]}"
+        note = f"{folder} also contains {format_name_list(standard[1:])}; using {standard[0]}"
         return WeightsFileChoice(folder / standard[0], (note,) if standard[1:] else ())
     if adapters := [name for name in ADAPTER_WEIGHT_FILES if name in names]:
         return WeightsFileChoice(folder / adapters[0])
@@ -134,7 +134,7 @@ def _select_single_candidate(
                 f"{folder} contains checkpoint shards but no index file",
                 "download the *.index.json file as well",
             )
-        names = listed(path.name for path in candidates)
+        names = format_name_list(path.name for path in candidates)
         raise UserError(
             f"{folder} contains several checkpoints: {names}", "pass the path of one of them"
         )

@@ -12,9 +12,9 @@ import stat
 import zipfile
 from typing import TYPE_CHECKING, BinaryIO, Literal
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.loading import unsupported_formats
-from mlscale.quant.loading.words import amount
+from mlscale.quant.loading.formatting import format_bytes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -228,7 +228,8 @@ def read_zip_directory(path: Path) -> list[zipfile.ZipInfo]:
         ) from None
     except Exception as error:  # noqa: BLE001 - a corrupt directory can raise any exception
         raise UserError(
-            f"{path} is a corrupt zip archive: {one_line(error)}", "download or save it again"
+            f"{path} is a corrupt zip archive: {summarize_error(error)}",
+            "download or save it again",
         ) from None
 
 
@@ -243,8 +244,8 @@ def check_zip_sizes(path: Path, records: list[zipfile.ZipInfo]) -> None:
     max_bytes = size_bytes * (MAX_COMPRESSION_RATIO if has_compressed_records(records) else 1)
     if declared_bytes > max_bytes:
         raise UserError(
-            f"{path} declares {amount(declared_bytes)} of records in a file of "
-            f"{amount(size_bytes)}: it is a zip bomb or corrupt",
+            f"{path} declares {format_bytes(declared_bytes)} of records in a file of "
+            f"{format_bytes(size_bytes)}: it is a zip bomb or corrupt",
             "save it again with torch.save, which does not compress",
         )
 

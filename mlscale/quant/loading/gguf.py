@@ -12,7 +12,7 @@ from typing import Any
 
 from transformers import PreTrainedConfig, PreTrainedModel
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.build import (
     ConfigMismatchError,
@@ -20,18 +20,18 @@ from mlscale.quant.loading.build import (
     check_layer_count,
     check_parameter_count,
 )
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.gguf_config import restore_gguf_config_values
 from mlscale.quant.loading.gguf_header import GgufHeader, read_header
 from mlscale.quant.loading.gguf_vocabulary import build_tokenizer, read_vocabulary
-from mlscale.quant.loading.words import listed, printable
 
-NEEDED = ("gguf", "accelerate")
+GGUF_REQUIRED_PACKAGES = ("gguf", "accelerate")
 """Packages that Transformers needs to read GGUF. The `gguf` extra installs both."""
 SUPPORTED_ARCHITECTURES = ("llama", "qwen2", "qwen3", "gpt2")
 """Architectures whose tokenizer is built here rather than by transformers."""
 UNQUANTIZED_GGML_TYPES = ("F64", "F32", "F16", "BF16")
 """GGML tensor types that are not quantized."""
-APPROXIMATION_ATTRIBUTE = "approximated_gguf_tokenizer"
+APPROXIMATE_TOKENIZER_ATTRIBUTE = "approximated_gguf_tokenizer"
 """Set on a tokenizer that may differ from the file's; holds the name of the file's tokenizer."""
 
 
@@ -61,10 +61,10 @@ def read_gguf(path: Path) -> GgufModel:
         UserError: The `gguf` extra is missing, or the file is corrupt or unsupported.
     """
     header = read_header(path)
-    absent = [name for name in NEEDED if find_spec(name) is None]
+    absent = [name for name in GGUF_REQUIRED_PACKAGES if find_spec(name) is None]
     if absent:
         raise UserError(
-            f"reading the GGUF file {path} requires {listed(absent)}",
+            f"reading the GGUF file {path} requires {format_name_list(absent)}",
             "pip install 'mlscale[gguf]'",
         )
     # Transformers prints a progress bar here that none of its settings disables.
@@ -132,13 +132,13 @@ def _read_model(
             **extra,
         )
     except Exception as error:  # noqa: BLE001 - a corrupt file can raise any exception
-        reason = str(error) if isinstance(error, ConfigMismatchError) else one_line(error)
+        reason = str(error) if isinstance(error, ConfigMismatchError) else summarize_error(error)
         raise UserError(
-            f"cannot read {path} ({header.architecture}): {printable(reason, 200)}",
+            f"cannot read {path} ({header.architecture}): {sanitize_for_display(reason, 200)}",
             "pass the original weights in safetensors format",
         ) from None
     if missing := sorted(report["missing_keys"]) or sorted(report["mismatched_keys"]):
-        names = listed(str(name) for name in missing)
+        names = format_name_list(str(name) for name in missing)
         raise UserError(
             f"{path} is missing tensors that its architecture requires: {names}",
             "download it again",
@@ -191,9 +191,12 @@ def _read_tokenizer(isolated_path: Path, header: GgufHeader) -> tuple[Any | None
             trust_remote_code=False,
         )
     except Exception as error:  # noqa: BLE001 - a malformed tokenizer can raise any exception
-        return None, (f"cannot read the GGUF file's tokenizer: {printable(one_line(error), 200)}",)
+        return None, (
+            "cannot read the GGUF file's tokenizer: "
+            f"{sanitize_for_display(summarize_error(error), 200)}",
+        )
     if header.architecture not in SUPPORTED_ARCHITECTURES:
         return tokenizer, ()
-    name = printable(str(header.metadata.get("tokenizer.ggml.pre", "default")))
-    setattr(tokenizer, APPROXIMATION_ATTRIBUTE, name)
+    name = sanitize_for_display(str(header.metadata.get("tokenizer.ggml.pre", "default")))
+    setattr(tokenizer, APPROXIMATE_TOKENIZER_ATTRIBUTE, name)
     return tokenizer, (f"token IDs may differ from llama.cpp's for the pre-tokenizer {name!r}",)

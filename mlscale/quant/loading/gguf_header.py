@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.file_formats import make_read_error
-from mlscale.quant.loading.words import printable
+from mlscale.quant.loading.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -26,7 +26,7 @@ F32_TENSOR_TYPE = 0
 BLOCK_NAME_PATTERN = re.compile(r"blk\.(\d{1,9})\.")
 MAX_TENSOR_DIMS = 8
 DEFAULT_ALIGNMENT = 32
-ROPE_FACTORS = "rope_freqs.weight"
+ROPE_FACTORS_TENSOR = "rope_freqs.weight"
 """The tensor by which llama.cpp divides the RoPE frequencies."""
 
 
@@ -41,7 +41,7 @@ class GgufHeader:
         layers: Number of distinct layers that have tensors.
         arrays: Array values by key.
         shapes: Tensor shapes by name, in PyTorch's dimension order.
-        rope_factors: Contents of the `ROPE_FACTORS` tensor; empty if there is none.
+        rope_factors: Contents of the `ROPE_FACTORS_TENSOR` tensor; empty if there is none.
     """
 
     architecture: str
@@ -106,7 +106,7 @@ class _Reader:
         rope_factors: tuple[float, ...] = ()
         for info in tensors:
             numbers[info.tensor_type] = numbers.get(info.tensor_type, 0) + math.prod(info.shape)
-            if info.name == ROPE_FACTORS:
+            if info.name == ROPE_FACTORS_TENSOR:
                 alignment = metadata.get("general.alignment", DEFAULT_ALIGNMENT)
                 rope_factors = self.read_float_tensor(info, alignment)
         layers = {
@@ -114,7 +114,13 @@ class _Reader:
         }
         shapes = {info.name: info.shape for info in tensors}
         return GgufHeader(
-            printable(architecture), numbers, metadata, len(layers), arrays, shapes, rope_factors
+            sanitize_for_display(architecture),
+            numbers,
+            metadata,
+            len(layers),
+            arrays,
+            shapes,
+            rope_factors,
         )
 
     def read_bytes(self, num_bytes: int) -> bytes:

@@ -27,7 +27,7 @@ from tokenizers import (
 if TYPE_CHECKING:
     from mlscale.quant.loading.gguf_header import GgufHeader
 
-BYTE_LEVEL, SENTENCEPIECE = "gpt2", "llama"
+BYTE_LEVEL_TOKENIZER_MODEL, SENTENCEPIECE_TOKENIZER_MODEL = "gpt2", "llama"
 """Values of `tokenizer.ggml.model`."""
 SPACE_MARKER = "\u2581"
 CHAT_TEMPLATE_KEY = "tokenizer.chat_template"
@@ -53,7 +53,7 @@ class TokenType(IntEnum):
     BYTE = 6
 
 
-ADDED_TYPES = (TokenType.UNKNOWN, TokenType.CONTROL, TokenType.USER_DEFINED)
+ADDED_TOKEN_TYPES = (TokenType.UNKNOWN, TokenType.CONTROL, TokenType.USER_DEFINED)
 """Types of the tokens that llama.cpp matches in the raw text, before it splits the text."""
 
 
@@ -103,7 +103,7 @@ class Vocabulary:
     """The tokenizer metadata of a GGUF file.
 
     Args:
-        model: `BYTE_LEVEL` or `SENTENCEPIECE`.
+        model: `BYTE_LEVEL_TOKENIZER_MODEL` or `SENTENCEPIECE_TOKENIZER_MODEL`.
         pre_tokenizer: A key of `PRE_TOKENIZERS`; "default" for SentencePiece.
         tokens: One token per row of the embedding table.
         token_types: The `TokenType` of each token.
@@ -130,17 +130,17 @@ class Vocabulary:
 
 
 def read_vocabulary(header: GgufHeader) -> Vocabulary | None:
-    """Read a file's vocabulary. Return None if it has none that `build_backend` supports."""
+    """Read a GGUF file's vocabulary, or return None if it has no supported one."""
     values = {
         key.removeprefix("tokenizer.ggml."): value
         for key, value in (header.metadata | header.arrays).items()
         if key.startswith("tokenizer.ggml.")
     }
     model, tokens = values.get("model"), values.get("tokens")
-    is_sentencepiece = model == SENTENCEPIECE
+    is_sentencepiece = model == SENTENCEPIECE_TOKENIZER_MODEL
     name = "default" if is_sentencepiece else values.get("pre", "")
     name = PRE_TOKENIZER_ALIASES.get(name, name)
-    is_byte_level = model == BYTE_LEVEL and name in PRE_TOKENIZERS
+    is_byte_level = model == BYTE_LEVEL_TOKENIZER_MODEL and name in PRE_TOKENIZERS
     if not tokens or not (is_sentencepiece or is_byte_level):
         return None
     return Vocabulary(
@@ -166,10 +166,10 @@ def read_vocabulary(header: GgufHeader) -> Vocabulary | None:
     )
 
 
-def build_backend(vocabulary: Vocabulary) -> Tokenizer:
+def build_tokenizer_backend(vocabulary: Vocabulary) -> Tokenizer:
     """Build a `tokenizers.Tokenizer` that produces the same token IDs as llama.cpp."""
     token_ids = {token: index for index, token in enumerate(vocabulary.tokens)}
-    if vocabulary.model == SENTENCEPIECE:
+    if vocabulary.model == SENTENCEPIECE_TOKENIZER_MODEL:
         backend = _build_sentencepiece(vocabulary, token_ids)
     else:
         backend = _build_byte_level(vocabulary, token_ids)
@@ -177,7 +177,7 @@ def build_backend(vocabulary: Vocabulary) -> Tokenizer:
         [
             AddedToken(token, normalized=False, special=token_type != TokenType.USER_DEFINED)
             for token, token_type in zip(vocabulary.tokens, vocabulary.token_types, strict=True)
-            if token_type in ADDED_TYPES
+            if token_type in ADDED_TOKEN_TYPES
         ]
     )
     special_ids = vocabulary.special_ids
@@ -210,7 +210,7 @@ def build_tokenizer(vocabulary: Vocabulary) -> Any:
     templates = vocabulary.chat_templates
     tokenizer_class: Any = PreTrainedTokenizerFast
     return tokenizer_class(
-        tokenizer_object=build_backend(vocabulary),
+        tokenizer_object=build_tokenizer_backend(vocabulary),
         chat_template=templates["default"] if set(templates) == {"default"} else templates or None,
         **special_tokens,
     )

@@ -12,8 +12,8 @@ from mlscale.quant.loading.adapters import find_adapter
 from mlscale.quant.loading.checkpoint import (
     Checkpoint,
     ModelIdentification,
+    get_vocab_size,
     takes_text,
-    vocabulary_size,
 )
 from mlscale.quant.loading.checks import check_finite
 from mlscale.quant.loading.configs import find_config
@@ -114,7 +114,7 @@ def load_checkpoint(
     contents = validate_weights(source, read_weights(source, trust=trust))
     config_info = find_config(source.path, contents.settings, config, heads)
     checkpoint = build_checkpoint(contents, config_info, heads)
-    tokenizer, notes = read_tokenizer(checkpoint.folder, vocabulary_size(checkpoint))
+    tokenizer, notes = read_tokenizer(checkpoint.folder, get_vocab_size(checkpoint))
     checkpoint = replace(checkpoint, tokenizer=tokenizer)
     notes += get_tokenizer_notes(tokenizer)
     return checkpoint.with_notes(*notes) if takes_text(checkpoint.model) else checkpoint

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import torch
 from torch.serialization import get_unsafe_globals_in_checkpoint
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.loading.file_formats import has_compressed_records, read_zip_directory
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.placeholders import PicklePlaceholder, make_pickle_placeholders
-from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -76,7 +76,7 @@ def _load_with_placeholders(
         raise _make_unsafe_pickle_error(path, names) from None
     if isinstance(content, PicklePlaceholder):
         raise _make_unsafe_pickle_error(path, names)
-    return content, (f"read as plain data, without running their code: {listed(names)}",)
+    return content, (f"read as plain data, without running their code: {format_name_list(names)}",)
 
 
 def _read_plain_pickle(path: Path, *, trust: bool) -> tuple[Any, tuple[str, ...]]:
@@ -107,12 +107,12 @@ def _load(path: Path, file_format: FileFormat, *, trust: bool) -> Any:
     except (AttributeError, ModuleNotFoundError) as error:
         raise UserError(
             f"{path} contains an object whose class cannot be imported: "
-            f"{printable(one_line(error), 200)}",
+            f"{sanitize_for_display(summarize_error(error), 200)}",
             "save model.state_dict() in the environment that defines the model, and pass that file",
         ) from None
     except Exception as error:  # noqa: BLE001 - a corrupt file can raise any exception
         raise UserError(
-            f"{path} is truncated or corrupt: {printable(one_line(error), 200)}",
+            f"{path} is truncated or corrupt: {sanitize_for_display(summarize_error(error), 200)}",
             "download or save it again",
         ) from None
 
@@ -122,7 +122,9 @@ def _run_pickle(path: Path) -> Any:
         with path.open("rb") as file:
             return pickle.load(file)  # noqa: S301 - the user passed --trust
     except Exception as error:  # noqa: BLE001 - a pickle runs any code
-        raise UserError(f"{path} cannot be unpickled: {printable(one_line(error), 200)}") from None
+        raise UserError(
+            f"{path} cannot be unpickled: {sanitize_for_display(summarize_error(error), 200)}"
+        ) from None
 
 
 def _make_unsafe_pickle_error(path: Path, names: list[str]) -> UserError:
@@ -132,21 +134,22 @@ def _make_unsafe_pickle_error(path: Path, names: list[str]) -> UserError:
             "this file looks like training arguments; pass the weights file instead. Otherwise, "
             f"{hint}"
         )
-    return UserError(f"loading {path} would run code: it refers to {listed(names)}", hint)
+    return UserError(f"loading {path} would run code: it refers to {format_name_list(names)}", hint)
 
 
 def _make_unpickling_error(path: Path, error: pickle.UnpicklingError) -> UserError:
     match = UNPICKLER_ERROR_PATTERN.search(str(error))
-    reason = match[1] if match else one_line(error)
+    reason = match[1] if match else summarize_error(error)
     return UserError(
-        f"{path} is corrupt or is not a torch.save weights file: {printable(reason, 200)}",
+        f"{path} is corrupt or is not a torch.save weights file: "
+        f"{sanitize_for_display(reason, 200)}",
         TRUST_HINT,
     )
 
 
 def _describe_trusted_load(path: Path, names: list[str], is_complete: bool) -> tuple[str, ...]:
     if names:
-        return (f"--trust: loading {path.name} executed code from {listed(names)}",)
+        return (f"--trust: loading {path.name} executed code from {format_name_list(names)}",)
     if not is_complete:
         return (f"--trust: loading {path.name} may have executed code that could not be listed",)
     return ()

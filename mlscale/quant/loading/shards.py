@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from safetensors import safe_open
 
-from mlscale.core.errors import UserError, one_line
-from mlscale.core.report.numbers import counted
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.report.numbers import format_count
 from mlscale.quant.loading.checkpoint import RawWeights
 from mlscale.quant.loading.file_formats import detect_file_format
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.pickled import read_pickled
 from mlscale.quant.loading.unwrap import extract_state_dict
-from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -36,12 +36,13 @@ def read_safetensors(path: Path) -> dict[str, Tensor]:
         return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
     except Exception as error:  # noqa: BLE001 - SafetensorError, OSError and others
         raise UserError(
-            f"{path} is a truncated or corrupt safetensors file: {printable(one_line(error), 200)}",
+            f"{path} is a truncated or corrupt safetensors file: "
+            f"{sanitize_for_display(summarize_error(error), 200)}",
             "download or save it again",
         ) from None
 
 
-def read_index(path: Path, *, trust: bool) -> RawWeights:
+def read_sharded_checkpoint(path: Path, *, trust: bool) -> RawWeights:
     """Read the tensors of every shard in a checkpoint index.
 
     Args:
@@ -55,14 +56,15 @@ def read_index(path: Path, *, trust: bool) -> RawWeights:
     shards = {name: _resolve_shard_path(path, name) for name in sorted(set(weight_map.values()))}
     if absent := [name for name, shard in shards.items() if not shard.exists()]:
         raise UserError(
-            f"{counted(len(absent), 'shard')} of {path.name} missing in {path.parent}: "
-            f"{listed(absent)}",
+            f"{format_count(len(absent), 'shard')} of {path.name} missing in {path.parent}: "
+            f"{format_name_list(absent)}",
             "download the missing shards",
         )
     loaded = {name: _read_shard(shard, trust=trust) for name, shard in shards.items()}
     if missing := [name for name, shard in weight_map.items() if name not in loaded[shard].state]:
         raise UserError(
-            f"{listed(missing)} not found in {printable(weight_map[missing[0]])}, the shard that "
+            f"{format_name_list(missing)} not found in "
+            f"{sanitize_for_display(weight_map[missing[0]])}, the shard that "
             f"{path.name} lists",
             "download all files again from the same revision",
         )
@@ -71,7 +73,7 @@ def read_index(path: Path, *, trust: bool) -> RawWeights:
     notes = [note for weights in loaded.values() for note in weights.notes]
     if extra > 0:
         notes.append(
-            f"skipped {counted(extra, 'tensor')} in the shards that {path.name} does not list"
+            f"skipped {format_count(extra, 'tensor')} in the shards that {path.name} does not list"
         )
     return RawWeights(
         kind="sharded safetensors" if kinds == {"safetensors"} else "state dict",
@@ -85,11 +87,11 @@ def _read_weight_map(path: Path) -> dict[str, str]:
     try:
         weight_map = json.loads(path.read_text(encoding="utf-8-sig"))["weight_map"]
     except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
-        raise UserError(f"{path} is not a valid shard index: {one_line(error)}") from None
+        raise UserError(f"{path} is not a valid shard index: {summarize_error(error)}") from None
     if not isinstance(weight_map, dict) or not weight_map:
         raise UserError(f"{path} lists no tensors under 'weight_map'")
     if invalid := [name for name, shard in weight_map.items() if not isinstance(shard, str)]:
-        raise UserError(f"{path} has no valid shard file name for {listed(invalid)}")
+        raise UserError(f"{path} has no valid shard file name for {format_name_list(invalid)}")
     return weight_map
 
 
@@ -103,7 +105,7 @@ def _resolve_shard_path(index: Path, name: str) -> Path:
     """
     parts = {*PurePosixPath(name).parts, *PureWindowsPath(name).parts}
     outside = UserError(
-        f"{index} refers to a shard outside its directory: {printable(name)}",
+        f"{index} refers to a shard outside its directory: {sanitize_for_display(name)}",
         "shards must be next to their index; do not use this checkpoint unless you trust its "
         "source",
     )

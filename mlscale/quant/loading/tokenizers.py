@@ -6,10 +6,10 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import one_line
+from mlscale.core.errors import summarize_error
 from mlscale.core.tokenizer_files import load_transformers_tokenizer
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.words import printable
+from mlscale.quant.loading.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -62,7 +62,9 @@ def load_tokenizer(folder: Path, vocab_size: int | None) -> Any:
             for token in (*special, *tokenizer.all_special_tokens):
                 vocab.pop(token, None)
     except Exception as error:  # noqa: BLE001 - malformed files raise any exception type
-        raise UnusableTokenizerError(f"cannot be read: {printable(one_line(error), 160)}") from None
+        raise UnusableTokenizerError(
+            f"cannot be read: {sanitize_for_display(summarize_error(error), 160)}"
+        ) from None
     if not ids or not vocab:
         raise UnusableTokenizerError("has an empty vocabulary")
     if vocab_size is not None and max(*vocab.values(), *ids) >= vocab_size:

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.report.numbers import counted
+from mlscale.core.report.numbers import format_count
 from mlscale.quant.loading.checkpoint import RawWeights
 from mlscale.quant.loading.configs import extract_hyperparameters
-from mlscale.quant.loading.words import listed
+from mlscale.quant.loading.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -112,7 +112,7 @@ def _find_state_dict_key(content: Mapping[Any, Any], notes: list[str]) -> Any | 
     known = [key for key in STATE_DICT_KEYS if key in content and _has_tensors(content[key])]
     if known:
         if known[1:]:
-            notes.append(f"the checkpoint contains {listed(known)}; using {known[0]}")
+            notes.append(f"the checkpoint contains {format_name_list(known)}; using {known[0]}")
         return known[0]
     if any(_is_tensor(value) for value in content.values()):
         return None
@@ -143,13 +143,13 @@ def _collect_tensors(content: Mapping[Any, Any], path: Path, notes: list[str]) -
     if not tensors:
         tensors = _merge_state_dicts(content, notes)
     if not tensors:
-        keys = listed(str(key) for key in content)
+        keys = format_name_list(str(key) for key in content)
         raise UserError(
             f"{path} contains no tensors, only {keys}", "pass the file with the model weights"
         )
     others = [str(key) for key, value in content.items() if not _is_tensor_or_state_dict(value)]
     if others and _has_own_tensors(content):
-        notes.append(f"skipped non-tensor entries: {listed(others)}")
+        notes.append(f"skipped non-tensor entries: {format_name_list(others)}")
     return tensors
 
 
@@ -164,7 +164,8 @@ def _merge_state_dicts(content: Mapping[Any, Any], notes: list[str]) -> dict[str
     }
     if parts:
         notes.append(
-            f"merged {counted(len(parts), 'state dict')} from the checkpoint: {listed(parts)}"
+            f"merged {format_count(len(parts), 'state dict')} from the checkpoint: "
+            f"{format_name_list(parts)}"
         )
     return {
         f"{part}.{name}": tensor.detach()
@@ -228,7 +229,7 @@ def strip_wrapper_names(
         {new: state[old] for old, new in renamed.items()},
         (
             "removed wrapper prefixes from tensor names: "
-            f"{listed(_list_removed_prefixes(renamed.items()))}",
+            f"{format_name_list(_list_removed_prefixes(renamed.items()))}",
         ),
     )
 

@@ -26,7 +26,7 @@ MIN_SEQUENCES_FOR_CI = 3
 """Sequences needed for a confidence interval; with two, its half-width is 12.7 standard errors."""
 
 
-class Sqnr:
+class SqnrAccumulator:
     """Running signal-to-quantization-noise ratio, 10 log10(sum y^2 / sum (y - y')^2).
 
     Attributes:
@@ -46,12 +46,12 @@ class Sqnr:
     @property
     def db(self) -> float:
         """SQNR in dB; infinite if there is no error, and NaN if any value was not finite."""
-        return decibels(self.signal, self.noise)
+        return power_ratio_db(self.signal, self.noise)
 
 
 def sqnr_db(y: Tensor, y_hat: Tensor) -> float:
     """Compute the SQNR in dB of the approximation `y_hat` to `y`."""
-    return decibels(sum_of_squares(y), sum_of_squares(y - y_hat))
+    return power_ratio_db(sum_of_squares(y), sum_of_squares(y - y_hat))
 
 
 def sum_of_squares(x: Tensor) -> float:
@@ -59,7 +59,7 @@ def sum_of_squares(x: Tensor) -> float:
     return float(x.square().sum(dim=-1).cpu().sum(dtype=torch.float64))  # some GPUs lack float64
 
 
-def decibels(signal: float, noise: float) -> float:
+def power_ratio_db(signal: float, noise: float) -> float:
     """Compute 10 log10(signal / noise); infinite if noise is 0, NaN if either is not finite."""
     if not (math.isfinite(signal) and math.isfinite(noise)):
         return math.nan
@@ -90,7 +90,7 @@ class RelativeChange:
     ci95: tuple[float, float] | None
 
 
-def kl_rows(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
+def kl_divergence_per_position(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
     """Compute the KL divergence sum p log(p / q) at each position (T,), in nats.
 
     Args:
@@ -113,7 +113,7 @@ def _kl_divergence_chunk(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
     return kl_T
 
 
-def agreement_rows(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
+def top1_agreement_per_position(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
     """Return a mask (T,) of the positions at which both logit tensors have the same argmax."""
     # NumPy's argmax is vectorized, and seven times as fast as torch's
     p_T, q_T = (
@@ -122,7 +122,7 @@ def agreement_rows(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
     return torch.from_numpy(p_T == q_T)
 
 
-def nll_rows(logits_TV: Tensor, targets_T: Tensor) -> Tensor:
+def nll_per_position(logits_TV: Tensor, targets_T: Tensor) -> Tensor:
     """Compute the negative log-likelihood of each target token (T,), in nats."""
     chunk = max(1, MAX_LOGITS_PER_CHUNK // logits_TV.shape[1])
     pairs = zip(torch.split(logits_TV, chunk), torch.split(targets_T, chunk), strict=True)

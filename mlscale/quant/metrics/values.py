@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.quant.metrics.outputs import sum_of_squares
-from mlscale.quant.schemes.quantizers import magnitude, round_trip_rows
+from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     """Maps activations (T, I) to a Boolean mask (T, I) of their outliers."""
 
 
-def crest_rows(x_TI: Tensor) -> Tensor:
+def crest_factor_per_token(x_TI: Tensor) -> Tensor:
     """Compute the crest factor max|x| / rms(x) of each token (T,); 1 for an all-zero token."""
-    peak_T = magnitude(x_TI, dim=1)
+    peak_T = absmax(x_TI, dim=1)
     rms_T = x_TI.square().mean(dim=1).sqrt_()
     return torch.where(peak_T == 0, 1.0, peak_T / rms_T)
 
@@ -58,7 +58,7 @@ CONSTANT_TOKEN_TOLERANCE = 1e-6
 """A token counts as constant if its standard deviation is below this fraction of its RMS."""
 
 
-def kurtosis_rows(x_TI: Tensor) -> Tensor:
+def kurtosis_per_token(x_TI: Tensor) -> Tensor:
     """Compute the kurtosis E[(x - mean)^4] / std^4 across the features of each token (T,).
 
     The result is NaN for tokens that are constant or contain non-finite values.
@@ -87,7 +87,7 @@ class RoundTripError:
     def add(self, x_TI: Tensor) -> None:
         """Accumulate the quantization error of activations (T, I)."""
         self.squares += sum_of_squares(x_TI)
-        self.errors += sum_of_squares(x_TI - round_trip_rows(x_TI))
+        self.errors += sum_of_squares(x_TI - fake_quantize_rows(x_TI))
         self.count += x_TI.numel()
 
     @property
@@ -220,12 +220,12 @@ OUTLIER_MIN_POSITION_FRACTION = 0.06
 OUTLIER_POOLING_DESCRIPTION = "averaged over sites"
 
 
-def at_least(threshold: float = 6.0) -> OutlierMaskFn:
+def make_magnitude_rule(threshold: float = 6.0) -> OutlierMaskFn:
     """Create an outlier rule that flags |x| >= `threshold`. LLM.int8() uses 6.0."""
     return lambda x_TI: x_TI.abs() >= threshold
 
 
-def beyond_deviations(num_stds: float = 4.0) -> OutlierMaskFn:
+def make_deviation_rule(num_stds: float = 4.0) -> OutlierMaskFn:
     """Create an outlier rule that flags values over `num_stds` deviations above the token mean.
 
     Source: Ahmadian et al. 2023, who consider only large positive values.
@@ -255,11 +255,11 @@ class OutlierFeature:
     largest_share: float
 
 
-class OutlierFeatures:
+class OutlierFeatureCounter:
     """Counts outlier activations by site and feature."""
 
     def __init__(self, mask_fn: OutlierMaskFn | None = None) -> None:
-        self._mask_fn = mask_fn or at_least()
+        self._mask_fn = mask_fn or make_magnitude_rule()
         self._counts: dict[str, Tensor] = {}
         self._tokens: dict[str, int] = {}
 

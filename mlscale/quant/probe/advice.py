@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.files import to_json
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
-from mlscale.quant.analysis.prober import JUDGED
+from mlscale.quant.analysis.prober import PRIMARY_SCHEME
 from mlscale.quant.fused import expand_to_groups, split_into_units
-from mlscale.quant.loading.words import listed
-from mlscale.quant.schemes.hadamard import Rotated
-from mlscale.quant.schemes.llm_int8 import THRESHOLD
+from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.schemes.hadamard import RotatedW8A8
+from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.prober import Calibration, Prober
+    from mlscale.quant.analysis.prober import CalibrationStats, Prober
     from mlscale.quant.analysis.rows import AdviceTable, LayerRow, Remedy
     from mlscale.quant.linears import Coverage
 
@@ -37,7 +37,7 @@ NON_LOGIT_ERROR_METRICS = {
 
 def write_advice(
     prober: Prober,
-    calibration: Calibration,
+    calibration: CalibrationStats,
     rows: Sequence[LayerRow],
     run: Run,
     *,
@@ -92,19 +92,19 @@ def write_advice(
 
     _note_unrotated(prober, rows, run)
     settings = {}
-    for name, tool in TOOLS.items():
+    for name, tool in QUANTIZATION_TOOLS.items():
         note = describe_unsupported_layers(name, prober.coverage)
         if note:
             run.note(note)
-        settings[name] = settings_of(
+        settings[name] = build_tool_settings(
             name, get_skip_modules(select_skipped(tool.scheme), prober.coverage), note
         )
-    kept = list(dict.fromkeys([*select_skipped(JUDGED), *prober.coverage.task_heads]))
+    kept = list(dict.fromkeys([*select_skipped(PRIMARY_SCHEME), *prober.coverage.task_heads]))
     for name, content in {"keep": {"keep": kept}, **settings}.items():
         run.write(f"advice/{name}.json", to_json(content) + "\n")
     return advice | {
         "keep": keep,
-        "skip_modules": get_skip_modules(select_skipped(JUDGED), prober.coverage),
+        "skip_modules": get_skip_modules(select_skipped(PRIMARY_SCHEME), prober.coverage),
         "settings": settings,
         "remedies": dict(Counter(row["remedy"] for row in rows if row["remedy"])),
     }
@@ -112,17 +112,17 @@ def write_advice(
 
 def _note_unrotated(prober: Prober, rows: Sequence[LayerRow], run: Run) -> None:
     """Report the layers that the hadamard scheme measured without rotation."""
-    scheme = Rotated()
+    scheme = RotatedW8A8()
     measured = (row["name"] for row in rows if scheme.name in (row["sqnr_db"] or ()))
     if names := [name for name in measured if scheme.rotate(prober.linears[name].weight) is None]:
         run.note(
             "measured without Hadamard rotation, which would change their output: "
-            f"{listed(names, 2)}"
+            f"{format_name_list(names, 2)}"
         )
 
 
 def _search_for_target(
-    target: float, prober: Prober, calibration: Calibration, ranked: list[str], run: Run
+    target: float, prober: Prober, calibration: CalibrationStats, ranked: list[str], run: Run
 ) -> tuple[list[str], KeptLayerSelection]:
     """Search for the layers to keep, treating each fused group as one unit."""
     if prober.kind in NON_LOGIT_ERROR_METRICS:
@@ -141,7 +141,7 @@ def _search_for_target(
         nonlocal num_evaluations
         num_evaluations += 1
         kept = expand(leaders)
-        value = prober.damage(calibration, kept=kept)
+        value = prober.quantization_error(calibration, kept=kept)
         run.reporter.progress(num_evaluations, None, f"{len(kept)} layers kept: error {value:.3g}")
         return value
 
@@ -180,7 +180,7 @@ class QuantizationTool:
     kinds: tuple[str, ...]
 
 
-TOOLS = {
+QUANTIZATION_TOOLS = {
     "bitsandbytes": QuantizationTool(BITSANDBYTES_SCHEME, ("linear", "conv1d")),
     "torchao": QuantizationTool("w8a8", ("linear",)),
     "llm_compressor": QuantizationTool("w8a8", ("linear",)),
@@ -216,7 +216,7 @@ def get_skip_modules(names: Sequence[str], coverage: Coverage) -> list[str]:
     return list(dict.fromkeys(filter(None, [*modules, *coverage.heads])))
 
 
-def settings_of(tool: str, skipped: Sequence[str], note: str = "") -> dict[str, Any]:
+def build_tool_settings(tool: str, skipped: Sequence[str], note: str = "") -> dict[str, Any]:
     """Build a quantization tool's settings that leave the given modules in 16-bit precision.
 
     Args:
@@ -227,7 +227,7 @@ def settings_of(tool: str, skipped: Sequence[str], note: str = "") -> dict[str, 
     settings: dict[str, dict[str, Any]] = {
         "bitsandbytes": {
             "load_in_8bit": True,
-            "llm_int8_threshold": THRESHOLD,
+            "llm_int8_threshold": OUTLIER_THRESHOLD,
             "llm_int8_skip_modules": list(skipped),
         },
         "torchao": {"modules_to_not_convert": list(skipped)},
@@ -244,7 +244,9 @@ def settings_of(tool: str, skipped: Sequence[str], note: str = "") -> dict[str, 
 
 def describe_unsupported_layers(tool: str, coverage: Coverage) -> str:
     """Describe the layers that a tool cannot quantize, or return "" if it supports them all."""
-    unsupported = [linear for linear in coverage.linears if linear.kind not in TOOLS[tool].kinds]
+    unsupported = [
+        linear for linear in coverage.linears if linear.kind not in QUANTIZATION_TOOLS[tool].kinds
+    ]
     if not unsupported:
         return ""
     classes = ", ".join(dict.fromkeys(type(linear.module).__name__ for linear in unsupported))

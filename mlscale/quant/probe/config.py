@@ -6,7 +6,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import Seeded, check_fields, get_display_name, opt
+from mlscale.core.config import SeededConfig, get_display_name, opt, validate_fields
 from mlscale.core.errors import UserError
 
 ModelOutput = Literal["auto", "logits", "scores", "features"]
@@ -17,7 +17,7 @@ ANALYSIS_HELP_SECTION = "Analysis"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeConfig(Seeded):
+class ProbeConfig(SeededConfig):
     """Configuration of `mlscale quant probe`."""
 
     ckpt: Path = opt(
@@ -150,7 +150,7 @@ class ProbeConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the field values and reject incompatible options."""
-        check_fields(self)
+        validate_fields(self)
         if self.sweep and self.sweep_sequences > self.sequences:
             raise UserError(
                 f"--sweep-sequences ({self.sweep_sequences}) must not exceed --num-sequences "

@@ -6,17 +6,17 @@ import math
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, cast
 
-from mlscale.core.report.numbers import counted
+from mlscale.core.report.numbers import format_count
 from mlscale.core.results import Metric
-from mlscale.quant.analysis.damage import (
+from mlscale.quant.analysis.inputs import LARGEST_ROWS_FRACTION, MAX_INPUT_SAMPLE_ROWS
+from mlscale.quant.analysis.output_error import (
     GRADIENT_RANKING,
     GRADIENT_TOKEN_BUDGET,
     MAX_GRADIENT_SEQ_LEN,
-    parts_of,
+    select_gradient_inputs,
 )
-from mlscale.quant.analysis.inputs import LARGEST_ROWS_FRACTION, MAX_INPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME, MAX_OUTPUT_SAMPLE_ROWS
-from mlscale.quant.analysis.prober import JUDGED
+from mlscale.quant.analysis.prober import PRIMARY_SCHEME
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, estimate_num_tokens
 from mlscale.quant.metrics.outputs import none_if_lossless
 from mlscale.quant.metrics.values import (
@@ -31,23 +31,23 @@ from mlscale.quant.metrics.values import (
 )
 from mlscale.quant.probe.advice import choose_remedy
 from mlscale.quant.probe.weights import SPECTRAL_NORM_TOLERANCE
-from mlscale.quant.schemes.llm_int8 import THRESHOLD
-from mlscale.quant.schemes.plain import GROUP
-from mlscale.quant.schemes.smoothquant import ALPHA
+from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
+from mlscale.quant.schemes.plain import DEFAULT_GROUP_SIZE
+from mlscale.quant.schemes.smoothquant import DEFAULT_SMOOTHQUANT_ALPHA
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from mlscale.quant.analysis.inputs import InputStatisticsPass
     from mlscale.quant.analysis.outputs import OutputSqnrPass
-    from mlscale.quant.analysis.prober import Calibration, Prober
+    from mlscale.quant.analysis.prober import CalibrationStats, Prober
     from mlscale.quant.analysis.rows import (
         CoverageTable,
         LayerRow,
         OutlierFeatureRow,
         OutlierRuleRow,
     )
-    from mlscale.quant.calibration.examples import Examples
+    from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.linears import Coverage
     from mlscale.quant.loading.checkpoint import Checkpoint
 
@@ -57,7 +57,7 @@ NUM_HEATMAP_SITES = 3
 
 def build_layer_rows(
     prober: Prober,
-    calibration: Calibration,
+    calibration: CalibrationStats,
     outputs: OutputSqnrPass,
     scores: Mapping[str, float],
     *,
@@ -72,7 +72,7 @@ def build_layer_rows(
         scores: Sensitivity score of each layer; higher is more sensitive.
         floor_db: SQNR threshold below which a layer needs a remedy.
     """
-    ranks = {name: rank for rank, name in enumerate(ranked(scores), start=1)}
+    ranks = {name: rank for rank, name in enumerate(rank_layers(scores), start=1)}
     rows = []
     for name, linear in prober.linears.items():
         input_stats, sqnr_db = calibration.inputs.by_name[name], outputs.by_name[name].db()
@@ -103,7 +103,7 @@ def build_layer_rows(
     return rows
 
 
-def ranked(scores: Mapping[str, float]) -> list[str]:
+def rank_layers(scores: Mapping[str, float]) -> list[str]:
     """Sort layer names by descending sensitivity score, with NaN scores first."""
     return sorted(scores, key=lambda name: -math.inf if math.isnan(scores[name]) else -scores[name])
 
@@ -147,14 +147,14 @@ def select_heatmap_rows(
 def build_coverage_table(coverage: Coverage, rows: Sequence[LayerRow]) -> CoverageTable:
     """Build the `coverage` table: the fraction of weights analyzed, and the excluded weights."""
     excluded: dict[str, int] = {}
-    for exclusion in coverage.left_out:
+    for exclusion in coverage.excluded:
         excluded[exclusion.why] = excluded.get(exclusion.why, 0) + exclusion.num_weights
     unseen = [row for row in rows if not row["calls"]]
     return {
         "linears": len(coverage.linears),
         "covered_weights": coverage.covered_weights,
-        "missed_weights": coverage.missed_weights,
-        "share": coverage.share,
+        "missed_weights": coverage.unsupported_weights,
+        "share": coverage.covered_fraction,
         "left_out": excluded,
         "unseen": [row["name"] for row in unseen],
         "unseen_weights": sum(row["features_in"] * row["features_out"] for row in unseen),
@@ -165,7 +165,7 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
     """Compute the headline metrics: end-to-end error, mean and minimum layer SQNR, coverage."""
     metrics = {}
     for row in tables["model"]:
-        if row["scheme"] != JUDGED:
+        if row["scheme"] != PRIMARY_SCHEME:
             continue
         if row["kl"] is not None:
             metrics["kl"] = Metric(row["kl"], "nats a position", num_sequences, row["kl_ci95"])
@@ -180,7 +180,11 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
             metrics["score_error"] = Metric(row["score_error"], unit, num_sequences)
         if row["hidden_sqnr_db"] is not None:
             metrics["hidden_sqnr"] = Metric(row["hidden_sqnr_db"], "dB", num_sequences)
-    ratios = [row["sqnr_db"][JUDGED] for row in tables["layers"] if JUDGED in row["sqnr_db"]]
+    ratios = [
+        row["sqnr_db"][PRIMARY_SCHEME]
+        for row in tables["layers"]
+        if PRIMARY_SCHEME in row["sqnr_db"]
+    ]
     inexact = [ratio for ratio in ratios if none_if_lossless(ratio) is not None]
     if inexact:
         metrics["mean_sqnr"] = Metric(sum(inexact) / len(inexact), "dB", len(inexact))
@@ -191,7 +195,7 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
 
 def build_probe_protocol(
     checkpoint: Checkpoint,
-    examples: Examples,
+    examples: CalibrationData,
     prober: Prober,
     *,
     ranking: str,
@@ -203,7 +207,9 @@ def build_probe_protocol(
         f"{GRADIENT_TOKEN_BUDGET} tokens in total"
     )
     if examples.kind == "batches":
-        ranked_on = f"the first {counted(len(parts_of(examples)), 'batch', 'batches')}"
+        ranked_on = (
+            f"the first {format_count(len(select_gradient_inputs(examples)), 'batch', 'batches')}"
+        )
     return {
         "checkpoint": checkpoint.kind,
         "family": checkpoint.family,
@@ -221,7 +227,7 @@ def build_probe_protocol(
             "masked": bool(examples.targets) and DECODER_INPUT_IDS_KEY not in examples.inputs[0],
         },
         "schemes": list(schemes),
-        "judged": JUDGED,
+        "judged": PRIMARY_SCHEME,
         "ranking": ranking,
         "ranking_warning": _get_ranking_warning(checkpoint, examples),
         "ranking_predicted": GRADIENT_RANKING,
@@ -249,13 +255,13 @@ def build_probe_protocol(
             f"{MASSIVE_ACTIVATION_MEDIAN_RATIO:g} times "
             "the median"
         ),
-        "llm_int8_threshold": THRESHOLD,
-        "smoothquant_alpha": ALPHA,
-        "w4_group": GROUP,
+        "llm_int8_threshold": OUTLIER_THRESHOLD,
+        "smoothquant_alpha": DEFAULT_SMOOTHQUANT_ALPHA,
+        "w4_group": DEFAULT_GROUP_SIZE,
     }
 
 
-def _get_ranking_warning(checkpoint: Checkpoint, examples: Examples) -> str | None:
+def _get_ranking_warning(checkpoint: Checkpoint, examples: CalibrationData) -> str | None:
     """Return why the ranking of layers should not be relied on, or None."""
     reasons = []
     if examples.kind == "random":

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import choice_in_words
+from mlscale.core.devices import describe_compute_setup
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.results import Result
-from mlscale.quant.analysis.damage import GRADIENT_RANKING, parts_of
+from mlscale.quant.analysis.output_error import GRADIENT_RANKING, select_gradient_inputs
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
-from mlscale.quant.analysis.prober import JUDGED, Prober, Steps
+from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober, ProgressCounter
 from mlscale.quant.analysis.sweep import run_sensitivity_sweep
-from mlscale.quant.calibration.load import examples_of
+from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.factory import load_custom_model
 from mlscale.quant.custom.forward import make_custom_forward
@@ -32,7 +32,7 @@ from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.outputs import OutputSqnrPass
-    from mlscale.quant.calibration.examples import Examples
+    from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.probe.config import ProbeConfig
 
@@ -58,7 +58,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
         WorkFailed: The unquantized model produces non-finite values.
     """
     track_inputs([config.text, config.images, config.audio, config.model_config])
-    examples: Examples | None = None
+    examples: CalibrationData | None = None
     if config.model_factory:
         checkpoint, examples = load_custom_model(config, run)
     else:
@@ -67,11 +67,11 @@ def run(config: ProbeConfig, run: Run) -> Result:
         run.note(f"weights only: {checkpoint.why_no_model}")
         result = probe_weights(checkpoint, run)
     else:
-        examples = examples or examples_of(config, checkpoint, run.reporter)
+        examples = examples or load_calibration_data(config, checkpoint, run.reporter)
         track_digest("the probe data", examples.source.sha256)
-        for note in (*examples.notes, examples.source.sentence()):
+        for note in (*examples.notes, examples.source.format_summary()):
             run.note(note)
-        run.reporter.note(choice_in_words("float32", run.device))
+        run.reporter.note(describe_compute_setup("float32", run.device))
         result = probe_model(config, run, checkpoint, examples)
     if config.report and run.path is not None:
         from mlscale.quant.probe.report.page import write_report
@@ -81,7 +81,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
 
 
 def probe_model(
-    config: ProbeConfig, run: Run, checkpoint: Checkpoint, examples: Examples
+    config: ProbeConfig, run: Run, checkpoint: Checkpoint, examples: CalibrationData
 ) -> Result:
     """Analyze the quantization error of a checkpoint's model on calibration data.
 
@@ -90,12 +90,16 @@ def probe_model(
         WorkFailed: The unquantized model produces non-finite values.
     """
     assert checkpoint.model is not None  # noqa: S101 - checked by the caller
-    steps = Steps(run)
+    steps = ProgressCounter(run)
     forward = None
     if isinstance(examples, UserBatches):
         forward = make_custom_forward(checkpoint.model, examples, config.model_output, run)
     prober = Prober(
-        checkpoint.model, examples, batch_tokens=config.batch_tokens, tell=steps, forward=forward
+        checkpoint.model,
+        examples,
+        batch_tokens=config.batch_tokens,
+        on_progress=steps,
+        forward=forward,
     )
     if not any(prober.wiring.calls.values()):
         raise UserError(
@@ -105,14 +109,18 @@ def probe_model(
         )
     schemes = FULL_SCHEMES if config.full else DEFAULT_SCHEMES
     end_to_end_schemes = FULL_END_TO_END_SCHEMES if config.full else END_TO_END_SCHEMES
-    steps.total = (2 + len(end_to_end_schemes)) * prober.num_batches() + len(parts_of(examples)) + 1
+    steps.total = (
+        (2 + len(end_to_end_schemes)) * prober.num_batches()
+        + len(select_gradient_inputs(examples))
+        + 1
+    )
     weights = build_weight_tables(checkpoint)
     steps("weight statistics")
 
     # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
     calibration = prober.calibrate()
     outputs, comparisons = prober.measure(
-        calibration, schemes=(*schemes, BITSANDBYTES_SCHEME), whole=end_to_end_schemes
+        calibration, schemes=(*schemes, BITSANDBYTES_SCHEME), end_to_end=end_to_end_schemes
     )
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
@@ -126,7 +134,7 @@ def probe_model(
     advice = write_advice(
         prober, calibration, rows, run, target=config.target_kl, floor_db=config.floor_db
     )
-    worst = select_heatmap_rows(rows, prober.wiring.groups(), JUDGED, examples.num_examples)
+    worst = select_heatmap_rows(rows, prober.wiring.groups(), PRIMARY_SCHEME, examples.num_examples)
     heatmaps = prober.record_heatmaps([row["name"] for row in worst])
 
     coverage = build_coverage_table(prober.coverage, rows)
@@ -170,5 +178,5 @@ def _compute_sensitivity_scores(
         run.note(f"gradients are unavailable, so layers are ranked by {SQNR_RANKING}: {error}")
         sqnr_by_layer = {name: sqnr.db() for name, sqnr in outputs.by_name.items()}
         return {
-            name: -sqnr.get(JUDGED, float("inf")) for name, sqnr in sqnr_by_layer.items()
+            name: -sqnr.get(PRIMARY_SCHEME, float("inf")) for name, sqnr in sqnr_by_layer.items()
         }, SQNR_RANKING

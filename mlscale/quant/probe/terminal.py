@@ -5,7 +5,12 @@ from __future__ import annotations
 import textwrap
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import compact, counted, magnitude, percent
+from mlscale.core.report.numbers import (
+    format_compact,
+    format_count,
+    format_magnitude,
+    format_percent,
+)
 from mlscale.core.summary import (
     Document,
     StyledText,
@@ -13,14 +18,14 @@ from mlscale.core.summary import (
     short_table,
     to_plain_text,
 )
-from mlscale.quant.loading.words import listed
-from mlscale.quant.probe.report.layers import worst_table
-from mlscale.quant.probe.report.schemes import model_table
-from mlscale.quant.probe.report.weights import worst_weights
+from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.probe.report.layers import build_sensitive_layers_table
+from mlscale.quant.probe.report.schemes import build_end_to_end_table
+from mlscale.quant.probe.report.weights import build_lowest_sqnr_table
 from mlscale.quant.terminal import (
-    NAMED,
-    TEXTS,
-    WIDTH,
+    MAX_LISTED_NAMES,
+    TERMINAL_WIDTH,
+    TOKEN_KIND_PREFIXES,
     describe_examples,
     summarize_identification,
 )
@@ -46,12 +51,12 @@ def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
     coverage, protocol = document["tables"]["coverage"], document["protocol"]
     weights = coverage["covered_weights"] + coverage["missed_weights"]
     excluded = ", ".join(
-        f"{reason} {compact(size)}" for reason, size in coverage["left_out"].items()
+        f"{reason} {format_compact(size)}" for reason, size in coverage["left_out"].items()
     )
-    layers = counted(coverage["linears"], "linear layer")
+    layers = format_count(coverage["linears"], "linear layer")
     yield (
-        f"{protocol['model']}: {layers}, {to_plain_text(percent(coverage['share']))} of "
-        f"{compact(weights)} matmul weights covered"
+        f"{protocol['model']}: {layers}, {to_plain_text(format_percent(coverage['share']))} of "
+        f"{format_compact(weights)} matmul weights covered"
     )
     if excluded:
         yield f"not quantized: {excluded}"
@@ -59,26 +64,28 @@ def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
     tokens = protocol["tokens"]
     calibration_data = describe_examples(tokens["kind"], tokens["num_tokens"], tokens["sequences"])
     if tokens["kind"] == "batches":
-        calibration_data = f"{counted(tokens['sequences'], 'example')} from --model-factory"
-    if tokens["kind"] in TEXTS:
-        calibration_data += f" in {counted(tokens['sequences'], 'sequence')} of {tokens['length']}"
+        calibration_data = f"{format_count(tokens['sequences'], 'example')} from --model-factory"
+    if tokens["kind"] in TOKEN_KIND_PREFIXES:
+        calibration_data += (
+            f" in {format_count(tokens['sequences'], 'sequence')} of {tokens['length']}"
+        )
     yield calibration_data
     yield ""
 
 
 def _summarize_end_to_end_error(document: Document) -> Iterator[SummaryBlock]:
-    table = model_table(document["tables"]["model"])
+    table = build_end_to_end_table(document["tables"]["model"])
     yield short_table(table)
-    yield textwrap.fill(to_plain_text(table.caption), WIDTH)
+    yield textwrap.fill(to_plain_text(table.caption), TERMINAL_WIDTH)
     yield ""
 
 
 def _summarize_sensitive_layers(document: Document) -> Iterator[SummaryBlock]:
     tables, protocol = document["tables"], document["protocol"]
-    yield short_table(worst_table(tables["layers"], protocol))
+    yield short_table(build_sensitive_layers_table(tables["layers"], protocol))
     yield f"ranked by {protocol['ranking']}"
     if warning := protocol.get("ranking_warning"):
-        yield StyledText(textwrap.fill(f"WARNING: {warning}", WIDTH), "bold red")
+        yield StyledText(textwrap.fill(f"WARNING: {warning}", TERMINAL_WIDTH), "bold red")
     yield "dB: output SQNR (- if lossless); error: with only that layer quantized"
     additivity = tables["additivity"]
     if additivity:
@@ -99,7 +106,7 @@ def _summarize_outliers(tables: dict[str, Any]) -> Iterator[SummaryBlock]:
         rule = f"x > {row['rule']}" if row["rule"].startswith("mean") else f"|x| >= {row['rule']}"
         yield (
             f"outlier features, {rule}: {len(features)}"
-            + (f" ({listed(features, NAMED)})" if features else "")
+            + (f" ({format_name_list(features, MAX_LISTED_NAMES)})" if features else "")
         )
     massive = tables["massive"]
     if massive:
@@ -107,8 +114,9 @@ def _summarize_outliers(tables: dict[str, Any]) -> Iterator[SummaryBlock]:
         features = list(dict.fromkeys(str(row["feature"]) for row in massive))
         sites = len({row["site"] for row in massive})
         yield (
-            f"massive activations: feature{'s' * (len(features) > 1)} {listed(features, NAMED)} "
-            f"in {counted(sites, 'block')}, up to {abs(largest['value']):,.0f} "
+            f"massive activations: feature{'s' * (len(features) > 1)} "
+            f"{format_name_list(features, MAX_LISTED_NAMES)} "
+            f"in {format_count(sites, 'block')}, up to {abs(largest['value']):,.0f} "
             f"({largest['times_median']:,.0f}x median)"
         )
     else:
@@ -124,12 +132,12 @@ def _summarize_advice(document: Document) -> Iterator[SummaryBlock]:
     if advice["target"] is not None:
         verb = "brings" if advice["is_below"] else "does not bring"
         yield (
-            f"keeping {counted(len(keep), 'layer')} in 16-bit {verb} the error below "
+            f"keeping {format_count(len(keep), 'layer')} in 16-bit {verb} the error below "
             f"{advice['target']:g}: "
             f"measured {_format_number(advice['damage'])}"
         )
     elif keep:
-        yield f"keep in 16-bit precision: {listed(keep, NAMED)}"
+        yield f"keep in 16-bit precision: {format_name_list(keep, MAX_LISTED_NAMES)}"
     else:
         yield "no layer needs to stay in 16-bit precision"
     if document["artifacts"]:
@@ -139,13 +147,15 @@ def _summarize_advice(document: Document) -> Iterator[SummaryBlock]:
 def _summarize_weights(document: Document) -> Iterator[SummaryBlock]:
     rows = document["tables"]["weights"]
     total = sum(row["features_in"] * row["features_out"] for row in rows)
-    layers = counted(len(rows), "linear layer")
-    yield f"weights only: {layers}, {compact(total)} weights"
-    yield textwrap.fill(document["protocol"]["weights_only"], WIDTH, break_on_hyphens=False)
+    layers = format_count(len(rows), "linear layer")
+    yield f"weights only: {layers}, {format_compact(total)} weights"
+    yield textwrap.fill(
+        document["protocol"]["weights_only"], TERMINAL_WIDTH, break_on_hyphens=False
+    )
     yield ""
-    yield short_table(worst_weights(rows))
+    yield short_table(build_lowest_sqnr_table(rows))
     yield "weight SQNR in dB (- if lossless); activations were not measured"
 
 
 def _format_number(value: float | None) -> str:
-    return to_plain_text(magnitude(value, 2))
+    return to_plain_text(format_magnitude(value, 2))

@@ -12,8 +12,8 @@ from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.quant.metrics.outputs import none_if_lossless, sqnr_db
 from mlscale.quant.metrics.values import gain_std, spectral_norm
-from mlscale.quant.schemes.plain import group_of
-from mlscale.quant.schemes.quantizers import quantise_groups, round_trip_rows
+from mlscale.quant.schemes.plain import choose_group_size
+from mlscale.quant.schemes.quantizers import fake_quantize_rows, quantize_groups
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -77,7 +77,9 @@ def build_weight_tables(
 
 def compute_weight_metrics(coverage: Coverage) -> dict[str, Metric]:
     """Return the lowest int8 SQNR among a model's weights, ignoring tensors it does not use."""
-    ratios = [sqnr_db(linear.weight, round_trip_rows(linear.weight)) for linear in coverage.linears]
+    ratios = [
+        sqnr_db(linear.weight, fake_quantize_rows(linear.weight)) for linear in coverage.linears
+    ]
     return {"worst_weight_sqnr": Metric(none_if_lossless(min(ratios)), "dB", len(ratios))}
 
 
@@ -164,7 +166,9 @@ def _has_transposed_gpt2_weights(state: Mapping[str, Tensor]) -> bool:
 def _compute_weight_sqnr(w_OI: Tensor) -> dict[str, float]:
     """Compute a weight's SQNR in dB under each weight-only scheme."""
     return {
-        "w8": sqnr_db(w_OI, round_trip_rows(w_OI)),
-        "w4-column": sqnr_db(w_OI, round_trip_rows(w_OI, bits=4)),
-        "w4-group": sqnr_db(w_OI, quantise_groups(w_OI, group_of(w_OI.shape[1])).dequantise()),
+        "w8": sqnr_db(w_OI, fake_quantize_rows(w_OI)),
+        "w4-column": sqnr_db(w_OI, fake_quantize_rows(w_OI, bits=4)),
+        "w4-group": sqnr_db(
+            w_OI, quantize_groups(w_OI, choose_group_size(w_OI.shape[1])).dequantize()
+        ),
     }

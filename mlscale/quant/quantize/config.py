@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.errors import UserError
 
 SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"]
@@ -14,7 +14,7 @@ ExportFormat = Literal["auto", "compressed-tensors", "gguf", "mlscale"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class QuantizeConfig(Seeded):
+class QuantizeConfig(SeededConfig):
     """Config for `mlscale quant quantize`."""
 
     ckpt: Path = opt(
@@ -160,7 +160,7 @@ class QuantizeConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and reject conflicting options."""
-        check_fields(self)
+        validate_fields(self)
         if self.target_mb and self.target_kl:
             raise UserError(
                 "--target-mb and --target-kl cannot be used together", "remove one of the two flags"

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.quantize.rows import TaskRow
 
 SEVERE_KL_THRESHOLD = 0.3
@@ -25,7 +25,7 @@ SEVERE_RELATIVE_ERROR = 0.5
 SEVERE_ACCURACY_DROP = 0.1
 
 
-def compute_logit_error(actual: Output, expected: Output) -> float | None:
+def compute_logit_error(actual: ForwardOutput, expected: ForwardOutput) -> float | None:
     """Return the relative error of one example's centered vocabulary logits; None without any.
 
     Unlike KL divergence, this also detects a broken model whose predictions are nearly uniform.
@@ -33,7 +33,7 @@ def compute_logit_error(actual: Output, expected: Output) -> float | None:
     if expected.kind != "words":
         return None
     return relative_error(
-        _center_logits(actual.of_example(0)), _center_logits(expected.of_example(0))
+        _center_logits(actual.get_example(0)), _center_logits(expected.get_example(0))
     )
 
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
-from mlscale import __version__
 from mlscale.core.errors import WorkFailed
-from mlscale.core.files import writing
+from mlscale.core.files import translate_write_errors
 from mlscale.core.results import Result
 from mlscale.core.tokenizer_files import align_auto_tokenizer
 from mlscale.quant.quantize.consumers import find_vllm_incompatibility
@@ -23,15 +22,16 @@ from mlscale.quant.runtime.save import (
     copy_auxiliary_files,
     save_quantized,
 )
-from mlscale.quant.schemes.llm_int8 import THRESHOLD
-from mlscale.quant.schemes.plain import GROUP
+from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
+from mlscale.quant.schemes.plain import DEFAULT_GROUP_SIZE
+from mlscale.version import __version__
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
     from mlscale.core.runs import Run
-    from mlscale.quant.calibration.examples import Inputs
+    from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.results import QuantizationSummary
@@ -48,7 +48,7 @@ def export_model(
     run: Run,
     checkpoint: Checkpoint,
     summary: QuantizationSummary,
-    inputs: Inputs,
+    inputs: ModelInputs,
     on_progress: Callable[[str], None],
 ) -> VerificationTable | None:
     """Save and verify the quantized model, and return the verification record.
@@ -95,8 +95,8 @@ def _write_export(
     description = {
         "scheme": get_scheme_name(config),
         "alpha": config.alpha if config.scheme == "smoothquant" else None,
-        "threshold": THRESHOLD if config.scheme == "llm-int8" else None,
-        "group": GROUP if config.scheme in ("w4-group", "gptq") else None,
+        "threshold": OUTLIER_THRESHOLD if config.scheme == "llm-int8" else None,
+        "group": DEFAULT_GROUP_SIZE if config.scheme in ("w4-group", "gptq") else None,
         "source": {"kind": checkpoint.kind, "weights": checkpoint.weights_note},
         "transposed": [layer.name for layer in summary.replaced if layer.is_transposed],
         "mlscale": __version__,
@@ -110,7 +110,7 @@ def _write_export(
     )
     copy_auxiliary_files(checkpoint.folder, folder)
     if checkpoint.kind == "gguf" and tokenizer is not None:
-        with writing(folder):
+        with translate_write_errors(folder):
             tokenizer.save_pretrained(folder)
     align_auto_tokenizer(folder)
 
@@ -120,7 +120,7 @@ def _verify_staged_export(
     run: Run,
     checkpoint: Checkpoint,
     summary: QuantizationSummary,
-    inputs: Inputs,
+    inputs: ModelInputs,
     on_progress: Callable[[str], None],
 ) -> VerificationTable:
     model = checkpoint.model
@@ -167,7 +167,7 @@ def _make_verification_failure(error: WorkFailed, run: Run, export_format: str) 
 def _remove_earlier_export(folder: Path) -> None:
     """Delete the model files of an earlier run, which may differ in format or sharding."""
     weights = [f"{stem}*.safetensors*" for stem in WEIGHT_FILE_STEMS.values()]
-    with writing(folder):
+    with translate_write_errors(folder):
         for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *EXPORT_MARKER_FILES):
             for path in folder.glob(pattern):
                 path.unlink()
@@ -178,7 +178,7 @@ def _publish(staging: Path, folder: Path) -> list[str]:
     paths = sorted(
         staging.iterdir(), key=lambda path: (path.name in EXPORT_MARKER_FILES, path.name)
     )
-    with writing(folder):
+    with translate_write_errors(folder):
         if folder.exists():
             for path in paths:
                 shutil.move(path, folder / path.name)

@@ -18,7 +18,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE
-from mlscale.quant.loading.words import listed
+from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.quantize.fold import apply_norm_folds, plan_norm_folds
 from mlscale.quant.quantize.gguf import check_gguf
 from mlscale.quant.quantize.layers import calibrate_layers
@@ -30,7 +30,7 @@ from mlscale.quant.runtime.gpt2 import (
     to_opt_config,
     to_opt_state_dict,
 )
-from mlscale.quant.schemes.plain import group_of
+from mlscale.quant.schemes.plain import choose_group_size
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -96,7 +96,7 @@ def exclude_unsupported_layers(
     names = [layer.name for layer in unsupported]
     run.note(
         f"kept in 16 bits because {COMPRESSED_TENSORS} does not support convolutions: "
-        f"{listed(names, 2)}"
+        f"{format_name_list(names, 2)}"
     )
     return [layer for layer in layers if layer.kind not in UNSUPPORTED_LAYER_LABELS], names
 
@@ -217,7 +217,7 @@ def _find_packing_incompatibility(
     no `weight`. It then runs the model's initialization code, which in T5 and others reads it.
     """
     packed = [linear for linear in layers if schemes[linear.name] in FOUR_BIT_SCHEMES]
-    group_sizes = {group_of(linear.weight.shape[1]) for linear in packed}
+    group_sizes = {choose_group_size(linear.weight.shape[1]) for linear in packed}
     is_uniform = len(packed) == len(layers) and len(group_sizes) == 1
     if not packed or is_uniform or can_export_as_opt(model):
         return ""

@@ -7,9 +7,9 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, nearest
+from mlscale.core.errors import UserError, find_closest_match
 from mlscale.quant.fused import expand_to_groups
-from mlscale.quant.loading.words import listed, printable
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.quantize.transforms import SkippedLayer
 
 if TYPE_CHECKING:
@@ -47,10 +47,12 @@ def select_layers(
         *irreplaceable,
         *(SkippedLayer(name, "replacement", REASON_FUSED_WITH_SKIPPED_LAYER) for name in siblings),
     ]
-    requested = kept_names(keep, names, coverage.heads)
+    requested = resolve_kept_layers(keep, names, coverage.heads)
     expanded = expand_to_groups(requested, groups)
     if added := expanded[len(requested) :]:
-        run.note(f"also kept because vLLM needs one scheme per fused layer: {listed(added, 2)}")
+        run.note(
+            f"also kept because vLLM needs one scheme per fused layer: {format_name_list(added, 2)}"
+        )
     kept = {*expanded, *failed, *siblings}
     layers = [linear for linear in coverage.linears if linear.name not in kept]
     if not layers:
@@ -65,7 +67,9 @@ LAYER_LIST_KEYS = ("keep", "llm_int8_skip_modules", "modules_to_not_convert", "i
 """JSON keys that list excluded layers in the config files that `quant probe` writes."""
 
 
-def kept_names(keep: Sequence[str], names: Sequence[str], always_kept: Iterable[str]) -> list[str]:
+def resolve_kept_layers(
+    keep: Sequence[str], names: Sequence[str], always_kept: Iterable[str]
+) -> list[str]:
     """Return the names of the layers that `--keep` matches, in model order.
 
     Args:
@@ -81,9 +85,9 @@ def kept_names(keep: Sequence[str], names: Sequence[str], always_kept: Iterable[
     for pattern in _expand_keep_files(keep):
         matches = [name for name in names if _matches_layer(name, pattern)]
         if not matches and pattern not in always_kept:
-            suggestion = nearest(pattern, names)
+            suggestion = find_closest_match(pattern, names)
             raise UserError(
-                f"--keep {printable(pattern)!r} matches no linear layer",
+                f"--keep {sanitize_for_display(pattern)!r} matches no linear layer",
                 f"did you mean {suggestion!r}?"
                 if suggestion
                 else f"use a layer name such as {names[0]}",
@@ -114,7 +118,9 @@ def _read_layer_names(path: Path) -> list[str]:
             "`mlscale quant probe` writes one to advice/keep.json in its run directory",
         ) from None
     except (OSError, ValueError) as error:
-        raise UserError(f"cannot read the --keep file {path}: {printable(str(error))}") from None
+        raise UserError(
+            f"cannot read the --keep file {path}: {sanitize_for_display(str(error))}"
+        ) from None
     names = _find_layer_list(content)
     if names is None or not all(isinstance(name, str) for name in names):
         raise UserError(

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.equivalence import preserves_layer_output
-from mlscale.quant.loading.words import listed
+from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.quantize.sequential import quantize_sequentially
 from mlscale.quant.quantize.transforms import SkippedLayer
 from mlscale.quant.runtime.convert import make_quantized_linear, quantize_layer
 from mlscale.quant.runtime.layers import Int4Linear, pack_int4
 from mlscale.quant.schemes.gptq import HessianError, quantize_gptq
-from mlscale.quant.schemes.plain import group_of
-from mlscale.quant.schemes.smoothquant import smoothing_scale
+from mlscale.quant.schemes.plain import choose_group_size
+from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.calibration.examples import Batch
+    from mlscale.quant.calibration.examples import CalibrationBatch
     from mlscale.quant.linears import Linear
     from mlscale.quant.runtime.convert import QuantizedLayerInfo
 
@@ -39,7 +39,7 @@ def quantize_layers(
     prober: Prober,
     layers: Sequence[Linear],
     schemes: Mapping[str, str],
-    batches: Sequence[Batch],
+    batches: Sequence[CalibrationBatch],
     *,
     alpha: float,
     run: Run,
@@ -110,7 +110,7 @@ def _can_smooth(linear: Linear, divisor_I: Tensor) -> bool:
 
 def make_gptq_linear(w_OI: Tensor, bias_O: Tensor | None, *, hessian_II: Tensor) -> Int4Linear:
     """Quantize a weight with GPTQ and return the 4-bit layer."""
-    group = group_of(w_OI.shape[1])
+    group = choose_group_size(w_OI.shape[1])
     quantized = quantize_gptq(w_OI.float(), hessian_II, group)
     return Int4Linear(pack_int4(quantized.codes), quantized.scale, w_OI.shape[1], group, bias_O)
 
@@ -123,11 +123,13 @@ def calibrate_layers(
     layers = {linear.name: linear for linear in linears}
     maxima = {name: inputs[name].maxima_I for name in layers}
     if unseen := [name for name in layers if not prober.wiring.calls[name]]:
-        run.note(f"layers that the calibration data never reached: {listed(unseen, 3)}")
+        run.note(f"layers that the calibration data never reached: {format_name_list(unseen, 3)}")
     divisors: dict[str, Tensor] = {}
     for group in prober.wiring.groups():
         members = [name for name in group if name in layers]
         if members:
             weights = [layers[name].weight for name in members]
-            divisors |= dict.fromkeys(members, smoothing_scale(maxima[members[0]], weights, alpha))
+            divisors |= dict.fromkeys(
+                members, compute_smoothquant_scales(maxima[members[0]], weights, alpha)
+            )
     return maxima, divisors

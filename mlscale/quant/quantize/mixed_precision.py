@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.quant.analysis.damage import judge
-from mlscale.quant.analysis.intercept import intercepted
+from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.fused import Group, split_into_units
-from mlscale.quant.loading.words import amount
+from mlscale.quant.loading.formatting import format_bytes
 from mlscale.quant.runtime.convert import get_half_precision_params
-from mlscale.quant.schemes.plain import group_of
+from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.registry import SCHEMES
 
 if TYPE_CHECKING:
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.damage import Judge
-    from mlscale.quant.analysis.forward import Output
-    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.analysis.intercept import MatmulCall
+    from mlscale.quant.analysis.output_error import ErrorAccumulator
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.calibration.examples import Batch
+    from mlscale.quant.calibration.examples import CalibrationBatch
     from mlscale.quant.linears import Linear
     from mlscale.quant.quantize.config import QuantizeConfig
 
@@ -64,8 +64,8 @@ def allocate_bits(
     config: QuantizeConfig,
     prober: Prober,
     layers: Sequence[Linear],
-    batches: Sequence[Batch],
-    reference_outputs: Sequence[Output],
+    batches: Sequence[CalibrationBatch],
+    reference_outputs: Sequence[ForwardOutput],
     run: Run,
 ) -> dict[str, str]:
     """Choose a scheme for each layer so that the model meets its size or KL target.
@@ -153,7 +153,7 @@ def compute_layer_bytes(linear: Linear, scheme: str) -> int:
     """Return the stored size of a layer under a scheme, including its scales."""
     num_out, num_in = linear.weight.shape
     if scheme == INT4_SCHEME:
-        return num_out * (-(-num_in // 2) + 4 * (num_in // group_of(num_in)))
+        return num_out * (-(-num_in // 2) + 4 * (num_in // choose_group_size(num_in)))
     return num_out * (num_in + 4) if scheme == INT8_SCHEME else 2 * num_out * num_in
 
 
@@ -181,7 +181,8 @@ def _select_upgrades_for_size(
     budget = int(1e6 * (config.target_mb or 0)) - size
     if budget < 0:
         raise UserError(
-            f"--target-mb {config.target_mb:g} is too small: {config.ckpt} takes {amount(size)} "
+            f"--target-mb {config.target_mb:g} is too small: {config.ckpt} takes "
+            f"{format_bytes(size)} "
             "with every quantizable layer in 4 bits",
             f"use at least --target-mb {-(-size // 10**6)}",
         )
@@ -201,8 +202,8 @@ def _select_upgrades_for_kl(
     prober: Prober,
     layers: Sequence[Linear],
     upgrades: Sequence[PrecisionUpgrade],
-    batches: Sequence[Batch],
-    reference_outputs: Sequence[Output],
+    batches: Sequence[CalibrationBatch],
+    reference_outputs: Sequence[ForwardOutput],
 ) -> list[PrecisionUpgrade]:
     """Bisect for the fewest upgrades that bring the measured error below `--target-kl`."""
     target = config.target_kl or 0.0
@@ -210,10 +211,10 @@ def _select_upgrades_for_kl(
     lowest_error = float("inf")
     while enough - too_few > 1:
         middle = (too_few + enough) // 2
-        comparison = judge(prober.kind)
+        comparison = make_error_accumulator(prober.kind)
         schemes = _apply_upgrades(layers, upgrades[:middle])
         evaluate_fake_quantized(prober, layers, schemes, batches, reference_outputs, comparison)
-        error = comparison.damage
+        error = comparison.quantization_error
         if error <= target:
             enough = middle
         else:
@@ -232,9 +233,9 @@ def evaluate_fake_quantized(
     prober: Prober,
     layers: Sequence[Linear],
     schemes: Mapping[str, str],
-    batches: Sequence[Batch],
-    reference_outputs: Sequence[Output],
-    comparison: Judge,
+    batches: Sequence[CalibrationBatch],
+    reference_outputs: Sequence[ForwardOutput],
+    comparison: ErrorAccumulator,
 ) -> None:
     """Compare a fake-quantized model with the unquantized model, without modifying its weights.
 
@@ -247,7 +248,7 @@ def evaluate_fake_quantized(
         comparison: Accumulates the comparison metrics.
     """
 
-    def fake_quantize(product: Product) -> Tensor:
+    def fake_quantize(product: MatmulCall) -> Tensor:
         scheme = SCHEMES[PROXY_SCHEMES[schemes[product.linear.name]]]
         if not len(product.rows):
             return product.exact()
@@ -256,5 +257,5 @@ def evaluate_fake_quantized(
 
     quantized = [layer for layer in layers if layer.name in schemes]
     for batch, reference in zip(batches, reference_outputs, strict=True):
-        with intercepted(prober.model, quantized, fake_quantize):
+        with intercept_matmuls(prober.model, quantized, fake_quantize):
             comparison.add(batch, reference, prober.lean_forward(batch.inputs))

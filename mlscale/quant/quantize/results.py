@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.results import Metric, Result
 from mlscale.quant.analysis.rows import OutputMetrics
-from mlscale.quant.calibration.examples import Examples
+from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.quantize.task import build_task_metrics
 from mlscale.quant.quantize.transforms import SkippedLayer
 from mlscale.quant.runtime.convert import QuantizedLayerInfo, get_half_precision_params
@@ -50,7 +50,7 @@ class QuantizationSummary:
     replaced: Sequence[QuantizedLayerInfo]
     kept: Sequence[str]
     heads: Sequence[str]
-    calibration: Examples | None
+    calibration: CalibrationData | None
     nearest: OutputMetrics | None
     skipped: Sequence[SkippedLayer]
 
@@ -69,7 +69,7 @@ def build_result(
     summary: QuantizationSummary,
     *,
     num_bytes_before: int,
-    eval_examples: Examples,
+    eval_examples: CalibrationData,
     model_row: OutputMetrics | None,
     task_row: TaskRow | None,
     degradation: Sequence[str],

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.allocator import return_freed_memory
-from mlscale.core.devices import choice_in_words
+from mlscale.core.devices import describe_compute_setup
 from mlscale.core.errors import UserError
-from mlscale.quant.analysis.damage import compare, parts_of
-from mlscale.quant.analysis.prober import Prober, Steps
-from mlscale.quant.calibration.examples import shortened
-from mlscale.quant.calibration.load import examples_of
+from mlscale.quant.analysis.output_error import make_output_comparison, select_gradient_inputs
+from mlscale.quant.analysis.prober import Prober, ProgressCounter
+from mlscale.quant.calibration.examples import to_truncated_batch
+from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
 from mlscale.quant.quantize.export import export_model
@@ -33,16 +33,16 @@ from mlscale.quant.quantize.task import TaskEvaluator, read_task
 from mlscale.quant.quantize.transforms import ReferenceOutput, report_skipped_layers
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights
-from mlscale.quant.runtime.packing import kernel_in_words
+from mlscale.quant.runtime.packing import describe_int8_backend
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.rows import OutputMetrics
-    from mlscale.quant.calibration.examples import Batch, Examples
+    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
     from mlscale.quant.linears import Linear
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
@@ -70,8 +70,10 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     check_export_format(config, checkpoint, run)
     task = read_task(config.task, checkpoint, config.length) if config.task else None
     eval_examples, calibration = _load_examples(config, checkpoint, run)
-    progress = Steps(run)
-    prober = Prober(checkpoint.model, calibration, batch_tokens=config.batch_tokens, tell=progress)
+    progress = ProgressCounter(run)
+    prober = Prober(
+        checkpoint.model, calibration, batch_tokens=config.batch_tokens, on_progress=progress
+    )
     reference = ReferenceOutput(prober)
     batches = list(eval_examples.batches(config.batch_tokens))
     # Without held-out examples, one calibration example still reveals severe degradation
@@ -98,7 +100,7 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     # Save the model, reload it as its consumers will, and compare
     del reference_outputs, reference
     return_freed_memory()
-    inputs = shortened(sample.inputs[0], MAX_VERIFICATION_TOKENS)
+    inputs = to_truncated_batch(sample.inputs[0], MAX_VERIFICATION_TOKENS)
     verification = export_model(config, run, checkpoint, summary, inputs, progress)
     return build_result(
         run,
@@ -116,10 +118,10 @@ def run(config: QuantizeConfig, run: Run) -> Result:
 
 def _load_examples(
     config: QuantizeConfig, checkpoint: Checkpoint, run: Run
-) -> tuple[Examples, Examples]:
+) -> tuple[CalibrationData, CalibrationData]:
     """Load the examples and split them into held-out evaluation data and calibration data."""
     num_sequences = config.sequences + config.check_sequences
-    examples = examples_of(
+    examples = load_calibration_data(
         dataclasses.replace(config, sequences=num_sequences), checkpoint, run.reporter
     )
     for note in examples.notes:
@@ -136,10 +138,10 @@ def _quantize_model(
     config: QuantizeConfig,
     prober: Prober,
     reference: ReferenceOutput,
-    progress: Steps,
+    progress: ProgressCounter,
     run: Run,
-    batches: Sequence[Batch],
-    reference_outputs: Sequence[Output],
+    batches: Sequence[CalibrationBatch],
+    reference_outputs: Sequence[ForwardOutput],
 ) -> QuantizationSummary:
     """Select the layers, bit widths and export format, then quantize the model in place."""
     # Select the layers, their schemes and the export format
@@ -150,9 +152,11 @@ def _quantize_model(
     layers, excluded = exclude_unsupported_layers(config, prober.model, layers, run)
     kept += excluded
     if config.has_target:
-        progress.total += 2 * len(parts_of(prober.examples))  # backward passes for 4 and 8 bits
-    device_note = choice_in_words("float32", run.device)
-    run.reporter.note(f"{device_note}; int8 matmul: {kernel_in_words()}")
+        progress.total += 2 * len(
+            select_gradient_inputs(prober.examples)
+        )  # backward passes for 4 and 8 bits
+    device_note = describe_compute_setup("float32", run.device)
+    run.reporter.note(f"{device_note}; int8 matmul: {describe_int8_backend()}")
     schemes: dict[str, str] = dict.fromkeys((linear.name for linear in layers), config.scheme)
     if config.has_target:
         schemes = allocate_bits(config, prober, layers, batches, reference_outputs, run)
@@ -167,7 +171,7 @@ def _quantize_model(
     unsmoothed = list(export_plan.skipped)
     is_calibrated = bool({config.scheme, *schemes.values()} & set(CALIBRATED_SCHEMES))
     if is_calibrated:
-        run.note(prober.examples.source.sentence())
+        run.note(prober.examples.source.format_summary())
 
     rtn_baseline = _evaluate_rtn_baseline(prober, layers, schemes, batches, reference_outputs)
 
@@ -208,29 +212,29 @@ def _evaluate_rtn_baseline(
     prober: Prober,
     layers: Sequence[Linear],
     schemes: Mapping[str, str],
-    batches: Sequence[Batch],
-    reference_outputs: Sequence[Output],
+    batches: Sequence[CalibrationBatch],
+    reference_outputs: Sequence[ForwardOutput],
 ) -> OutputMetrics | None:
     """Return the metrics of round-to-nearest as a baseline for GPTQ; None without GPTQ."""
     if "gptq" not in schemes.values() or not batches:
         return None
-    comparison = compare(prober.kind)
+    comparison = make_output_comparison(prober.kind)
     evaluate_fake_quantized(prober, layers, schemes, batches, reference_outputs, comparison)
     return comparison.row()
 
 
 @torch.inference_mode()
-def _compute_outputs(prober: Prober, batches: Sequence[Batch]) -> list[Output]:
+def _compute_outputs(prober: Prober, batches: Sequence[CalibrationBatch]) -> list[ForwardOutput]:
     """Run the model on the evaluation batches and return its outputs."""
     return [prober.forward(batch.inputs) for batch in batches]
 
 
 @torch.inference_mode()
 def _compare_outputs(
-    prober: Prober, batches: Sequence[Batch], reference_outputs: Sequence[Output]
+    prober: Prober, batches: Sequence[CalibrationBatch], reference_outputs: Sequence[ForwardOutput]
 ) -> tuple[OutputMetrics, float | None]:
     """Return the metrics of the quantized model, and the logit error of its first example."""
-    comparison = compare(prober.kind)
+    comparison = make_output_comparison(prober.kind)
     logit_error = None
     for index, (batch, before) in enumerate(zip(batches, reference_outputs, strict=True)):
         after = prober.lean_forward(batch.inputs)

@@ -15,17 +15,17 @@ import torch
 from torch import nn
 
 from mlscale.core.allocator import return_freed_memory
-from mlscale.quant.analysis.intercept import intercepted
-from mlscale.quant.analysis.layers import can_be_skipped, remembering, returning
+from mlscale.quant.analysis.block_replay import can_skip_blocks, capture_outputs, replay_outputs
+from mlscale.quant.analysis.intercept import intercept_matmuls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from torch import Tensor
 
-    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.calibration.examples import Batch
+    from mlscale.quant.calibration.examples import CalibrationBatch
     from mlscale.quant.linears import Linear
 
 
@@ -51,7 +51,7 @@ class _HessianAccumulator:
         """Reset the call count before a forward pass."""
         self._num_calls = 0
 
-    def __call__(self, product: Product) -> Tensor:
+    def __call__(self, product: MatmulCall) -> Tensor:
         """Add a layer's inputs to its Hessian, and stop the forward pass after the last layer."""
         name = product.linear.name
         if self._group_leader[name] == name and len(product.rows):
@@ -72,7 +72,7 @@ class _HessianAccumulator:
 def quantize_sequentially(
     prober: Prober,
     linears: Sequence[Linear],
-    batches: Sequence[Batch],
+    batches: Sequence[CalibrationBatch],
     replace: Callable[[Linear, Tensor | None], None],
 ) -> None:
     """Accumulate Hessians and quantize linear layers one block at a time.
@@ -109,9 +109,9 @@ def quantize_sequentially(
             try:
                 with (
                     torch.inference_mode(),
-                    remembering(finished[-1:], outputs),
-                    returning(cached_outputs),
-                    intercepted(prober.model, group, accumulator),
+                    capture_outputs(finished[-1:], outputs),
+                    replay_outputs(cached_outputs),
+                    intercept_matmuls(prober.model, group, accumulator),
                 ):
                     prober.forward(batch.inputs)
             except StopForward:
@@ -126,11 +126,11 @@ def quantize_sequentially(
 
 @torch.inference_mode()
 def _find_cacheable_stacks(
-    prober: Prober, block_names: Sequence[Sequence[str]], batch: Batch
+    prober: Prober, block_names: Sequence[Sequence[str]], batch: CalibrationBatch
 ) -> list[list[nn.Module]]:
     """Return the block stacks if a cached output can replace the blocks before it, or else []."""
     stacks = [[prober.model.get_submodule(name) for name in names] for names in block_names]
-    is_cacheable = bool(stacks) and can_be_skipped(
+    is_cacheable = bool(stacks) and can_skip_blocks(
         stacks, lambda: prober.lean_forward(batch.inputs).values
     )
     return stacks if is_cacheable else []

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.data.source import Source, hash_texts
+from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.tables import open_table
-from mlscale.core.errors import UserError, nearest
+from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.core.results import Metric
-from mlscale.quant.analysis.damage import nll_of
-from mlscale.quant.calibration.answers import gives_answers
-from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.calibration.pairs import ANSWERED, pairs_of
-from mlscale.quant.calibration.sequences import of_ids
-from mlscale.quant.calibration.text import TEXTS
+from mlscale.quant.analysis.output_error import compute_example_nll
+from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
+from mlscale.quant.calibration.examples import CalibrationData
+from mlscale.quant.calibration.pairs import TARGET_COLUMN_NAMES, load_text_pairs
+from mlscale.quant.calibration.sequences import ids_to_inputs
+from mlscale.quant.calibration.text import TEXT_COLUMN_NAMES
 from mlscale.quant.loading.checkpoint import takes_text
 from mlscale.quant.metrics.outputs import perplexity_change
 
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.quant.analysis.forward import Output
-    from mlscale.quant.calibration.examples import Inputs
+    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.rows import TaskRow
 
@@ -53,7 +53,7 @@ class EvalTask:
         labels: Class index of each example, or None to measure perplexity.
     """
 
-    examples: Examples
+    examples: CalibrationData
     labels: tuple[int, ...] | None
 
 
@@ -75,19 +75,20 @@ def read_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
             f"--task {path} needs a text model with a tokenizer, which {checkpoint.path} does not "
             "provide"
         )
-    if gives_answers(model):
-        pairs = pairs_of(str(path), checkpoint, length, MAX_SEQ2SEQ_EXAMPLES)
+    if is_encoder_decoder(model):
+        pairs = load_text_pairs(str(path), checkpoint, length, MAX_SEQ2SEQ_EXAMPLES)
         if pairs is None:
             raise UserError(
                 f"{path} has no source and target text columns, which {type(model).__name__} needs",
-                f"use a table with columns such as {TEXTS[0]} and {ANSWERED[1]}",
+                f"use a table with columns such as {TEXT_COLUMN_NAMES[0]} and "
+                f"{TARGET_COLUMN_NAMES[1]}",
             )
         return EvalTask(pairs, None)
     classes = _get_label_ids(model)
-    with open_table(path, known=(*TEXTS, *LABEL_COLUMNS)) as table:
-        columns = table.places({"text": TEXTS, "label": LABEL_COLUMNS})
+    with open_table(path, known=(*TEXT_COLUMN_NAMES, *LABEL_COLUMNS)) as table:
+        columns = table.find_columns({"text": TEXT_COLUMN_NAMES, "label": LABEL_COLUMNS})
         if "text" not in columns:
-            raise table.error("no text column found", f"name the column {TEXTS[0]!r}")
+            raise table.error("no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}")
         if classes and "label" not in columns:
             raise table.error(
                 f"no label column found, which {type(model).__name__} needs",
@@ -103,7 +104,7 @@ def read_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
         if not texts:
             raise table.error("the text column is empty", "add one row per text")
     ids = checkpoint.tokenizer(texts, truncation=True, max_length=length)["input_ids"]
-    source = Source(
+    source = DataSource(
         name=path.name,
         origin=str(path),
         version="",
@@ -111,8 +112,8 @@ def read_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
         sha256=hash_texts(texts),
         hashed="the texts, line by line",
     )
-    inputs = of_ids(torch.tensor(token_ids) for token_ids in ids)
-    examples = Examples(inputs=inputs, source=source, kind="text")
+    inputs = ids_to_inputs(torch.tensor(token_ids) for token_ids in ids)
+    examples = CalibrationData(inputs=inputs, source=source, kind="text")
     return EvalTask(examples, tuple(labels) if classes else None)
 
 
@@ -134,7 +135,7 @@ def _parse_label(label: Any, classes: dict[str, int]) -> int:
         return classes[text]
     if text.removesuffix(".0").isdigit() and int(float(text)) in classes.values():
         return int(float(text))
-    suggestion = nearest(text, classes)
+    suggestion = find_closest_match(text, classes)
     raise UserError(
         f"unknown label {str(label)[:40]!r}: the model has no such class",
         f"did you mean {suggestion!r}?"
@@ -151,7 +152,7 @@ class TaskEvaluator:
         forward: Runs the model in its current state.
     """
 
-    def __init__(self, task: EvalTask, forward: Callable[[Inputs], Output]) -> None:
+    def __init__(self, task: EvalTask, forward: Callable[[ModelInputs], ForwardOutput]) -> None:
         self._task, self._forward = task, forward
         self._before = self._score_examples()
 
@@ -190,7 +191,7 @@ class TaskEvaluator:
             values = self._forward(batch.inputs).values
             for row, index in enumerate(batch.numbers):
                 if self._task.labels is None:
-                    scores[index] = nll_of(values[row], batch, row)
+                    scores[index] = compute_example_nll(values[row], batch, row)
                 else:
                     is_right = int(values[row].argmax()) == self._task.labels[index]
                     scores[index] = torch.tensor([float(is_right)])

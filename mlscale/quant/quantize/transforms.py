@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 import torch
 
 from mlscale.core.errors import WorkFailed
-from mlscale.quant.analysis.intercept import intercepted
-from mlscale.quant.calibration.examples import shortened
+from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, relative_error
-from mlscale.quant.loading.words import listed
+from mlscale.quant.loading.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.forward import Output
-    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.calibration.examples import Inputs
+    from mlscale.quant.calibration.examples import ModelInputs
 
 T = TypeVar("T")
 
@@ -57,10 +57,13 @@ def report_skipped_layers(skipped: Sequence[SkippedLayer], run: Run) -> None:
     for layer in skipped:
         names_by_cause.setdefault((layer.transform, layer.reason), []).append(layer.name)
     for (transform, reason), names in names_by_cause.items():
-        run.note(f"{SKIPPED_TRANSFORM_MESSAGES[transform]} because {reason}: {listed(names, 2)}")
+        run.note(
+            f"{SKIPPED_TRANSFORM_MESSAGES[transform]} because {reason}: "
+            f"{format_name_list(names, 2)}"
+        )
 
 
-def compute_output_error(actual: Output, expected: Output) -> float:
+def compute_output_error(actual: ForwardOutput, expected: ForwardOutput) -> float:
     """Return the relative error of a model output, including a detector's boxes."""
     min_rms = MIN_SCORE_RMS if expected.kind == "scores" else 0.0
     error = relative_error(actual.values, expected.values, min_rms=min_rms)
@@ -69,7 +72,7 @@ def compute_output_error(actual: Output, expected: Output) -> float:
     return max(error, relative_error(actual.boxes_BQ4, expected.boxes_BQ4))
 
 
-def is_finite(output: Output) -> bool:
+def is_finite(output: ForwardOutput) -> bool:
     """Return whether an output has neither NaN nor +inf; -inf is a masked logit."""
     return not bool((output.values.isnan() | output.values.isposinf()).any())
 
@@ -87,7 +90,7 @@ class ReferenceOutput:
 
     def __init__(self, prober: Prober) -> None:
         self._prober = prober
-        self.inputs = shortened(prober.examples.inputs[0], MAX_CHECK_TOKENS)
+        self.inputs = to_truncated_batch(prober.examples.inputs[0], MAX_CHECK_TOKENS)
         with torch.inference_mode():
             self.output = prober.forward(self.inputs)
         if not is_finite(self.output):
@@ -97,7 +100,7 @@ class ReferenceOutput:
             )
 
     @torch.inference_mode()
-    def measure_error(self, forward: Callable[[Inputs], Output] | None = None) -> float:
+    def measure_error(self, forward: Callable[[ModelInputs], ForwardOutput] | None = None) -> float:
         """Run the model in its current state, or `forward`, and return the relative error."""
         try:
             output = (forward or self._prober.forward)(self.inputs)
@@ -112,7 +115,7 @@ class ReferenceOutput:
     def _locate_overflow(self) -> str:
         names: list[str] = []
 
-        def check_input(product: Product) -> Tensor:
+        def check_input(product: MatmulCall) -> Tensor:
             if not bool(product.x.isfinite().all()):
                 names.append(product.linear.name)
             return product.exact()
@@ -120,7 +123,7 @@ class ReferenceOutput:
         prober = self._prober
         with (
             torch.inference_mode(),
-            intercepted(prober.model, prober.coverage.linears, check_input),
+            intercept_matmuls(prober.model, prober.coverage.linears, check_input),
         ):
             prober.forward(self.inputs)
         return f"the input of {names[0]}" if names else "the model's output"

@@ -25,10 +25,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.core.allocator import return_freed_memory
-from mlscale.core.errors import MlscaleError, WorkFailed, one_line
+from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, l2_norm, relative_error
-from mlscale.quant.loading.words import printable
+from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.quantize.consumers import get_loaders, silence_loaders
 from mlscale.quant.quantize.transforms import compute_output_error, is_finite
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
-    from mlscale.quant.analysis.forward import Output
-    from mlscale.quant.calibration.examples import Inputs
+    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.quantize.rows import LoaderRow
 
 OUTPUT_TOLERANCE = 1e-3
@@ -87,7 +87,7 @@ def verify_export(
     folder: Path,
     model: nn.Module,
     export_format: str,
-    inputs: Inputs,
+    inputs: ModelInputs,
     on_progress: Callable[[str], None],
 ) -> list[LoaderRow]:
     """Load an export with each available loader and compare it with the in-memory model.
@@ -135,9 +135,12 @@ def verify_export(
                 f"the export differs when loaded by {loader.name}: {mismatch}"
             ) from None
         except Exception as failure:
-            cause = failure.message if isinstance(failure, MlscaleError) else one_line(failure)
+            cause = (
+                failure.message if isinstance(failure, MlscaleError) else summarize_error(failure)
+            )
             raise WorkFailed(
-                f"the export does not load or run with {loader.name}: {printable(cause, 300)}"
+                f"the export does not load or run with {loader.name}: "
+                f"{sanitize_for_display(cause, 300)}"
             ) from failure
         rows.append(row | {"status": "passed", "output_error": error})
         if num_weights >= MIN_WEIGHTS_FOR_GC:
@@ -151,8 +154,8 @@ def _compare_reloaded_model(
     reloaded: nn.Module,
     model: Any,
     layers: Mapping[str, ReferenceLayer],
-    inputs: Inputs,
-    expected: Output,
+    inputs: ModelInputs,
+    expected: ForwardOutput,
 ) -> float:
     """Return the relative error of the reloaded model's output, or raise `ExportMismatchError`."""
     is_converted_to_opt = can_export_as_opt(model) and type(reloaded) is not type(model)
@@ -194,8 +197,8 @@ def _find_quantized_layers(model: nn.Module) -> dict[str, ReferenceLayer]:
 
 
 def _run_unrounded(
-    model: nn.Module, layers: Mapping[str, ReferenceLayer], inputs: Inputs, unchecked: set[str]
-) -> Output:
+    model: nn.Module, layers: Mapping[str, ReferenceLayer], inputs: ModelInputs, unchecked: set[str]
+) -> ForwardOutput:
     """Run a model, replacing each quantized layer's output with the unrounded product.
 
     Layers named in `unchecked` are compared at their first call and removed from the set.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.core.config import BadValue, Seeded, check_fields, opt
+from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
@@ -23,7 +23,7 @@ MAX_LOG_RECORDS = 50
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RecipeConfig(Seeded, JobSettings):
+class RecipeConfig(SeededConfig, JobSettings):
     """Config for `mlscale quant recipe`. The first value of each factor defines the control."""
 
     weight_decays: tuple[float, ...] = opt(
@@ -137,12 +137,12 @@ class RecipeConfig(Seeded, JobSettings):
 
     def __post_init__(self) -> None:
         """Validate the fields, the factor lists and the model shape."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         for name in ("weight_decays", "clips", "dropouts", "formats"):
             values = getattr(self, name)
             if not values or len(set(values)) != len(values):
-                raise BadValue(
+                raise InvalidOptionError(
                     (name,),
                     "must have at least one value and no duplicates",
                     has_flag=True,

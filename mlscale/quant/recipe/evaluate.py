@@ -12,16 +12,21 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from mlscale.quant.analysis.inputs import InputStatistics, Residual
-from mlscale.quant.analysis.intercept import intercepted
+from mlscale.quant.analysis.inputs import InputStatistics, ResidualMonitor
+from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.linears import find_linears
-from mlscale.quant.metrics.outputs import Sqnr, agreement_rows, kl_rows, nll_rows
+from mlscale.quant.metrics.outputs import (
+    SqnrAccumulator,
+    kl_divergence_per_position,
+    nll_per_position,
+    top1_agreement_per_position,
+)
 from mlscale.quant.metrics.values import (
-    OutlierFeatures,
-    at_least,
-    beyond_deviations,
-    crest_rows,
+    OutlierFeatureCounter,
+    crest_factor_per_token,
     gain_std,
+    make_deviation_rule,
+    make_magnitude_rule,
     spectral_norm,
 )
 from mlscale.quant.recipe.model import (
@@ -38,7 +43,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.linears import Linear
     from mlscale.quant.schemes.registry import Scheme
 
@@ -64,10 +69,12 @@ class LossAccumulator:
 
     def add(self, reference_RV: Tensor, logits_RV: Tensor, targets_R: Tensor) -> None:
         """Add a batch of logits, compared with the unquantized model's logits and the targets."""
-        self.nll += float(nll_rows(logits_RV, targets_R).cpu().sum(dtype=torch.float64))
+        self.nll += float(nll_per_position(logits_RV, targets_R).cpu().sum(dtype=torch.float64))
         if logits_RV is not reference_RV:
-            self.kl += float(kl_rows(reference_RV, logits_RV).cpu().sum(dtype=torch.float64))
-            self.num_agreed += float(agreement_rows(reference_RV, logits_RV).sum())
+            self.kl += float(
+                kl_divergence_per_position(reference_RV, logits_RV).cpu().sum(dtype=torch.float64)
+            )
+            self.num_agreed += float(top1_agreement_per_position(reference_RV, logits_RV).sum())
 
 
 class FakeQuantHandler:
@@ -82,7 +89,7 @@ class FakeQuantHandler:
         """Return the fake-quantized output (R, O) of the named layer."""
         return self._prepared[name].output(x_RI)
 
-    def __call__(self, product: Product) -> Tensor:
+    def __call__(self, product: MatmulCall) -> Tensor:
         """Return the fake-quantized output for an intercepted layer call."""
         return product.shaped(self.output(product.linear.name, product.rows))
 
@@ -116,7 +123,7 @@ def evaluate_quantization(
                 reference_RV, compute_logits(trained_model, ids_BT).float().flatten(0, 1), targets_R
             )
         for name, handler in handlers.items():
-            with intercepted(float_model, linears, handler):
+            with intercept_matmuls(float_model, linears, handler):
                 sums[name].add(
                     reference_RV, compute_logits(float_model, ids_BT).flatten(0, 1), targets_R
                 )
@@ -146,9 +153,9 @@ def _compute_mean_metrics(sums: dict[str, LossAccumulator], num_positions: int) 
 
 
 OUTLIER_RULES = {
-    "features_6": at_least(6.0),
-    "features_4_2": at_least(4.2),
-    "features_4_sigma": beyond_deviations(4.0),
+    "features_6": make_magnitude_rule(6.0),
+    "features_4_2": make_magnitude_rule(4.2),
+    "features_4_sigma": make_deviation_rule(4.0),
 }
 NORM_FED_LAYERS = ("attn.c_attn", "mlp.c_fc")
 """Layers whose inputs are checked for outlier features: q/k/v and the first MLP layer."""
@@ -169,17 +176,17 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
         `PER_SITE_METRICS` for each site, e.g. "crest/attention in".
     """
     linears = find_linears(model).linears
-    inputs, sqnr = {}, {linear.name: Sqnr() for linear in linears}
+    inputs, sqnr = {}, {linear.name: SqnrAccumulator() for linear in linears}
     for linear in linears:
         zeros_I = torch.zeros(linear.weight.shape[1], device=linear.weight.device)
-        inputs[linear.name] = InputStatistics(zeros_I, zeros_I, most_rows=None)
+        inputs[linear.name] = InputStatistics(zeros_I, zeros_I, max_rows=None)
     w8a8 = FakeQuantHandler(EVALUATED_SCHEMES["w8a8"], linears)
-    rules = {name: OutlierFeatures(criterion) for name, criterion in OUTLIER_RULES.items()}
-    residual = Residual(
+    rules = {name: OutlierFeatureCounter(criterion) for name, criterion in OUTLIER_RULES.items()}
+    residual = ResidualMonitor(
         model, [f"transformer.h.{k}" for k in range(len(get_transformer_blocks(model)))]
     )
 
-    def handler(product: Product) -> Tensor:
+    def handler(product: MatmulCall) -> Tensor:
         name, x_RI = product.linear.name, product.rows
         inputs[name].add(x_RI)
         sqnr[name].add(x_RI @ product.linear.weight.T, w8a8.output(name, x_RI))
@@ -188,9 +195,9 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
                 rule.add(name, x_RI)
         return product.exact()
 
-    with intercepted(model, linears, handler):
+    with intercept_matmuls(model, linears, handler):
         for batch_BT in torch.split(windows_WT, STATISTICS_BATCH_SIZE):
-            with residual.watching(tuple(range(len(batch_BT)))):
+            with residual.record(tuple(range(len(batch_BT)))):
                 compute_logits(model, batch_BT[:, :-1])
     by_linear = {name: {**stats.row(), "sqnr_db": sqnr[name].db} for name, stats in inputs.items()}
     weights = [linear.weight.float().cpu() for linear in linears]
@@ -201,7 +208,9 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
         ),
         "spectral_norm": float(np.mean([spectral_norm(w_OI) for w_OI in weights])),
         "weight_rms": float(np.mean([float(w_OI.square().mean().sqrt()) for w_OI in weights])),
-        "weight_crest": float(np.mean([float(crest_rows(w_OI).mean()) for w_OI in weights])),
+        "weight_crest": float(
+            np.mean([float(crest_factor_per_token(w_OI).mean()) for w_OI in weights])
+        ),
         "residual_max_abs": max(row["max_abs"] for row in residual.largest()),
         "massive": float(sum(row["hits"] for row in residual.massive())),
         **{name: float(len(rule.pooled())) for name, rule in rules.items()},

@@ -12,7 +12,7 @@ import torch
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.quant.recipe.conditions import parse_condition
 from mlscale.quant.recipe.config import RecipeConfig
@@ -47,7 +47,7 @@ def train_job(
     config = from_dict(RecipeConfig, dict(payload["config"]), where="the job config")
     condition, device = parse_condition(names), str(payload["device"])
     if device == "cpu":
-        use_threads()
+        set_torch_threads()
         keep_freed_memory()
     tokens = _load_job_tokens(config, payload["tokens"])
     yield None

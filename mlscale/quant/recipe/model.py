@@ -21,7 +21,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from mlscale.core.devices import cpu_instructions
+from mlscale.core.devices import detect_cpu_features
 from mlscale.core.seeding import derive_seed
 
 if TYPE_CHECKING:
@@ -168,6 +168,6 @@ MATMUL_FUNCTIONS = frozenset(
 
 def get_matmul_context(number_format: str, device: str) -> contextlib.AbstractContextManager[Any]:
     """Return the context for forward passes: float32 matmuls for float16 on unsupported CPUs."""
-    if number_format == "float16" and device == "cpu" and not cpu_instructions("float16"):
+    if number_format == "float16" and device == "cpu" and not detect_cpu_features("float16"):
         return Float32MatmulMode()
     return contextlib.nullcontext()

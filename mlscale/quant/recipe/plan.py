@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.results import Metric, Result
-from mlscale.core.training.schedules import fallen
+from mlscale.core.training.schedules import compute_decay_factor
 from mlscale.quant.recipe.conditions import make_ablation_axes, make_conditions
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ def compute_learning_rate(config: RecipeConfig, step: int) -> float:
     if step < warmup_steps:
         return config.lr * (step + 1) / (warmup_steps + 1)
     progress = (step - warmup_steps) / max(1.0, config.steps - warmup_steps)
-    return config.lr * fallen(progress, "cosine", config.final_lr_frac)
+    return config.lr * compute_decay_factor(progress, "cosine", config.final_lr_frac)
 
 
 def sum_learning_rates(config: RecipeConfig) -> float:

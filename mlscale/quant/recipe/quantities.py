@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from mlscale.core.report.numbers import fixed
+from mlscale.core.report.numbers import format_fixed
 
 
 class MetricSpec(NamedTuple):
@@ -24,7 +24,7 @@ class MetricSpec(NamedTuple):
 
     def format(self, value: float) -> str:
         """Format a stored value for display."""
-        return fixed(self.factor * value, self.digits)
+        return format_fixed(self.factor * value, self.digits)
 
 
 LOSS_METRICS = {

@@ -5,17 +5,31 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import INK, MUTED, add_legend, bare, draw, look, paint_over_seeds, short
+from mlscale.core.figures import (
+    MUTED_COLOR,
+    TEXT_COLOR,
+    add_legend,
+    get_series_style,
+    hide_axes_frame,
+    plot_seed_summary,
+    render_figure,
+    truncate_label,
+)
 from mlscale.core.report.blocks import (
-    Card,
     Cell,
     Column,
-    Facts,
     FigureBlock,
+    KeyValueList,
+    MetricCard,
     Section,
     SortableTable,
 )
-from mlscale.core.report.numbers import counted, interval, interval_of, mean_of
+from mlscale.core.report.numbers import (
+    format_count,
+    format_interval,
+    format_summary_interval,
+    get_scaled_mean,
+)
 from mlscale.quant.recipe.conditions import DISPLAY_LABELS, format_factor_level
 from mlscale.quant.recipe.quantities import (
     ACTIVATION_SITES,
@@ -68,7 +82,7 @@ EFFECT_METRICS = (
 
 def write_report(run: Run, result: Result) -> None:
     """Plot the figures and write `report.html` to the run directory."""
-    from mlscale.core.report.build import report_on, write_page  # imports the templates
+    from mlscale.core.report.build import build_report, write_html_report  # imports the templates
 
     tables = result.tables
     rows: Sequence[ConditionRow] = tables["conditions"]
@@ -76,7 +90,7 @@ def write_report(run: Run, result: Result) -> None:
     sections = [_build_figures_section(run, trained)] if trained else []
     if tables["verdict"]:
         findings = {DISPLAY_LABELS.get(key, key): text for key, text in tables["verdict"].items()}
-        sections.append(Section("Findings", (Facts(findings),)))
+        sections.append(Section("Findings", (KeyValueList(findings),)))
     if trained:
         sections.append(
             Section(
@@ -92,27 +106,27 @@ def write_report(run: Run, result: Result) -> None:
         sections.append(Section("Correlation with quantization error", (correlations,)))
     if trained:
         sections.append(Section("Activation statistics by site", (_build_sites_table(trained),)))
-    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
-    report = report_on(
+    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
+    report = build_report(
         run,
         result,
         title="Effect of the training recipe on quantization error",
         cards=_build_control_cards(trained),
         sections=tuple(sections),
     )
-    write_page(run, report)
+    write_html_report(run, report)
 
 
-def _build_control_cards(rows: Sequence[ConditionRow]) -> tuple[Card, ...]:
+def _build_control_cards(rows: Sequence[ConditionRow]) -> tuple[MetricCard, ...]:
     base = next((row for row in rows if row["is_control"]), None)
     if base is None:
         return ()
     return tuple(
-        Card(
+        MetricCard(
             name=f"control: {METRIC_SPECS[name].title.partition(',')[0]}",
             value=METRIC_SPECS[name].format(base[name]["mean"]),
-            interval=interval(base[name]["ci95"], METRIC_SPECS[name].format),
-            n=counted(len(base["seeds"]), "seed"),
+            interval=format_interval(base[name]["ci95"], METRIC_SPECS[name].format),
+            n=format_count(len(base["seeds"]), "seed"),
             unit=_get_display_unit(name),
         )
         for name in HEADLINE_METRICS
@@ -123,7 +137,7 @@ def _build_control_cards(rows: Sequence[ConditionRow]) -> tuple[Card, ...]:
 def _build_figures_section(run: Run, rows: Sequence[ConditionRow]) -> Section:
     blocks = [
         FigureBlock(
-            svg=draw(
+            svg=render_figure(
                 run,
                 "damage",
                 functools.partial(plot_kl_by_recipe, rows=rows),
@@ -137,7 +151,7 @@ def _build_figures_section(run: Run, rows: Sequence[ConditionRow]) -> Section:
             alt="KL divergence after W8A8 and W4 quantization for each recipe",
         ),
         FigureBlock(
-            svg=draw(
+            svg=render_figure(
                 run, "predictors", functools.partial(plot_kl_predictors, rows=rows), height_in=6.4
             ),
             caption=(
@@ -155,7 +169,7 @@ def _build_figures_section(run: Run, rows: Sequence[ConditionRow]) -> Section:
     if with_curves:
         blocks.append(
             FigureBlock(
-                svg=draw(
+                svg=render_figure(
                     run,
                     "losses",
                     functools.partial(plot_training_losses, rows=with_curves),
@@ -219,7 +233,7 @@ def _build_detail_tables(rows: Sequence[ConditionRow]) -> list[SortableTable]:
             rows=tuple(
                 (
                     _get_recipe_label(row),
-                    *(mean_of(row[name], METRIC_SPECS[name].factor) for name in names),
+                    *(get_scaled_mean(row[name], METRIC_SPECS[name].factor) for name in names),
                 )
                 for row in rows
             ),
@@ -269,7 +283,7 @@ def _build_correlations_table(rows: Sequence[CorrelationRow]) -> SortableTable:
                 METRIC_SPECS[row["measure"]].title.partition(",")[0],
                 METRIC_SPECS[row["damage"]].title.partition(",")[0],
                 row["mean"],
-                interval_of(row),
+                format_summary_interval(row),
                 row["conditions"],
                 len(row["seeds"]),
             )
@@ -291,7 +305,7 @@ def _build_sites_table(rows: Sequence[ConditionRow]) -> SortableTable:
                 _get_recipe_label(row),
                 site,
                 *(
-                    mean_of(row[f"{name}/{site}"], METRIC_SPECS[name].factor)
+                    get_scaled_mean(row[f"{name}/{site}"], METRIC_SPECS[name].factor)
                     for name in PER_SITE_METRICS
                 ),
             )
@@ -312,7 +326,9 @@ def _get_recipe_label(row: ConditionRow) -> str:
 
 def _format_mean_and_ci(summary: SeedSummary | None, name: str) -> tuple[float | None, str]:
     spec = METRIC_SPECS[name]
-    return mean_of(summary, spec.factor), interval_of(summary, spec.digits, spec.factor)
+    return get_scaled_mean(summary, spec.factor), format_summary_interval(
+        summary, spec.digits, spec.factor
+    )
 
 
 def _get_display_unit(name: str) -> str:
@@ -335,18 +351,24 @@ def plot_kl_by_recipe(figure: Figure, rows: Sequence[ConditionRow]) -> None:
         for position, row in zip(positions, rows, strict=True):
             summary = row[metric]
             if summary is not None:
-                style = look(0)._replace(color=INK, marker="D") if row["is_control"] else look(0)
-                paint_over_seeds(axes, position, summary, style, spec.factor)
+                style = (
+                    get_series_style(0)._replace(color=TEXT_COLOR, marker="D")
+                    if row["is_control"]
+                    else get_series_style(0)
+                )
+                plot_seed_summary(axes, position, summary, style, spec.factor)
         base = next((row for row in rows if row["is_control"]), None)
         if base is not None and base[metric]:
             axes.axvline(
-                spec.factor * base[metric]["mean"], color=MUTED, linewidth=0.9, linestyle=":"
+                spec.factor * base[metric]["mean"], color=MUTED_COLOR, linewidth=0.9, linestyle=":"
             )
         axes.set_xlabel(spec.title)
         axes.set_xlim(left=0)
         axes.locator_params(axis="x", nbins=MAX_X_TICKS)
-        bare(axes, grid="x")
-    panels[0].set_yticks(list(positions), [short(row["beside"], MAX_LABEL_CHARS) for row in rows])
+        hide_axes_frame(axes, grid="x")
+    panels[0].set_yticks(
+        list(positions), [truncate_label(row["beside"], MAX_LABEL_CHARS) for row in rows]
+    )
 
 
 def plot_kl_predictors(figure: Figure, rows: Sequence[ConditionRow]) -> None:
@@ -367,7 +389,7 @@ def _scatter_recipe(
     x, y = row[metric], row["w8a8_kl"]
     if x is None or y is None:
         return
-    style = look(index)
+    style = get_series_style(index)
     factors = METRIC_SPECS[metric].factor, METRIC_SPECS["w8a8_kl"].factor
     axes.plot(
         [factors[0] * value for value in x["values"]],
@@ -382,7 +404,7 @@ def _scatter_recipe(
         factors[1] * y["mean"],
         style.marker,
         color=style.color,
-        label=short(row["beside"], MAX_LABEL_CHARS),
+        label=truncate_label(row["beside"], MAX_LABEL_CHARS),
     )
 
 
@@ -391,14 +413,14 @@ def plot_training_losses(figure: Figure, rows: Sequence[ConditionRow]) -> None:
     axes = figure.subplots()
     handles = []
     for k, row in enumerate(rows):
-        style = look(k)
+        style = get_series_style(k)
         (handle,) = axes.plot(
             row["curve"]["step"],
             row["curve"]["train_loss"],
             color=style.color,
             linestyle=style.dashes,
             linewidth=1.2,
-            label=short(row["beside"], MAX_LABEL_CHARS),
+            label=truncate_label(row["beside"], MAX_LABEL_CHARS),
         )
         handles.append(handle)
     axes.set_xlabel("step")

@@ -9,8 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.comparison import INTERVAL_METHOD, by_seed, difference, over_seeds, spearman
-from mlscale.core.environment import version_of
+from mlscale.core.comparison import (
+    INTERVAL_METHOD,
+    compute_paired_difference,
+    index_by_seed,
+    spearman,
+    summarize_seeds,
+)
+from mlscale.core.environment import get_package_version
 from mlscale.core.results import Metric, Result
 from mlscale.quant.recipe.conditions import (
     RECIPE_FACTORS,
@@ -37,9 +43,9 @@ from mlscale.quant.recipe.verdict import summarize_findings
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.core.comparison import Difference
-    from mlscale.core.data.source import Source
-    from mlscale.core.results import Status
+    from mlscale.core.comparison import MeanDifference
+    from mlscale.core.data.source import DataSource
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.quant.recipe.config import RecipeConfig
     from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
@@ -77,9 +83,9 @@ def build_result(
     run: Run,
     config: RecipeConfig,
     *,
-    source: Source,
+    source: DataSource,
     epochs: float,
-    status: Status,
+    status: RunStatus,
 ) -> Result:
     """Build the result of a recipe sweep and write its report.
 
@@ -101,7 +107,7 @@ def build_result(
         "passes": round(epochs, 3),
         "sum_of_learning_rates": round(sum_learning_rates(config), 4),
         "model": "Transformers GPT-2 with GELU and an untied LM head",
-        "transformers": version_of("transformers"),
+        "transformers": get_package_version("transformers"),
         "data": source.to_json(),
         **METRIC_DEFINITIONS,
     }
@@ -243,7 +249,7 @@ def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> l
                 "why": [run.why for run in condition_runs if run.outcome == "diverged"],
                 "unfinished": [run.seed for run in condition_runs if run.outcome == "unfinished"],
                 **{
-                    name: over_seeds([metrics[name] for metrics in measured])
+                    name: summarize_seeds([metrics[name] for metrics in measured])
                     for name in ALL_METRICS
                 },
                 "curve": _average_loss_curves(trained),
@@ -261,13 +267,15 @@ def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> l
 
 def _compute_paired_difference(
     row: ConditionRow, base: ConditionRow, metric: str
-) -> Difference | None:
+) -> MeanDifference | None:
     """Return a metric's difference between two conditions, paired by seed."""
-    return difference(_get_values_by_seed(row, metric), _get_values_by_seed(base, metric))
+    return compute_paired_difference(
+        _get_values_by_seed(row, metric), _get_values_by_seed(base, metric)
+    )
 
 
 def _get_values_by_seed(row: ConditionRow, metric: str) -> dict[int, float]:
-    return by_seed(row["seeds"], row[metric])
+    return index_by_seed(row["seeds"], row[metric])
 
 
 def compute_factor_effects(rows: Sequence[ConditionRow]) -> list[EffectRow]:
@@ -321,15 +329,17 @@ def _find_matched_pairs(
 
 def _average_paired_differences(
     pairs: Sequence[tuple[ConditionRow, ConditionRow]], metric: str
-) -> Difference | None:
+) -> MeanDifference | None:
     differences = [
         _compute_paired_difference(row, reference_row, metric) for row, reference_row in pairs
     ]
-    per_pair = [by_seed(diff["seeds"], diff) for diff in differences if diff]
+    per_pair = [index_by_seed(diff["seeds"], diff) for diff in differences if diff]
     if len(per_pair) < len(pairs):
         return None
     seeds = [seed for seed in per_pair[0] if all(seed in values for values in per_pair)]
-    summary = over_seeds([float(np.mean([values[seed] for values in per_pair])) for seed in seeds])
+    summary = summarize_seeds(
+        [float(np.mean([values[seed] for values in per_pair])) for seed in seeds]
+    )
     return None if summary is None else {"seeds": seeds, **summary}
 
 
@@ -357,7 +367,7 @@ def compute_error_correlations(rows: Sequence[ConditionRow]) -> list[Correlation
                 for seed in common_seeds
             }
             defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
-            rho = over_seeds(list(defined.values()))
+            rho = summarize_seeds(list(defined.values()))
             if rho is not None:
                 correlation_rows.append(
                     {

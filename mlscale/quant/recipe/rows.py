@@ -15,7 +15,8 @@ EffectRow: TypeAlias = dict[str, Any]
 class CorrelationRow(TypedDict):
     """The Spearman correlation across conditions between a metric and a KL divergence.
 
-    `measure` and `damage` are the names of the two metrics, and `values` has one entry per seed.
+    `measure` and `damage` are the names of the two metrics, and `values` has one entry
+    per seed.
     """
 
     measure: str

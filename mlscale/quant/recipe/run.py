@@ -11,12 +11,12 @@ import shutil
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import devices_for_jobs, resolve_device
+from mlscale.core.devices import list_job_devices, resolve_device
+from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.engine.make import engine_for
 from mlscale.core.errors import UserError
 from mlscale.core.grid import Grid, GridProgress, run_grid
-from mlscale.core.report.numbers import compact
+from mlscale.core.report.numbers import format_compact
 from mlscale.core.seeding import derive_seed
 from mlscale.quant.recipe.conditions import make_conditions, parse_condition
 from mlscale.quant.recipe.plan import count_parameters, estimate_training_flops
@@ -68,19 +68,19 @@ def run(config: RecipeConfig, run: Run) -> Result:
         )
 
     # One job per condition and seed
-    devices = devices_for_jobs(run.device)
+    devices = list_job_devices(run.device)
     jobs = make_jobs(
         config, folder=work_dir, models=models_dir, vocab_size=vocab_size, devices=devices
     )
-    engine = engine_for(config, devices)
+    engine = make_engine_from_settings(config, devices)
     progress = GridProgress(run, "step", {job.key: config.steps for job in jobs})
-    grid = Grid(work=TRAIN_JOB_PATH, jobs=jobs, key_of=get_job_key)
+    grid = Grid(work=TRAIN_JOB_PATH, jobs=jobs, get_job_key=get_job_key)
     grid_outcome = run_grid(run, grid, engine, take=progress.take)
     if work_dir is not None and not grid_outcome.failures:
         shutil.rmtree(work_dir, ignore_errors=True)
 
     result = build_result(run, config, source=source, epochs=epochs, status=grid_outcome.status)
-    return grid_outcome.checked(result)
+    return grid_outcome.raise_on_failure(result)
 
 
 def check_cpu_budget(config: RecipeConfig) -> None:
@@ -94,7 +94,8 @@ def check_cpu_budget(config: RecipeConfig) -> None:
     if total > MAX_CPU_FLOPS:
         raise UserError(
             f"the sweep is too large for a CPU: {num_runs} training runs of "
-            f"{compact(count_parameters(config))} parameters on {compact(config.tokens)} tokens "
+            f"{format_compact(count_parameters(config))} parameters on "
+            f"{format_compact(config.tokens)} tokens "
             f"need {total:.1e} FLOPs",
             "use --plan to estimate the cost, or --device cuda to train on a GPU",
         )

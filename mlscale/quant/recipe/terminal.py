@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.report.numbers import compact, counted
+from mlscale.core.report.numbers import format_compact, format_count
 from mlscale.core.summary import (
     Document,
     SummaryBlock,
@@ -38,9 +38,9 @@ def summarize_recipe(document: Document) -> Iterator[SummaryBlock]:
     yield short_table(build_conditions_table(rows))
     protocol = document["protocol"]
     yield (
-        f"{compact(protocol['parameters'])} parameters, "
-        f"{compact(protocol['tokens_per_training'])} tokens per run, "
-        f"{counted(protocol['seeds'], 'seed')}; the first row is the control"
+        f"{format_compact(protocol['parameters'])} parameters, "
+        f"{format_compact(protocol['tokens_per_training'])} tokens per run, "
+        f"{format_count(protocol['seeds'], 'seed')}; the first row is the control"
     )
     yield "div.: seeds that diverged; %: increase in validation loss"
     yield "KL: divergence from the unquantized model, in 1e-3 nats per token"
@@ -73,4 +73,4 @@ def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
 def _format_large_number(value: float) -> str:
     if value >= 1e15:
         return f"{value:.2g}"
-    return f"{value:,.0f}" if value < 1e6 and value == int(value) else compact(value)
+    return f"{value:,.0f}" if value < 1e6 and value == int(value) else format_compact(value)

@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.hub_models import local_model
-from mlscale.core.data.texts import load_text
+from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.data.texts import load_text_dataset
 from mlscale.core.errors import UserError
-from mlscale.core.files import write_atomic, writing
+from mlscale.core.files import translate_write_errors, write_atomic
 from mlscale.core.inputs import track_digest
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.quant.recipe.config import BYTE_VOCAB_SIZE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from mlscale.core.data.source import Source
+    from mlscale.core.data.source import DataSource
     from mlscale.quant.recipe.config import RecipeConfig
 
 SPLITS = ("train", "validation")
@@ -39,7 +39,7 @@ class TokenizedCorpus:
 
     def sample_batch(self, step: int, *, seed: int, batch: int, length: int) -> NDArray[np.int64]:
         """Sample the training batch (B, T + 1) for a step, determined by the seed and the step."""
-        rng = generator(seed, "batch", step)
+        rng = make_rng(seed, "batch", step)
         starts_B = rng.integers(0, len(self.train) - length, batch)
         index_BT = starts_B[:, None] + np.arange(length + 1)
         return np.asarray(self.train[index_BT], np.int64)
@@ -59,14 +59,14 @@ class TokenizedCorpus:
         return np.asarray(self.validation[index_WT], np.int64)
 
 
-def load_tokens(config: RecipeConfig) -> tuple[TokenizedCorpus, int, Source]:
+def load_tokens(config: RecipeConfig) -> tuple[TokenizedCorpus, int, DataSource]:
     """Tokenize the configured text; return the tokens, the vocabulary size and the text's source.
 
     Raises:
         UserError: The text or tokenizer is unreadable, the text is too short, or the tokenizer's
             vocabulary is too large.
     """
-    loaded = load_text(config.data_dir)
+    loaded = load_text_dataset(config.data_dir)
     track_digest("the training text", loaded.source.sha256)
     train: NDArray[np.integer[Any]]
     validation: NDArray[np.integer[Any]]
@@ -103,7 +103,7 @@ def _tokenize_splits(
     """Tokenize both splits with a local or Hub tokenizer; also return its vocabulary size."""
     from mlscale.core.tokenizer_files import read_tokenizer_json
 
-    file = local_model(name, weights=False) / "tokenizer.json"
+    file = resolve_model_path(name, weights=False) / "tokenizer.json"
     if not file.is_file():
         raise UserError(
             f"no tokenizer.json found in {name}",
@@ -122,7 +122,7 @@ def _tokenize_splits(
 
 def write_tokens(folder: Path, tokens: TokenizedCorpus) -> None:
     """Save the tokenized corpus so that jobs do not have to tokenize it again."""
-    with writing(folder):
+    with translate_write_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
     for split in SPLITS:
         file = io.BytesIO()

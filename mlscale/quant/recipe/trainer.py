@@ -14,10 +14,14 @@ from typing import TYPE_CHECKING
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training import eager
-from mlscale.core.training.optimizers import decay_groups, restore, stored
+from mlscale.core.training.optimizers import (
+    build_weight_decay_groups,
+    collect_training_state,
+    load_training_state,
+)
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.recipe.model import (
     MasterWeights,
@@ -90,7 +94,7 @@ class RecipeTrainer:
         self._master = MasterWeights(model, condition.number_format)
         self._parameters = list(self._master.parameters.values())
         self._optimizer = eager.AdamW(
-            decay_groups(self._parameters, condition.weight_decay),
+            build_weight_decay_groups(self._parameters, condition.weight_decay),
             lr=config.lr,
             betas=(ADAMW_BETA1, config.beta2),
             fused=True,
@@ -174,17 +178,17 @@ class RecipeTrainer:
 
     def save(self, folder: Path, records: Sequence[Record]) -> None:
         """Save a checkpoint that includes the log records so far."""
-        tensors = stored(self._master.parameters, self._optimizer)
+        tensors = collect_training_state(self._master.parameters, self._optimizer)
         state = {"scaler": self._scaler.state_dict(), "records": list(records)}
         save_checkpoint(folder, self.step, tensors, state)
 
     def restore(self, folder: Path) -> list[Record]:
         """Load the latest checkpoint, if any, and return the log records stored in it."""
-        steps = checkpoint_steps(folder)
+        steps = list_checkpoint_steps(folder)
         if not steps:
             return []
         tensors, state = load_checkpoint(folder, steps[-1])
-        restore(self._master.parameters, self._optimizer, tensors)
+        load_training_state(self._master.parameters, self._optimizer, tensors)
         self._scaler.load_state_dict(state["scaler"])
         self._master.sync_model()
         self.step = steps[-1]

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.comparison import side
-from mlscale.core.report.numbers import counted, estimate, fixed
+from mlscale.core.comparison import get_interval_sign
+from mlscale.core.report.numbers import format_count, format_fixed, format_mean_with_ci
 from mlscale.quant.recipe.conditions import FACTOR_NAMES, format_factor_level
 from mlscale.quant.recipe.quantities import METRIC_SPECS, OUTLIER_METRICS
 
@@ -48,7 +48,7 @@ def summarize_findings(
 
 def format_estimate(summary: SeedSummary, metric: str) -> str:
     """Format a metric's mean and confidence interval with the metric's precision."""
-    return estimate(summary, METRIC_SPECS[metric].format)
+    return format_mean_with_ci(summary, METRIC_SPECS[metric].format)
 
 
 def _describe_degradation(rows: Sequence[ConditionRow], scheme: str, name: str) -> str:
@@ -66,7 +66,7 @@ def _describe_degradation(rows: Sequence[ConditionRow], scheme: str, name: str) 
                 f"Inconclusive: {name} raised the mean validation loss by at most {largest}, but a "
                 f"rise of {100 * DEGRADATION_THRESHOLD:g}% is not ruled out in {num_inconclusive} "
                 "of "
-                f"{counted(len(rows), 'condition')}."
+                f"{format_count(len(rows), 'condition')}."
             )
         return (
             f"Too small to show degradation: {name} raised the validation loss by at most "
@@ -97,11 +97,11 @@ def _describe_effect(row: EffectRow) -> str:
                 -1: "lower",
                 0: "no significant difference",
                 None: "too few seeds for a confidence interval",
-            }[side(effect["ci95"])]
+            }[get_interval_sign(effect["ci95"])]
             parts.append(f"{name} {direction}, {format_estimate(effect, metric)}")
     if not parts:
         return ""
-    pairs = counted(row["pairs"], "pair")
+    pairs = format_count(row["pairs"], "pair")
     comparison = (
         f"{format_factor_level(row['factor'], row['level'])} vs. "
         f"{format_factor_level(row['factor'], row['reference'])}"
@@ -122,7 +122,7 @@ def _describe_outliers(rows: Sequence[ConditionRow]) -> str:
         if largest is None or largest[name]["mean"] == 0:
             parts.append(f"{title}: none in any condition")
         else:
-            mean = fixed(largest[name]["mean"], OUTLIER_METRICS[name].digits)
+            mean = format_fixed(largest[name]["mean"], OUTLIER_METRICS[name].digits)
             parts.append(f"{title}: up to {mean} per model ({largest['label']})")
     return "; ".join(parts) + "."
 
@@ -147,7 +147,7 @@ def _describe_best_predictors(correlation_rows: Sequence[CorrelationRow]) -> str
         if candidates:
             best = max(candidates, key=lambda row: abs(float(row["mean"])))
             title = METRIC_SPECS[best["measure"]].title.partition(",")[0]
-            parts.append(f"for {name}, {title} {estimate(best)}")
+            parts.append(f"for {name}, {title} {format_mean_with_ci(best)}")
     if not parts:
         return ""
     return (
@@ -159,9 +159,9 @@ def _describe_best_predictors(correlation_rows: Sequence[CorrelationRow]) -> str
 def _describe_loss_confound(correlation_rows: Sequence[CorrelationRow]) -> str:
     """Warn if quantization error correlates with validation loss, which confounds the effects."""
     parts = [
-        f"for {SCHEME_LABELS[row['damage'].removesuffix('_kl')]} {estimate(row)}"
+        f"for {SCHEME_LABELS[row['damage'].removesuffix('_kl')]} {format_mean_with_ci(row)}"
         for row in correlation_rows
-        if row["measure"] == "loss" and side(row["ci95"]) == -1
+        if row["measure"] == "loss" and get_interval_sign(row["ci95"]) == -1
     ]
     if not parts:
         return ""

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from mlscale.core.errors import unknown_name
+from mlscale.core.errors import make_unknown_name_error
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, make_test_inputs, relative_error
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.runtime.convolution import QuantizedConv
@@ -22,8 +22,8 @@ from mlscale.quant.runtime.layers import (
     LlmInt8Linear,
     SmoothedInt8Linear,
 )
-from mlscale.quant.schemes.plain import group_of
-from mlscale.quant.schemes.smoothquant import require_maxima, smoothing_scale
+from mlscale.quant.schemes.plain import choose_group_size
+from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales, require_maxima
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -220,11 +220,11 @@ def make_quantized_linear(
     if scheme == "llm-int8":
         return LlmInt8Linear.from_float_with_outliers(w_OI, maxima_I, bias_O)
     if scheme == "w4-group":
-        return Int4Linear.from_float(w_OI, bias_O, group_of(w_OI.shape[1]))
+        return Int4Linear.from_float(w_OI, bias_O, choose_group_size(w_OI.shape[1]))
     if scheme != "smoothquant":
-        raise unknown_name(
+        raise make_unknown_name_error(
             "scheme", scheme, RUNTIME_SCHEMES, listing=f"schemes: {', '.join(RUNTIME_SCHEMES)}"
         )
     if divisor_I is None:
-        divisor_I = smoothing_scale(require_maxima(maxima_I, scheme), [w_OI.float()])
+        divisor_I = compute_smoothquant_scales(require_maxima(maxima_I, scheme), [w_OI.float()])
     return SmoothedInt8Linear.from_float_smoothed(w_OI, divisor_I, bias_O)

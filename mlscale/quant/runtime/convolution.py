@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.quant.runtime.layers import Int8Linear
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 CONV_INNER_LAYER = "matrix"
 """Name of the submodule that stores a quantized convolution's weight."""
@@ -57,7 +57,7 @@ class QuantizedConv(nn.Module):
         """Return the outputs (B, O, H, W) in the input dtype."""
         x = x_BCHW.detach().float()
         if isinstance(self.matrix, Int8Linear):
-            x = round_trip_rows(x.flatten(1)).view(x.shape)
+            x = fake_quantize_rows(x.flatten(1)).view(x.shape)
         return self.convolve(x).to(x_BCHW.dtype)
 
     def convolve(self, x_BCHW: Tensor) -> Tensor:

@@ -42,7 +42,7 @@ SLOW_CALL_S, MAX_SLOWDOWN = 0.05, 100
 MAX_TIMING_TRIALS = 3
 
 
-def quantise_tokens(x_TI: Tensor, dtype: torch.dtype = torch.int8) -> tuple[Tensor, Tensor]:
+def quantize_per_token(x_TI: Tensor, dtype: torch.dtype = torch.int8) -> tuple[Tensor, Tensor]:
     """Quantize activations per token like `quantise_rows`; return codes (T, I) and scales (T, 1).
 
     Args:
@@ -101,7 +101,7 @@ def _int_mm(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
     return torch._int_mm(to_row_major(codes_TI), codes_OI.T)
 
 
-def int_product(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
+def int8_matmul(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
     """Multiply int8 activations (T, I) by int8 weights (O, I) and return the exact sums (T, O).
 
     The result is int32, or float32 if that represents every sum exactly.
@@ -115,11 +115,13 @@ def int_product(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
     return _int_mm(codes_TI, codes_OI)
 
 
-def rescaled(sums_TO: Tensor, scale_T1: Tensor, scale_O: Tensor, bias_O: Tensor | None) -> Tensor:
+def dequantize_accumulators(
+    sums_TO: Tensor, scale_T1: Tensor, scale_O: Tensor, bias_O: Tensor | None
+) -> Tensor:
     """Scale integer matmul results by the token and weight scales; return float32 (T, O).
 
     Args:
-        sums_TO: (T, O) result of `int_product`.
+        sums_TO: (T, O) result of `int8_matmul`.
         scale_T1: (T, 1) per-token scales.
         scale_O: (O,) per-channel weight scales.
         bias_O: (O,) bias, or None.

@@ -20,12 +20,16 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.quant.runtime.weight import Int8WeightModule
-from mlscale.quant.schemes.llm_int8 import THRESHOLD, half, outlier_features
-from mlscale.quant.schemes.plain import GROUP
+from mlscale.quant.schemes.llm_int8 import (
+    OUTLIER_THRESHOLD,
+    find_outlier_features,
+    round_to_float16,
+)
+from mlscale.quant.schemes.plain import DEFAULT_GROUP_SIZE
 from mlscale.quant.schemes.quantizers import (
     QuantizedTensor,
-    quantise_groups,
-    quantise_rows,
+    quantize_groups,
+    quantize_rows,
 )
 
 SMALL_LAYER_MAX_WEIGHTS = 700_000
@@ -60,7 +64,7 @@ class Int8Linear(Int8WeightModule):
     @classmethod
     def from_float(cls, w_OI: Tensor, bias: Tensor | None = None) -> Int8Linear:
         """Quantize a float weight (O, I) per output channel and build the layer."""
-        quantized = quantise_rows(w_OI.float())
+        quantized = quantize_rows(w_OI.float())
         return cls(quantized.codes, quantized.scale.flatten(), bias)
 
     @property
@@ -68,7 +72,7 @@ class Int8Linear(Int8WeightModule):
         """The dequantized float32 weight (O, I), computed on each access."""
         return QuantizedTensor(
             self.get_int8_weight(), self.scale[:, None], self.in_features
-        ).dequantise()
+        ).dequantize()
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the outputs (..., O) for inputs (..., I), in the input dtype."""
@@ -124,7 +128,7 @@ class SmoothedInt8Linear(Int8Linear):
         cls, w_OI: Tensor, divisor: Tensor, bias: Tensor | None = None
     ) -> SmoothedInt8Linear:
         """Build the layer from a float weight (O, I) and the smoothing scales (I,)."""
-        quantized = quantise_rows(w_OI.float() * divisor)
+        quantized = quantize_rows(w_OI.float() * divisor)
         return cls(quantized.codes, quantized.scale.flatten(), divisor, bias)
 
     @property
@@ -160,7 +164,7 @@ class LlmInt8Linear(Int8Linear):
         kept: Tensor,
         kept_weight: Tensor,
         bias: Tensor | None = None,
-        threshold: float = THRESHOLD,
+        threshold: float = OUTLIER_THRESHOLD,
     ) -> None:
         super().__init__(codes, scale, bias)
         self.threshold = threshold
@@ -173,7 +177,7 @@ class LlmInt8Linear(Int8Linear):
         w_OI: Tensor,
         maxima_I: Tensor | None = None,
         bias: Tensor | None = None,
-        threshold: float = THRESHOLD,
+        threshold: float = OUTLIER_THRESHOLD,
     ) -> LlmInt8Linear:
         """Quantize a float weight and build the layer, keeping float16 weights for known outliers.
 
@@ -184,10 +188,10 @@ class LlmInt8Linear(Int8Linear):
             bias: (O,) bias, or None.
             threshold: Magnitude at or above which a feature is an outlier.
         """
-        quantized = quantise_rows(w_OI.float())
+        quantized = quantize_rows(w_OI.float())
         kept = torch.empty(0, dtype=torch.int64, device=w_OI.device)
         if maxima_I is not None:
-            kept = outlier_features(maxima_I[None], threshold)
+            kept = find_outlier_features(maxima_I[None], threshold)
         kept_weight = w_OI[:, kept].float()
         half_weight = kept_weight.half()
         kept_weight = kept_weight if bool(half_weight.isinf().any()) else half_weight
@@ -204,11 +208,13 @@ class LlmInt8Linear(Int8Linear):
         return f"{super().extra_repr()}, kept={len(self.kept)}, threshold={self.threshold}"
 
     def _matmul(self, x_TI: Tensor) -> Tensor:
-        outliers_K = outlier_features(x_TI, self.threshold)
+        outliers_K = find_outlier_features(x_TI, self.threshold)
         if not len(outliers_K):
             return super()._matmul(x_TI)
         y_TO = super()._matmul(x_TI.index_fill(1, outliers_K, 0.0))
-        return y_TO.addmm_(half(x_TI[:, outliers_K]), self._get_outlier_weights(outliers_K).T)
+        return y_TO.addmm_(
+            round_to_float16(x_TI[:, outliers_K]), self._get_outlier_weights(outliers_K).T
+        )
 
     def _get_outlier_weights(self, outliers_K: Tensor) -> Tensor:
         """Return the float32 weight columns (O, K) of outlier features, stored or dequantized."""
@@ -245,7 +251,7 @@ class Int4Linear(nn.Module):
         pairs: Tensor,
         scale: Tensor,
         in_features: int,
-        group: int = GROUP,
+        group: int = DEFAULT_GROUP_SIZE,
         bias: Tensor | None = None,
     ) -> None:
         super().__init__()
@@ -255,16 +261,18 @@ class Int4Linear(nn.Module):
         self.register_buffer("bias", bias)
 
     @classmethod
-    def from_float(cls, w_OI: Tensor, bias: Tensor | None = None, group: int = GROUP) -> Int4Linear:
+    def from_float(
+        cls, w_OI: Tensor, bias: Tensor | None = None, group: int = DEFAULT_GROUP_SIZE
+    ) -> Int4Linear:
         """Quantize a float weight (O, I) with round-to-nearest and build the layer."""
-        quantized = quantise_groups(w_OI.float(), group)
+        quantized = quantize_groups(w_OI.float(), group)
         return cls(pack_int4(quantized.codes), quantized.scale, w_OI.shape[1], group, bias)
 
     @property
     def weight(self) -> Tensor:
         """The dequantized float32 weight (O, I), computed on each access."""
         codes = unpack_int4(self.pairs, self.in_features)
-        return QuantizedTensor(codes, self.scale, self.group).dequantise()
+        return QuantizedTensor(codes, self.scale, self.group).dequantize()
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the outputs (..., O) for inputs (..., I), in the input dtype."""

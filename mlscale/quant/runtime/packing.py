@@ -283,7 +283,7 @@ def select_cpu_backend() -> type[PackedWeight] | None:
     )
 
 
-def kernel_in_words() -> str:
+def describe_int8_backend() -> str:
     """Return the name of the kernel that int8 layers use on this CPU."""
     if backend := select_cpu_backend():
         return backend.name

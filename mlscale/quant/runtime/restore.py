@@ -15,11 +15,11 @@ from transformers import PreTrainedModel
 from transformers.initialization import no_init_weights
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.build import NoClassError, make_config
-from mlscale.quant.loading.shards import read_index, read_safetensors
-from mlscale.quant.loading.words import listed, printable
+from mlscale.quant.loading.build import NoModelClassError, make_config
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
+from mlscale.quant.loading.shards import read_safetensors, read_sharded_checkpoint
 from mlscale.quant.runtime.compressed import from_compressed_tensors
 from mlscale.quant.runtime.convert import replace_module
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
@@ -71,7 +71,7 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
         for name, layer in metadata["layers"].items():
             _install_layer(model, name, _make_layer(layer, name, tensors))
     except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
-        raise _corrupt_model_error(folder, printable(one_line(error))) from None
+        raise _corrupt_model_error(folder, sanitize_for_display(summarize_error(error))) from None
     expected = model.state_dict()
     float_tensors = {
         name: _upcast_to_float32(tensor) for name, tensor in tensors.items() if name in expected
@@ -87,7 +87,7 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
     ]
     if missing or mismatched:
         raise _corrupt_model_error(
-            folder, f"missing tensors or wrong shapes: {listed(missing or mismatched)}"
+            folder, f"missing tensors or wrong shapes: {format_name_list(missing or mismatched)}"
         )
     model.load_state_dict(float_tensors, strict=False, assign=True)
     model.train(False)
@@ -167,7 +167,7 @@ def read_quant_metadata(folder: Path) -> dict[str, Any]:
     if metadata.get("format") not in FORMAT_VERSIONS.values():
         raise UserError(
             f"{folder / QUANT_METADATA_FILE} has the unsupported format "
-            f"{printable(str(metadata.get('format')))!r}; expected "
+            f"{sanitize_for_display(str(metadata.get('format')))!r}; expected "
             f"{' or '.join(FORMAT_VERSIONS.values())}",
             REQUANTIZE_HINT,
         )
@@ -189,13 +189,19 @@ def read_quantized_state_dict(folder: Path, metadata: Mapping[str, Any]) -> dict
         if not (index.is_file() or weights.is_file()):
             continue
         is_index = index.is_file()
-        state_dict = read_index(index, trust=False).state if is_index else read_safetensors(weights)
+        state_dict = (
+            read_sharded_checkpoint(index, trust=False).state
+            if is_index
+            else read_safetensors(weights)
+        )
         model_config = _read_json_object(folder / "config.json")
         try:
             if is_exported_as_opt(metadata, model_config):
                 state_dict = from_opt_state_dict(state_dict, map_gpt2_to_opt_names(model_config))
         except (KeyError, RuntimeError, TypeError, ValueError) as error:
-            raise _corrupt_model_error(folder, printable(one_line(error))) from None
+            raise _corrupt_model_error(
+                folder, sanitize_for_display(summarize_error(error))
+            ) from None
         return from_compressed_tensors(state_dict)
     raise _corrupt_model_error(folder, f"{WEIGHT_FILE_STEMS['mlscale']}.safetensors is missing")
 
@@ -244,7 +250,7 @@ def _build_empty_model(folder: Path, metadata: Mapping[str, Any]) -> PreTrainedM
         model_config["model_type"] = "gpt2"
     cls = getattr(transformers, str(metadata.get("class")), None)
     if not (isinstance(cls, type) and issubclass(cls, PreTrainedModel)):
-        name = printable(str(metadata.get("class")))
+        name = sanitize_for_display(str(metadata.get("class")))
         raise UserError(f"transformers {transformers.__version__} has no model class {name!r}")
     has_optional_pooler = "add_pooling_layer" in inspect.signature(cls.__init__).parameters
     options = {"add_pooling_layer": bool(metadata["has_pooler"])} if has_optional_pooler else {}
@@ -252,10 +258,10 @@ def _build_empty_model(folder: Path, metadata: Mapping[str, Any]) -> PreTrainedM
         config = make_config(model_config)
         with quiet_transformers(), no_init_weights(), torch.no_grad():
             return cls(config, **options)
-    except (KeyError, NoClassError) as error:
+    except (KeyError, NoModelClassError) as error:
         raise _corrupt_model_error(folder, str(error)) from None
     except Exception as error:  # noqa: BLE001 - an invalid config can raise any exception
-        raise _corrupt_model_error(folder, printable(one_line(error))) from None
+        raise _corrupt_model_error(folder, sanitize_for_display(summarize_error(error))) from None
 
 
 def _upcast_to_float32(tensor: Tensor) -> Tensor:
@@ -267,7 +273,7 @@ def _read_json_object(path: Path) -> dict[str, Any]:
         content = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise UserError(
-            f"cannot read {path}: {printable(one_line(error))}", REQUANTIZE_HINT
+            f"cannot read {path}: {sanitize_for_display(summarize_error(error))}", REQUANTIZE_HINT
         ) from None
     if not isinstance(content, dict):
         raise UserError(f"{path} is corrupt: expected a JSON object", REQUANTIZE_HINT)

@@ -24,7 +24,7 @@ import transformers
 from torch import nn
 from transformers.pytorch_utils import Conv1D
 
-from mlscale.core.files import to_json, write_atomic, writing
+from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.quant.runtime import standalone
 from mlscale.quant.runtime.compressed import (
     COMPRESSED_TENSORS,
@@ -93,7 +93,7 @@ def save_quantized(
         WorkFailed: The disk is full.
         UserError: The directory is not writable.
     """
-    with writing(folder):
+    with translate_write_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
         (folder / QUANT_METADATA_FILE).unlink(missing_ok=True)
         for stem in WEIGHT_FILE_STEMS.values():
@@ -199,7 +199,7 @@ def copy_auxiliary_files(source: Path, folder: Path) -> list[str]:
     """Copy a checkpoint's tokenizer, generation and preprocessor files; return their names."""
     names = [name for name in AUXILIARY_FILES if (source / name).is_file()]
     for name in names:
-        with writing(folder / name):
+        with translate_write_errors(folder / name):
             shutil.copyfile(source / name, folder / name)
     return names
 
@@ -280,7 +280,7 @@ def _write_shard(path: Path, tensors: Mapping[str, Tensor]) -> None:
 
     temporary = path.with_name(f".{path.name}.tmp")
     compact = {name: _downcast_if_lossless(tensor) for name, tensor in tensors.items()}
-    with writing(path):
+    with translate_write_errors(path):
         try:
             temporary.touch()
             mode = temporary.stat().st_mode  # safetensors would make it unreadable to other users

@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 from mlscale.quant.runtime.kernels import (
     apply_token_scales_,
-    int_product,
+    dequantize_accumulators,
+    int8_matmul,
     pad_row_stride,
-    quantise_tokens,
-    rescaled,
+    quantize_per_token,
 )
 from mlscale.quant.runtime.packing import PackedWeight, gather_packed_columns, select_cpu_backend
 
@@ -53,9 +53,11 @@ class Int8WeightModule(nn.Module):
         """Quantize float32 inputs (T, I) per token, multiply by the weight and add the bias."""
         weight = self._prepare_weight(x_TI)
         dtype = torch.int8 if isinstance(weight, Tensor) else weight.input_dtype
-        codes_TI, scale_T1 = quantise_tokens(x_TI, dtype)
+        codes_TI, scale_T1 = quantize_per_token(x_TI, dtype)
         if isinstance(weight, Tensor):
-            return rescaled(int_product(codes_TI, weight), scale_T1, self.scale, bias_O)
+            return dequantize_accumulators(
+                int8_matmul(codes_TI, weight), scale_T1, self.scale, bias_O
+            )
         return apply_token_scales_(weight.matmul(codes_TI, self.scale), scale_T1, bias_O)
 
     def dequantize_columns(self, features_K: Tensor) -> Tensor:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from mlscale.quant.schemes.quantizers import QuantizedTensor, get_qmax, quantise_groups
+from mlscale.quant.schemes.quantizers import QuantizedTensor, get_qmax, quantize_groups
 
 GPTQ_BLOCK_SIZE = 64
 """Number of features whose errors are propagated to later features in one matmul."""
@@ -48,7 +48,7 @@ def quantize_gptq(w_OI: Tensor, hessian_II: Tensor, group: int, bits: int = 4) -
     """
     if not bool(hessian_II.isfinite().all()):
         raise HessianError("is NaN or infinite in float32")
-    rtn = quantise_groups(w_OI, group, bits)
+    rtn = quantize_groups(w_OI, group, bits)
     order_I = hessian_II.diagonal().argsort(descending=True, stable=True)
     inverse_II = _compute_inverse_cholesky(hessian_II[order_I][:, order_I])
     # Transpose so that each input feature is contiguous in memory

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from mlscale.quant.equivalence import preserves_layer_output
 from mlscale.quant.schemes.plain import W8A8, FakeInt8Linear
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,11 +39,11 @@ class FakeRotatedLinear:
 
     def output(self, x_TI: Tensor) -> Tensor:
         """Rotate and quantize the inputs, and return the layer output (T, O)."""
-        return round_trip_rows(self.rotation.apply(x_TI)) @ self.weight_OI.T
+        return fake_quantize_rows(self.rotation.apply(x_TI)) @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
-class Rotated:
+class RotatedW8A8:
     """The hadamard scheme: W8A8 on rotated weights and activations.
 
     Args:
@@ -59,7 +59,7 @@ class Rotated:
         if rotated_OI is None:
             return W8A8().prepare(w_OI, maxima_I)
         return FakeRotatedLinear(
-            round_trip_rows(rotated_OI), make_rotation(w_OI.shape[1], self.seed)
+            fake_quantize_rows(rotated_OI), make_rotation(w_OI.shape[1], self.seed)
         )
 
     def rotate(self, w_OI: Tensor) -> Tensor | None:

@@ -17,13 +17,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from mlscale.quant.schemes.quantizers import magnitude, round_trip_rows
+from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
-THRESHOLD = 6.0
+OUTLIER_THRESHOLD = 6.0
 
 
 @dataclass(frozen=True, slots=True)
-class MixedTokens:
+class FakeLlmInt8Linear:
     """A fake-quantized LLM.int8() linear layer, which keeps outlier features in float16.
 
     Args:
@@ -38,13 +38,13 @@ class MixedTokens:
 
     def output(self, x_TI: Tensor) -> Tensor:
         """Return the layer output (T, O): the int8 matmul plus the float16 outlier matmul."""
-        outliers_K = outlier_features(x_TI, self.threshold)
+        outliers_K = find_outlier_features(x_TI, self.threshold)
         if not len(outliers_K):
-            return round_trip_rows(x_TI) @ self.weight_OI.T
+            return fake_quantize_rows(x_TI) @ self.weight_OI.T
         inliers_TI = x_TI.index_fill(1, outliers_K, 0.0)
-        y_TO = round_trip_rows(inliers_TI) @ self.weight_OI.T
+        y_TO = fake_quantize_rows(inliers_TI) @ self.weight_OI.T
         x_TK, w_OK = x_TI[:, outliers_K], self.full_OI[:, outliers_K]
-        return y_TO.addmm_(half(x_TK), half(w_OK).T)
+        return y_TO.addmm_(round_to_float16(x_TK), round_to_float16(w_OK).T)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,22 +55,22 @@ class LlmInt8:
         threshold: Magnitude at or above which a feature is an outlier.
     """
 
-    threshold: float = THRESHOLD
+    threshold: float = OUTLIER_THRESHOLD
     name: str = "llm-int8"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> MixedTokens:
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeLlmInt8Linear:
         """Fake-quantize the weight and keep the original for outliers. Maxima are not used."""
-        return MixedTokens(round_trip_rows(w_OI), w_OI, self.threshold)
+        return FakeLlmInt8Linear(fake_quantize_rows(w_OI), w_OI, self.threshold)
 
 
-def outlier_features(x_TI: Tensor, threshold: float = THRESHOLD) -> Tensor:
+def find_outlier_features(x_TI: Tensor, threshold: float = OUTLIER_THRESHOLD) -> Tensor:
     """Return the indices (K,) of features where any token reaches the threshold. NaN never does."""
     if not len(x_TI):
         return torch.empty(0, dtype=torch.int64)
-    return (magnitude(x_TI, dim=0) >= threshold).nonzero().flatten()
+    return (absmax(x_TI, dim=0) >= threshold).nonzero().flatten()
 
 
-def half(x: Tensor) -> Tensor:
+def round_to_float16(x: Tensor) -> Tensor:
     """Round to float16 precision and return float32. Values that overflow are left unchanged."""
     rounded = x.half().float()
     return torch.where(rounded.isinf(), x, rounded)

@@ -13,7 +13,7 @@ from torch import Tensor
 from mlscale.quant.schemes.quantizers import (
     compute_row_scales,
     fake_quantize_per_tensor,
-    round_trip_rows,
+    fake_quantize_rows,
 )
 
 
@@ -44,4 +44,4 @@ class PerTensor:
     def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakePerTensorLinear:
         """Fake-quantize the weight, and fix the activation scale if maxima (I,) are given."""
         scale = None if maxima_I is None else compute_row_scales(maxima_I.reshape(1, -1))
-        return FakePerTensorLinear(round_trip_rows(w_OI), scale)
+        return FakePerTensorLinear(fake_quantize_rows(w_OI), scale)

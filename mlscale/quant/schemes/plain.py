@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from mlscale.quant.schemes.quantizers import quantise_groups, round_trip_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows, quantize_groups
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class FakeInt8Linear:
 
     def output(self, x_TI: Tensor) -> Tensor:
         """Quantize the inputs per token and return the layer output (T, O)."""
-        return round_trip_rows(x_TI) @ self.weight_OI.T
+        return fake_quantize_rows(x_TI) @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class W8:
 
     def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeWeightOnlyLinear:
         """Fake-quantize the weight to int8. Calibration maxima are not used."""
-        return FakeWeightOnlyLinear(round_trip_rows(w_OI))
+        return FakeWeightOnlyLinear(fake_quantize_rows(w_OI))
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class W8A8:
 
     def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeInt8Linear:
         """Fake-quantize the weight to int8. Calibration maxima are not used."""
-        return FakeInt8Linear(round_trip_rows(w_OI))
+        return FakeInt8Linear(fake_quantize_rows(w_OI))
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,13 +78,13 @@ class W4Column:
 
     def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeWeightOnlyLinear:
         """Fake-quantize the weight to 4 bits per output channel. Maxima are not used."""
-        return FakeWeightOnlyLinear(round_trip_rows(w_OI, bits=4))
+        return FakeWeightOnlyLinear(fake_quantize_rows(w_OI, bits=4))
 
 
-GROUP = 64
+DEFAULT_GROUP_SIZE = 64
 
 
-def group_of(num_in: int, max_size: int = GROUP) -> int:
+def choose_group_size(num_in: int, max_size: int = DEFAULT_GROUP_SIZE) -> int:
     """Choose the 4-bit group size: the largest divisor of `num_in` between 16 and `max_size`.
 
     Other tools require equal groups. Without such a divisor, the whole row is one group.
@@ -100,10 +100,10 @@ class W4Group:
         group: Maximum number of input features that share a scale.
     """
 
-    group: int = GROUP
+    group: int = DEFAULT_GROUP_SIZE
     name: str = "w4-group"
 
     def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeWeightOnlyLinear:
         """Fake-quantize the weight to 4 bits in groups. Calibration maxima are not used."""
-        group = group_of(w_OI.shape[1], self.group)
-        return FakeWeightOnlyLinear(quantise_groups(w_OI, group).dequantise())
+        group = choose_group_size(w_OI.shape[1], self.group)
+        return FakeWeightOnlyLinear(quantize_groups(w_OI, group).dequantize())

@@ -36,7 +36,7 @@ class QuantizedTensor:
     scale: Tensor
     group: int
 
-    def dequantise(self) -> Tensor:
+    def dequantize(self) -> Tensor:
         """Return the dequantized float32 values (R, C)."""
         values_RC = self.codes.to(self.scale.dtype)
         num_columns, num_groups = values_RC.shape[1], self.scale.shape[1]
@@ -48,7 +48,7 @@ class QuantizedTensor:
         return values_RC.mul_(self.scale.repeat_interleave(self.group, dim=1)[:, :num_columns])
 
 
-def magnitude(x: Tensor, dim: int, *, keepdim: bool = False) -> Tensor:
+def absmax(x: Tensor, dim: int, *, keepdim: bool = False) -> Tensor:
     """Return the maximum absolute value along a dimension. NaN propagates."""
     if x.numel() <= SMALL_TENSOR_NUMEL:
         return x.abs().amax(dim, keepdim)
@@ -67,7 +67,7 @@ def get_qmax(bits: int) -> int:
     return int(2 ** (bits - 1) - 1)
 
 
-def quantise_rows(x_RC: Tensor, bits: int = 8) -> QuantizedTensor:
+def quantize_rows(x_RC: Tensor, bits: int = 8) -> QuantizedTensor:
     """Quantize a matrix (R, C) with one scale per row: per token, or per output channel.
 
     Source: Dettmers et al. 2022 (vector-wise quantization); Ahmadian et al. 2023, equation 1.
@@ -76,7 +76,7 @@ def quantise_rows(x_RC: Tensor, bits: int = 8) -> QuantizedTensor:
     return QuantizedTensor(_round_to_codes(x_RC, scale_R1, bits), scale_R1, x_RC.shape[1])
 
 
-def quantise_groups(w_OI: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
+def quantize_groups(w_OI: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
     """Quantize a weight (O, I) with one scale per `group` input features.
 
     The last group of a row may be smaller.
@@ -90,7 +90,7 @@ def quantise_groups(w_OI: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
     return QuantizedTensor(codes_OI, scale_OG1.squeeze(2), group)
 
 
-def round_trip_rows(x_RC: Tensor, bits: int = 8) -> Tensor:
+def fake_quantize_rows(x_RC: Tensor, bits: int = 8) -> Tensor:
     """Quantize and dequantize a matrix (R, C) with per-row scales, staying in floating point."""
     scale_R1 = compute_row_scales(x_RC, bits)
     return (x_RC / scale_R1).round_().mul_(scale_R1)
@@ -108,7 +108,7 @@ def compute_row_scales(x: Tensor, bits: int = 8) -> Tensor:
     """
     if x.shape[-1] == 0:
         return x.new_full((*x.shape[:-1], 1), MIN_SCALE)
-    return magnitude(x, dim=-1, keepdim=True).div_(get_qmax(bits)).clamp_min_(MIN_SCALE)
+    return absmax(x, dim=-1, keepdim=True).div_(get_qmax(bits)).clamp_min_(MIN_SCALE)
 
 
 def _round_to_codes(x: Tensor, scale: Tensor, bits: int) -> Tensor:

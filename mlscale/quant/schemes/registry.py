@@ -11,11 +11,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 from mlscale.quant.schemes.fp8 import Fp8
-from mlscale.quant.schemes.hadamard import Rotated
+from mlscale.quant.schemes.hadamard import RotatedW8A8
 from mlscale.quant.schemes.llm_int8 import LlmInt8
 from mlscale.quant.schemes.per_tensor import PerTensor
 from mlscale.quant.schemes.plain import A8, W8, W8A8, W4Column, W4Group
-from mlscale.quant.schemes.smoothquant import Smoothquant
+from mlscale.quant.schemes.smoothquant import SmoothQuant
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -53,9 +53,9 @@ _ALL_SCHEMES: tuple[Scheme, ...] = (
     A8(),
     W8A8(),
     LlmInt8(),
-    Smoothquant(),
+    SmoothQuant(),
     PerTensor(),
-    Rotated(),
+    RotatedW8A8(),
     Fp8(),
     W4Column(),
     W4Group(),

@@ -19,17 +19,17 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from mlscale.quant.schemes.quantizers import magnitude, round_trip_rows
+from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-ALPHA = 0.5
+DEFAULT_SMOOTHQUANT_ALPHA = 0.5
 MIN_SMOOTHING_SCALE = 1e-5
 
 
 @dataclass(frozen=True, slots=True)
-class SmoothedTokens:
+class FakeSmoothedLinear:
     """A fake-quantized linear layer that smooths its inputs before per-token int8 quantization.
 
     Args:
@@ -42,11 +42,11 @@ class SmoothedTokens:
 
     def output(self, x_TI: Tensor) -> Tensor:
         """Smooth and quantize the inputs, and return the layer output (T, O)."""
-        return round_trip_rows(x_TI / self.scale_I) @ self.weight_OI.T
+        return fake_quantize_rows(x_TI / self.scale_I) @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
-class Smoothquant:
+class SmoothQuant:
     """The smoothquant scheme: W8A8 on smoothed weights and activations.
 
     Args:
@@ -56,10 +56,10 @@ class Smoothquant:
     """
 
     scale_I: Tensor | None = None
-    alpha: float = ALPHA
+    alpha: float = DEFAULT_SMOOTHQUANT_ALPHA
     name: str = "smoothquant"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> SmoothedTokens:
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeSmoothedLinear:
         """Smooth and fake-quantize the weight.
 
         Raises:
@@ -67,11 +67,15 @@ class Smoothquant:
         """
         scale_I = self.scale_I
         if scale_I is None:
-            scale_I = smoothing_scale(require_maxima(maxima_I, self.name), [w_OI], self.alpha)
-        return SmoothedTokens(round_trip_rows(w_OI * scale_I), scale_I)
+            scale_I = compute_smoothquant_scales(
+                require_maxima(maxima_I, self.name), [w_OI], self.alpha
+            )
+        return FakeSmoothedLinear(fake_quantize_rows(w_OI * scale_I), scale_I)
 
 
-def smoothing_scale(maxima_I: Tensor, weights: Sequence[Tensor], alpha: float = ALPHA) -> Tensor:
+def compute_smoothquant_scales(
+    maxima_I: Tensor, weights: Sequence[Tensor], alpha: float = DEFAULT_SMOOTHQUANT_ALPHA
+) -> Tensor:
     """Compute the SmoothQuant scales (I,) that divide the input features.
 
     Args:
@@ -82,7 +86,7 @@ def smoothing_scale(maxima_I: Tensor, weights: Sequence[Tensor], alpha: float = 
     Source: Xiao et al. 2022, SmoothQuant.
     """
     largest_I = functools.reduce(
-        torch.maximum, (magnitude(w_OI, dim=0) for w_OI in weights)
+        torch.maximum, (absmax(w_OI, dim=0) for w_OI in weights)
     ).clamp_min(MIN_SMOOTHING_SCALE)
     scale_I = (maxima_I.float().pow(alpha) / largest_I.pow(1 - alpha)).clamp_min(
         MIN_SMOOTHING_SCALE

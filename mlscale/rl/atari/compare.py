@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.stored_runs import read_run
-from mlscale.core.trust import resume_command
+from mlscale.core.trust import format_resume_command
 from mlscale.rl.atari.agents.registry import list_runnable_agents
-from mlscale.rl.atari.measures.scoring import AgentRuns, filter_games
+from mlscale.rl.atari.metrics.scoring import AgentRuns, filter_games
 from mlscale.rl.atari.published import (
     PublishedAgent,
     find_published_agent,
@@ -86,7 +86,7 @@ def load_agent_scores(name: str, run: Run, options: ScoreFileOptions) -> list[Ag
         )
     choices = [agent.id for agent in load_published_agents()]
     listing = "see `mlscale atari agents`, or pass a score table or a run directory"
-    raise unknown_name("agent", name, choices, listing=listing)
+    raise make_unknown_name_error("agent", name, choices, listing=listing)
 
 
 def load_published_runs(agent: PublishedAgent) -> AgentRuns:
@@ -115,7 +115,7 @@ def load_evaluation_runs(path: Path) -> AgentRuns:
     if stored.status != "complete":
         raise UserError(
             f"the evaluation in {path} is not complete (status: {stored.status})",
-            f"finish it with `{resume_command(path, stored.config)}`",
+            f"finish it with `{format_resume_command(path, stored.config)}`",
         )
     (agent,) = stored.result["tables"]["agents"]
     return AgentRuns(

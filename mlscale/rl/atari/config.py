@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 
@@ -36,7 +36,7 @@ FIVE_MINUTES_FRAMES = 18_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ScoringOptions(Seeded):
+class ScoringOptions(SeededConfig):
     """Options shared by all commands that compute normalized scores.
 
     They do not affect episodes, so a finished evaluation can be rescored with different values.
@@ -79,7 +79,7 @@ class ScoringOptions(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GamesConfig(Seeded):
+class GamesConfig(SeededConfig):
     """Config of `mlscale atari games`."""
 
     games: str = opt(
@@ -91,7 +91,7 @@ class GamesConfig(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AgentsConfig(Seeded):
+class AgentsConfig(SeededConfig):
     """Config of `mlscale atari agents`."""
 
 
@@ -135,7 +135,7 @@ class CompareConfig(ScoreFileOptions):
 
     def __post_init__(self) -> None:
         """Validate the fields and reject duplicate agents."""
-        check_fields(self)
+        validate_fields(self)
         if len(set(self.agents)) != len(self.agents):
             duplicate = next(name for name in self.agents if self.agents.count(name) > 1)
             raise UserError(f"agent {duplicate!r} is listed twice", "list each agent once")
@@ -222,7 +222,7 @@ class EvalConfig(ScoringOptions):
 
     def __post_init__(self) -> None:
         """Validate the fields and require an agent or a checkpoint."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         if not self.agent and not self.ckpt:
             raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")
@@ -237,7 +237,7 @@ EVAL_PRESETS = {"tiny": make_tiny_eval_config}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WatchConfig(Seeded):
+class WatchConfig(SeededConfig):
     """Config of `mlscale atari watch`."""
 
     agent: str = opt("", help=AGENT_HELP, metavar="NAME|FILE|CODE")
@@ -256,6 +256,6 @@ class WatchConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the fields and require an agent or a checkpoint."""
-        check_fields(self)
+        validate_fields(self)
         if not self.agent and not self.ckpt:
             raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")

@@ -17,7 +17,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.files import to_json
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ def record_build(run: Run, *, is_remote: bool = False) -> None:
     """
     if run.path is None:
         return
-    is_resumed = bool(run.records or checkpoint_steps(run.path / "checkpoints"))
+    is_resumed = bool(run.records or list_checkpoint_steps(run.path / "checkpoints"))
     builds = _read_builds(run.path) if is_resumed else []
     current = UNKNOWN_BUILD if is_remote else get_current_build()
     if current not in builds:

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.devices import devices_for_jobs, resolve_device
-from mlscale.core.engine.jobs import Progressed, Record, Recorded
-from mlscale.core.engine.make import make_engine
+from mlscale.core.devices import list_job_devices, resolve_device
+from mlscale.core.engine.factory import make_engine
+from mlscale.core.engine.jobs import JobProgressed, JobRecorded, Record
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
 from mlscale.core.grid import Grid, run_grid
-from mlscale.core.report.exports import Table, to_csv
+from mlscale.core.report.exports import ExportTable, to_csv
 from mlscale.core.results import Result
 from mlscale.rl.atari.agents.registry import (
     CLEANRL_SUFFIX,
@@ -31,9 +31,9 @@ from mlscale.rl.atari.agents.registry import (
 )
 from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.emulator_build import record_build
-from mlscale.rl.atari.games import find_game, get_benchmark_games, is_game, parse_games
-from mlscale.rl.atari.measures.published_baselines import score_published_baselines
-from mlscale.rl.atari.measures.scoring import (
+from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game, parse_games
+from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
+from mlscale.rl.atari.metrics.scoring import (
     FIXED_WEIGHTS_ORIGIN_SUFFIX,
     AgentRuns,
     describe_scoring_options,
@@ -42,10 +42,10 @@ from mlscale.rl.atari.play.fire import resolve_fire_reset
 from mlscale.rl.atari.play.jobs import (
     EVAL_JOB_FUNCTION,
     THREADS_PER_WORKER,
-    make_jobs,
+    make_eval_jobs,
     resolve_protocol,
 )
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.atari.published import find_published_agent, is_published_agent
 from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
@@ -54,12 +54,12 @@ from mlscale.rl.atari.scores.names import find_game_in_path
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.engine.jobs import Event
-    from mlscale.core.results import Status
+    from mlscale.core.engine.jobs import JobEvent
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.config import EvalConfig
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         EpisodeStats,
     )
     from mlscale.rl.atari.records import ReferenceScores
@@ -99,13 +99,15 @@ def run(config: EvalConfig, run: Run) -> Result:
     fire = resolve_fire_reset(config.fire, entry, games, run)
     grid = Grid(
         work=EVAL_JOB_FUNCTION,
-        jobs=make_jobs(config, games, devices_for_jobs(run.device), entry.checkpoints, fire=fire),
-        key_of=_get_job_key,
+        jobs=make_eval_jobs(
+            config, games, list_job_devices(run.device), entry.checkpoints, fire=fire
+        ),
+        get_job_key=_get_job_key,
         is_done=lambda _, records: len(_index_episodes(records, config)) == config.episodes,
-        what="jobs",
+        job_label="jobs",
     )
     num_finished = sum(
-        len(_index_episodes(records, config)) for records in grid.finished(run).values()
+        len(_index_episodes(records, config)) for records in grid.group_records(run).values()
     )
     if entry.note:
         run.note(entry.note)
@@ -131,7 +133,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
     protocol |= {"choice": entry.choice} if entry.choice else {}
     protocol |= {"weights": weights} if weights else {}
-    return grid_result.checked(
+    return grid_result.raise_on_failure(
         _score_evaluation(config, run, grid, reference, entry, protocol, grid_result.status)
     )
 
@@ -170,7 +172,7 @@ def _infer_games_from_filename(agent: str, run: Run) -> list[str]:
     """Return the game in a policy's file name, or all 57 games if there is none."""
     if Path(agent).suffix in (SB3_SUFFIX, CLEANRL_SUFFIX):
         game_name = find_game_in_path(agent)
-        if game_name is not None and is_game(game_name):
+        if game_name is not None and is_benchmark_game(game_name):
             game = find_game(game_name)
             run.note(f"inferred {game.display_name} from the file name; use --games to override")
             return [game.rom_id]
@@ -200,7 +202,7 @@ def _index_episodes(records: Sequence[Record], config: EvalConfig) -> dict[int, 
 
 
 def _add_protocol_notes(config: EvalConfig, run: Run, num_finished: int) -> None:
-    protocol = PROTOCOLS[config.protocol]
+    protocol = EVAL_PROTOCOLS[config.protocol]
     if num_finished:
         run.note(f"skipping {num_finished} episodes that are already complete")
     required = protocol.reported_episodes
@@ -220,11 +222,11 @@ def _score_evaluation(
     reference: ReferenceScores,
     entry: AgentEntry,
     protocol: dict[str, Any],
-    status: Status,
+    status: RunStatus,
 ) -> Result:
     """Score every (game, seed) pair whose episodes are all complete."""
     finished = {
-        key: _index_episodes(records, config) for key, records in grid.finished(run).items()
+        key: _index_episodes(records, config) for key, records in grid.group_records(run).items()
     }
     complete: dict[str, list[list[Record]]] = {}
     for job in sorted(grid.jobs, key=lambda job: (job.payload["game"], job.payload["seed"])):
@@ -267,7 +269,7 @@ def _score_evaluation(
 def _format_episodes_csv(agent: str, complete: Mapping[str, Sequence[Sequence[Record]]]) -> str:
     """Format one row per episode as CSV that `mlscale atari score` can read."""
     return to_csv(
-        Table.from_records(
+        ExportTable.from_records(
             [
                 {"agent": agent} | {name: record[name] for name in EPISODE_COLUMNS}
                 for seeds in complete.values()
@@ -318,13 +320,13 @@ class EvaluationProgress:
         self._seen_frames: Counter[str] = Counter()  # per job, from its last heartbeat
         self._start_s = time.monotonic()
 
-    def update(self, event: Event) -> None:
+    def update(self, event: JobEvent) -> None:
         """Update the progress display from a job event."""
         key = event.job.key
-        if isinstance(event, Recorded):
+        if isinstance(event, JobRecorded):
             self._done += 1
             self._recorded_frames[key] += int(event.record["frames"] or 0)
-        elif isinstance(event, Progressed):
+        elif isinstance(event, JobProgressed):
             self._seen_frames[key] = int(event.values["frames"] or 0)
         frames = (self._recorded_frames | self._seen_frames).total()
         frames_per_s = frames / max(time.monotonic() - self._start_s, 1e-3)

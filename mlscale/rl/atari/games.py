@@ -11,7 +11,7 @@ import importlib.resources
 import re
 from dataclasses import dataclass
 
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 
 REFERENCE_SCORE_SOURCES = {
     "random": "no-op-start random play, 30 minutes; google-deepmind/dqn_zoo atari_data.py "
@@ -190,7 +190,7 @@ def _index_games_by_name() -> dict[str, Game]:
     return by_name | {alias: games[rom_id] for alias, rom_id in _ALIASES.items()}
 
 
-def is_game(name: str) -> bool:
+def is_benchmark_game(name: str) -> bool:
     """Return whether `name` refers to one of the 57 benchmark games."""
     return canonicalize_name(name) in _index_games_by_name()
 
@@ -215,7 +215,7 @@ def find_game(name: str) -> Game:
             "remove it; there are no built-in random, human or world record scores for it",
         )
     choices = [game.rom_id for game in get_benchmark_games()]
-    raise unknown_name("game", name, choices, listing=GAME_LISTING_HINT)
+    raise make_unknown_name_error("game", name, choices, listing=GAME_LISTING_HINT)
 
 
 def parse_games(text: str) -> tuple[Game, ...]:
@@ -247,6 +247,6 @@ def _expand_game_set(name: str) -> tuple[Game, ...]:
             return tuple(find_game(rom_id) for rom_id in ATARI_5_GAMES)
         case folded if folded.startswith("atari"):
             listing = f"available game sets: {', '.join(GAME_SETS)}"
-            raise unknown_name("game set", name, GAME_SETS, listing=listing)
+            raise make_unknown_name_error("game set", name, GAME_SETS, listing=listing)
         case _:
             return (find_game(name),)

@@ -12,7 +12,7 @@ import importlib.resources
 import json
 from dataclasses import dataclass
 
-from mlscale.core.errors import unknown_name
+from mlscale.core.errors import make_unknown_name_error
 from mlscale.rl.atari.games import canonicalize_name, read_builtin_score_rows
 
 
@@ -78,7 +78,7 @@ def find_published_agent(name: str) -> PublishedAgent:
     agent = _index_agents_by_name().get(canonicalize_name(name))
     if agent is None:
         ids = [agent.id for agent in load_published_agents()]
-        raise unknown_name(
+        raise make_unknown_name_error(
             "published agent", name, ids, listing=f"published agents: {', '.join(ids)}"
         )
     return agent

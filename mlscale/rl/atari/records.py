@@ -14,8 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.tables import open_table
-from mlscale.core.errors import unknown_name
-from mlscale.rl.atari.games import REFERENCE_SCORE_SOURCES, find_game, get_benchmark_games, is_game
+from mlscale.core.errors import make_unknown_name_error
+from mlscale.rl.atari.games import (
+    REFERENCE_SCORE_SOURCES,
+    find_game,
+    get_benchmark_games,
+    is_benchmark_game,
+)
 
 if TYPE_CHECKING:
     from mlscale.core.data.tables import Table
@@ -59,7 +64,7 @@ def load_builtin_reference(name: str = "saber-2019") -> ReferenceScores:
     """
     if name not in RECORD_LISTS:
         listing = f"record lists: {', '.join(RECORD_LISTS)}"
-        raise unknown_name("record list", name, RECORD_LISTS, listing=listing)
+        raise make_unknown_name_error("record list", name, RECORD_LISTS, listing=listing)
     return ReferenceScores(
         name=name,
         random={game.rom_id: game.random for game in get_benchmark_games()},
@@ -83,7 +88,7 @@ def resolve_reference_scores(name: str) -> ReferenceScores:
     if path.exists() or path.suffix:
         return read_reference_file(path)
     listing = f"record lists: {', '.join(RECORD_LISTS)}, or a file with the columns game,record"
-    raise unknown_name("record list", name, RECORD_LISTS, listing=listing)
+    raise make_unknown_name_error("record list", name, RECORD_LISTS, listing=listing)
 
 
 def read_reference_file(path: Path) -> ReferenceScores:
@@ -99,10 +104,10 @@ def read_reference_file(path: Path) -> ReferenceScores:
     """
     known = [name for names in _COLUMNS.values() for name in names]
     with open_table(path, known=known, flatten=_flatten_record_mapping) as table:
-        columns = table.places(_COLUMNS)
+        columns = table.find_columns(_COLUMNS)
         for name in ("game", "record"):
             if name not in columns:
-                table.refuse_mistyped(table.names, [name])
+                table.reject_misspelled_columns(table.names, [name])
                 available = ", ".join(filter(None, table.names))
                 raise table.error(
                     f"missing column {name!r}", f"{_HINT}; columns found: {available}"
@@ -112,7 +117,7 @@ def read_reference_file(path: Path) -> ReferenceScores:
 
 def _flatten_record_mapping(document: dict[str, Any]) -> list[dict[str, Any]] | None:
     """Convert a `{"pong": 21, ...}` JSON object to rows. Return None for other layouts."""
-    if not any(map(is_game, document)):
+    if not any(map(is_benchmark_game, document)):
         return None
     return [{"game": game, "record": record} for game, record in document.items()]
 
@@ -131,7 +136,7 @@ def _parse_reference_table(table: Table, columns: Mapping[str, int]) -> Referenc
         for kind, values in given.items():
             value = None
             if kind in columns:
-                value = table.number(cells[columns[kind]], kind, line)
+                value = table.parse_number(cells[columns[kind]], kind, line)
             if value is not None and not math.isfinite(value):
                 raise table.error(f"{kind} score must be finite, got {value}", line=line)
             if value is not None:

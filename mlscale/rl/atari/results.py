@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core import stats
 from mlscale.core.results import Result
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.measures import atari5
-from mlscale.rl.atari.measures.improvement import MAX_AGENTS_FOR_ALL_PAIRS
-from mlscale.rl.atari.measures.scoring import (
+from mlscale.rl.atari.metrics import atari5
+from mlscale.rl.atari.metrics.improvement import MAX_AGENTS_FOR_ALL_PAIRS
+from mlscale.rl.atari.metrics.scoring import (
     FIXED_WEIGHTS_ORIGIN_SUFFIX,
     AgentRuns,
     collect_aggregate_metrics,
@@ -21,11 +21,11 @@ from mlscale.rl.atari.report.labels import format_name_list
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.atari.config import ScoringOptions
-    from mlscale.rl.atari.measures.published_baselines import PublishedBaselines
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
         EpisodeStats,
         GameRow,
@@ -54,7 +54,7 @@ def build_scoring_result(
     protocol: Mapping[str, Any] | None = None,
     episode_stats: Mapping[str, EpisodeStats] | None = None,
     baselines: PublishedBaselines | None = None,
-    status: Status = "complete",
+    status: RunStatus = "complete",
 ) -> Result:
     """Score the agents, write the HTML report and return the result.
 

@@ -7,7 +7,7 @@ import textwrap
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.blocks import Column
-from mlscale.core.report.numbers import compact
+from mlscale.core.report.numbers import format_compact
 from mlscale.core.summary import (
     Document,
     StyledText,
@@ -30,11 +30,11 @@ from mlscale.rl.atari.report.tables import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
         ImprovementRow,
     )
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.scales import ScoreScale
 
 
 SUMMARY_WIDTH = 80
@@ -72,7 +72,7 @@ def summarize_agents(document: Document) -> Iterator[SummaryBlock]:
         table.add_row(
             row["agent"],
             str(row["games"]),
-            to_plain_text(compact(row["frames"])),
+            to_plain_text(format_compact(row["frames"])),
             row["protocol"],
         )
     yield table
@@ -81,8 +81,8 @@ def summarize_agents(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_score(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the per-game and aggregate scores of one or more agents."""
-    from mlscale.rl.atari.measures.atari5 import PREDICTED_MEDIAN_KEY
-    from mlscale.rl.atari.measures.scales import get_metric_scales
+    from mlscale.rl.atari.metrics.atari5 import PREDICTED_MEDIAN_KEY
+    from mlscale.rl.atari.metrics.scales import get_metric_scales
 
     tables = with_short_labels(document["tables"])
     agents, scales = tables["agents"], get_metric_scales(document["config"]["metric"])

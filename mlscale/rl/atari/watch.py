@@ -19,16 +19,16 @@ from mlscale.core.engine.work import limit_threads
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed
-from mlscale.core.video import add_film, check_format, with_caption
-from mlscale.rl.atari.agents.actions import offered_actions
+from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
+from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import EpisodicAgent, Task
 from mlscale.rl.atari.agents.registry import check_games_supported, find_agent, make_agent
 from mlscale.rl.atari.games import find_game
+from mlscale.rl.atari.play.async_env import AsyncAtariEnv
 from mlscale.rl.atari.play.episodes import call_agent, check_actions
 from mlscale.rl.atari.play.fire import resolve_fire_reset
 from mlscale.rl.atari.play.jobs import POLICY_THREADS, derive_episode_seeds
-from mlscale.rl.atari.play.lanes import AsyncAtariEnv
-from mlscale.rl.atari.play.protocols import ATARI_FPS, PROTOCOLS
+from mlscale.rl.atari.play.protocols import ATARI_FPS, EVAL_PROTOCOLS
 from mlscale.rl.atari.published import find_published_agent, is_published_agent
 
 if TYPE_CHECKING:
@@ -41,8 +41,8 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.base import Agent, AgentEntry
     from mlscale.rl.atari.config import WatchConfig
     from mlscale.rl.atari.games import Game
-    from mlscale.rl.atari.play.lanes import Episode, EpisodeSeeds
-    from mlscale.rl.atari.play.protocols import Protocol
+    from mlscale.rl.atari.play.async_env import Episode, EpisodeSeeds
+    from mlscale.rl.atari.play.protocols import EvalProtocol
 
 PROGRESS_INTERVAL_STEPS = 50
 
@@ -54,7 +54,7 @@ def run(config: WatchConfig, run: Run) -> Result:
         UserError: The agent or game is unknown, or the `video` extra is not installed.
         WorkFailed: The agent raised an exception, or the video could not be written.
     """
-    check_format(config.format)
+    check_video_format(config.format)
 
     # Resolve the agent, game and protocol
     entry = _find_runnable_agent(config)
@@ -62,11 +62,11 @@ def run(config: WatchConfig, run: Run) -> Result:
     if entry.note:
         run.note(entry.note)
     fire = resolve_fire_reset(config.fire, entry, [game.rom_id], run)
-    protocol = _apply_frame_cap(PROTOCOLS[config.protocol], config.max_frames, fire=fire)
+    protocol = _apply_frame_cap(EVAL_PROTOCOLS[config.protocol], config.max_frames, fire=fire)
 
     # Use the same seeds as `atari eval`
     limit_threads(POLICY_THREADS)
-    action_ids = offered_actions(game.rom_id, protocol)
+    action_ids = get_protocol_actions(game.rom_id, protocol)
     seed = derive_seed(config.seed, "group", game.rom_id, 0)
     agent = make_agent(entry.factory, Task(game=game.rom_id, action_ids=action_ids, seed=seed))
     start = derive_episode_seeds(game.rom_id, config.seed, 0)
@@ -76,7 +76,9 @@ def run(config: WatchConfig, run: Run) -> Result:
     video_frames = record_episode(game.rom_id, protocol, start, agent, len(action_ids))
     fps = ATARI_FPS / protocol.frame_skip
     caption = VideoCaption(game.display_name, f"{entry.name}, {config.protocol}", fps)
-    video = add_film(run, _render_frames(video_frames, caption, protocol, run), config.format, fps)
+    video = save_run_video(
+        run, _render_frames(video_frames, caption, protocol, run), config.format, fps
+    )
     (episode,) = run.records
     if episode["end"] == "frame cap" and protocol.max_frames == config.max_frames:
         run.note(f"the episode was truncated at {config.max_frames:,} frames (--max-frames)")
@@ -91,7 +93,7 @@ def run(config: WatchConfig, run: Run) -> Result:
         | {"game": game.rom_id, "agent": entry.name}
         | ({"choice": entry.choice} if entry.choice else {})
         | ({"weights": entry.weights[game.rom_id]} if game.rom_id in entry.weights else {}),
-        tables={"episodes": run.records, "film": video.described(fps)},
+        tables={"episodes": run.records, "film": video.to_result_dict(fps)},
     )
 
 
@@ -124,7 +126,9 @@ def _choose_game(config: WatchConfig, entry: AgentEntry) -> Game:
     return find_game(entry.games[0])
 
 
-def _apply_frame_cap(protocol: Protocol, max_frames: int, *, fire: bool = False) -> Protocol:
+def _apply_frame_cap(
+    protocol: EvalProtocol, max_frames: int, *, fire: bool = False
+) -> EvalProtocol:
     """Return the protocol with its episode length limited to at most `max_frames`."""
     return dataclasses.replace(protocol, max_frames=min(protocol.max_frames, max_frames), fire=fire)
 
@@ -151,11 +155,11 @@ class VideoCaption:
             (self.game, f"score {frame.score:,}"),
             (self.player, f"{end}  {minutes}:{seconds:02d}"),
         ]
-        return with_caption(frame.screen_HWC, rows)
+        return add_frame_caption(frame.screen_HWC, rows)
 
 
 def _render_frames(
-    video_frames: Iterator[VideoFrame], caption: VideoCaption, protocol: Protocol, run: Run
+    video_frames: Iterator[VideoFrame], caption: VideoCaption, protocol: EvalProtocol, run: Run
 ) -> Iterator[NDArray[np.uint8]]:
     """Yield captioned video frames, then log the episode and hold the last frame for one second."""
     for index, frame in enumerate(video_frames):
@@ -186,7 +190,7 @@ class VideoFrame(NamedTuple):
 
 
 def record_episode(
-    game: str, protocol: Protocol, start: EpisodeSeeds, agent: Agent, num_actions: int
+    game: str, protocol: EvalProtocol, start: EpisodeSeeds, agent: Agent, num_actions: int
 ) -> Iterator[VideoFrame]:
     """Reset the agent and run one episode of a game (ROM ID), yielding a video frame per step.
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import BadValue, Seeded, check_fields, opt
+from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.errors import UserError
 
 AgentName = Literal["dqn", "dqn_mbe", "dqn_rnd"]
@@ -97,10 +97,10 @@ class LearnerConfig:
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
         if self.replay_steps < self.batch:
             problem = f"is {self.replay_steps}, less than the batch size of {self.batch}"
-            raise BadValue(("replay_steps",), problem, has_flag=False)
+            raise InvalidOptionError(("replay_steps",), problem, has_flag=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,7 +127,7 @@ class RolloutConfig:
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,7 +152,9 @@ class LearnConfig(LearnerConfig):
             raise UserError("a dueling head needs a hidden layer", "set one with --learn.hidden")
         for name in ("lives_end", "shift_pixels", "brightness_spread"):
             if getattr(self, name):
-                raise BadValue((name,), "applies only to Atari games", "remove it", has_flag=False)
+                raise InvalidOptionError(
+                    (name,), "applies only to Atari games", "remove it", has_flag=False
+                )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -195,7 +197,7 @@ class ExploreConfig:
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
 
     def get_exploration_only_steps(self, agent: str) -> int:
         """Return the length of an agent's exploration-only phase, in environment steps."""
@@ -254,7 +256,7 @@ class MbeConfig:
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -274,11 +276,11 @@ class RndConfig:
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AgentConfig(Seeded):
+class AgentConfig(SeededConfig):
     """Environment and agent settings shared by `rl train` and `rl study`."""
 
     env: str = opt("MountainCar-v0", help="Gymnasium environment ID.", metavar="ID")
@@ -360,7 +362,7 @@ class StudyConfig(AgentConfig):
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
         if not self.agents or len(set(self.agents)) != len(self.agents):
             raise UserError(
                 "--agents must list at least one agent without duplicates, got "
@@ -369,7 +371,7 @@ class StudyConfig(AgentConfig):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EvalConfig(Seeded):
+class EvalConfig(SeededConfig):
     """Config of `mlscale rl eval`."""
 
     run: Path = opt(help="Run directory of `mlscale rl train`.", argument=True, metavar="RUN")
@@ -380,7 +382,7 @@ class EvalConfig(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ExplorationConfig(Seeded):
+class ExplorationConfig(SeededConfig):
     """Config of `mlscale rl explore`."""
 
     policies: tuple[PolicyName, ...] = opt(
@@ -397,7 +399,7 @@ class ExplorationConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
         if not self.policies or len(set(self.policies)) != len(self.policies):
             raise UserError(
                 "--policies must list at least one policy without duplicates, got "
@@ -406,7 +408,7 @@ class ExplorationConfig(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WatchConfig(Seeded):
+class WatchConfig(SeededConfig):
     """Config of `mlscale rl watch`."""
 
     run: Path = opt(help="Run directory of `mlscale rl train`.", argument=True, metavar="RUN")

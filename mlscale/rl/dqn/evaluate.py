@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError
 from mlscale.core.intervals import mean_interval
 from mlscale.core.results import Metric, Result
-from mlscale.core.seeding import derive_seed, generator
+from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.stored_runs import read_run
-from mlscale.core.trust import is_of_others, resume_command
+from mlscale.core.trust import format_resume_command, is_untrusted_reference
 from mlscale.rl.dqn.config import TrainConfig
 from mlscale.rl.dqn.learning.networks import NumpyNetwork, load_prefixed_state_dict, make_q_network
 from mlscale.rl.dqn.training.environments import VectorEnv, get_success_criterion
@@ -63,7 +63,7 @@ def _run_episodes(
     config: EvalConfig, envs: VectorEnv, q_network: NumpyNetwork
 ) -> Iterator[FinishedEpisode]:
     """Run the epsilon-greedy policy and yield each finished episode."""
-    rng = generator(config.seed, "act")
+    rng = make_rng(config.seed, "act")
     num_played = 0
     while num_played < config.episodes:
         a_L: NDArray[np.int64] = q_network(envs.s_LD).argmax(axis=1)
@@ -115,14 +115,14 @@ def find_latest_checkpoint(path: Path) -> tuple[TrainConfig, int]:
             f"{path} is a run of {stored.study}, expected rl.train",
             "train an agent with `mlscale rl train`",
         )
-    steps = checkpoint_steps(path / "checkpoints")
+    steps = list_checkpoint_steps(path / "checkpoints")
     if not steps:
         raise UserError(
             f"{path} has no checkpoint yet",
-            f"resume with: {resume_command(path, stored.config)}",
+            f"resume with: {format_resume_command(path, stored.config)}",
         )
     config = from_dict(TrainConfig, stored.config, where=str(path / "config.json"))
-    if ":" in config.env and is_of_others(config.env, path / "config.json"):
+    if ":" in config.env and is_untrusted_reference(config.env, path / "config.json"):
         raise UserError(
             f"{path} uses the environment {config.env}, whose untrusted code is bundled with the "
             "run",
@@ -140,7 +140,7 @@ def load_q_network(
     Raises:
         UserError: The checkpoint is corrupt.
     """
-    rng = generator(0, "overwritten")
+    rng = make_rng(0, "overwritten")
     network = make_q_network(obs_dim, num_actions, train_config.learn, rng)
     tensors, _ = load_checkpoint(path / "checkpoints", step)
     load_prefixed_state_dict(network, "online", tensors)

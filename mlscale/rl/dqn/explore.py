@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
 from mlscale.core.results import Metric, Result
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.exploration.base import UniformExplorer
 from mlscale.rl.dqn.exploration.dynamics import make_dynamics, make_oracle_dynamics
 from mlscale.rl.dqn.exploration.mbe import ModelBasedExplorer
@@ -39,7 +39,7 @@ def run(config: ExplorationConfig, run: Run) -> Result:
     Raises:
         UserError: The environment is unknown or unsupported, or it has no oracle dynamics.
     """
-    use_threads()
+    set_torch_threads()
     pairs = [
         (policy, seed)
         for policy in config.policies
@@ -76,7 +76,7 @@ def run_exploration_policy(
     """
     envs = VectorEnv(config.env, 1, seed)
     try:
-        explorer = _make_policy(config, policy, envs, generator(seed, "explore"))
+        explorer = _make_policy(config, policy, envs, make_rng(seed, "explore"))
         experience = VectorObsCollector(envs, ReplayBuffer(REPLAY_BUFFER_SIZE, 1, envs.obs_dim))
         success = get_success_criterion(config.env)
         cells = StateCoverage(*envs.bounds)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from mlscale.rl.dqn.config import (
-    AgentConfig,
     ExplorationConfig,
     ExploreConfig,
     LearnConfig,
@@ -120,11 +119,11 @@ PRESET_FACTORIES: dict[str, Callable[[], PresetOverrides]] = {
 }
 
 
-def _make_train_factory(name: str) -> Callable[[], AgentConfig]:
+def _make_train_factory(name: str) -> Callable[[], TrainConfig]:
     return lambda: TrainConfig(**PRESET_FACTORIES[name]())
 
 
-def _make_study_factory(name: str) -> Callable[[], AgentConfig]:
+def _make_study_factory(name: str) -> Callable[[], StudyConfig]:
     overrides: dict[str, Any] = {"seeds": 3} if name == "tiny" else {}
     return lambda: StudyConfig(**PRESET_FACTORIES[name](), **overrides)
 

@@ -37,15 +37,15 @@ def summarize_atari_train(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_atari_study(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the returns on each game, then the differences between agents."""
-    from mlscale.rl.dqn.atari.study.report import differences_table, games_table
+    from mlscale.rl.dqn.atari.study.report import build_differences_table, build_games_table
 
     tables, protocol = document["tables"], document["protocol"]
     if not tables.get("games"):
         return
-    yield short_table(games_table(tables["games"]))
+    yield short_table(build_games_table(tables["games"]))
     if tables["differences"]:
         yield ""
-        yield short_table(differences_table(tables["differences"]))
+        yield short_table(build_differences_table(tables["differences"]))
     yield f"{protocol['conditions']} protocol, {protocol['frames']:,} frames per run"
     yield f"returns: {protocol['returns']}"
 
@@ -73,15 +73,15 @@ def summarize_explore(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Summarize each agent's metrics, then the paired differences between agents."""
-    from mlscale.rl.dqn.study.report import agents_table, differences_table
+    from mlscale.rl.dqn.study.report import build_agents_table, build_differences_table
 
     tables, protocol = document["tables"], document["protocol"]
     if not tables.get("agents"):
         return
-    yield short_table(agents_table(tables["agents"]))
+    yield short_table(build_agents_table(tables["agents"]))
     if tables["differences"]:
         yield ""
-        yield short_table(differences_table(tables["differences"]))
+        yield short_table(build_differences_table(tables["differences"]))
     yield f"{protocol['env']}, {protocol['steps']:,} steps; success: {protocol['success']}"
     yield "a seed that never succeeds counts as the full step budget"
     yield f"intervals: {protocol['interval']}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import choice_in_words, use_threads
+from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.results import Result
 from mlscale.rl.dqn.replay.buffer import warn_if_buffer_exceeds_ram
 from mlscale.rl.dqn.training.components import make_vector_obs_components
@@ -16,7 +16,7 @@ from mlscale.rl.dqn.training.trainer import DqnTrainer
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.config import TrainConfig
 
@@ -29,11 +29,11 @@ def run(config: TrainConfig, run: Run) -> Result:
             memory.
         WorkFailed: A loss became NaN or infinite. Earlier checkpoints are kept.
     """
-    use_threads()
+    set_torch_threads()
     components = make_vector_obs_components(config, config.agent)
     warn_if_buffer_exceeds_ram(components.experience.buffer, config.steps, run)
     trainer = DqnTrainer(config, config.agent, components)
-    run.reporter.note(choice_in_words("float32", run.device))
+    run.reporter.note(describe_compute_setup("float32", run.device))
 
     budget = TrainingBudget(
         steps=config.steps,
@@ -41,14 +41,14 @@ def run(config: TrainConfig, run: Run) -> Result:
         steps_at_once=config.lanes,
     )
 
-    def make_result(status: Status) -> Result:
+    def make_result(status: RunStatus) -> Result:
         return build_result(config, run, status, budget.describe(trainer.step, config.steps))
 
     return train_agent(trainer, budget, run, make_result)
 
 
 def build_result(
-    config: TrainConfig, run: Run, status: Status, trained: Mapping[str, int]
+    config: TrainConfig, run: Run, status: RunStatus, trained: Mapping[str, int]
 ) -> Result:
     """Build the result from the logged episodes; `trained` describes the training length."""
     return Result(

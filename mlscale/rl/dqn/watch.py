@@ -14,7 +14,7 @@ import numpy as np
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed
-from mlscale.core.video import add_film, check_format, with_caption
+from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
 from mlscale.rl.dqn.end_reasons import EndReason, format_end_reason
 from mlscale.rl.dqn.evaluate import find_latest_checkpoint, load_q_network
 from mlscale.rl.dqn.training.environments import get_success_criterion, make_environment
@@ -60,7 +60,7 @@ def run(config: WatchConfig, run: Run) -> Result:
             cannot render, or the `video` extra is missing.
         WorkFailed: The video could not be written.
     """
-    check_format(config.format)
+    check_video_format(config.format)
     train_config, step = find_latest_checkpoint(config.run)
     env = _make_renderable_env(train_config.env)
     run.rewind(0)
@@ -73,7 +73,7 @@ def run(config: WatchConfig, run: Run) -> Result:
         frames = _caption_frames(
             _run_episodes(config, env, q_network), config, train_config, run, fps
         )
-        video = add_film(run, frames, config.format, fps)
+        video = save_run_video(run, frames, config.format, fps)
     finally:
         env.close()
     if run.records[-1]["end"] == EndReason.VIDEO_LIMIT:
@@ -93,7 +93,7 @@ def run(config: WatchConfig, run: Run) -> Result:
             "trained_steps": step,
             "success": get_success_criterion(train_config.env).describe(),
         },
-        tables={"episodes": run.records, "film": video.described(fps)},
+        tables={"episodes": run.records, "film": video.to_result_dict(fps)},
     )
 
 
@@ -168,7 +168,7 @@ def _caption_frames(
     for step in steps:
         status = format_end_reason(step.end) or f"step {step.length:,}"
         counter = f"  episode {step.episode + 1} of {config.episodes}"
-        frame = with_caption(
+        frame = add_frame_caption(
             step.frame_HWC,
             [
                 (train_config.env, f"return {step.episode_return:.4g}"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from mlscale.core.config import Seeded, opt
+from mlscale.core.config import SeededConfig, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunConfig(Seeded):
+class RunConfig(SeededConfig):
     """Configuration of a single quality-diversity search (`mlscale qd run`)."""
 
     task: str = opt(
@@ -119,7 +119,7 @@ class RunConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the device, batch size, initialization and bounds."""
-        Seeded.__post_init__(self)
+        SeededConfig.__post_init__(self)
         check_device_name(self.device)
         check_batch_size("--batch-size", self.batch, self.evaluations)
         if self.search == "random" and self.start == "point":
@@ -188,7 +188,7 @@ RUN_PRESETS: Mapping[str, Callable[[], RunConfig]] = {
 }
 
 
-def usual_preset(options: Mapping[str, Any]) -> str:
+def select_default_preset(options: Mapping[str, Any]) -> str:
     """Choose the preset that matches `--task` and `--descriptor` when `--preset` is omitted."""
     if options.get("task") != "quadruped":
         return "arm"
@@ -196,7 +196,7 @@ def usual_preset(options: Mapping[str, Any]) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StudyConfig(JobSettings, Seeded):
+class StudyConfig(JobSettings, SeededConfig):
     """Configuration of the MAP-Elites batch size sweep on the planar arm (`mlscale qd study`)."""
 
     batches: tuple[int, ...] = opt(
@@ -223,7 +223,7 @@ class StudyConfig(JobSettings, Seeded):
 
     def __post_init__(self) -> None:
         """Validate the batch sizes."""
-        Seeded.__post_init__(self)
+        SeededConfig.__post_init__(self)
         if len(set(self.batches)) < max(2, len(self.batches)):
             raise UserError("--batch-sizes requires at least two sizes, without duplicates")
         check_batch_size("--batch-sizes", max(self.batches), self.evaluations)
@@ -245,12 +245,12 @@ def paper_study_preset() -> StudyConfig:
     return StudyConfig(evaluations=39 * 131_072)
 
 
-def tiny_study() -> StudyConfig:
+def tiny_study_preset() -> StudyConfig:
     """Return a small batch size sweep for smoke tests."""
     return StudyConfig(batches=(256, 1024, 4096), seeds=3, evaluations=65_536, cells="32,32")
 
 
 STUDY_PRESETS: Mapping[str, Callable[[], StudyConfig]] = {
     "paper": paper_study_preset,
-    "tiny": tiny_study,
+    "tiny": tiny_study_preset,
 }

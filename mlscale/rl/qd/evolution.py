@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import derive_seed, restore_draws
+from mlscale.core.seeding import derive_seed, restore_rng_state
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import make_cells
 
@@ -109,7 +109,7 @@ class Evolution:
         self.num_dropped += int((~is_finite_B).sum())
         self.num_outside += int((is_outside_BK.any(dim=1) & is_finite_B).sum())
 
-    def measured(self) -> dict[str, Any]:
+    def get_metrics(self) -> dict[str, Any]:
         """Return the progress counters, QD-score, coverage and maximum fitness."""
         return {
             "step": self.step,
@@ -119,7 +119,7 @@ class Evolution:
             "max_fitness": self.archive.max_fitness,
         }
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the tensors and counters needed to resume the search exactly."""
         tensors = {f"archive/{name}": tensor for name, tensor in self.archive.state_dict().items()}
         tensors |= {f"search/{name}": tensor for name, tensor in self.emitter.state_dict().items()}
@@ -127,7 +127,7 @@ class Evolution:
         counts = {name: getattr(self, name) for name in CHECKPOINTED_COUNTERS}
         return tensors, counts
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the archive, emitter, counters and RNG state from a checkpoint."""
         for part, prefix in ((self.archive, "archive/"), (self.emitter, "search/")):
             part.load_state_dict(
@@ -139,4 +139,4 @@ class Evolution:
             )
         for name in CHECKPOINTED_COUNTERS:
             setattr(self, name, state[name])
-        restore_draws(self._generator, tensors["draws"])
+        restore_rng_state(self._generator, tensors["draws"])

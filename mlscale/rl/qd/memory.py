@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import machine_bytes
+from mlscale.core.devices import get_memory_bytes
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ def check_memory(task: QdTask, num_cells: int, batch: int, device: str) -> None:
     Raises:
         UserError: They do not fit; the hint gives the largest cell count or batch size that does.
     """
-    total_bytes = machine_bytes(device)
+    total_bytes = get_memory_bytes(device)
     if total_bytes is None:
         return
     num_floats = task.num_genes + len(task.descriptors) + 1

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.report.blocks import Block, Card, Facts, Section, Snippet
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.curves import curves_block, curves_of
-from mlscale.core.report.numbers import counted, headline, magnitude, percent
+from mlscale.core.report.blocks import CodeSnippet, KeyValueList, MetricCard, ReportBlock, Section
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.curves import build_curves_block, extract_curves
+from mlscale.core.report.numbers import (
+    format_count,
+    format_headline,
+    format_magnitude,
+    format_percent,
+)
 from mlscale.core.report.panels import Panel
 from mlscale.rl.qd.page.pack import build_heatmap_widget
 
@@ -32,27 +37,31 @@ archive.add(genomes, fitness, solutions.get_field("measures"))  # any pyribs arc
 
 def write_report(run: Run, result: Result, archive: Archive, task: QdTask) -> None:
     """Write `report.html` into the run's directory."""
-    blocks: list[Block] = [build_heatmap_widget(archive, task)]
+    blocks: list[ReportBlock] = [build_heatmap_widget(archive, task)]
     records = [{name: record[name] for name in CURVE_KEYS} for record in run.records]
-    if curves := curves_of(records, "step", panels=CURVE_PANELS):
-        blocks.append(curves_block(run, curves, "evaluations", panels=CURVE_PANELS))
+    if curves := extract_curves(records, "step", panels=CURVE_PANELS):
+        blocks.append(build_curves_block(run, curves, "evaluations", panels=CURVE_PANELS))
     sections = (
         Section("Archive heatmap", tuple(blocks)),
-        Section("Export", (Snippet(caption="Load archive.csv into pyribs", text=PYRIBS_SNIPPET),)),
-        Section("Setup", (Facts.of(result.protocol),)),
+        Section(
+            "Export", (CodeSnippet(caption="Load archive.csv into pyribs", text=PYRIBS_SNIPPET),)
+        ),
+        Section("Setup", (KeyValueList.from_values(result.protocol),)),
     )
     metrics = result.metrics
     num_cells = archive.cells.num_cells
     cards = (
-        Card(name="elites", value=f"{len(archive.filled_F):,}", n=counted(num_cells, "cell")),
-        Card(name="coverage", value=percent(metrics["coverage"].value)),
-        Card(
+        MetricCard(
+            name="elites", value=f"{len(archive.filled_F):,}", n=format_count(num_cells, "cell")
+        ),
+        MetricCard(name="coverage", value=format_percent(metrics["coverage"].value)),
+        MetricCard(
             name="QD-score",
-            value=headline(metrics["qd_score"].value),
+            value=format_headline(metrics["qd_score"].value),
             n=f"sum of {metrics['qd_score'].unit} over all cells",
         ),
-        Card(name="max fitness", value=magnitude(metrics["max_fitness"].value)),
+        MetricCard(name="max fitness", value=format_magnitude(metrics["max_fitness"].value)),
     )
     title = f"Quality-diversity search: {task.name}"
-    report = report_on(run, result, title=title, cards=cards, sections=sections)
-    write_page(run, report)
+    report = build_report(run, result, title=title, cards=cards, sections=sections)
+    write_html_report(run, report)

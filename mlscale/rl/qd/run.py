@@ -6,8 +6,8 @@ import math
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.devices import choice_in_words, resolve_device, use_threads
-from mlscale.core.training.loop import train
+from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
+from mlscale.core.training.loop import run_training_loop
 from mlscale.rl.qd.cells import count_cells
 from mlscale.rl.qd.evolution import Evolution
 from mlscale.rl.qd.memory import check_memory
@@ -38,14 +38,14 @@ def run(config: RunConfig, run: Run) -> Result:
 
     def log(evolution: Evolution) -> None:
         if evolution.generation % log_every == 0 or evolution.step == config.evaluations:
-            metrics = evolution.measured()
+            metrics = evolution.get_metrics()
             run.log(metrics)
             status = f"coverage {metrics['coverage']:.1%}, QD-score {metrics['qd_score']:,.0f}"
             run.reporter.progress(evolution.step, config.evaluations, status)
 
     evolution = make_evolution(config, run.device, log)
-    run.reporter.note(choice_in_words("float32", run.device))
-    train(
+    run.reporter.note(describe_compute_setup("float32", run.device))
+    run_training_loop(
         evolution,
         run,
         config.evaluations,
@@ -65,7 +65,7 @@ def make_evolution(
     Raises:
         UserError: The task is invalid, or the archive or a batch does not fit in memory.
     """
-    use_threads()
+    set_torch_threads()
     keep_freed_memory()
     task = make_task(config)
     check_memory(task, count_cells(config.cells), config.batch, device)

@@ -30,12 +30,12 @@ def summarize_run(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the final archive at each batch size, and the conclusions."""
-    from mlscale.rl.qd.study.report import batches_table
+    from mlscale.rl.qd.study.report import build_batch_sizes_table
     from mlscale.rl.qd.study.results import label_findings
 
     tables = document["tables"]
     if not tables.get("batches"):
         return
-    yield short_table(batches_table(tables["batches"]))
+    yield short_table(build_batch_sizes_table(tables["batches"]))
     for title, text in label_findings(tables["verdict"]).items():
         yield to_plain_text(f"{title}: {text}")

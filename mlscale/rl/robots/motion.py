@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.report.assets import read_asset
-from mlscale.core.report.blocks import Widget
+from mlscale.core.report.blocks import ReportWidget
 from mlscale.rl.robots.robot import NUM_FEET
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ def _to_bitmask(contacts_4: NDArray[np.bool_]) -> int:
     return sum(int(down) << k for k, down in enumerate(contacts_4))
 
 
-def build_motion_widget(name: str, motions: Mapping[str, Mapping[str, Any]]) -> Widget:
+def build_motion_widget(name: str, motions: Mapping[str, Mapping[str, Any]]) -> ReportWidget:
     """Build a report widget with element ID `name` that plays `pack_motion` outputs by title."""
     script = f"{PLAYER_SCRIPT}\nplayMotions({name!r});\n"
-    return Widget(name=name, data={"motions": motions}, script=script, style=PLAYER_STYLE)
+    return ReportWidget(name=name, data={"motions": motions}, script=script, style=PLAYER_STYLE)

@@ -73,7 +73,7 @@ class Robot:
 
 
 @functools.cache
-def own_robot() -> Robot:
+def load_default_robot() -> Robot:
     """Load the built-in quadruped."""
     file = importlib.resources.files(__package__) / "quadruped.xml"
     return parse_robot(file.read_text("utf-8"))

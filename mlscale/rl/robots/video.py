@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -72,7 +72,9 @@ def render_frames(
 
 
 def _make_opengl_error(error: Exception) -> UserError:
-    return UserError(f"cannot render video: OpenGL is unavailable: {one_line(error)}", OPENGL_HINT)
+    return UserError(
+        f"cannot render video: OpenGL is unavailable: {summarize_error(error)}", OPENGL_HINT
+    )
 
 
 class SlopeScene:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.robots.physics import (
     BASE_BODY_ID,
     CONTACT_FORCE_THRESHOLD_N,
@@ -86,7 +86,7 @@ class WarpPhysics:
             model = self._engine.put_model(self._robot.model, batch_sizes)
         except NotImplementedError as error:
             raise UserError(
-                f"MuJoCo Warp cannot simulate this robot on a GPU: {one_line(error)}",
+                f"MuJoCo Warp cannot simulate this robot on a GPU: {summarize_error(error)}",
                 "use --device cpu",
             ) from None
         gravity_N3 = np.tile(self._robot.model.opt.gravity, (self._num, 1))

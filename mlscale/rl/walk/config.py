@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 
@@ -16,7 +16,7 @@ EngineName = Literal["local", "ray"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnConfig:
+class PpoConfig:
     """PPO hyperparameters."""
 
     hidden: tuple[int, ...] = opt(
@@ -50,7 +50,7 @@ class LearnConfig:
 
     def __post_init__(self) -> None:
         """Validate the field ranges."""
-        check_fields(self)
+        validate_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,11 +75,11 @@ class RewardConfig:
 
     def __post_init__(self) -> None:
         """Validate the field ranges."""
-        check_fields(self)
+        validate_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RobotsConfig(Seeded):
+class LocomotionConfig(SeededConfig):
     """Environment, reward and PPO settings shared by `walk train` and `walk study`."""
 
     robots: int = opt(
@@ -109,12 +109,12 @@ class RobotsConfig(Seeded):
         help="Comma-separated domain randomizations: friction, mass, pushes, noise.",
         cli_name="randomize",
     )
-    learn: LearnConfig = opt(LearnConfig(), help="PPO hyperparameters.")
+    learn: PpoConfig = opt(PpoConfig(), help="PPO hyperparameters.")
     reward: RewardConfig = opt(RewardConfig(), help="Weights of the reward terms.", flag=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainConfig(RobotsConfig):
+class TrainConfig(LocomotionConfig):
     """Configuration of `mlscale walk train`."""
 
     robot: Path | None = opt(
@@ -173,7 +173,7 @@ class TrainConfig(RobotsConfig):
 
     def __post_init__(self) -> None:
         """Validate the device and the custom robot options."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
         if self.device == "mps":
             raise UserError(
@@ -185,7 +185,7 @@ class TrainConfig(RobotsConfig):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EvalConfig(Seeded):
+class EvalConfig(SeededConfig):
     """Configuration of `mlscale walk eval`."""
 
     run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
@@ -203,7 +203,7 @@ class EvalConfig(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WatchConfig(Seeded):
+class WatchConfig(SeededConfig):
     """Configuration of `mlscale walk watch`."""
 
     run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
@@ -212,14 +212,14 @@ class WatchConfig(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ExportConfig(Seeded):
+class ExportConfig(SeededConfig):
     """Configuration of `mlscale walk export`."""
 
     run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StudyConfig(Seeded):
+class StudyConfig(SeededConfig):
     """Configuration of `mlscale walk study`."""
 
     batch: int = opt(
@@ -244,7 +244,7 @@ class StudyConfig(Seeded):
         "forward",
         help="Velocity commands to train on: forward only, or any direction with turning.",
     )
-    learn: LearnConfig = opt(LearnConfig(), help="PPO hyperparameters.", flag=False)
+    learn: PpoConfig = opt(PpoConfig(), help="PPO hyperparameters.", flag=False)
     engine: EngineName = opt(
         "local",
         help="Execution engine for the training runs: local processes or Ray.",
@@ -256,7 +256,7 @@ class StudyConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate that the environment counts are unique and divide the batch size."""
-        check_fields(self)
+        validate_fields(self)
         if len(set(self.split)) != len(self.split) or not self.split:
             raise UserError("--num-envs requires at least one value, without duplicates")
         uneven = [num for num in self.split if self.batch % num]

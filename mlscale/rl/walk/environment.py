@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.seeding import derive_seed, generator, restore_draws
+from mlscale.core.seeding import derive_seed, make_rng, restore_rng_state
 from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.walk import rewards
 from mlscale.rl.walk.robot_batch import RobotBatch
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.robots.robot import Robot
-    from mlscale.rl.walk.config import RobotsConfig
+    from mlscale.rl.walk.config import LocomotionConfig
 
 EPISODE_STEPS = 1_000
 COMMAND_INTERVAL_STEPS = 250
@@ -59,14 +59,18 @@ class LocomotionEnv:
     """
 
     def __init__(
-        self, config: RobotsConfig, robot: Robot, threads: int | None = None, device: str = "cpu"
+        self,
+        config: LocomotionConfig,
+        robot: Robot,
+        threads: int | None = None,
+        device: str = "cpu",
     ) -> None:
         import torch
 
         num = config.robots
         self._config, self._randomized = config, set(config.randomise)
         self.robots = RobotBatch(robot, num, threads, device)
-        self._rng = generator(config.seed, "robots")
+        self._rng = make_rng(config.seed, "robots")
         self._noise = None
         if "noise" in self._randomized:
             self._noise = torch.Generator(device).manual_seed(derive_seed(config.seed, "noise"))
@@ -256,7 +260,7 @@ class LocomotionEnv:
             is_array, tensor = isinstance(getattr(self, name), np.ndarray), tensors[key]
             setattr(self, name, tensor.numpy() if is_array else tensor.to(robots.device))
         if self._noise is not None:
-            restore_draws(self._noise, tensors["noise"])
+            restore_rng_state(self._noise, tensors["noise"])
         self._rng.bit_generator.state = state["rng"]
         robots.refresh()
 

@@ -7,10 +7,15 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.results import Metric, Result
-from mlscale.rl.walk.playing import SETTLING_TIME_S, Command, measure, standing
+from mlscale.rl.walk.rollouts import (
+    SETTLING_TIME_S,
+    VelocityCommand,
+    evaluate_tracking,
+    spawn_robots,
+)
 from mlscale.rl.walk.trained import load_trained_policy
 
 if TYPE_CHECKING:
@@ -19,7 +24,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import EvalConfig
-    from mlscale.rl.walk.playing import Policy
+    from mlscale.rl.walk.rollouts import Policy
 
 FLAT_EPISODE_S, SLOPE_EPISODE_S = 10.0, 8.0
 MAX_SLOPE_DEGREES, SLOPE_STEP_DEGREES = 30.0, 2.5
@@ -42,14 +47,14 @@ def run(config: EvalConfig, run: Run) -> Result:
     Raises:
         UserError: The directory is not a `walk train` run, or has no checkpoint yet.
     """
-    use_threads()
+    set_torch_threads()
     trained = load_trained_policy(config.run)
-    command = Command(text="", velocity_3=(config.speed, 0, 0), length_s=FLAT_EPISODE_S)
+    command = VelocityCommand(text="", velocity_3=(config.speed, 0, 0), length_s=FLAT_EPISODE_S)
 
     # On flat ground
     run.reporter.progress(0, None, "flat ground")
-    robots = standing(trained.robot, config.robots, [0.0], config.seed)
-    stats = measure(robots, trained.policy, command)
+    robots = spawn_robots(trained.robot, config.robots, [0.0], config.seed)
+    stats = evaluate_tracking(robots, trained.policy, command)
     metrics = {
         "speed": Metric(finite_mean(stats.speed_N), "m/s", config.robots),
         "tracking": Metric(float(stats.tracking_N.mean()), "of 1", config.robots),
@@ -86,9 +91,9 @@ def evaluate_slopes(robot: Robot, policy: Policy, speed: float, seed: int) -> li
     slopes = np.arange(
         -MAX_SLOPE_DEGREES, MAX_SLOPE_DEGREES + SLOPE_STEP_DEGREES / 2, SLOPE_STEP_DEGREES
     )
-    robots = standing(robot, ROBOTS_PER_SLOPE * len(slopes), np.radians(slopes).tolist(), seed)
-    command = Command(text="", velocity_3=(speed, 0, 0), length_s=SLOPE_EPISODE_S)
-    stats = measure(robots, policy, command)
+    robots = spawn_robots(robot, ROBOTS_PER_SLOPE * len(slopes), np.radians(slopes).tolist(), seed)
+    command = VelocityCommand(text="", velocity_3=(speed, 0, 0), length_s=SLOPE_EPISODE_S)
+    stats = evaluate_tracking(robots, policy, command)
     speeds, fell = (values.reshape(len(slopes), -1) for values in (stats.speed_N, stats.fell_N))
     return [
         {
@@ -116,7 +121,7 @@ def find_steepest_slope(rows: Sequence[SlopeRow], sign: int, commanded_speed: fl
     return degrees
 
 
-def slopes_table(rows: Sequence[SlopeRow]) -> SortableTable:
+def build_slopes_table(rows: Sequence[SlopeRow]) -> SortableTable:
     """Build the table of speed and fall rate per slope."""
     return SortableTable(
         caption="Speed and fall rate by slope (positive is uphill).",

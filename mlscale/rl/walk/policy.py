@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.rl.walk.config import LearnConfig
+    from mlscale.rl.walk.config import PpoConfig
 
 NUM_ACTIONS = 12
 OUTPUT_INIT_SCALE = 0.1
@@ -39,7 +39,7 @@ class ActorCritic(NamedTuple):
         return {**named, "log_std": self.log_std_12}
 
 
-def make_actor_critic(learn: LearnConfig, seed: int, device: str = "cpu") -> ActorCritic:
+def make_actor_critic(learn: PpoConfig, seed: int, device: str = "cpu") -> ActorCritic:
     """Initialize the actor and critic; a seed gives the same weights on every device."""
     import torch
     from torch import nn

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.rl.walk.config import LearnConfig
+    from mlscale.rl.walk.config import PpoConfig
 
 MIN_LR, MAX_LR = 1e-5, 1e-2
 LR_FACTOR = 1.5
@@ -98,7 +98,7 @@ class RolloutBatch(NamedTuple):
 
 
 def compute_ppo_loss(
-    batch: RolloutBatch, means_BA: Tensor, log_std_A: Tensor, values_B: Tensor, learn: LearnConfig
+    batch: RolloutBatch, means_BA: Tensor, log_std_A: Tensor, values_B: Tensor, learn: PpoConfig
 ) -> Tensor:
     """Compute the PPO loss: clipped surrogate loss + clipped value loss - entropy bonus."""
     import torch

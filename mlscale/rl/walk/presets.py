@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.rl.walk.config import LearnConfig, StudyConfig, TrainConfig
+from mlscale.rl.walk.config import PpoConfig, StudyConfig, TrainConfig
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,7 +26,7 @@ def paper_preset() -> TrainConfig:
         robots=4_096,
         samples=300 * 4_096 * 24,
         commands="any",
-        learn=LearnConfig(hidden=(512, 256, 128), entropy=0.01),
+        learn=PpoConfig(hidden=(512, 256, 128), entropy=0.01),
     )
 
 

@@ -7,22 +7,22 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mlscale.core.config import to_dict
-from mlscale.core.report.blocks import Card, Facts, Section, Snippet
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.curves import curves_block, curves_of
-from mlscale.core.report.numbers import fixed
+from mlscale.core.report.blocks import CodeSnippet, KeyValueList, MetricCard, Section
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.curves import build_curves_block, extract_curves
+from mlscale.core.report.numbers import format_fixed
 from mlscale.core.report.panels import Panel
-from mlscale.core.safe_text import command_line
-from mlscale.core.trust import resume_command
+from mlscale.core.safe_text import format_shell_command
+from mlscale.core.trust import format_resume_command
 from mlscale.rl.robots.motion import build_motion_widget
-from mlscale.rl.walk.playing import DEMO_COMMANDS, Command, record_motion
+from mlscale.rl.walk.rollouts import DEMO_COMMANDS, VelocityCommand, record_motion
 
 if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import TrainConfig
-    from mlscale.rl.walk.playing import Policy
+    from mlscale.rl.walk.rollouts import Policy
 
 CURVE_PANELS = (
     Panel("Linear velocity tracking", {"tracking": "tracking"}),
@@ -52,7 +52,9 @@ METRIC_TITLES = {
     "steepest_down": "steepest downhill slope",
 }
 DEMO_SLOPES = {"10 degrees uphill": 10, "10 degrees downhill": -10}
-SLOPE_DEMO_COMMANDS = (Command(text="forward at 0.5 m/s", velocity_3=(0.5, 0, 0), length_s=8),)
+SLOPE_DEMO_COMMANDS = (
+    VelocityCommand(text="forward at 0.5 m/s", velocity_3=(0.5, 0, 0), length_s=8),
+)
 
 
 def write_report(
@@ -69,45 +71,47 @@ def write_report(
     sections += _build_curves_section(run)
     sections += [
         Section("Next steps", (_build_next_steps(run, result),)),
-        Section("Setup", (Facts.of(result.protocol),)),
+        Section("Setup", (KeyValueList.from_values(result.protocol),)),
     ]
     cards = tuple(
-        Card(name=METRIC_TITLES[name], value=in_short(metric.value), unit=metric.unit)
+        MetricCard(name=METRIC_TITLES[name], value=format_metric(metric.value), unit=metric.unit)
         for name, metric in result.metrics.items()
     )
     title = f"Quadruped locomotion with PPO: {run.path.resolve().name}"
-    write_page(run, report_on(run, result, title=title, cards=cards, sections=tuple(sections)))
+    write_html_report(
+        run, build_report(run, result, title=title, cards=cards, sections=tuple(sections))
+    )
 
 
-def in_short(value: float | None) -> str:
+def format_metric(value: float | None) -> str:
     """Format a metric value: integers without decimals, other values with three."""
-    return fixed(value, 0 if value is not None and value == round(value) else 3)
+    return format_fixed(value, 0 if value is not None and value == round(value) else 3)
 
 
 def _build_curves_section(run: Run) -> list[Section]:
     """Plot the training curves, or return no section if too few updates were logged."""
-    curves = curves_of(run.records, "step", panels=CURVE_PANELS)
+    curves = extract_curves(run.records, "step", panels=CURVE_PANELS)
     if not curves:
         return []
-    block = curves_block(run, curves, "control steps", panels=CURVE_PANELS)
+    block = build_curves_block(run, curves, "control steps", panels=CURVE_PANELS)
     caption = (
         "Means over each PPO rollout, with exploration noise. Reward terms include their weights."
     )
     return [Section("Training curves", (replace(block, caption=caption),))]
 
 
-def _build_next_steps(run: Run, result: Result) -> Snippet:
+def _build_next_steps(run: Run, result: Result) -> CodeSnippet:
     """Build the snippet of follow-up commands: resume, or evaluate, record and export."""
     assert run.path is not None  # noqa: S101 - checked by the caller
     if result.status != "complete":
-        return Snippet(
-            caption="Resume training", text=resume_command(run.path, to_dict(run.config))
+        return CodeSnippet(
+            caption="Resume training", text=format_resume_command(run.path, to_dict(run.config))
         )
     commands = [
-        command_line(["mlscale", "walk", command, run.path])
+        format_shell_command(["mlscale", "walk", command, run.path])
         for command in ("eval", "watch", "export")
     ]
-    return Snippet(
+    return CodeSnippet(
         caption="Evaluate, record or export the policy (run from the same working directory)",
         text="\n".join(commands),
     )

@@ -28,13 +28,13 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
     """Summarize an evaluation, with one row per slope."""
-    from mlscale.rl.walk.evaluate import slopes_table
+    from mlscale.rl.walk.evaluate import build_slopes_table
 
     yield from _summarize_metrics(document)
     rows, protocol = document["tables"].get("slopes"), document["protocol"]
     if rows:
         yield ""
-        yield short_table(slopes_table(rows))
+        yield short_table(build_slopes_table(rows))
         yield f"a slope passes if {protocol['managed_slopes']}"
 
 
@@ -52,14 +52,14 @@ def summarize_export(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the results for each number of parallel environments."""
-    from mlscale.rl.walk.study.report import splits_table
+    from mlscale.rl.walk.study.report import build_splits_table
 
     rows = document["tables"].get("splits")
     if rows:
-        yield short_table(splits_table(rows))
+        yield short_table(build_splits_table(rows))
 
 
 def _summarize_metrics(document: Document) -> Iterator[SummaryBlock]:
-    from mlscale.rl.walk.report import METRIC_TITLES, in_short
+    from mlscale.rl.walk.report import METRIC_TITLES, format_metric
 
-    yield metrics_table(document["metrics"], in_short, labels=METRIC_TITLES)
+    yield metrics_table(document["metrics"], format_metric, labels=METRIC_TITLES)

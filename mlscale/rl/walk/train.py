@@ -8,27 +8,32 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.devices import choice_in_words, resolve_device, use_threads
+from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
-from mlscale.core.training.loop import Checkpoints, train
-from mlscale.rl.robots.robot import own_robot
+from mlscale.core.training.loop import CheckpointManager, run_training_loop
+from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.evaluate import finite_mean
-from mlscale.rl.walk.playing import SETTLING_TIME_S, Command, measure, standing
 from mlscale.rl.walk.report import write_report
+from mlscale.rl.walk.rollouts import (
+    SETTLING_TIME_S,
+    VelocityCommand,
+    evaluate_tracking,
+    spawn_robots,
+)
 from mlscale.rl.walk.trained import ROBOT_FILE, load_saved_robot
-from mlscale.rl.walk.trainer import Trainer
+from mlscale.rl.walk.trainer import PpoTrainer
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import TrainConfig
 
 NUM_AVERAGED_UPDATES = 10
-NUM_EVAL_ROBOTS, EVAL_COMMAND = 64, Command(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
+NUM_EVAL_ROBOTS, EVAL_COMMAND = 64, VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
 
 
 def run(config: TrainConfig, run: Run) -> Result:
@@ -38,7 +43,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         UserError: The robot file or device is invalid, or the run has already trained for longer.
         WorkFailed: The simulation diverged or the loss became NaN; earlier checkpoints are kept.
     """
-    use_threads()
+    set_torch_threads()
     run.device = resolve_sim_device(config.device)
     robot = load_robot(config, run)
 
@@ -50,11 +55,13 @@ def run(config: TrainConfig, run: Run) -> Result:
         run.reporter.progress(
             0, last_step, "compiling physics kernels (first run on this GPU only)"
         )
-    trainer = Trainer(config, robot, run.log, config.threads, run.device)
-    run.reporter.note(choice_in_words("float32", run.device))
+    trainer = PpoTrainer(config, robot, run.log, config.threads, run.device)
+    run.reporter.note(describe_compute_setup("float32", run.device))
     reporting = ProgressReportingTrainer(trainer, run, last_step)
     try:
-        train(reporting, run, last_step, every_s=config.checkpoint_every_s, unit="sample")
+        run_training_loop(
+            reporting, run, last_step, every_s=config.checkpoint_every_s, unit="sample"
+        )
     except WorkFailed as error:
         error.partial = build_train_result(config, run, robot, "failed", reporting.cpu_s())
         write_report(run, error.partial, robot, trainer.policy(), config)
@@ -67,7 +74,7 @@ def run(config: TrainConfig, run: Run) -> Result:
 
     # Evaluate the final policy without exploration noise.
     policy = trainer.policy()
-    stats = measure(standing(robot, NUM_EVAL_ROBOTS, [0.0]), policy, EVAL_COMMAND)
+    stats = evaluate_tracking(spawn_robots(robot, NUM_EVAL_ROBOTS, [0.0]), policy, EVAL_COMMAND)
     metrics = {
         "speed_at_0.5": Metric(finite_mean(stats.speed_N), "m/s", NUM_EVAL_ROBOTS),
         "fell": Metric(float(stats.fell_N.sum()), f"of {NUM_EVAL_ROBOTS} in 10 s", NUM_EVAL_ROBOTS),
@@ -96,9 +103,9 @@ def resolve_sim_device(name: str) -> str:
 
 def load_robot(config: TrainConfig, run: Run) -> Robot:
     """Load the run's robot, saving its MJCF in the run directory for later commands."""
-    if run.path is not None and Checkpoints(run).steps():
+    if run.path is not None and CheckpointManager(run).steps():
         return load_saved_robot(run.path)
-    robot = own_robot()
+    robot = load_default_robot()
     if config.robot is not None:
         from mlscale.rl.robots.prepare import PdGains, prepare_robot
 
@@ -109,7 +116,7 @@ def load_robot(config: TrainConfig, run: Run) -> Robot:
 
 
 def _check_budget(last_step: int, run: Run) -> None:
-    steps = Checkpoints(run).steps()
+    steps = CheckpointManager(run).steps()
     if steps and steps[-1] > last_step:
         raise UserError(
             f"{run.path} has already been trained for {steps[-1]:,} samples",
@@ -120,7 +127,7 @@ def _check_budget(last_step: int, run: Run) -> None:
 class ProgressReportingTrainer:
     """Trainer wrapper that reports progress and tracks CPU time across resumes."""
 
-    def __init__(self, trainer: Trainer, run: Run, last_step: int) -> None:
+    def __init__(self, trainer: PpoTrainer, run: Run, last_step: int) -> None:
         self._trainer, self._run, self._last_step = trainer, run, last_step
         self._previous_cpu_s, self._start_time_s = 0.0, time.process_time()
 
@@ -133,14 +140,14 @@ class ProgressReportingTrainer:
         """Return the total CPU seconds spent on training, including time before a resume."""
         return self._previous_cpu_s + time.process_time() - self._start_time_s
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the trainer's checkpoint state plus the elapsed CPU time."""
-        tensors, state = self._trainer.saved()
+        tensors, state = self._trainer.state_dict()
         return tensors, {**state, "cpu_s": self.cpu_s()}
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the trainer and the elapsed CPU time from a checkpoint."""
-        self._trainer.load(tensors, state)
+        self._trainer.load_state_dict(tensors, state)
         self._previous_cpu_s, self._start_time_s = float(state["cpu_s"]), time.process_time()
 
     def advance(self) -> None:
@@ -160,7 +167,7 @@ def build_train_result(
     config: TrainConfig,
     run: Run,
     robot: Robot,
-    status: Status,
+    status: RunStatus,
     cpu_s: float,
     metrics: dict[str, Metric] | None = None,
 ) -> Result:

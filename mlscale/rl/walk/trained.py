@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError
 from mlscale.core.stored_runs import read_run
-from mlscale.core.training.loop import CHECKPOINTS
-from mlscale.core.training.optimizers import PARAMETER
-from mlscale.core.trust import resume_command
+from mlscale.core.training.loop import CHECKPOINTS_DIR
+from mlscale.core.training.optimizers import PARAMETER_KEY_PREFIX
+from mlscale.core.trust import format_resume_command
 from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.policy import make_actor_critic
@@ -48,20 +48,20 @@ def load_trained_policy(path: Path) -> TrainedPolicy:
             f"{path} is a {stored.study} run; expected a walk.train run",
             "train a policy with `mlscale walk train`",
         )
-    steps = checkpoint_steps(path / CHECKPOINTS)
+    steps = list_checkpoint_steps(path / CHECKPOINTS_DIR)
     if not steps:
         raise UserError(
             f"{path} has no checkpoint yet",
-            f"resume with: {resume_command(path, stored.config)}",
+            f"resume with: {format_resume_command(path, stored.config)}",
         )
     config = from_dict(TrainConfig, stored.config, where=str(path / "config.json"))
     robot = load_saved_robot(path)
     networks = make_actor_critic(config.learn, 0)
-    tensors, _ = load_checkpoint(path / CHECKPOINTS, steps[-1])
+    tensors, _ = load_checkpoint(path / CHECKPOINTS_DIR, steps[-1])
     try:
         with torch.no_grad():
             for name, parameter in networks.parameters().items():
-                parameter.copy_(tensors[f"{PARAMETER}/{name}"])
+                parameter.copy_(tensors[f"{PARAMETER_KEY_PREFIX}/{name}"])
     except (KeyError, RuntimeError):
         raise UserError(
             f"{path}: the checkpoint does not match the network in config.json"

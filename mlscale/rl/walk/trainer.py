@@ -10,8 +10,8 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.seeding import derive_seed, restore_draws
-from mlscale.core.training.optimizers import restore, stored
+from mlscale.core.seeding import derive_seed, restore_rng_state
+from mlscale.core.training.optimizers import collect_training_state, load_training_state
 from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.walk import ppo
 from mlscale.rl.walk.environment import LocomotionEnv, check_diverged
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from mlscale.rl.robots.robot import Robot
-    from mlscale.rl.walk.config import RobotsConfig
+    from mlscale.rl.walk.config import LocomotionConfig
     from mlscale.rl.walk.environment import StepResult
 
     Record = dict[str, Any]
 
 
-class Trainer:
+class PpoTrainer:
     """PPO trainer for the locomotion environment; its `step` counts samples.
 
     `log` receives one record per update. `threads` is the number of CPU physics threads (None uses
@@ -38,7 +38,7 @@ class Trainer:
 
     def __init__(
         self,
-        config: RobotsConfig,
+        config: LocomotionConfig,
         robot: Robot,
         log: Callable[[Record], None],
         threads: int | None = None,
@@ -189,15 +189,15 @@ class Trainer:
         """Return the training throughput since this process started or resumed."""
         return (self.step - self._start_step) / max(time.monotonic() - self._start_time_s, 1e-3)
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the environment, network, optimizer and RNG state for a checkpoint."""
         tensors, state = self.environment.state_dict()
         tensors = {f"{ENV_KEY_PREFIX}{name}": tensor for name, tensor in tensors.items()}
-        tensors |= stored(self._parameters, self._optimizer)
+        tensors |= collect_training_state(self._parameters, self._optimizer)
         tensors["draws"] = self._generator.get_state()
         return tensors, {**state, "step": self.step, "lr": self._lr}
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the environment, networks, optimizer and RNG from a checkpoint."""
         env_tensors = {
             name.removeprefix(ENV_KEY_PREFIX): tensor
@@ -205,8 +205,8 @@ class Trainer:
             if name.startswith(ENV_KEY_PREFIX)
         }
         self.environment.load_state_dict(env_tensors, state)
-        restore(self._parameters, self._optimizer, tensors)
-        restore_draws(self._generator, tensors["draws"])
+        load_training_state(self._parameters, self._optimizer, tensors)
+        restore_rng_state(self._generator, tensors["draws"])
         self.step, self._lr = int(state["step"]), float(state["lr"])
         self._start_time_s, self._start_step = time.monotonic(), self.step
 

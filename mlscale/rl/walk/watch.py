@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
 from mlscale.core.results import Metric, Result
-from mlscale.core.video import add_film, check_format, with_caption
+from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
 from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.robots.video import configure_opengl, render_frames
-from mlscale.rl.walk.playing import DEMO_COMMANDS, STEPS_PER_FRAME, follow_commands, standing
+from mlscale.rl.walk.rollouts import DEMO_COMMANDS, STEPS_PER_FRAME, follow_commands, spawn_robots
 from mlscale.rl.walk.trained import load_trained_policy
 
 if TYPE_CHECKING:
@@ -32,12 +32,12 @@ def run(config: WatchConfig, run: Run) -> Result:
         WorkFailed: The video could not be written.
     """
     configure_opengl()
-    check_format(config.format)
-    use_threads()
+    check_video_format(config.format)
+    set_torch_threads()
     trained = load_trained_policy(config.run)
     slope, commands = math.radians(config.slope), DEMO_COMMANDS[trained.config.commands]
     num_steps = sum(command.steps for command in commands)
-    robots = standing(trained.robot, 1, [slope])
+    robots = spawn_robots(trained.robot, 1, [slope])
     captions, speeds = [], []
 
     def positions() -> Iterator[NDArray[np.float64]]:
@@ -52,13 +52,13 @@ def run(config: WatchConfig, run: Run) -> Result:
         slope_label = f"{config.slope:g} degrees " + ("uphill" if config.slope > 0 else "downhill")
         for frame in render_frames(trained.robot, positions(), slope):
             ground = slope_label.replace("-", "") if slope else "flat ground"
-            yield with_caption(frame, [(captions[-1], f"{speeds[-1]:.1f} m/s"), (ground, "")])
+            yield add_frame_caption(frame, [(captions[-1], f"{speeds[-1]:.1f} m/s"), (ground, "")])
 
     fps = 1 / (STEPS_PER_FRAME * CONTROL_STEP_S)
-    video = add_film(run, frames(), config.format, fps)
+    video = save_run_video(run, frames(), config.format, fps)
     return Result(
         study=run.study,
         metrics={"fell": Metric(float(robots.fallen_N[0]), "of 1", 1)},
         protocol={"samples": trained.samples, "slope_degrees": config.slope},
-        tables={"film": video.described(fps)},
+        tables={"film": video.to_result_dict(fps)},
     )

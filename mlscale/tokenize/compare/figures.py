@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import add_legend, bare, look, short
-from mlscale.core.report.numbers import tick
+from mlscale.core.figures import add_legend, get_series_style, hide_axes_frame, truncate_label
+from mlscale.core.report.numbers import format_percent_tick
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,15 +35,15 @@ def plot_f1_by_tokenizer(figure: Figure, rows: Sequence[PlotRow]) -> None:
     axes = figure.subplots()
     kinds = list(dict.fromkeys(row["spaces"] for row in rows))
     for position, row in enumerate(rows):
-        style = look(kinds.index(row["spaces"]))
+        style = get_series_style(kinds.index(row["spaces"]))
         if row["f1_ci95"]:
             axes.hlines(position, *row["f1_ci95"], color=style.color, linewidth=1.4)
         axes.plot(row["f1"], position, style.marker, color=style.color)
-    axes.set_yticks(range(len(rows)), [short(row["name"]) for row in rows])
+    axes.set_yticks(range(len(rows)), [truncate_label(row["name"]) for row in rows])
     axes.set_ylim(len(rows) - 0.5, -0.5)
-    axes.xaxis.set_major_formatter(lambda value, _: tick(round(value, 6)))
+    axes.xaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))
     axes.set_xlabel("Morpheme boundary F1")
-    bare(axes, grid="x")
+    hide_axes_frame(axes, grid="x")
 
 
 def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[PlotRow]) -> None:
@@ -64,14 +64,14 @@ def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[PlotRow]) -> None:
         axes.set_xticks(sizes, [f"{size:,}" for size in sizes])
         axes.minorticks_off()
         axes.margins(x=0.12)
-        axes.yaxis.set_major_formatter(lambda value, _: tick(round(value, 6)))
+        axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))
     all_axes[0].set_ylabel("Morpheme boundary F1")
     figure.supxlabel("Vocabulary size", fontsize=9.5)
     add_legend(figure, list(handles.values()))
 
 
 def _plot_f1_line(axes: Axes, rows: Sequence[PlotRow], k: int, label: str) -> Any:
-    style, sizes = look(k), [row["size"] for row in rows]
+    style, sizes = get_series_style(k), [row["size"] for row in rows]
     for row in rows:
         if row["f1_ci95"]:
             axes.vlines(row["size"], *row["f1_ci95"], color=style.color, linewidth=1.2)
@@ -100,12 +100,14 @@ def plot_token_lengths(figure: Figure, rows: Sequence[PlotRow]) -> None:
                 if model == OTHER_TOKENIZERS_PANEL
                 else trained.index(label)
             )
-            handles[label] = _plot_length_distribution(axes, row["tokens"], k, short(label))
+            handles[label] = _plot_length_distribution(
+                axes, row["tokens"], k, truncate_label(label)
+            )
         axes.set_title(model)
         axes.set_xticks(
             [1, 5, 10, MAX_PLOTTED_TOKEN_CHARS], ["1", "5", "10", f"{MAX_PLOTTED_TOKEN_CHARS}+"]
         )
-        axes.yaxis.set_major_formatter(lambda value, _: tick(round(value, 6)))
+        axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))
         axes.set_ylim(bottom=0)
     all_axes[0].set_ylabel("Fraction of tokens")
     figure.supxlabel("Token length (characters)", fontsize=9.5)
@@ -113,7 +115,7 @@ def plot_token_lengths(figure: Figure, rows: Sequence[PlotRow]) -> None:
 
 
 def _plot_length_distribution(axes: Axes, tokens: Sequence[int], k: int, label: str) -> Any:
-    style, total = look(k), sum(tokens)
+    style, total = get_series_style(k), sum(tokens)
     fractions = [count / total for count in tokens[1:MAX_PLOTTED_TOKEN_CHARS]]
     fractions.append(1 - sum(fractions))
     lengths = range(1, MAX_PLOTTED_TOKEN_CHARS + 1)

@@ -5,11 +5,23 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import draw
-from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.heat_map import HeatCell, HeatMap
-from mlscale.core.report.numbers import interval, percent, points, tick
+from mlscale.core.figures import render_figure
+from mlscale.core.report.blocks import (
+    Column,
+    FigureBlock,
+    KeyValueList,
+    MetricCard,
+    Section,
+    SortableTable,
+)
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.heat_map import HeatMap, HeatMapCell
+from mlscale.core.report.numbers import (
+    format_interval,
+    format_percent,
+    format_percent_tick,
+    format_percentage_points,
+)
 from mlscale.tokenize.compare.figures import (
     plot_f1_by_tokenizer,
     plot_f1_by_vocab_size,
@@ -69,23 +81,23 @@ def write_report(run: Run, result: Result, tokenizers: Sequence[Tokenizer]) -> N
             (build_text_metrics_table(rows, caption=CORPUS_TABLE_CAPTION),),
             export_name="text",
         ),
-        Section("Setup", (Facts(_describe_setup(result.protocol)),)),
+        Section("Setup", (KeyValueList(_describe_setup(result.protocol)),)),
     ]
-    report = report_on(
+    report = build_report(
         run,
         result,
         title="Subword tokenizers with and without word-boundary markers",
         cards=_build_cards(tables["changes"], tables["findings"]),
         sections=tuple(sections),
     )
-    write_page(run, report)
+    write_html_report(run, report)
 
 
 def _build_finding_section(finding: FindingRow) -> Section:
     """Build the section that summarizes the effect of removing one model's markers."""
     title = f"{MODEL_TITLES[finding['model']]} without markers, vocabulary size {finding['size']:,}"
     sentences = {FINDING_LABELS.get(key, key): text for key, text in finding["sentences"].items()}
-    return Section(title, (Facts(sentences),))
+    return Section(title, (KeyValueList(sentences),))
 
 
 def _build_explorer_section(
@@ -119,9 +131,11 @@ def _build_f1_figure(run: Run, gold: str, rows: Sequence[TokenizerRow]) -> Figur
     name = f"f1_{gold}"
     if len({row["size"] for row in trained}) == 1:
         paint = functools.partial(plot_f1_by_tokenizer, rows=shown)
-        svg = draw(run, name, paint, height_in=FIGURE_MARGIN_IN + ROW_HEIGHT_IN * len(shown))
+        svg = render_figure(
+            run, name, paint, height_in=FIGURE_MARGIN_IN + ROW_HEIGHT_IN * len(shown)
+        )
         return FigureBlock(svg=svg, caption=f"{caption} over words.", alt="F1 of each tokenizer")
-    svg = draw(
+    svg = render_figure(
         run,
         name,
         functools.partial(plot_f1_by_vocab_size, rows=trained),
@@ -143,7 +157,7 @@ def _build_lengths_section(
 ) -> Section:
     by_name = {row["name"]: row for row in reversed(rows)}  # the largest size comes first
     plotted = [{**by_name[entry["name"]], "tokens": entry["tokens"]} for entry in lengths]
-    svg = draw(
+    svg = render_figure(
         run,
         "token_lengths",
         functools.partial(plot_token_lengths, rows=plotted),
@@ -155,13 +169,13 @@ def _build_lengths_section(
 
 def _build_cards(
     changes: Sequence[PairChangeRow], findings: Sequence[FindingRow]
-) -> tuple[Card, ...]:
+) -> tuple[MetricCard, ...]:
     sizes = {row["size"] for row in findings}
     return tuple(
-        Card(
+        MetricCard(
             name=f"{MODEL_TITLES[change['model']]}: F1 gain without markers",
-            value=points(rates["f1"]["value"]),
-            interval=interval(rates["f1"]["ci95"], points),
+            value=format_percentage_points(rates["f1"]["value"]),
+            interval=format_interval(rates["f1"]["ci95"], format_percentage_points),
             n=f"{rates['f1']['n']:,} {gold} words",
             unit="points",
         )
@@ -221,17 +235,23 @@ def _build_disagreement_heatmap(rows: Sequence[DisagreementRow]) -> HeatMap:
             )
             for first in names
         ),
-        scale=tuple((k / 4, tick(round(k * largest / 4, 3))) for k in range(0, 5, 2)),
+        scale=tuple(
+            (k / 4, format_percent_tick(round(k * largest / 4, 3))) for k in range(0, 5, 2)
+        ),
         scale_title="words segmented differently",
     )
 
 
-def _build_heatmap_cell(fractions: Any, first: str, second: str, largest: float) -> HeatCell | None:
+def _build_heatmap_cell(
+    fractions: Any, first: str, second: str, largest: float
+) -> HeatMapCell | None:
     if first == second:
         return None
     fraction = fractions[frozenset((first, second))]
-    text = f"{first} and {second} segment {percent(fraction)} of word occurrences differently"
-    return HeatCell(percent(fraction, 2), fraction / largest, text)
+    text = (
+        f"{first} and {second} segment {format_percent(fraction)} of word occurrences differently"
+    )
+    return HeatMapCell(format_percent(fraction, 2), fraction / largest, text)
 
 
 def _build_disagreement_table(rows: Sequence[DisagreementRow]) -> SortableTable:

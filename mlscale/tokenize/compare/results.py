@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from mlscale.core.comparison import side
+from mlscale.core.comparison import get_interval_sign
 from mlscale.core.data.source import hash_texts
 from mlscale.core.files import to_json
-from mlscale.core.report.numbers import interval, percent, points
-from mlscale.core.results import clean
+from mlscale.core.report.numbers import format_interval, format_percent, format_percentage_points
+from mlscale.core.results import to_jsonable
 from mlscale.tokenize.compare.training import get_tokenizer_directory
 from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
 from mlscale.tokenize.evaluation.results import (
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from mlscale.tokenize.evaluation.metrics import TokenizerMetrics
     from mlscale.tokenize.evaluation.token_counts import TextCounts
     from mlscale.tokenize.gold.base import GoldSet
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 MODEL_TITLES = {"bpe": "BPE", "wordpiece": "WordPiece", "unigram": "Unigram"}
 FINDING_KEYS = {"f1": "boundaries, F1", "prefix_f1": "prefixes, F1", "suffix_f1": "suffixes, F1"}
@@ -77,7 +77,7 @@ class PairEvaluator:
         document = self._load_cached(name, key)
         if document is None:
             rows, change = self._evaluate_uncached(pair)
-            document = clean({"key": key, "rows": rows, "change": change})
+            document = to_jsonable({"key": key, "rows": rows, "change": change})
             self._run.write(name, to_json(document))
         return document["rows"], document["change"]
 
@@ -125,13 +125,13 @@ class PairEvaluator:
         changes = self._add_boundary_metrics(rows, metrics)
         return rows, {"model": pair.model, "size": pair.size, "golds": changes}
 
-    def _compute_metrics(self, tokenizer: Tokenizer) -> dict[Stream, TokenizerMetrics]:
+    def _compute_metrics(self, tokenizer: Tokenizer) -> dict[TokenStream, TokenizerMetrics]:
         return evaluate_tokenizer(
             tokenizer, self._text, self._golds, self._run, alpha=DEFAULT_RENYI_ALPHA
         )
 
     def _add_boundary_metrics(
-        self, rows: Sequence[TokenizerRow], metrics: Sequence[dict[Stream, TokenizerMetrics]]
+        self, rows: Sequence[TokenizerRow], metrics: Sequence[dict[TokenStream, TokenizerMetrics]]
     ) -> dict[str, dict[str, Any]]:
         """Add boundary metrics to the rows; return the last one's differences from the first."""
         changes = {}
@@ -181,22 +181,26 @@ def _describe_change(
         "them"
     )
     sentences["there twice"] = (
-        f"{percent(default['redundancy'])} of tokens are duplicates with markers, "
-        f"{percent(prime['redundancy']) if prime['redundancy'] else 'none'} without"
+        f"{format_percent(default['redundancy'])} of tokens are duplicates with markers, "
+        f"{format_percent(prime['redundancy']) if prime['redundancy'] else 'none'} without"
     )
     return sentences
 
 
 def format_metric_change(before: float, after: float, change: Mapping[str, Any]) -> str:
     """Describe a metric's change from `before` to `after` and whether it is significant."""
-    rates = f"{percent(before)} to {percent(after)}"
+    rates = f"{format_percent(before)} to {format_percent(after)}"
     if change["ci95"] is None:
-        return f"{rates}, {points(change['value'])} points"
-    size = f"{points(change['value'])} points" if side(change["ci95"]) else "no significant change"
-    return f"{rates}, {size} (95% CI {interval(change['ci95'], points)})"
+        return f"{rates}, {format_percentage_points(change['value'])} points"
+    size = (
+        f"{format_percentage_points(change['value'])} points"
+        if get_interval_sign(change["ci95"])
+        else "no significant change"
+    )
+    return f"{rates}, {size} (95% CI {format_interval(change['ci95'], format_percentage_points)})"
 
 
 def _format_ratio(ratio: float) -> str:
     if round(ratio, 3) == 1:
         return "unchanged"
-    return f"{percent(abs(ratio - 1), 2)} {'more' if ratio > 1 else 'fewer'}"
+    return f"{format_percent(abs(ratio - 1), 2)} {'more' if ratio > 1 else 'fewer'}"

@@ -15,7 +15,7 @@ from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
 from mlscale.tokenize.evaluation.run import load_tokenizers
 from mlscale.tokenize.evaluation.token_counts import TextCounts
 from mlscale.tokenize.gold.registry import load_gold_sets
-from mlscale.tokenize.train.words import read_words, select_alphabet
+from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,7 +43,7 @@ def run(config: CompareConfig, run: Run) -> Result:
 
     # Read the corpus once, collecting the counts for both training and evaluation.
     text = TextCounts()
-    corpus, words = read_words(config, run, on_block=text.add)
+    corpus, words = count_corpus_words(config, run, on_block=text.add)
     text.reread = lambda: corpus.blocks(run.reporter.progress)
     source = corpus.source().to_json()
 

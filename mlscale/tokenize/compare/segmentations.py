@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-    from mlscale.tokenize.train.words import Words
+    from mlscale.tokenize.train.words import WordCounts
 
 MAX_WORD_CHARS = 64
 """Longest word compared, because a word's boundaries are stored as the bits of a uint64."""
@@ -114,7 +114,7 @@ class DisagreementRow(TypedDict):
 
 
 def build_segmentation_tables(
-    tokenizers: Sequence[Tokenizer], words: Words, example_words: Sequence[str]
+    tokenizers: Sequence[Tokenizer], words: WordCounts, example_words: Sequence[str]
 ) -> dict[str, Any]:
     """Build the result tables that describe how the tokenizers segment words.
 

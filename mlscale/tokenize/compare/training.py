@@ -8,9 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.tokenizer.saving import files_of, is_saved_completely
-from mlscale.tokenize.train.run import TOKENIZER_FILES, make_variants, name_of
+from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
+from mlscale.tokenize.tokenizer.saving import is_saved_completely, serialize_tokenizer
+from mlscale.tokenize.train.run import TOKENIZER_FILES, get_variant_name, make_variants
 from mlscale.tokenize.train.training import (
     TrainingJob,
     plan_training_jobs,
@@ -29,21 +29,21 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.tokenize.compare.config import CompareConfig
-    from mlscale.tokenize.tokenizer.splitting import Spaces
+    from mlscale.tokenize.tokenizer.splitting import SpaceTreatment
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-    from mlscale.tokenize.tokenizer.variants import Variant
+    from mlscale.tokenize.tokenizer.variants import TokenizerVariant
     from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
-    from mlscale.tokenize.train.words import CharacterCoverage, Words
+    from mlscale.tokenize.train.words import CharacterCoverage, WordCounts
 
 TOKENIZERS_DIR = "tokenizers"
-COMPARED_SPACE_TREATMENTS: tuple[Spaces, ...] = ("default", "prime")
+COMPARED_SPACE_TREATMENTS: tuple[SpaceTreatment, ...] = ("default", "prime")
 """Space treatments that are trained; `removed` has the same vocabulary as `prime`."""
 
 
 class TrainedTokenizer(NamedTuple):
     """A trained tokenizer with its variant and requested vocabulary size."""
 
-    variant: Variant
+    variant: TokenizerVariant
     size: int
     tokenizer: Tokenizer
 
@@ -76,10 +76,12 @@ class MultiSizeJob:
     @property
     def title(self) -> str:
         """Description of the job for notes."""
-        return f"{name_of(self.training.source)}, vocabulary size {self.sizes[0]:,}"
+        return f"{get_variant_name(self.training.source)}, vocabulary size {self.sizes[0]:,}"
 
 
-def plan_multi_size_jobs(variants: Sequence[Variant], sizes: Sequence[int]) -> list[MultiSizeJob]:
+def plan_multi_size_jobs(
+    variants: Sequence[TokenizerVariant], sizes: Sequence[int]
+) -> list[MultiSizeJob]:
     """Plan the fewest jobs that produce every variant at every size (given in descending order)."""
     jobs = []
     for training in plan_training_jobs(variants):
@@ -96,7 +98,9 @@ class PairTrainer:
     def __init__(self, config: CompareConfig, run: Run, corpus: dict[str, Any]) -> None:
         self._config, self._run, self._corpus = config, run, corpus
 
-    def train_pairs(self, words: Words, alphabet: CharacterCoverage | None) -> list[TokenizerPair]:
+    def train_pairs(
+        self, words: WordCounts, alphabet: CharacterCoverage | None
+    ) -> list[TokenizerPair]:
         """Train or load every pair, ordered by model and then by descending size.
 
         Raises:
@@ -133,7 +137,10 @@ class PairTrainer:
         ]
 
     def _save_all_sizes(
-        self, job: MultiSizeJob, vocabularies: Mapping[Variant, Vocabulary], elapsed_s: float
+        self,
+        job: MultiSizeJob,
+        vocabularies: Mapping[TokenizerVariant, Vocabulary],
+        elapsed_s: float,
     ) -> Iterator[TrainedTokenizer]:
         """Save a job's vocabularies at each of its sizes and yield their tokenizers."""
         num_tokens = min(len(trained.pieces) for trained in vocabularies.values())
@@ -146,11 +153,13 @@ class PairTrainer:
                 yield TrainedTokenizer(
                     variant=variant,
                     size=size,
-                    tokenizer=tokenizer_from(variant, vocabulary, name=name_of(variant)),
+                    tokenizer=build_tokenizer(variant, vocabulary, name=get_variant_name(variant)),
                 )
 
-    def _write(self, variant: Variant, size: int, vocabulary: Vocabulary, elapsed_s: float) -> None:
-        for file, content in files_of(variant, vocabulary, corpus=self._corpus).items():
+    def _write(
+        self, variant: TokenizerVariant, size: int, vocabulary: Vocabulary, elapsed_s: float
+    ) -> None:
+        for file, content in serialize_tokenizer(variant, vocabulary, corpus=self._corpus).items():
             self._run.write(f"{get_tokenizer_directory(variant, size)}/{file}", content)
         self._run.log(
             {
@@ -170,7 +179,7 @@ class PairTrainer:
                 if path is None:
                     return []
                 tokenizer = load_tokenizer(path)
-                tokenizer.name = name_of(variant)
+                tokenizer.name = get_variant_name(variant)
                 tokenizers.append(TrainedTokenizer(variant=variant, size=size, tokenizer=tokenizer))
         names = [
             f"{get_tokenizer_directory(trained.variant, trained.size)}/{file}"
@@ -198,15 +207,15 @@ class PairTrainer:
 
 
 def _train(
-    job: MultiSizeJob, words: Words, alphabet: CharacterCoverage | None
-) -> tuple[MultiSizeJob, Mapping[Variant, Vocabulary], float]:
+    job: MultiSizeJob, words: WordCounts, alphabet: CharacterCoverage | None
+) -> tuple[MultiSizeJob, Mapping[TokenizerVariant, Vocabulary], float]:
     output = run_training_job(job.training, words, job.sizes[0], alphabet)
     return job, output.vocabularies, output.elapsed_s
 
 
-def get_tokenizer_directory(variant: Variant, size: int) -> str:
+def get_tokenizer_directory(variant: TokenizerVariant, size: int) -> str:
     """Return a tokenizer's directory, relative to the run directory."""
-    return f"{TOKENIZERS_DIR}/{name_of(variant)}-{size}"
+    return f"{TOKENIZERS_DIR}/{get_variant_name(variant)}-{size}"
 
 
 def truncate_vocabulary(vocabulary: Vocabulary, size: int) -> Vocabulary:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from mlscale.core.config import Seeded, opt
+from mlscale.core.config import SeededConfig, opt
 
 DecodeErrorMode = Literal["strict", "replace"]
 LongLineMode = Literal["refuse", "cut"]
@@ -27,7 +27,7 @@ class TextReadOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CorpusConfig(Seeded):
+class CorpusConfig(SeededConfig):
     """Location of a text corpus and the options for reading it."""
 
     corpus: tuple[str, ...] = opt(

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.texts import docstrings
-from mlscale.core.environment import version_of
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.data.texts import extract_docstrings
+from mlscale.core.environment import get_package_version
+from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.files import write_atomic
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class PackageSelection:
 
 
 def find_packages(spec: str) -> PackageSelection:
-    """Resolve `docstrings` or `docstrings:NAME,NAME` to installed packages.
+    """Resolve `extract_docstrings` or `docstrings:NAME,NAME` to installed packages.
 
     Raises:
         UserError: A named package is not supported or not installed.
@@ -64,7 +64,7 @@ def find_packages(spec: str) -> PackageSelection:
     ]
     for name in named:
         if name not in DOCSTRING_PACKAGES:
-            raise unknown_name(
+            raise make_unknown_name_error(
                 "package",
                 name,
                 DOCSTRING_PACKAGES,
@@ -72,7 +72,9 @@ def find_packages(spec: str) -> PackageSelection:
             )
     versions, missing = {}, []
     for name in named or DOCSTRING_PACKAGES:
-        version = platform.python_version() if name == STANDARD_LIBRARY else version_of(name)
+        version = (
+            platform.python_version() if name == STANDARD_LIBRARY else get_package_version(name)
+        )
         if version is None:
             missing.append(name)
         else:
@@ -133,7 +135,7 @@ def _extract_docstrings(file: Path) -> list[str]:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # invalid escapes in third-party code
         try:
-            texts = docstrings(file.read_text(encoding="utf-8"))
+            texts = extract_docstrings(file.read_text(encoding="utf-8"))
         except (OSError, SyntaxError, ValueError, RecursionError):
             return []
     return [text for text in texts if "\0" not in text and _is_encodable(text)]

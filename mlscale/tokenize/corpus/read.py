@@ -8,10 +8,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.core.data.hub import PREFIX
-from mlscale.core.data.json_records import is_by_line
-from mlscale.core.data.source import Source
-from mlscale.core.data.text_files import PACKED, TextFile, find_text, is_packed
+from mlscale.core.data.hub import HUB_PREFIX
+from mlscale.core.data.json_records import is_json_lines
+from mlscale.core.data.source import DataSource
+from mlscale.core.data.text_files import (
+    COMPRESSED_SUFFIXES,
+    TextFile,
+    detect_text_file,
+    is_compressed,
+)
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.tokenize.corpus.config import TextReadOptions
@@ -69,7 +74,7 @@ class CorpusFileFormat:
 
 def get_content_suffix(path: Path) -> str:
     """Return a file's lowercase suffix, ignoring any compression suffix."""
-    inner = path.with_suffix("") if path.suffix.lower() in PACKED else path
+    inner = path.with_suffix("") if path.suffix.lower() in COMPRESSED_SUFFIXES else path
     return inner.suffix.lower()
 
 
@@ -87,10 +92,10 @@ def detect_file_format(path: Path, errors: DecodeErrorMode = "strict") -> Corpus
     is_text = suffix not in RECORD_SUFFIXES | TABLE_SUFFIXES
     if is_text and _is_small_utf8(path):
         return CorpusFileFormat("text", "utf-8")
-    text_file = find_text(path, errors=errors)
-    if is_text or (suffix in RECORD_SUFFIXES and is_by_line(text_file)):
+    text_file = detect_text_file(path, errors=errors)
+    if is_text or (suffix in RECORD_SUFFIXES and is_json_lines(text_file)):
         kind: Literal["text", "records"] = "text" if is_text else "records"
-        return CorpusFileFormat(kind, text_file.encoding, is_packed(path), text_file.notes)
+        return CorpusFileFormat(kind, text_file.encoding, is_compressed(path), text_file.notes)
     return CorpusFileFormat("table", notes=text_file.notes)
 
 
@@ -100,7 +105,7 @@ def _is_small_utf8(path: Path) -> bool:
         with path.open("rb") as file:
             head = file.read(SMALL_FILE_BYTES)
         head.decode()
-    except (OSError, ValueError):  # `find_text` reports the error
+    except (OSError, ValueError):  # `detect_text_file` reports the error
         return False
     return len(head) < SMALL_FILE_BYTES and b"\0" not in head
 
@@ -166,9 +171,9 @@ class Corpus:
                 yield self._track_block(block)
                 on_progress(self.num_bytes, None, f"bytes of text read, {spec}")
 
-    def source(self) -> Source:
+    def source(self) -> DataSource:
         """Return the corpus's provenance and hash; valid after `blocks` has been consumed."""
-        return Source(
+        return DataSource(
             name=", ".join(self.names),
             origin=self.origin,
             version=self.version,
@@ -221,7 +226,7 @@ def _join_into_blocks(texts: Iterable[str]) -> Iterator[str]:
         yield "".join(buffer)
 
 
-def corpus_of(config: CorpusConfig, run: Run) -> Corpus:
+def open_configured_corpus(config: CorpusConfig, run: Run) -> Corpus:
     """Open the corpus named by a config, reporting progress and notes to the run.
 
     Raises:
@@ -264,7 +269,7 @@ def open_corpus(
     notes: list[str] = []
     local_names: list[str] = []
     for name in specs:
-        if name.startswith(PREFIX):
+        if name.startswith(HUB_PREFIX):
             hub.append(name)
         elif name == DOCSTRINGS_SPEC or name.startswith(f"{DOCSTRINGS_SPEC}:"):
             packages = find_packages(name)

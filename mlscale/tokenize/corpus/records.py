@@ -11,17 +11,17 @@ import itertools
 from codecs import BOM_UTF8
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.header import fold
-from mlscale.core.data.hub import hub_errors, parse_set
-from mlscale.core.data.json_records import by_line
+from mlscale.core.data.header import normalize_column_name
+from mlscale.core.data.hub import parse_dataset_spec, translate_hub_errors
+from mlscale.core.data.json_records import iter_json_lines
 from mlscale.core.data.tables import open_table
-from mlscale.core.errors import UserError, nearest
+from mlscale.core.errors import UserError, find_closest_match
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
-    from mlscale.core.data.text_files import Errors, TextFile
+    from mlscale.core.data.text_files import DecodeErrorMode, TextFile
     from mlscale.tokenize.corpus.config import TextReadOptions
 
 UTF8_ENCODINGS = ("utf-8", "utf-8-sig")
@@ -143,11 +143,11 @@ def iter_jsonl_texts(
     Raises:
         UserError: A line is not a JSON object, or has no text in that column.
     """
-    return _iter_column(by_line(file, on_progress), column, f"{file.name}, line")
+    return _iter_column(iter_json_lines(file, on_progress), column, f"{file.name}, line")
 
 
 def iter_table_texts(
-    path: Path, column: str, errors: Errors, on_progress: Callable[[int], None]
+    path: Path, column: str, errors: DecodeErrorMode, on_progress: Callable[[int], None]
 ) -> Iterator[str]:
     """Yield a column of a CSV, TSV, JSON, Parquet or Excel table, skipping empty cells.
 
@@ -157,7 +157,7 @@ def iter_table_texts(
         UserError: The table cannot be read, or has no such text column.
     """
     with open_table(path, known=(column,), errors=errors) as table:
-        index = table.places({column: (column,)}).get(column)
+        index = table.find_columns({column: (column,)}).get(column)
         if index is None:
             raise _make_missing_column_error(str(path), column, filter(None, table.names))
         has_types = not table.first_line  # JSON and Parquet are typed and have no header
@@ -181,8 +181,8 @@ def iter_hub_texts(spec: str, column: str) -> Iterator[str]:
     """
     import datasets  # type: ignore[import-untyped]
 
-    dataset = parse_set(spec)
-    with hub_errors(dataset.repository, "pass a local file or directory instead"):
+    dataset = parse_dataset_spec(spec)
+    with translate_hub_errors(dataset.repository, "pass a local file or directory instead"):
         rows = datasets.load_dataset(
             dataset.repository, dataset.config, split=dataset.split or "train", streaming=True
         )
@@ -195,7 +195,14 @@ def _iter_column(
     key = column
     for number, record in records:
         if key not in record:
-            key = next((name for name in record if fold(name) == fold(column)), column)
+            key = next(
+                (
+                    name
+                    for name in record
+                    if normalize_column_name(name) == normalize_column_name(column)
+                ),
+                column,
+            )
         text = record.get(key, 0)
         if isinstance(text, str):
             if text:
@@ -213,7 +220,7 @@ def _replace_lone_surrogates(text: str) -> str:
 
 def _make_missing_column_error(where: str, column: str, columns: Iterable[Any]) -> UserError:
     names = [str(name) for name in columns]
-    close = nearest(column, names)
+    close = find_closest_match(column, names)
     return UserError(
         f"{where} has no text in column {column!r}",
         (f"did you mean {close!r}? " if close and close != column else "")

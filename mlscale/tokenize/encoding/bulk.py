@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
-from mlscale.tokenize.encoding.coded import Coded
-from mlscale.tokenize.encoding.cutting import START
+from mlscale.tokenize.encoding.token_codes import TokenCodes
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import UNIT_SEPARATOR
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ class CachedBulkEncoder:
         self._encoder = encoder
         self._reset_cache()
 
-    def code(self, data: bytes) -> Coded:
+    def code(self, data: bytes) -> TokenCodes:
         """Encode a batch of non-empty UTF-8 texts, each prefixed with the text start byte.
 
         A text may continue in the next call, provided that the break is before a whitespace
@@ -160,8 +160,8 @@ class CachedBulkEncoder:
         before_U = end_U - length_U
         from_T = np.repeat(begin_U - before_U, length_U)
         from_T += np.arange(len(from_T))
-        at_S = np.flatnonzero(np.frombuffer(data, np.uint8) == START[0])
-        return Coded(self._codes.take(from_T), before_U[np.searchsorted(edges, at_S)])
+        at_S = np.flatnonzero(np.frombuffer(data, np.uint8) == TEXT_START_BYTE[0])
+        return TokenCodes(self._codes.take(from_T), before_U[np.searchsorted(edges, at_S)])
 
     def _reset_cache(self) -> None:
         """Clear the cache and seed it with the encoder's predefined whitespace units."""

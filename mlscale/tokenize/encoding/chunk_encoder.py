@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.tokenize.encoding.coded import to_token_codes
-from mlscale.tokenize.encoding.cutting import START, CharClassifier, find_chunk_boundaries
+from mlscale.tokenize.encoding.token_codes import to_token_codes
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE, CharClassifier, find_chunk_boundaries
 from mlscale.tokenize.encoding.word_encoder import UNIT_SEPARATOR
 from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
 from mlscale.tokenize.tokenizer.vocabulary import from_byte_level
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 DUMMY_FIRST_WORD = "a"
 """Word prepended to the joined chunks, so that no chunk is at the start of the input."""
@@ -55,7 +55,7 @@ class ChunkEncoder:
     `marks_starts` is whether the tokenizer treats the start of a text like a preceding space.
     """
 
-    def __init__(self, tokenizer: Tokenizer, stream: Stream, *, marks_starts: bool) -> None:
+    def __init__(self, tokenizer: Tokenizer, stream: TokenStream, *, marks_starts: bool) -> None:
         self._tokenizer, self._stream, self._marks_starts = tokenizer, stream, marks_starts
         self._classifier = CharClassifier()
 
@@ -73,7 +73,10 @@ class ChunkEncoder:
 
     def encode(self, units: bytes) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
         """Encode separator-prefixed chunks; return (T,) token codes and (U,) token counts."""
-        texts = [raw.decode() for raw in units.replace(START, TEXT_BREAK).split(UNIT_SEPARATOR)[1:]]
+        texts = [
+            raw.decode()
+            for raw in units.replace(TEXT_START_BYTE, TEXT_BREAK).split(UNIT_SEPARATOR)[1:]
+        ]
         # Whitespace at a chunk's edge could merge with its neighbors, so encode those separately.
         alone = [unit for unit, text in enumerate(texts) if EDGE_WHITESPACE_PATTERN.search(text)]
         is_alone = set(alone)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.tokenize.encoding.coded import TOKEN_ID_SHIFT, WORD_START_BIT
-from mlscale.tokenize.encoding.cutting import START
+from mlscale.tokenize.encoding.token_codes import TOKEN_ID_SHIFT, WORD_START_BIT
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import (
     UNIT_SEPARATOR,
     WordEncoder,
@@ -25,7 +25,7 @@ from mlscale.tokenize.encoding.word_encoder import (
     has_known_pre_tokenization,
 )
 from mlscale.tokenize.tokenizer.splitting import (
-    CONTINUATION,
+    CONTINUATION_PREFIX,
     WORD_START_MARKER,
     make_space_prefix_pre_tokenizer,
 )
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.tokenize.tokenizer.tokenizer import Stream
+    from mlscale.tokenize.tokenizer.tokenizer import TokenStream
 
 
 class FlotaPiece(NamedTuple):
@@ -67,7 +67,7 @@ class Flota:
         }
         self._longest = max(map(len, self._ids), default=0)
         marker = tokenizer.marker
-        self._always_starts = marker == CONTINUATION
+        self._always_starts = marker == CONTINUATION_PREFIX
         self._first, self._later = ("", marker) if self._always_starts else (marker, "")
 
     def pieces(self, word: str, *, marked: bool = True) -> list[FlotaPiece]:
@@ -118,7 +118,7 @@ class FlotaEncoder(WordEncoder):
     The tokenizer must be one trained by mlscale. `max_pieces` limits the subwords per word.
     """
 
-    def __init__(self, tokenizer: Tokenizer, stream: Stream, max_pieces: int) -> None:
+    def __init__(self, tokenizer: Tokenizer, stream: TokenStream, max_pieces: int) -> None:
         super().__init__(tokenizer, stream)
         self._flota = Flota(tokenizer, max_pieces)
         self._unk_id = tokenizer.unk_id
@@ -149,7 +149,10 @@ class FlotaEncoder(WordEncoder):
         codes: list[int] = []
         lengths = []
         for unit in units.split(UNIT_SEPARATOR)[1:]:
-            pieces = self.pieces(unit.removeprefix(START).decode(), is_first=unit.startswith(START))
+            pieces = self.pieces(
+                unit.removeprefix(TEXT_START_BYTE).decode(),
+                is_first=unit.startswith(TEXT_START_BYTE),
+            )
             num_lead = len(self._lead) if unit.startswith(b" ") else 0
             codes += self._lead[:num_lead]
             codes += [

@@ -14,13 +14,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.tokenize.encoding.writing import (
     ID_FILE_SUFFIXES,
     IDS_SCHEMA,
-    TOKENS_A_BYTE,
+    TOKENS_PER_FLAG_BYTE,
     append_suffix,
-    number_in_documents,
+    compute_document_word_indices,
 )
 
 ENCODE_HINT = "create it with `mlscale tokenize encode FILE --tokenizer DIR --out ids.bin`"
@@ -51,7 +51,7 @@ class TokenWindow:
 
 
 @dataclass(frozen=True)
-class Ids:
+class TokenIdFile:
     """Memory-mapped token IDs of concatenated documents, as returned by `open_ids`.
 
     Attributes:
@@ -85,7 +85,7 @@ class Ids:
         starts_W[np.flatnonzero(of_word_W)[:1]] = True
         first, last = np.searchsorted(self.begin_D, [begin, end - 1], side="right") - 1
         edges = np.maximum(self.begin_D[first : last + 1] - begin, 0)
-        word_W, in_word_W = number_in_documents(starts_W, of_word_W, edges)
+        word_W, in_word_W = compute_document_word_indices(starts_W, of_word_W, edges)
         return TokenWindow(
             ids_W=np.array(self.ids_T[begin:end]),
             document_W=np.repeat(np.arange(first, last + 1), np.diff(edges, append=end - begin)),
@@ -94,14 +94,14 @@ class Ids:
         )
 
     def _read_word_flags(self, begin: int, end: int) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
-        first = begin // TOKENS_A_BYTE
-        packed = self.word_bits[first : -(-end // TOKENS_A_BYTE)]
+        first = begin // TOKENS_PER_FLAG_BYTE
+        packed = self.word_bits[first : -(-end // TOKENS_PER_FLAG_BYTE)]
         bits = np.unpackbits(packed).astype(bool).reshape(-1, 2)
-        starts_W, of_word_W = bits[begin - first * TOKENS_A_BYTE :][: end - begin].T.copy()
+        starts_W, of_word_W = bits[begin - first * TOKENS_PER_FLAG_BYTE :][: end - begin].T.copy()
         return starts_W, of_word_W
 
 
-def open_ids(path: Path | str) -> Ids:
+def open_ids(path: Path | str) -> TokenIdFile:
     """Memory-map the token IDs written by `mlscale tokenize encode`.
 
     Args:
@@ -124,14 +124,14 @@ def open_ids(path: Path | str) -> Ids:
         raise UserError(f"token ID file not found: {error.filename}", ENCODE_HINT) from None
     except (OSError, ValueError, KeyError) as error:
         raise UserError(
-            f"invalid token ID metadata in {description}: {one_line(error)}", ENCODE_HINT
+            f"invalid token ID metadata in {description}: {summarize_error(error)}", ENCODE_HINT
         ) from error
     if len(ids) != metadata["num_tokens"]:
         raise UserError(
             f"{files[0]} has {len(ids):,} token IDs; expected {metadata['num_tokens']:,}",
             ENCODE_HINT,
         )
-    return Ids(metadata, ids, documents, words)
+    return TokenIdFile(metadata, ids, documents, words)
 
 
 def _memmap(path: Path, dtype: str) -> NDArray[Any]:

@@ -11,16 +11,16 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.data.hub_models import local_model
-from mlscale.core.engine.jobs import Failed, Job, Lost, Progressed, Recorded
-from mlscale.core.engine.make import make_engine
-from mlscale.core.environment import default_workers
+from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.engine.factory import make_engine
+from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded, WorkerLost
+from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
-from mlscale.core.files import to_json, write_atomic, writing
+from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.core.results import Metric, Result
-from mlscale.tokenize.corpus.read import corpus_of
-from mlscale.tokenize.encoding.choose import WholeTextEncoder, coder_for
+from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
+from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
 from mlscale.tokenize.encoding.shards import (
     assign_shards_to_workers,
     fingerprint_corpus,
@@ -34,18 +34,18 @@ from mlscale.tokenize.encoding.writing import (
     write_parquet,
 )
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
-from mlscale.tokenize.tokenizer.saving import JSON_NAME
+from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.engine.jobs import Event
+    from mlscale.core.engine.jobs import JobEvent
     from mlscale.core.runs import Run
     from mlscale.tokenize.corpus.read import Corpus
     from mlscale.tokenize.encoding.config import EncodeConfig
     from mlscale.tokenize.encoding.shards import Shard
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 WORKER_ENTRY_POINT = "mlscale.tokenize.encoding.worker:encode_shards"
 UNFINISHED_DIR = "unfinished"
@@ -71,7 +71,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
     encoding = CorpusEncodingRun(config, run)
 
     # Split the corpus into shards and encode the missing ones.
-    corpus = corpus_of(config, run)
+    corpus = open_configured_corpus(config, run)
     shards = split_into_shards(corpus, config.documents, int(config.stretch_mb * 1e6))
     plan = encoding.compute_fingerprint(corpus, shards)
     missing = encoding.find_missing_shards(shards, plan)
@@ -123,15 +123,15 @@ class CorpusEncodingRun:
         if run.path is None:
             raise ValueError("encoding requires a run directory")
         # Resolve a Hub ID once, so that all workers read the same files even if the Hub changes.
-        config = replace(config, tokenizer=local_model(config.tokenizer, weights=False))
+        config = replace(config, tokenizer=resolve_model_path(config.tokenizer, weights=False))
         self._config, self._run = config, run
         self.folder: Path = run.path / UNFINISHED_DIR
         self._target: Path = config.file or run.path / DEFAULT_OUTPUT_STEM
         self._tokenizer: Tokenizer = load_tokenizer(config.tokenizer, note=run.note)
-        self.stream: Stream = (
+        self.stream: TokenStream = (
             self._tokenizer.default_stream if config.spaces == "own" else config.spaces
         )
-        coder = coder_for(
+        coder = make_bulk_encoder(
             self._tokenizer, self.stream, max_pieces=config.flota
         )  # validates --flota
         if isinstance(coder, WholeTextEncoder):
@@ -167,7 +167,7 @@ class CorpusEncodingRun:
     def _reads_tokenizer_json(self) -> bool:
         """Return whether this is a tokenizer that earlier versions loaded with `AutoTokenizer`."""
         path = self._tokenizer.path
-        return path is not None and path.name == JSON_NAME
+        return path is not None and path.name == TOKENIZER_JSON
 
     def _matches_auto_tokenizer(self) -> bool:
         return load_tokenizer(self._config.tokenizer, legacy=True).path == self._tokenizer.path
@@ -178,7 +178,7 @@ class CorpusEncodingRun:
         if path is None:  # converted from several files
             content = self._tokenizer.backend.to_str().encode()
         else:
-            content = (path / JSON_NAME if path.is_dir() else path).read_bytes()
+            content = (path / TOKENIZER_JSON if path.is_dir() else path).read_bytes()
         return {
             "name": self._tokenizer.name,
             "sha256": hashlib.sha256(content).hexdigest(),
@@ -212,7 +212,7 @@ class CorpusEncodingRun:
 
     def encode(self, missing: list[int], shards: Sequence[Shard], plan: str) -> None:
         """Encode the given shards, distributed over worker processes."""
-        num_workers = self._config.workers or default_workers(1)
+        num_workers = self._config.workers or get_default_num_workers(1)
         tokenizer = self._get_worker_tokenizer_path()
         jobs = [
             Job(
@@ -230,13 +230,13 @@ class CorpusEncodingRun:
         progress = _ProgressTracker(self._run, shards, missing)
         with closing(engine.run(WORKER_ENTRY_POINT, jobs, {})) as events:
             for event in events:
-                if isinstance(event, Recorded):
+                if isinstance(event, JobRecorded):
                     self._run.log({**event.record, "plan": plan})
-                elif isinstance(event, Lost):
+                elif isinstance(event, WorkerLost):
                     self._run.note(
                         f"a worker process {event.reason}; a new one is taking over its shards"
                     )
-                elif isinstance(event, Failed):
+                elif isinstance(event, JobFailed):
                     if not self._run.records:
                         shutil.rmtree(self.folder, ignore_errors=True)
                     raise event.error
@@ -254,7 +254,7 @@ class CorpusEncodingRun:
         if is_single or backend.encode_special_tokens:  # this setting is not serialized
             return self._config.tokenizer
         file = self.folder.absolute() / "backend.json"
-        with writing(file):
+        with translate_write_errors(file):
             self.folder.mkdir(parents=True, exist_ok=True)
         write_atomic(file, backend.to_str())
         return file
@@ -290,11 +290,11 @@ class _ProgressTracker:
         self._read: dict[int, float] = {}
         self._start_s = time.monotonic()
 
-    def update(self, event: Event) -> None:
+    def update(self, event: JobEvent) -> None:
         """Update the progress from an engine event."""
-        if isinstance(event, Progressed):
+        if isinstance(event, JobProgressed):
             self._read[int(event.values["stretch"] or 0)] = float(event.values["bytes_read"] or 0)
-        elif isinstance(event, Recorded):
+        elif isinstance(event, JobRecorded):
             index = int(event.record["stretch"] or 0)
             self._read[index] = self._sizes[index]
         else:

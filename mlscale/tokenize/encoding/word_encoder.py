@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.tokenize.encoding.coded import NON_WORD_BIT, TOKEN_ID_SHIFT, WORD_START_BIT
-from mlscale.tokenize.encoding.cutting import START, CharClassifier, find_unit_boundaries
+from mlscale.tokenize.encoding.token_codes import NON_WORD_BIT, TOKEN_ID_SHIFT, WORD_START_BIT
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE, CharClassifier, find_unit_boundaries
 from mlscale.tokenize.encoding.viterbi import ViterbiSegmenter
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WHITESPACE, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WHITESPACE, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
 from mlscale.tokenize.tokenizer.vocabulary import to_byte_level
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tokenizers import Tokenizer as Backend
     from tokenizers.normalizers import Normalizer
 
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 UNIT_SEPARATOR = b"\xfe"
 """Byte that precedes each unit to be encoded; it never occurs in UTF-8."""
@@ -40,7 +40,7 @@ class WordEncoder:
         marks_words: Whether word-initial tokens include the preceding space as a marker.
     """
 
-    def __init__(self, tokenizer: Tokenizer, stream: Stream) -> None:
+    def __init__(self, tokenizer: Tokenizer, stream: TokenStream) -> None:
         from tokenizers import AddedToken
         from tokenizers import Tokenizer as Backend
         from tokenizers.models import Unigram
@@ -55,8 +55,8 @@ class WordEncoder:
         self._keeps_spaces = stream == "kept"
         self._is_space = np.zeros(max(tokenizer.vocabulary.values()) + 1, bool)
         self._is_space[list(tokenizer.space_ids)] = True
-        self._has_spaces = tokenizer.marker != CONTINUATION
-        self.marks_words = tokenizer.marker not in ("", CONTINUATION)
+        self._has_spaces = tokenizer.marker != CONTINUATION_PREFIX
+        self.marks_words = tokenizer.marker not in ("", CONTINUATION_PREFIX)
         self._lead = [] if self.marks_words else self.encode_space(" ")
         self._classifier = CharClassifier()
         self._normalizer = get_unicode_normalizer(tokenizer.backend)
@@ -65,8 +65,10 @@ class WordEncoder:
     def normalize(self, data: bytes) -> bytes:
         """Apply the tokenizer's normalization, but without adding word-start markers."""
         if self._normalizer is not None and not data.isascii():
-            parts = (self._normalizer.normalize_str(raw.decode()) for raw in data.split(START))
-            data = START.join(part.encode() for part in parts)
+            parts = (
+                self._normalizer.normalize_str(raw.decode()) for raw in data.split(TEXT_START_BYTE)
+            )
+            data = TEXT_START_BYTE.join(part.encode() for part in parts)
         return data if self._marker is None else data.replace(self._marker, b" ")
 
     def split_units(self, data: bytes) -> NDArray[np.intp]:
@@ -75,7 +77,9 @@ class WordEncoder:
 
     def get_predefined_units(self) -> dict[bytes, list[int]]:
         """Return the token codes of the whitespace-only units."""
-        return {char.encode() or START: self.encode_space(char) for char in ("", *WHITESPACE)}
+        return {
+            char.encode() or TEXT_START_BYTE: self.encode_space(char) for char in ("", *WHITESPACE)
+        }
 
     def encode_space(self, text: str) -> list[int]:
         """Encode a whitespace character that precedes no word; "" denotes the start of a text."""
@@ -91,9 +95,9 @@ class WordEncoder:
         Each unit is a word or punctuation run, optionally preceded by a space or a text start.
         """
         if self.marks_words:
-            words = units.replace(START, b" ")
+            words = units.replace(TEXT_START_BYTE, b" ")
         else:
-            words = units.replace(UNIT_SEPARATOR + START, UNIT_SEPARATOR).replace(
+            words = units.replace(UNIT_SEPARATOR + TEXT_START_BYTE, UNIT_SEPARATOR).replace(
                 UNIT_SEPARATOR + b" ", UNIT_SEPARATOR
             )
         text = self._apply_markers(

@@ -23,9 +23,9 @@ from mlscale.tokenize.corpus.records import (
     iter_table_texts,
     iter_utf8_chunks,
 )
-from mlscale.tokenize.encoding.choose import coder_for
 from mlscale.tokenize.encoding.config import EncodeConfig
-from mlscale.tokenize.encoding.cutting import START
+from mlscale.tokenize.encoding.selection import make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import has_known_pre_tokenization
 from mlscale.tokenize.encoding.writing import ShardWriter
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import Record
     from mlscale.tokenize.corpus.config import TextReadOptions
-    from mlscale.tokenize.encoding.coded import BulkEncoder
     from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
     from mlscale.tokenize.encoding.shards import Shard, SourceSpan
+    from mlscale.tokenize.encoding.token_codes import BulkEncoder
 
 DOCUMENT_SEPARATORS = {
     "lines": re.compile(rb"\n(?:[ \t]*\n)*"),
@@ -45,7 +45,7 @@ DOCUMENT_SEPARATORS = {
     "files": None,
 }
 """Pattern that separates two documents in a text file, for each `--documents` mode."""
-INITIAL_SEPARATORS = {"lines": b"\n", "blank-lines": b"\n\n", "files": START}
+INITIAL_SEPARATORS = {"lines": b"\n", "blank-lines": b"\n\n", "files": TEXT_START_BYTE}
 """Separator prepended to a file so that its first document is treated like the others."""
 
 
@@ -59,7 +59,7 @@ def encode_shards(
     """
     config = from_dict(EncodeConfig, payload["config"], where="the job")
     tokenizer = load_tokenizer(config.tokenizer)
-    coder = coder_for(tokenizer, payload["stream"], max_pieces=config.flota)
+    coder = make_bulk_encoder(tokenizer, payload["stream"], max_pieces=config.flota)
     done = {record["stretch"] for record in finished}
     for index, shard in payload["shards"]:
         if index in done:
@@ -96,7 +96,7 @@ class _ShardReader:
             line_ends=config.line_ends,
             on_progress=self._on_progress,
         ):
-            self.num_bytes += len(data) - data.count(START)
+            self.num_bytes += len(data) - data.count(TEXT_START_BYTE)
             self.digest.update(data)
             yield data
 
@@ -109,7 +109,7 @@ def _align_to_documents(parts: Iterable[bytes]) -> Iterator[bytes]:
     buffer = b""
     for part in parts:
         buffer += part
-        split = buffer.rfind(START)
+        split = buffer.rfind(TEXT_START_BYTE)
         if split > 0:
             yield buffer[:split]
             buffer = buffer[split:]
@@ -159,13 +159,13 @@ def iter_text_documents(
     for block in blocks:
         data = pending + block.encode().replace(b"\r\n", b"\n")
         text = data.rstrip(b" \t\n")
-        if text in (b"", START):
+        if text in (b"", TEXT_START_BYTE):
             pending = data
             continue
         pending = data[len(text) :]
         yield _mark_documents(text, separator, line_ends)
     last = pending.partition(b"\n")[0]  # trailing whitespace of the last non-blank line
-    if last and not last.startswith(START):
+    if last and not last.startswith(TEXT_START_BYTE):
         yield last
 
 
@@ -173,7 +173,7 @@ def _mark_documents(
     text: bytes, separator: re.Pattern[bytes] | None, line_ends: NewlineMode
 ) -> bytes:
     if separator is not None:
-        text = separator.sub(START, text)
+        text = separator.sub(TEXT_START_BYTE, text)
     return text.replace(b"\n", b" ") if line_ends == "space" else text
 
 
@@ -184,7 +184,9 @@ def iter_record_documents(texts: Iterable[str], line_ends: NewlineMode) -> Itera
     for text in texts:
         data = text.encode(errors="replace").replace(b"\r\n", b"\n").rstrip(b"\n")
         if data:
-            buffer.append(START + (data.replace(b"\n", b" ") if line_ends == "space" else data))
+            buffer.append(
+                TEXT_START_BYTE + (data.replace(b"\n", b" ") if line_ends == "space" else data)
+            )
             size += len(data)
         if size >= READ_CHUNK_BYTES:
             yield b"".join(buffer)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import numpy as np
 
-from mlscale.core.files import to_json, write_atomic, writing
-from mlscale.tokenize.encoding.coded import Coded
+from mlscale.core.files import to_json, translate_write_errors, write_atomic
+from mlscale.tokenize.encoding.token_codes import TokenCodes
 from mlscale.tokenize.tokenizer.tokenizer import compute_word_indices
 
 if TYPE_CHECKING:
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 ID_FILE_SUFFIXES = (".bin", ".words.bin", ".documents.bin")
-TOKENS_A_BYTE = 4
+TOKENS_PER_FLAG_BYTE = 4
 IDS_SCHEMA = "mlscale.ids/1"
 TOKENS_PER_PART_FILE = 1 << 24
 """Approximate size of a shard's part files; a shard from a compressed file may exceed memory."""
 
 
-def number_in_documents(
+def compute_document_word_indices(
     start_T: NDArray[np.bool_], of_word_T: NDArray[np.bool_], begin_D: NDArray[np.int64]
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Compute each token's word index within its document and its position within the word.
@@ -64,7 +64,7 @@ def append_suffix(target: Path, suffix: str) -> Path:
     return target.with_name(target.name + suffix)
 
 
-def write_ids(target: Path, parts: Iterable[Coded], facts: dict[str, Any]) -> None:
+def write_ids(target: Path, parts: Iterable[TokenCodes], facts: dict[str, Any]) -> None:
     """Write the binary token ID files, replacing existing ones only after writing succeeds.
 
     Args:
@@ -78,7 +78,7 @@ def write_ids(target: Path, parts: Iterable[Coded], facts: dict[str, Any]) -> No
     dtype = select_id_dtype(facts["tokenizer"]["vocabulary_size"])
     files = [append_suffix(target, suffix) for suffix in ID_FILE_SUFFIXES]
     unfinished = [append_suffix(target, f"{suffix}.unfinished") for suffix in ID_FILE_SUFFIXES]
-    with writing(target), ExitStack() as stack:
+    with translate_write_errors(target), ExitStack() as stack:
         for path in unfinished:
             stack.callback(path.unlink, missing_ok=True)
         with ExitStack() as opened:
@@ -99,7 +99,7 @@ def write_ids(target: Path, parts: Iterable[Coded], facts: dict[str, Any]) -> No
 
 
 def _write_all(
-    parts: Iterable[Coded], dtype: str, ids: BinaryIO, words: BinaryIO, documents: BinaryIO
+    parts: Iterable[TokenCodes], dtype: str, ids: BinaryIO, words: BinaryIO, documents: BinaryIO
 ) -> None:
     done = 0
     pending = np.zeros((0, 2), bool)  # flags that do not fill a byte yet
@@ -110,13 +110,13 @@ def _write_all(
         bits = np.concatenate(
             [pending, np.stack([part.word_starts(), part.in_word_mask()], axis=1)]
         )
-        num_complete = len(bits) - len(bits) % TOKENS_A_BYTE
+        num_complete = len(bits) - len(bits) % TOKENS_PER_FLAG_BYTE
         words.write(np.packbits(bits[:num_complete]).data)
         pending = bits[num_complete:]
     words.write(np.packbits(pending).data)
 
 
-def write_parquet(target: Path, parts: Iterable[Coded], metadata: dict[str, Any]) -> None:
+def write_parquet(target: Path, parts: Iterable[TokenCodes], metadata: dict[str, Any]) -> None:
     """Write a Parquet file with `input_ids` and `word_ids` (null for whitespace) per document.
 
     Args:
@@ -138,7 +138,7 @@ def write_parquet(target: Path, parts: Iterable[Coded], metadata: dict[str, Any]
         metadata={"mlscale": to_json(metadata)},
     )
     unfinished = append_suffix(target, ".parquet.unfinished")
-    with writing(target):
+    with translate_write_errors(target):
         try:
             with pq.ParquetWriter(unfinished, schema) as file:
                 for part in parts:
@@ -148,12 +148,12 @@ def write_parquet(target: Path, parts: Iterable[Coded], metadata: dict[str, Any]
             unfinished.unlink(missing_ok=True)
 
 
-def _to_arrow_columns(part: Coded, id_type: Any) -> list[Any]:
+def _to_arrow_columns(part: TokenCodes, id_type: Any) -> list[Any]:
     import pyarrow as pa
 
     edges = pa.array(np.append(part.starts_S, len(part.codes_T)))
     of_word_T = part.in_word_mask()
-    word_T, _ = number_in_documents(part.word_starts(), of_word_T, part.starts_S)
+    word_T, _ = compute_document_word_indices(part.word_starts(), of_word_T, part.starts_S)
     return [
         pa.LargeListArray.from_arrays(
             edges, pa.array(part.ids().astype(id_type.to_pandas_dtype()))
@@ -167,11 +167,11 @@ class ShardWriter:
 
     def __init__(self, folder: Path, shard: int) -> None:
         self._folder, self._shard = folder, shard
-        self._buffer = [Coded(np.zeros(0, np.uint32), np.zeros(0, np.int64))]
+        self._buffer = [TokenCodes(np.zeros(0, np.uint32), np.zeros(0, np.int64))]
         self._num_buffered, self._capacity = 0, TOKENS_PER_PART_FILE
         self.num_files = 0
 
-    def add(self, coded: Coded) -> None:
+    def add(self, coded: TokenCodes) -> None:
         """Buffer tokens, and write the completed documents when the buffer is full.
 
         Raises:
@@ -184,8 +184,8 @@ class ShardWriter:
         buffered = _concatenate(self._buffer)
         split = int(buffered.starts_S[-1])
         if split:
-            self._write(Coded(buffered.codes_T[:split], buffered.starts_S[:-1]))
-        rest = Coded(buffered.codes_T[split:].copy(), buffered.starts_S[-1:] - split)
+            self._write(TokenCodes(buffered.codes_T[:split], buffered.starts_S[:-1]))
+        rest = TokenCodes(buffered.codes_T[split:].copy(), buffered.starts_S[-1:] - split)
         self._buffer, self._num_buffered = [rest], len(rest.codes_T)
         self._capacity = TOKENS_PER_PART_FILE + 2 * self._num_buffered
 
@@ -193,9 +193,9 @@ class ShardWriter:
         """Write the remaining buffered tokens."""
         self._write(_concatenate(self._buffer))
 
-    def _write(self, coded: Coded) -> None:
+    def _write(self, coded: TokenCodes) -> None:
         path = _get_part_path(self._folder, self._shard, self.num_files)
-        with writing(path):
+        with translate_write_errors(path):
             self._folder.mkdir(parents=True, exist_ok=True)
         content = io.BytesIO()
         np.savez(content, codes_T=coded.codes_T, starts_S=coded.starts_S)
@@ -203,11 +203,11 @@ class ShardWriter:
         self.num_files += 1
 
 
-def read_shard_parts(folder: Path, shard: int, num_files: int) -> Iterator[Coded]:
+def read_shard_parts(folder: Path, shard: int, num_files: int) -> Iterator[TokenCodes]:
     """Yield a shard's token codes, one part file at a time."""
     for index in range(num_files):
         with np.load(_get_part_path(folder, shard, index), allow_pickle=False) as part:
-            yield Coded(part["codes_T"], part["starts_S"])
+            yield TokenCodes(part["codes_T"], part["starts_S"])
 
 
 def has_all_shard_parts(folder: Path, shard: int, num_files: int) -> bool:
@@ -215,11 +215,11 @@ def has_all_shard_parts(folder: Path, shard: int, num_files: int) -> bool:
     return all(_get_part_path(folder, shard, index).is_file() for index in range(num_files))
 
 
-def _concatenate(parts: list[Coded]) -> Coded:
+def _concatenate(parts: list[TokenCodes]) -> TokenCodes:
     sizes = [len(part.codes_T) for part in parts]
     before = np.cumsum([0, *sizes])
     starts = [part.starts_S + at for part, at in zip(parts, before, strict=False)]
-    return Coded(np.concatenate([part.codes_T for part in parts]), np.concatenate(starts))
+    return TokenCodes(np.concatenate([part.codes_T for part in parts]), np.concatenate(starts))
 
 
 def _get_part_path(folder: Path, shard: int, index: int) -> Path:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.source import Source, hash_texts
+from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError
 from mlscale.tokenize.evaluation.bootstrap import NUM_RESAMPLES, bootstrap_sums, percentile_interval
@@ -50,7 +50,7 @@ class LabeledTexts:
     texts: tuple[str, ...]
     label_N: NDArray[np.int64]
     labels: tuple[str, ...]
-    source: Source
+    source: DataSource
     notes: tuple[str, ...] = ()
 
 
@@ -62,7 +62,7 @@ def read_labeled_texts(file: str) -> LabeledTexts:
     """
     path = Path(file)
     with open_table(path, known=(*TEXT_COLUMNS, LABEL_COLUMN)) as table:
-        present = table.places({name: (name,) for name in TEXT_COLUMNS})
+        present = table.find_columns({name: (name,) for name in TEXT_COLUMNS})
     column = next(iter(present), TEXT_COLUMNS[0])
     rows, notes = read_named_columns(path, (column, LABEL_COLUMN), "a labeled text dataset")
     labels, label_N, class_sizes = np.unique(
@@ -80,7 +80,7 @@ def read_labeled_texts(file: str) -> LabeledTexts:
         texts=texts,
         label_N=label_N.astype(np.int64),
         labels=tuple(labels.tolist()),
-        source=Source(
+        source=DataSource(
             name=path.stem,
             origin=file,
             version="",

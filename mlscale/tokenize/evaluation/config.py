@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.config import check_fields, opt
+from mlscale.core.config import opt, validate_fields
 from mlscale.core.errors import UserError
 from mlscale.tokenize.corpus.config import CorpusConfig
 
@@ -64,7 +64,7 @@ class EvalConfig(CorpusConfig):
 
     def __post_init__(self) -> None:
         """Validate that at least one tokenizer is given."""
-        check_fields(self)
+        validate_fields(self)
         if not self.tokenizers:
             raise UserError(
                 "no tokenizer given", "pass at least one, e.g. mlscale tokenize eval DIR"

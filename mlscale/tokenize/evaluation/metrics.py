@@ -14,7 +14,7 @@ import numpy as np
 
 from mlscale.tokenize.evaluation.boundaries import BoundaryCounts, count_boundary_matches
 from mlscale.tokenize.evaluation.token_counts import TextCounts, TokenCounts, count_tokens
-from mlscale.tokenize.tokenizer.tokenizer import Stream
+from mlscale.tokenize.tokenizer.tokenizer import TokenStream
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -48,7 +48,7 @@ class TokenizerMetrics:
     """
 
     tokenizer: str
-    stream: Stream
+    stream: TokenStream
     vocabulary_size: int
     redundancy: float
     num_tokens: int
@@ -81,7 +81,7 @@ def compute_tokenizer_metrics(
     text: TextCounts | str,
     golds: Sequence[GoldSet],
     *,
-    stream: Stream | None = None,
+    stream: TokenStream | None = None,
     alpha: float = DEFAULT_RENYI_ALPHA,
     tokens: TokenCounts | None = None,
 ) -> TokenizerMetrics:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.data.text_files import read_text
+from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
 from mlscale.tokenize.evaluation.bootstrap import NUM_RESAMPLES, bootstrap_sums, percentile_interval
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 PARALLEL_USAGE_HINT = "use e.g. --parallel en=en.txt,de=de.txt, with one aligned sentence per line"
 
@@ -76,7 +76,7 @@ def read_parallel_text(specs: Sequence[str]) -> ParallelText:
                 f"--parallel {spec}: expected LANGUAGE=FILE, each language once",
                 PARALLEL_USAGE_HINT,
             )
-        text, file_notes = read_text(Path(file))
+        text, file_notes = read_text_file(Path(file))
         notes += file_notes
         texts[language] = text.removesuffix("\n").split("\n")
     line_counts = {language: len(lines) for language, lines in texts.items()}
@@ -97,7 +97,7 @@ def compute_language_costs(
     tokenizer: Tokenizer,
     text: ParallelText,
     *,
-    stream: Stream | None = None,
+    stream: TokenStream | None = None,
     num_resamples: int = NUM_RESAMPLES,
     seed: int = 0,
 ) -> LanguageCosts:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
-from mlscale.core.report.numbers import significant
+from mlscale.core.report.numbers import format_significant
 from mlscale.tokenize.evaluation.bootstrap import percentile_interval
 from mlscale.tokenize.evaluation.boundaries import (
     bootstrap_boundary_metrics,
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from mlscale.tokenize.evaluation.boundaries import MetricDifference
     from mlscale.tokenize.evaluation.token_counts import TextCounts
     from mlscale.tokenize.gold.base import GoldSet
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
-TOKEN_STREAMS: tuple[Stream, ...] = ("kept", "removed")
+TOKEN_STREAMS: tuple[TokenStream, ...] = ("kept", "removed")
 CORPUS_METRICS = (
     "num_tokens",
     "fertility",
@@ -64,7 +64,7 @@ class TokenizerRow(TypedDict):
 
 def evaluate_tokenizer(
     tokenizer: Tokenizer, text: TextCounts, golds: Sequence[GoldSet], run: Run, *, alpha: float
-) -> dict[Stream, TokenizerMetrics]:
+) -> dict[TokenStream, TokenizerMetrics]:
     """Compute a tokenizer's metrics for both streams; gold sets are scored only in the first."""
 
     def on_progress(done: int, total: int) -> None:
@@ -87,7 +87,7 @@ def evaluate_tokenizer(
     unknown = metrics["removed"].unknown
     if unknown > UNKNOWN_WARNING_FRACTION:
         run.note(
-            f"{tokenizer.name}: {significant(100 * unknown, 2)}% of the text's tokens are "
+            f"{tokenizer.name}: {format_significant(100 * unknown, 2)}% of the text's tokens are "
             "unknown, which makes its token count look lower than it would otherwise be"
         )
     return metrics
@@ -95,8 +95,8 @@ def evaluate_tokenizer(
 
 def build_tokenizer_row(
     tokenizer: Tokenizer,
-    metrics: dict[Stream, TokenizerMetrics],
-    reference: dict[Stream, TokenizerMetrics],
+    metrics: dict[TokenStream, TokenizerMetrics],
+    reference: dict[TokenStream, TokenizerMetrics],
 ) -> TokenizerRow:
     """Build a tokenizer's result row without gold metrics; lengths are relative to `reference`."""
     first = metrics[TOKEN_STREAMS[0]]
@@ -118,7 +118,7 @@ def build_tokenizer_row(
 
 def add_boundary_metrics(
     rows: Sequence[TokenizerRow],
-    metrics: Sequence[dict[Stream, TokenizerMetrics]],
+    metrics: Sequence[dict[TokenStream, TokenizerMetrics]],
     gold: GoldSet,
     *,
     num_resamples: int,

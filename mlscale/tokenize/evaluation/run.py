@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
-from mlscale.tokenize.corpus.read import corpus_of
+from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
 from mlscale.tokenize.evaluation.bootstrap import note_small_samples
 from mlscale.tokenize.evaluation.classification import compare_classification_f1, read_labeled_texts
@@ -140,7 +140,7 @@ def count_evaluation_text(config: EvalConfig, run: Run) -> tuple[Corpus, TextCou
     Raises:
         UserError: The corpus is unreadable or contains no words.
     """
-    corpus = corpus_of(config, run)
+    corpus = open_configured_corpus(config, run)
     text = TextCounts(lambda: corpus.blocks(run.reporter.progress))
     for block in corpus.blocks(run.reporter.progress):
         text.add(block)

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 _SPACED_WORDS = re.compile(r"\s*\S+|\s+")
 _LINE_ENDS = re.compile(r"\r?\n")
@@ -142,7 +142,7 @@ class TokenCounts:
     num_whole: int
     by_line: bool = False
 
-    def stream(self, stream: Stream) -> IntArray:
+    def stream(self, stream: TokenStream) -> IntArray:
         """Return the (V,) token counts with whitespace tokens kept or removed."""
         return self.kept_V if stream == "kept" else self.removed_V
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.files import to_json
 from mlscale.core.report.assets import read_asset
-from mlscale.core.report.blocks import Widget
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER
+from mlscale.core.report.blocks import ReportWidget
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ def _both_cases(letter: re.Match[str]) -> str:
 def _get_mlscale_splitter(tokenizer: Tokenizer) -> str:
     if not tokenizer.marker:
         return "kept"
-    if tokenizer.marker == CONTINUATION:
+    if tokenizer.marker == CONTINUATION_PREFIX:
         return "removed"
     return "spaced" if tokenizer.byte_level else "marked"
 
@@ -252,10 +252,10 @@ def _utf16_length(text: str) -> int:
     return len(text.encode("utf-16-le")) // 2
 
 
-def build_explorer_widget(tokenizers: Sequence[Tokenizer], examples: Sequence[str]) -> Widget:
+def build_explorer_widget(tokenizers: Sequence[Tokenizer], examples: Sequence[str]) -> ReportWidget:
     """Build the widget that tokenizes typed text; the first example is shown initially."""
     document = to_json(serialize_tokenizers(tokenizers), indent=None).encode()
-    return Widget(
+    return ReportWidget(
         name=WIDGET_NAME,
         data={
             "packed": base64.b64encode(zlib.compress(document, 9)).decode(),

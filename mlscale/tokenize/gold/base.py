@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from mlscale.core.data.source import Source, hash_texts
+from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError
 
@@ -46,7 +46,7 @@ class GoldSet:
 
     name: str
     words: tuple[GoldWord, ...]
-    source: Source
+    source: DataSource
     notes: tuple[str, ...] = ()
 
 
@@ -97,7 +97,7 @@ def make_gold_set(
     if num_skipped:
         skipped = f"{name}: skipped {num_skipped:,} entries"
         notes = (*notes, f"{skipped} whose morphemes do not concatenate to the word")
-    source = Source(
+    source = DataSource(
         name=name,
         origin=origin,
         version="",
@@ -128,7 +128,7 @@ def read_named_columns(path: Path, columns: Sequence[str], format_name: str) -> 
         UserError: The file cannot be read, or a column is missing.
     """
     with open_table(path, known=columns) as table:
-        indices = table.places({column: (column,) for column in columns})
+        indices = table.find_columns({column: (column,) for column in columns})
         check_columns(
             [column for column in columns if column not in indices], table.names, path, format_name
         )

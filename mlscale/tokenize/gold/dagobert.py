@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.text_files import read_text
+from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
 from mlscale.tokenize.gold.base import GoldSet, make_gold_set, split_around_stem
 
@@ -22,7 +22,7 @@ def read_dagobert(path: Path) -> GoldSet:
     Raises:
         UserError: The file is not in DagoBERT format.
     """
-    text, notes = read_text(path)
+    text, notes = read_text_file(path)
     bases = {}
     for line_number, line in enumerate(text.split("\n"), 1):
         fields = [field.strip() for field in line.split(FIELD_SEPARATOR)]

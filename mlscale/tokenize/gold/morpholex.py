@@ -6,7 +6,7 @@ import re
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.tokenize.gold.base import (
     GoldSet,
     GoldWord,
@@ -57,7 +57,9 @@ def _iter_workbook_rows(path: Path) -> Iterator[tuple[str, ...]]:
     try:
         book = openpyxl.load_workbook(path, read_only=True)
     except Exception as error:
-        raise UserError(f"{path} is not a valid Excel workbook: {one_line(error)}") from error
+        raise UserError(
+            f"{path} is not a valid Excel workbook: {summarize_error(error)}"
+        ) from error
     has_words, names = False, []
     with closing(book):
         for sheet in book.worksheets:

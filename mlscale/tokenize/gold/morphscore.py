@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.header import fold
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import open_table
 from mlscale.tokenize.gold.base import (
     GoldSet,
@@ -30,7 +30,7 @@ def read_morphscore(path: Path) -> GoldSet:
         UserError: The file is not in MorphScore format.
     """
     with open_table(path, known=TWO_PART_COLUMNS + STEM_COLUMNS) as table:
-        is_newer = fold(STEM_COLUMNS[0]) in map(fold, table.names)
+        is_newer = normalize_column_name(STEM_COLUMNS[0]) in map(normalize_column_name, table.names)
     rows, notes = read_named_columns(
         path, STEM_COLUMNS if is_newer else TWO_PART_COLUMNS, "MorphScore"
     )

@@ -6,10 +6,10 @@ import importlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.header import fold
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import open_bytes
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.tokenize.gold.hunspell import HUNSPELL_INSTALL_HINT, find_installed_dictionary
 from mlscale.tokenize.gold.morpholex import WORKBOOK_SUFFIXES, is_morpholex
 
@@ -57,7 +57,7 @@ def load_gold_set(spec: str) -> GoldSet:
     if Path(spec).is_file() or "/" in spec or "." in spec:
         path = _require_file(Path(spec))
         return _read(detect_gold_format(path), path)
-    raise unknown_name("gold set", name, GOLD_READERS, listing=GOLD_USAGE_HINT)
+    raise make_unknown_name_error("gold set", name, GOLD_READERS, listing=GOLD_USAGE_HINT)
 
 
 def load_gold_sets(specs: Sequence[str], note: Callable[[str], None]) -> list[GoldSet]:
@@ -114,9 +114,9 @@ def detect_gold_format(path: Path) -> str:
         if b"|||" in first:
             return "dagobert"
     with open_table(path, known=FORMAT_BY_COLUMN) as table:
-        names = [fold(name) for name in table.names]
+        names = [normalize_column_name(name) for name in table.names]
     for column, format_name in FORMAT_BY_COLUMN.items():
-        if fold(column) in names:
+        if normalize_column_name(column) in names:
             return format_name
     if is_workbook and is_morpholex(path):  # the words may be on a later sheet
         return "morpholex"

@@ -33,9 +33,9 @@ def read_unimorph(path: Path) -> GoldSet:
         UserError: The file is not in a supported format.
     """
     with open_table(path, known=CUSTOM_COLUMNS) as table:
-        has_header = len(table.places({column: (column,) for column in CUSTOM_COLUMNS})) == len(
-            CUSTOM_COLUMNS
-        )
+        has_header = len(
+            table.find_columns({column: (column,) for column in CUSTOM_COLUMNS})
+        ) == len(CUSTOM_COLUMNS)
     rows, notes = (
         read_named_columns(path, CUSTOM_COLUMNS, "UniMorph")
         if has_header

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError
 from mlscale.core.files import write_atomic
 from mlscale.core.results import Metric, Result
-from mlscale.tokenize.tokenizer.loading import load_tokenizer, variant_of, vocabulary_of
-from mlscale.tokenize.tokenizer.saving import JSON_NAME
+from mlscale.tokenize.tokenizer.loading import load_tokenizer, parse_variant, parse_vocabulary
+from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 from mlscale.tokenize.tokenizer.sentencepiece_import import (
     CONTROL_PIECE,
     NORMAL_PIECE,
@@ -28,7 +28,7 @@ from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, UNK_TOKEN
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.tokenize.tokenizer.export_config import ExportConfig
-    from mlscale.tokenize.tokenizer.variants import Variant
+    from mlscale.tokenize.tokenizer.variants import TokenizerVariant
     from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
 
 SPECIAL_TOKEN_ROLES = ("pad", "unk", "bos", "eos")
@@ -49,9 +49,9 @@ def run(config: ExportConfig, run: Run) -> Result:
             f"{config.tokenizer} is not an output directory of `mlscale tokenize train`",
             "only tokenizers trained by mlscale are known to behave the same in SentencePiece",
         )
-    variant = variant_of(tokenizer.facts)
-    document = json.loads((tokenizer.path / JSON_NAME).read_text(encoding="utf-8"))
-    vocabulary = vocabulary_of(document["model"], variant)
+    variant = parse_variant(tokenizer.facts)
+    document = json.loads((tokenizer.path / TOKENIZER_JSON).read_text(encoding="utf-8"))
+    vocabulary = parse_vocabulary(document["model"], variant)
     serialize = to_sentencepiece_model if config.file.suffix == ".model" else to_sentencepiece_vocab
     data = serialize(variant, vocabulary)
     try:
@@ -69,7 +69,7 @@ def run(config: ExportConfig, run: Run) -> Result:
     )
 
 
-def check_exportable(variant: Variant) -> None:
+def check_exportable(variant: TokenizerVariant) -> None:
     """Check that SentencePiece would tokenize text exactly as this variant does.
 
     Raises:
@@ -98,7 +98,7 @@ def check_exportable(variant: Variant) -> None:
     raise UserError(f"SentencePiece would split text differently: {reason}", hint)
 
 
-def to_sentencepiece_model(variant: Variant, vocabulary: Vocabulary) -> bytes:
+def to_sentencepiece_model(variant: TokenizerVariant, vocabulary: Vocabulary) -> bytes:
     """Serialize a vocabulary as a SentencePiece model with the same token IDs.
 
     Raises:
@@ -126,7 +126,7 @@ def to_sentencepiece_model(variant: Variant, vocabulary: Vocabulary) -> bytes:
     return serialized
 
 
-def to_sentencepiece_vocab(variant: Variant, vocabulary: Vocabulary) -> str:
+def to_sentencepiece_vocab(variant: TokenizerVariant, vocabulary: Vocabulary) -> str:
     """Format a vocabulary as a SentencePiece `.vocab` file, with one token and score per line.
 
     Tabs and newlines would break the format, so they are escaped as bytes, e.g. <0x09> and <0x0A>.

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.errors import UserError
 
 EXPORT_SUFFIXES = (".model", ".vocab")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ExportConfig(Seeded):
+class ExportConfig(SeededConfig):
     """Configuration of `mlscale tokenize export`."""
 
     tokenizer: Path = opt(
@@ -30,7 +30,7 @@ class ExportConfig(Seeded):
         Raises:
             UserError: The suffix is neither `.model` nor `.vocab`.
         """
-        check_fields(self)
+        validate_fields(self)
         if self.file.suffix not in EXPORT_SUFFIXES:
             raise UserError(
                 f"output file {self.file} must end in {' or '.join(EXPORT_SUFFIXES)}",

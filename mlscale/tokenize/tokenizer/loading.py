@@ -6,10 +6,10 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.hub_models import local_model
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tokenizer_files import is_legacy_model
-from mlscale.tokenize.tokenizer.saving import JSON_NAME, OURS, parse_metadata
+from mlscale.tokenize.tokenizer.saving import METADATA_FILE, TOKENIZER_JSON, parse_metadata
 from mlscale.tokenize.tokenizer.sentencepiece_import import load_sentencepiece_model
 from mlscale.tokenize.tokenizer.third_party import (
     SENTENCEPIECE_NAMES,
@@ -20,7 +20,7 @@ from mlscale.tokenize.tokenizer.third_party import (
     load_from_legacy_directory,
 )
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.variants import Variant, build_backend
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant, build_backend
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-DIRECTORY_MEMBER_FILES = (JSON_NAME, "vocab.txt", "vocab.json", "merges.txt")
+DIRECTORY_MEMBER_FILES = (TOKENIZER_JSON, "vocab.txt", "vocab.json", "merges.txt")
 """Tokenizer files that are loaded together with the other files in their directory."""
 
 
@@ -48,24 +48,24 @@ def load_tokenizer(
     Raises:
         UserError: There is no tokenizer, or its type is not supported.
     """
-    path = local_model(path_or_name, weights=False)
+    path = resolve_model_path(path_or_name, weights=False)
     if not path.exists():
         raise UserError(f"tokenizer not found: {path}", TOKENIZER_FORMATS_HINT)
     folder = path.parent if path.name in DIRECTORY_MEMBER_FILES else path
-    if (folder / OURS).is_file():
+    if (folder / METADATA_FILE).is_file():
         tokenizer = _load_mlscale_tokenizer(folder)
-        if legacy or not _was_edited(tokenizer, folder / JSON_NAME):
+        if legacy or not _was_edited(tokenizer, folder / TOKENIZER_JSON):
             return tokenizer
     if not folder.is_dir():
         tokenizer = (
             load_sentencepiece_model(path) if path.suffix == ".model" else load_from_json(path)
         )
-    elif legacy or (path.name != JSON_NAME and is_legacy_model(folder)):
+    elif legacy or (path.name != TOKENIZER_JSON and is_legacy_model(folder)):
         tokenizer = load_from_legacy_directory(folder)
     else:
         tokenizer = load_from_directory(folder)
     tokenizer.name = _derive_name(path)
-    should_compare = (legacy or path.name != JSON_NAME) and (folder / JSON_NAME).is_file()
+    should_compare = (legacy or path.name != TOKENIZER_JSON) and (folder / TOKENIZER_JSON).is_file()
     if note and should_compare and (message := compare_with_auto_tokenizer(tokenizer, folder)):
         note(f"{tokenizer.name}: {message}")
     return tokenizer
@@ -76,7 +76,7 @@ def _was_edited(tokenizer: Tokenizer, file: Path) -> bool:
     document = json.loads(file.read_text(encoding="utf-8"))
     # The model is not compared, so any vocabulary will do.
     placeholder = Vocabulary(model="wordpiece", pieces=SPECIAL_TOKENS)
-    expected = json.loads(build_backend(variant_of(tokenizer.facts), placeholder).to_str())
+    expected = json.loads(build_backend(parse_variant(tokenizer.facts), placeholder).to_str())
     added = [token["content"] for token in document.get("added_tokens") or ()]
     steps = ("normalizer", "pre_tokenizer")
     return added != list(SPECIAL_TOKENS) or any(
@@ -96,27 +96,29 @@ def _derive_name(path: Path) -> str:
 def _load_mlscale_tokenizer(folder: Path) -> Tokenizer:
     """Load a tokenizer from an output directory of `mlscale tokenize train`."""
     try:
-        metadata = parse_metadata((folder / OURS).read_text(encoding="utf-8"))
+        metadata = parse_metadata((folder / METADATA_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise UserError(
-            f"cannot read {folder / OURS}: {one_line(error)}", "train the tokenizer again"
+            f"cannot read {folder / METADATA_FILE}: {summarize_error(error)}",
+            "train the tokenizer again",
         ) from error
-    variant = variant_of(metadata)
+    variant = parse_variant(metadata)
     try:
-        model = json.loads((folder / JSON_NAME).read_text(encoding="utf-8"))["model"]
-        vocabulary, name = vocabulary_of(model, variant), folder.absolute().name
-        return tokenizer_from(variant, vocabulary, name=name, path=folder, facts=metadata)
+        model = json.loads((folder / TOKENIZER_JSON).read_text(encoding="utf-8"))["model"]
+        vocabulary, name = parse_vocabulary(model, variant), folder.absolute().name
+        return build_tokenizer(variant, vocabulary, name=name, path=folder, facts=metadata)
     except OSError as error:
-        raise UserError(f"cannot read {folder / JSON_NAME}: {error.strerror}") from error
+        raise UserError(f"cannot read {folder / TOKENIZER_JSON}: {error.strerror}") from error
     except Exception as error:  # truncated or edited
         raise UserError(
-            f"cannot read {folder / JSON_NAME}: {one_line(error)}", "train the tokenizer again"
+            f"cannot read {folder / TOKENIZER_JSON}: {summarize_error(error)}",
+            "train the tokenizer again",
         ) from error
 
 
-def variant_of(metadata: Mapping[str, Any]) -> Variant:
+def parse_variant(metadata: Mapping[str, Any]) -> TokenizerVariant:
     """Build the tokenizer variant described by the contents of `mlscale_tokenizer.json`."""
-    return Variant(
+    return TokenizerVariant(
         model=metadata["model"],
         spaces=metadata["spaces"],
         byte_level=metadata["byte_level"],
@@ -124,7 +126,7 @@ def variant_of(metadata: Mapping[str, Any]) -> Variant:
     )
 
 
-def vocabulary_of(model: Mapping[str, Any], variant: Variant) -> Vocabulary:
+def parse_vocabulary(model: Mapping[str, Any], variant: TokenizerVariant) -> Vocabulary:
     """Build a `Vocabulary` from the `model` section of a `tokenizer.json`."""
     if variant.model == "unigram":
         pieces, scores = zip(*model["vocab"], strict=True)
@@ -134,8 +136,8 @@ def vocabulary_of(model: Mapping[str, Any], variant: Variant) -> Vocabulary:
     return Vocabulary(model=variant.model, pieces=pieces, merges=merges)
 
 
-def tokenizer_from(
-    variant: Variant,
+def build_tokenizer(
+    variant: TokenizerVariant,
     vocabulary: Vocabulary,
     *,
     name: str = "",

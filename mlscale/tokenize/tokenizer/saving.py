@@ -12,18 +12,18 @@ from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.tokenize.tokenizer.variants import Variant
+    from mlscale.tokenize.tokenizer.variants import TokenizerVariant
     from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
 
-JSON_NAME = "tokenizer.json"
-OURS = "mlscale_tokenizer.json"
+TOKENIZER_JSON = "tokenizer.json"
+METADATA_FILE = "mlscale_tokenizer.json"
 METADATA_SCHEMA = "mlscale.tokenizer/1"
-ROLES = ("pad_token", "unk_token", "cls_token", "sep_token", "mask_token")
+SPECIAL_TOKEN_KEYS = ("pad_token", "unk_token", "cls_token", "sep_token", "mask_token")
 """Transformers config keys of the special tokens, in ID order."""
 
 
-def files_of(
-    variant: Variant,
+def serialize_tokenizer(
+    variant: TokenizerVariant,
     vocabulary: Vocabulary,
     *,
     corpus: dict[str, Any] | None = None,
@@ -32,12 +32,12 @@ def files_of(
     settings = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "clean_up_tokenization_spaces": False,
-        **dict(zip(ROLES, SPECIAL_TOKENS, strict=True)),
+        **dict(zip(SPECIAL_TOKEN_KEYS, SPECIAL_TOKENS, strict=True)),
     }
     return {
-        JSON_NAME: build_backend(variant, vocabulary).to_str(pretty=True),
+        TOKENIZER_JSON: build_backend(variant, vocabulary).to_str(pretty=True),
         "tokenizer_config.json": to_json(settings) + "\n",
-        OURS: to_json(
+        METADATA_FILE: to_json(
             {
                 "schema": METADATA_SCHEMA,
                 "model": variant.model,
@@ -58,7 +58,7 @@ def files_of(
 def is_saved_completely(folder: Path, vocabulary_sha256: str) -> bool:
     """Return whether a directory contains the given vocabulary; the metadata is written last."""
     try:
-        metadata = parse_metadata((folder / OURS).read_text(encoding="utf-8"))
+        metadata = parse_metadata((folder / METADATA_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
     return bool(metadata.get("vocabulary_sha256") == vocabulary_sha256)

@@ -19,7 +19,7 @@ from tokenizers import (
 )
 from tokenizers import Tokenizer as Backend
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
@@ -74,7 +74,7 @@ def load_sentencepiece_model(file: Path) -> Tokenizer:
     except OSError as error:
         raise UserError(f"cannot read {file}: {error.strerror}") from error
     except Exception as error:
-        raise UserError(f"{file} is not a SentencePiece model: {one_line(error)}") from error
+        raise UserError(f"{file} is not a SentencePiece model: {summarize_error(error)}") from error
     if not model.pieces:
         raise UserError(f"{file} is not a SentencePiece model: it has no pieces")
     backend = Backend(_convert_model(model, file))

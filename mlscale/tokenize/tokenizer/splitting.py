@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
     from tokenizers.pre_tokenizers import PreTokenizer
 
-Spaces = Literal["default", "prime", "removed"]
+SpaceTreatment = Literal["default", "prime", "removed"]
 
 WORD_START_MARKER = "\u2581"
 """Prefix of word-initial tokens in the `default` variants of BPE and Unigram."""
 
-CONTINUATION = "##"
+CONTINUATION_PREFIX = "##"
 """Prefix of word-internal tokens in the `default` variant of WordPiece."""
 
 BYTE_LEVEL_SPACE = "\u0120"

@@ -11,17 +11,17 @@ import json
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, nearest, one_line
+from mlscale.core.errors import UserError, find_closest_match, summarize_error
 from mlscale.core.tokenizer_files import (
-    LEGACY_NOTE,
-    describe_difference,
-    find_difference,
+    LEGACY_TOKENIZATION_NOTE,
+    describe_encoding_difference,
+    find_encoding_difference,
     get_backend,
     has_same_pipeline,
     load_auto_tokenizer,
     read_tokenizer_json,
 )
-from mlscale.tokenize.tokenizer.saving import JSON_NAME
+from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 from mlscale.tokenize.tokenizer.sentencepiece_import import (
     SENTENCEPIECE_INSTALL_HINT,
     load_sentencepiece_model,
@@ -58,8 +58,8 @@ def load_from_directory(folder: Path) -> Tokenizer:
     Raises:
         UserError: The directory has no tokenizer, or its type is not supported.
     """
-    if (folder / JSON_NAME).is_file():
-        return load_from_json(folder / JSON_NAME)
+    if (folder / TOKENIZER_JSON).is_file():
+        return load_from_json(folder / TOKENIZER_JSON)
     try:
         backend = _load_auto_backend(folder)
     except Exception as error:  # noqa: BLE001 - config is missing, invalid or needs custom code
@@ -74,7 +74,7 @@ def load_from_legacy_directory(folder: Path) -> Tokenizer:
     writes the pipeline that is in use instead of copying the file.
     """
     tokenizer = load_from_directory(folder)
-    if tokenizer.path is None or tokenizer.path.name != JSON_NAME:
+    if tokenizer.path is None or tokenizer.path.name != TOKENIZER_JSON:
         return tokenizer
     try:
         backend = _load_auto_backend(folder)
@@ -94,11 +94,15 @@ def compare_with_auto_tokenizer(tokenizer: Tokenizer, folder: Path) -> str | Non
     except Exception:  # noqa: BLE001 - there is nothing to compare with
         return None
     is_legacy = tokenizer.path is None
-    backend = read_tokenizer_json(folder / JSON_NAME) if is_legacy else tokenizer.backend
-    example = find_difference(backend, auto, add_special_tokens=False)
+    backend = read_tokenizer_json(folder / TOKENIZER_JSON) if is_legacy else tokenizer.backend
+    example = find_encoding_difference(backend, auto, add_special_tokens=False)
     if example is None:
         return None
-    return LEGACY_NOTE if is_legacy else describe_difference(type(auto).__name__, example)
+    return (
+        LEGACY_TOKENIZATION_NOTE
+        if is_legacy
+        else describe_encoding_difference(type(auto).__name__, example)
+    )
 
 
 def _load_auto_backend(folder: Path, **settings: Any) -> Backend:
@@ -133,12 +137,13 @@ def _load_by_file_names(folder: Path, error: Exception) -> Tokenizer:
     elif sentencepiece_names := [name for name in PLAIN_SENTENCEPIECE_NAMES if name in names]:
         return load_sentencepiece_model(folder / sentencepiece_names[0])
     else:
-        raise UserError(f"{folder} has no {JSON_NAME}", TOKENIZER_FORMATS_HINT) from error
+        raise UserError(f"{folder} has no {TOKENIZER_JSON}", TOKENIZER_FORMATS_HINT) from error
     try:
         return wrap_third_party_backend(_load_auto_backend(folder, **settings), path=None)
     except Exception as cause:
         raise UserError(
-            f"cannot load the tokenizer in {folder}: {one_line(cause)}", TOKENIZER_FORMATS_HINT
+            f"cannot load the tokenizer in {folder}: {summarize_error(cause)}",
+            TOKENIZER_FORMATS_HINT,
         ) from cause
 
 
@@ -173,7 +178,9 @@ def _explain_invalid_file(file: Path, error: Exception) -> UserError:
     try:
         document = json.loads(file.read_text(encoding="utf-8-sig"))
     except ValueError as cause:
-        return UserError(f"{file} is not valid JSON: {one_line(cause)}", TOKENIZER_FORMATS_HINT)
+        return UserError(
+            f"{file} is not valid JSON: {summarize_error(cause)}", TOKENIZER_FORMATS_HINT
+        )
     model = document.get("model") if isinstance(document, dict) else None
     if not isinstance(model, dict) or "vocab" not in model:
         return UserError(
@@ -182,13 +189,13 @@ def _explain_invalid_file(file: Path, error: Exception) -> UserError:
         )
     model_type = model.get("type")
     if model_type is not None and model_type not in MODEL_TYPES:
-        close = nearest(str(model_type), MODEL_TYPES)
+        close = find_closest_match(str(model_type), MODEL_TYPES)
         return UserError(
             f"{file} has an unsupported tokenizer model type {model_type!r}",
             (f"did you mean {close}? " if close else "")
             + f"supported types: {', '.join(MODEL_TYPES)}",
         )
-    return UserError(f"cannot load {file}: {one_line(error)}", TOKENIZER_FORMATS_HINT)
+    return UserError(f"cannot load {file}: {summarize_error(error)}", TOKENIZER_FORMATS_HINT)
 
 
 def wrap_third_party_backend(backend: Backend, *, name: str = "", path: Path | None) -> Tokenizer:

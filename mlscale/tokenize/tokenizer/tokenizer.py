@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from tokenizers import Tokenizer as Backend
 
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, from_byte_level
 
 if TYPE_CHECKING:
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
     from tokenizers import Encoding
 
-Stream = Literal["kept", "removed"]
+TokenStream = Literal["kept", "removed"]
 """Whether whitespace tokens are kept in the output or removed from it."""
 
 SEGMENT_BATCH_SIZE = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Encoded:
+class EncodedText:
     """Token IDs of a text, with word indices and character offsets.
 
     Attributes:
@@ -136,7 +136,7 @@ class Tokenizer:
         return frozenset(whitespace_ids - self.special_ids)
 
     @property
-    def default_stream(self) -> Stream:
+    def default_stream(self) -> TokenStream:
         """Whether the tokenizer was trained to keep or to remove whitespace tokens."""
         return "removed" if self.spaces == "removed" else "kept"
 
@@ -161,13 +161,13 @@ class Tokenizer:
         text: str = self.backend.decode(list(map(int, ids)), skip_special_tokens)
         return text
 
-    def surface(self, token_id: int) -> str:
+    def id_to_text(self, token_id: int) -> str:
         """Return a token's text without its word-boundary marker; whitespace is left as is."""
         piece = self._tokens_by_id.get(token_id, "")
         if token_id in self.special_ids:
             return piece
-        if self.marker == CONTINUATION:
-            return self._to_text(piece.removeprefix(CONTINUATION))
+        if self.marker == CONTINUATION_PREFIX:
+            return self._to_text(piece.removeprefix(CONTINUATION_PREFIX))
         text = (
             self._to_text(piece).replace(WORD_START_MARKER, " ")
             if self.marker == WORD_START_MARKER
@@ -212,7 +212,7 @@ class Tokenizer:
     @cached_property
     def _needs_leading_space(self) -> bool:
         """Whether an isolated word needs a leading space to get its word-start marker."""
-        if not self.marker or self.marker == CONTINUATION:
+        if not self.marker or self.marker == CONTINUATION_PREFIX:
             return False
         marked = (
             token for token in self.vocabulary if token.startswith(self.marker) and len(token) > 1
@@ -221,7 +221,7 @@ class Tokenizer:
         tokens = self.backend.encode(known, add_special_tokens=False).tokens
         return not (tokens and tokens[0].startswith(self.marker))
 
-    def encode(self, text: str, *, stream: Stream | None = None) -> Encoded:
+    def encode(self, text: str, *, stream: TokenStream | None = None) -> EncodedText:
         """Encode a text without adding special tokens.
 
         `stream` is "kept" or "removed" and controls whether whitespace tokens are included. The
@@ -229,7 +229,9 @@ class Tokenizer:
         """
         return self.encode_batch([text], stream=stream)[0]
 
-    def encode_batch(self, texts: Sequence[str], *, stream: Stream | None = None) -> list[Encoded]:
+    def encode_batch(
+        self, texts: Sequence[str], *, stream: TokenStream | None = None
+    ) -> list[EncodedText]:
         """Encode a batch of texts; see `encode`."""
         encodings = self.backend.encode_batch(list(texts), add_special_tokens=False)
         resolved_stream = stream or self.default_stream
@@ -240,7 +242,7 @@ class Tokenizer:
 
     encode_all = encode_batch  # Former name.
 
-    def _convert_encoding(self, text: str, encoding: Encoding, stream: Stream) -> Encoded:
+    def _convert_encoding(self, text: str, encoding: Encoding, stream: TokenStream) -> EncodedText:
         ids_T = np.array(encoding.ids, np.int64)
         offsets_T2 = np.array(encoding.offsets, np.int64).reshape(-1, 2)
         white_C = np.array([char.isspace() for char in text], bool)
@@ -250,7 +252,7 @@ class Tokenizer:
             self._group_by_word(encoding, offsets_T2, white_C), has_word_T
         )
         keep_T = ~is_space_T if stream == "removed" else np.ones(len(ids_T), bool)
-        return Encoded(
+        return EncodedText(
             ids_T=ids_T[keep_T],
             word_T=word_T[keep_T],
             in_word_T=in_word_T[keep_T],

@@ -15,7 +15,11 @@ from tokenizers import (
 from tokenizers import Tokenizer as Backend
 
 from mlscale.tokenize.tokenizer import splitting
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER, Spaces
+from mlscale.tokenize.tokenizer.splitting import (
+    CONTINUATION_PREFIX,
+    WORD_START_MARKER,
+    SpaceTreatment,
+)
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, UNK_TOKEN, SubwordModel
 
 if TYPE_CHECKING:
@@ -32,7 +36,7 @@ MAX_WORDPIECE_WORD_CHARS = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Variant:
+class TokenizerVariant:
     """Subword model, space treatment and preprocessing of a tokenizer.
 
     Attributes:
@@ -44,7 +48,7 @@ class Variant:
     """
 
     model: SubwordModel
-    spaces: Spaces
+    spaces: SpaceTreatment
     byte_level: bool = False
     normalise: UnicodeNormalization = "none"
 
@@ -62,7 +66,7 @@ class Variant:
     def marker(self) -> str:
         """The word-boundary marker, or "" for variants without one."""
         if self.marks_continuations:
-            return CONTINUATION
+            return CONTINUATION_PREFIX
         if not self.marks_starts:
             return ""
         return splitting.BYTE_LEVEL_SPACE if self.byte_level else WORD_START_MARKER
@@ -73,7 +77,7 @@ class Variant:
         return self.normalise == "none" and (self.spaces == "prime" or self.marks_starts)
 
 
-def build_backend(variant: Variant, vocabulary: Vocabulary) -> Backend:
+def build_backend(variant: TokenizerVariant, vocabulary: Vocabulary) -> Backend:
     """Build a variant's `tokenizers` backend, which treats special tokens in text as plain text."""
     backend = Backend(_build_model(variant, vocabulary))
     backend.normalizer = _build_normalizer(variant)
@@ -89,7 +93,7 @@ def make_unicode_normalizer(form: UnicodeNormalization) -> Normalizer | None:
     return {"none": None, "nfc": normalizers.NFC(), "nfkc": normalizers.NFKC()}[form]
 
 
-def _build_model(variant: Variant, vocabulary: Vocabulary) -> Any:
+def _build_model(variant: TokenizerVariant, vocabulary: Vocabulary) -> Any:
     if vocabulary.model == "bpe":
         return models.BPE(
             vocab=vocabulary.ids(), merges=list(vocabulary.merges), unk_token=UNK_TOKEN
@@ -99,13 +103,13 @@ def _build_model(variant: Variant, vocabulary: Vocabulary) -> Any:
             vocab=vocabulary.ids(),
             unk_token=UNK_TOKEN,
             max_input_chars_per_word=MAX_WORDPIECE_WORD_CHARS,
-            continuing_subword_prefix=CONTINUATION if variant.marks_continuations else "",
+            continuing_subword_prefix=CONTINUATION_PREFIX if variant.marks_continuations else "",
         )
     scored = list(zip(vocabulary.pieces, vocabulary.scores, strict=True))
     return models.Unigram(scored, unk_id=vocabulary.pieces.index(UNK_TOKEN), byte_fallback=False)
 
 
-def _build_normalizer(variant: Variant) -> Normalizer | None:
+def _build_normalizer(variant: TokenizerVariant) -> Normalizer | None:
     form = make_unicode_normalizer(variant.normalise)
     steps = [form] if form else []
     if variant.marks_starts:
@@ -115,7 +119,7 @@ def _build_normalizer(variant: Variant) -> Normalizer | None:
     return normalizers.Sequence(steps) if steps else None
 
 
-def _build_pre_tokenizer(variant: Variant) -> PreTokenizer:
+def _build_pre_tokenizer(variant: TokenizerVariant) -> PreTokenizer:
     if variant.marks_starts:
         splitter = (
             splitting.make_space_prefix_pre_tokenizer()
@@ -132,9 +136,9 @@ def _build_pre_tokenizer(variant: Variant) -> PreTokenizer:
     return pre_tokenizers.Sequence([splitter, to_bytes])
 
 
-def _build_decoder(variant: Variant) -> Decoder:
+def _build_decoder(variant: TokenizerVariant) -> Decoder:
     if variant.marks_continuations:
-        joined = decoders.WordPiece(prefix=CONTINUATION, cleanup=False)
+        joined = decoders.WordPiece(prefix=CONTINUATION_PREFIX, cleanup=False)
         if not variant.byte_level:
             return joined
         spaces = decoders.Replace(

@@ -8,10 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
-from mlscale.tokenize.tokenizer.saving import OURS, files_of, is_saved_completely
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.saving import (
+    METADATA_FILE,
+    is_saved_completely,
+    serialize_tokenizer,
+)
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.training import plan_training_jobs, run_training_jobs
-from mlscale.tokenize.train.words import read_words, select_alphabet
+from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -20,7 +24,7 @@ if TYPE_CHECKING:
     from mlscale.tokenize.train.config import TrainConfig, VocabularyConfig
     from mlscale.tokenize.train.training import TrainingOutput
 
-TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", OURS)
+TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", METADATA_FILE)
 
 
 def run(config: TrainConfig, run: Run) -> Result:
@@ -31,12 +35,14 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: A trainer failed, or the disk is full.
     """
     # The trainers need only the word counts of the corpus.
-    corpus, words = read_words(config, run)
+    corpus, words = count_corpus_words(config, run)
     source = corpus.source().to_json()
 
     # Skip variants finished before a resume, and train equivalent variants only once.
     variants = make_variants(config, config.models, config.treatments)
-    folders = {variant: "." if len(variants) == 1 else name_of(variant) for variant in variants}
+    folders = {
+        variant: "." if len(variants) == 1 else get_variant_name(variant) for variant in variants
+    }
     finished = _find_finished_variants(run, folders, source["sha256"])
     missing = [job for job in plan_training_jobs(variants) if not finished.issuperset(job.variants)]
 
@@ -47,7 +53,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     alphabet = select_alphabet(config, run, words)
     for output in run_training_jobs(missing, words, config.vocab_size, alphabet, on_progress):
         _save_vocabularies(output, folders, source, run)
-        trained_as = name_of(output.training.source)
+        trained_as = get_variant_name(output.training.source)
         num_tokens = len(output.vocabularies[output.training.variants[-1]].pieces)
         if num_tokens < config.vocab_size:
             run.note(
@@ -63,16 +69,16 @@ def run(config: TrainConfig, run: Run) -> Result:
             "corpus_words": Metric(words.num_chunks(), "words between whitespace", 1),
         },
         protocol={"corpus": source},
-        tables={"vocabularies": [rows[name_of(variant)] for variant in variants]},
+        tables={"vocabularies": [rows[get_variant_name(variant)] for variant in variants]},
     )
 
 
 def make_variants(
     config: VocabularyConfig, models: Iterable[str], treatments: Iterable[str]
-) -> list[Variant]:
+) -> list[TokenizerVariant]:
     """Build a tokenizer variant for every combination of model and space treatment."""
     return [
-        Variant(
+        TokenizerVariant(
             model=model,  # type: ignore[arg-type]
             spaces=spaces,  # type: ignore[arg-type]
             byte_level=config.byte_level,
@@ -82,14 +88,14 @@ def make_variants(
     ]
 
 
-def name_of(variant: Variant) -> str:
+def get_variant_name(variant: TokenizerVariant) -> str:
     """Return a variant's name, e.g. `unigram-prime`, which is also its directory name."""
     return f"{variant.model}-{variant.spaces}"
 
 
 def _find_finished_variants(
-    run: Run, folders: Mapping[Variant, str], corpus_sha256: str
-) -> set[Variant]:
+    run: Run, folders: Mapping[TokenizerVariant, str], corpus_sha256: str
+) -> set[TokenizerVariant]:
     """Return the variants that were saved completely before this run was resumed.
 
     Raises:
@@ -97,11 +103,11 @@ def _find_finished_variants(
     """
     records = {record["name"]: record for record in run.records}
     finished = {
-        variant: records[name_of(variant)]
+        variant: records[get_variant_name(variant)]
         for variant, folder in folders.items()
         if run.path is not None
-        and name_of(variant) in records
-        and is_saved_completely(run.path / folder, records[name_of(variant)]["sha256"])
+        and get_variant_name(variant) in records
+        and is_saved_completely(run.path / folder, records[get_variant_name(variant)]["sha256"])
     }
     if any(record["corpus_sha256"] != corpus_sha256 for record in finished.values()):
         raise UserError(
@@ -110,20 +116,23 @@ def _find_finished_variants(
     for variant in finished:
         run.artifacts += [_get_relative_path(folders[variant], file) for file in TOKENIZER_FILES]
     if finished:
-        run.note(f"already finished: {', '.join(map(name_of, finished))}")
+        run.note(f"already finished: {', '.join(map(get_variant_name, finished))}")
     return set(finished)
 
 
 def _save_vocabularies(
-    output: TrainingOutput, folders: Mapping[Variant, str], source: dict[str, Any], run: Run
+    output: TrainingOutput,
+    folders: Mapping[TokenizerVariant, str],
+    source: dict[str, Any],
+    run: Run,
 ) -> None:
     """Save the vocabularies of one training job and log a record for each."""
     for variant, vocabulary in output.vocabularies.items():
-        for file, content in files_of(variant, vocabulary, corpus=source).items():
+        for file, content in serialize_tokenizer(variant, vocabulary, corpus=source).items():
             run.write(_get_relative_path(folders[variant], file), content)
         run.log(
             {
-                "name": name_of(variant),
+                "name": get_variant_name(variant),
                 "model": variant.model,
                 "spaces": variant.spaces,
                 "pieces": len(vocabulary.pieces),
@@ -131,7 +140,7 @@ def _save_vocabularies(
                 "sha256": vocabulary.sha256(),
                 "folder": folders[variant],
                 "training_s": round(output.elapsed_s, 3),
-                "trained_as": name_of(output.training.source),
+                "trained_as": get_variant_name(output.training.source),
                 "corpus_sha256": source["sha256"],
             }
         )

@@ -17,15 +17,15 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from mlscale.core.environment import usable_cpus
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.core.environment import count_usable_cpus
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import bpe_to_wordpiece, train_vocabulary
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
-    from mlscale.tokenize.train.words import CharacterCoverage, Words
+    from mlscale.tokenize.train.words import CharacterCoverage, WordCounts
 
 MAX_CONCURRENT_JOBS = 2
 """Number of training jobs run at a time; each has its own memory footprint."""
@@ -42,27 +42,27 @@ class TrainingJob:
         variants: All variants that use the trained vocabulary.
     """
 
-    source: Variant
-    variants: tuple[Variant, ...]
+    source: TokenizerVariant
+    variants: tuple[TokenizerVariant, ...]
 
 
 class TrainingOutput(NamedTuple):
     """Vocabularies produced by one training job, by variant, and the elapsed seconds."""
 
     training: TrainingJob
-    vocabularies: dict[Variant, Vocabulary]
+    vocabularies: dict[TokenizerVariant, Vocabulary]
     elapsed_s: float
 
 
-def plan_training_jobs(variants: Iterable[Variant]) -> list[TrainingJob]:
+def plan_training_jobs(variants: Iterable[TokenizerVariant]) -> list[TrainingJob]:
     """Group variants into the fewest training jobs, in order of first use."""
-    groups: dict[Variant, list[Variant]] = {}
+    groups: dict[TokenizerVariant, list[TokenizerVariant]] = {}
     for variant in variants:
         groups.setdefault(get_source_variant(variant), []).append(variant)
     return [TrainingJob(source=source, variants=tuple(group)) for source, group in groups.items()]
 
 
-def get_source_variant(variant: Variant) -> Variant:
+def get_source_variant(variant: TokenizerVariant) -> TokenizerVariant:
     """Return the variant whose training also produces this variant's vocabulary."""
     if variant.spaces == "default":
         return variant
@@ -72,7 +72,7 @@ def get_source_variant(variant: Variant) -> Variant:
 
 def run_training_jobs(
     jobs: Sequence[TrainingJob],
-    words: Words,
+    words: WordCounts,
     size: int,
     alphabet: CharacterCoverage | None = None,
     on_progress: Callable[[int, float], None] | None = None,
@@ -96,7 +96,7 @@ def run_training_jobs(
 
 
 def run_training_job(
-    training: TrainingJob, words: Words, size: int, alphabet: CharacterCoverage | None = None
+    training: TrainingJob, words: WordCounts, size: int, alphabet: CharacterCoverage | None = None
 ) -> TrainingOutput:
     """Run one training job; see `run_training_jobs` for the arguments."""
     start_s = time.monotonic()
@@ -133,7 +133,7 @@ def run_concurrently(
             except BaseException as error:  # noqa: BLE001 - re-raised in the consuming thread
                 done.put((None, error))
 
-    for _ in range(min(MAX_CONCURRENT_JOBS, usable_cpus(), len(tasks))):
+    for _ in range(min(MAX_CONCURRENT_JOBS, count_usable_cpus(), len(tasks))):
         threading.Thread(target=work, daemon=True).start()
     start_s, finished = time.monotonic(), 0
     try:

@@ -21,7 +21,7 @@ from tokenizers import (
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.tokenize.tokenizer.splitting import (
-    CONTINUATION,
+    CONTINUATION_PREFIX,
     WORD_START_MARKER,
     make_marker_prefix_pre_tokenizer,
 )
@@ -36,8 +36,8 @@ from mlscale.tokenize.tokenizer.vocabulary import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.tokenize.tokenizer.variants import Variant
-    from mlscale.tokenize.train.words import CharacterCoverage, Words
+    from mlscale.tokenize.tokenizer.variants import TokenizerVariant
+    from mlscale.tokenize.train.words import CharacterCoverage, WordCounts
 
 REQUIRED_WHITESPACE = (" ", "\n", "\t")
 """Whitespace included in every vocabulary that keeps spaces, even if absent from the corpus."""
@@ -51,7 +51,10 @@ SCORE_DECIMALS = 6
 
 
 def train_vocabulary(
-    variant: Variant, words: Words, size: int, alphabet: CharacterCoverage | None = None
+    variant: TokenizerVariant,
+    words: WordCounts,
+    size: int,
+    alphabet: CharacterCoverage | None = None,
 ) -> Vocabulary:
     """Train the vocabulary of one tokenizer variant.
 
@@ -80,7 +83,7 @@ def train_vocabulary(
 
 
 def count_pre_tokens(
-    variant: Variant, words: Words, alphabet: CharacterCoverage | None = None
+    variant: TokenizerVariant, words: WordCounts, alphabet: CharacterCoverage | None = None
 ) -> Mapping[str, int]:
     """Count the pre-tokens that a variant's pre-tokenizer would produce from the corpus."""
     counts = words.count_space_prefixed() if variant.marks_starts else words.count_plain()
@@ -92,11 +95,13 @@ def count_pre_tokens(
     if variant.byte_level:
         return {to_byte_level(word): count for word, count in counts.items()}
     if alphabet is not None:
-        counts = _split_at_excluded_chars(alphabet.left_out, counts)
+        counts = _split_at_excluded_chars(alphabet.excluded, counts)
     return _replace_spaces_with_markers(counts) if variant.marks_starts else counts
 
 
-def get_initial_alphabet(variant: Variant, alphabet: CharacterCoverage | None) -> tuple[str, ...]:
+def get_initial_alphabet(
+    variant: TokenizerVariant, alphabet: CharacterCoverage | None
+) -> tuple[str, ...]:
     """Return the characters that the vocabulary includes even if the corpus lacks them."""
     if variant.byte_level:
         return get_byte_alphabet()
@@ -136,18 +141,21 @@ def _replace_spaces_with_markers(counts: Counter[str]) -> Counter[str]:
 
 
 def get_base_tokens(
-    variant: Variant, counts: Mapping[str, int], initial_alphabet: tuple[str, ...]
+    variant: TokenizerVariant, counts: Mapping[str, int], initial_alphabet: tuple[str, ...]
 ) -> set[str]:
     """Return the single-character tokens that a vocabulary needs, including "##" forms."""
     tokens = {char for word in counts for char in word} | set(initial_alphabet)
     if variant.marks_continuations:
         inner_chars = {char for word in counts for char in word[1:]} | set(initial_alphabet)
-        tokens |= {CONTINUATION + char for char in inner_chars}
+        tokens |= {CONTINUATION_PREFIX + char for char in inner_chars}
     return tokens
 
 
 def check_vocab_size(
-    variant: Variant, counts: Mapping[str, int], size: int, initial_alphabet: tuple[str, ...]
+    variant: TokenizerVariant,
+    counts: Mapping[str, int],
+    size: int,
+    initial_alphabet: tuple[str, ...],
 ) -> None:
     """Check that the vocabulary size can hold the special tokens and the alphabet.
 
@@ -196,12 +204,12 @@ def train_marked_wordpiece(
     fixes this.
     """
     inner_chars = sorted({char for word in words for char in word[1:]} | set(alphabet))
-    fixed = [*SPECIAL_TOKENS, *(CONTINUATION + char for char in inner_chars)]
+    fixed = [*SPECIAL_TOKENS, *(CONTINUATION_PREFIX + char for char in inner_chars)]
     trainer = trainers.WordPieceTrainer(
         vocab_size=size,
         special_tokens=fixed,
         initial_alphabet=list(alphabet),
-        continuing_subword_prefix=CONTINUATION,
+        continuing_subword_prefix=CONTINUATION_PREFIX,
         show_progress=False,
     )
     model = _run_trainer(models.WordPiece(unk_token=UNK_TOKEN), trainer, words)

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.core.report.numbers import significant
-from mlscale.tokenize.corpus.read import corpus_of
+from mlscale.core.report.numbers import format_significant
+from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.tokenizer.splitting import WHITESPACE, split_chunk, split_chunks
 from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
 
@@ -25,7 +25,7 @@ _RARE_WHITE = re.compile("[" + re.escape("".join(set(WHITESPACE) - {" ", "\n"}))
 _CHUNKS = re.compile(f"[{re.escape(WHITESPACE)}]|[^{re.escape(WHITESPACE)}]+")
 
 
-class Words:
+class WordCounts:
     """Counts of a text's whitespace-delimited chunks and whitespace characters.
 
     Each line is treated as a separate text, so line endings are not counted. The text is first
@@ -135,15 +135,15 @@ class CharacterCoverage:
     """Rare characters of a corpus that are excluded from the vocabulary.
 
     Attributes:
-        left_out: Characters that map to the unknown token.
+        excluded: Characters that map to the unknown token.
         excluded_fraction: Their fraction of the corpus's non-whitespace characters.
     """
 
-    left_out: frozenset[str]
+    excluded: frozenset[str]
     excluded_fraction: float
 
 
-def alphabet_of_corpus(words: Words, coverage: float) -> CharacterCoverage:
+def compute_character_coverage(words: WordCounts, coverage: float) -> CharacterCoverage:
     """Keep ASCII and the most frequent characters that cover a fraction `coverage` of the corpus.
 
     Whitespace is not counted, and ties are broken by code point.
@@ -162,21 +162,21 @@ def alphabet_of_corpus(words: Words, coverage: float) -> CharacterCoverage:
         covered += count
     excluded = counts.keys() - kept
     return CharacterCoverage(
-        left_out=frozenset(excluded),
+        excluded=frozenset(excluded),
         excluded_fraction=sum(counts[char] for char in excluded) / max(1, total),
     )
 
 
-def read_words(
+def count_corpus_words(
     config: VocabularyConfig, run: Run, on_block: Callable[[str], None] | None = None
-) -> tuple[Corpus, Words]:
+) -> tuple[Corpus, WordCounts]:
     """Open a corpus and count its words; `on_block` also receives every block of text.
 
     Raises:
         UserError: The corpus is unreadable or contains no words.
     """
-    corpus = corpus_of(config, run)
-    words = Words(config.normalise)
+    corpus = open_configured_corpus(config, run)
+    words = WordCounts(config.normalise)
     for block in corpus.blocks(run.reporter.progress):
         words.add(block)
         if on_block is not None:
@@ -191,15 +191,18 @@ def read_words(
     return corpus, words
 
 
-def select_alphabet(config: VocabularyConfig, run: Run, words: Words) -> CharacterCoverage | None:
+def select_alphabet(
+    config: VocabularyConfig, run: Run, words: WordCounts
+) -> CharacterCoverage | None:
     """Apply `--coverage` and note the excluded characters; return None if byte-level."""
     if config.byte_level:
         return None
-    alphabet = alphabet_of_corpus(words, config.coverage)
-    if alphabet.left_out:
+    alphabet = compute_character_coverage(words, config.coverage)
+    if alphabet.excluded:
         run.note(
-            f"the {len(alphabet.left_out):,} rarest characters "
-            f"({significant(100 * alphabet.excluded_fraction, 2)}% of the text) will map to the "
+            f"the {len(alphabet.excluded):,} rarest characters "
+            f"({format_significant(100 * alphabet.excluded_fraction, 2)}% of the text) will map "
+            "to the "
             "unknown token; use --coverage 1 or --byte-level to keep them"
         )
     return alphabet

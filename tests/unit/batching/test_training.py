@@ -12,22 +12,22 @@ from mlscale.batching.probe.results import (
     estimate_noise_scale,
     forecast_batch_sizes,
 )
-from mlscale.batching.study.results import best_rate
-from mlscale.batching.training.trainer import Trainer
+from mlscale.batching.study.results import summarize_at_best_lr
+from mlscale.batching.training.trainer import AdaptiveBatchTrainer
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.tasks.registry import make_task
-from mlscale.core.training.order import Order
+from mlscale.core.training.sampler import EpochSampler
 
 CONFIG = TrainConfig(task="digits", max_train=200, epochs=2, evaluations=4)
 
 
-def make_trainer(config: TrainConfig, records: list) -> Trainer:
+def make_trainer(config: TrainConfig, records: list) -> AdaptiveBatchTrainer:
     torch.set_num_threads(1)
-    return Trainer(config, make_task("digits", max_train=200), "cpu", records.append)
+    return AdaptiveBatchTrainer(config, make_task("digits", max_train=200), "cpu", records.append)
 
 
 def test_example_order_visits_each_example_once_per_epoch() -> None:
-    order = Order(10, seed=3)
+    order = EpochSampler(10, seed=3)
     taken = np.concatenate([order.take(begin, 4) for begin in range(0, 40, 4)])
     for epoch in taken.reshape(4, 10):
         assert sorted(epoch) == list(range(10))
@@ -43,7 +43,7 @@ def test_adaptive_batch_trainer_resumes_exactly() -> None:
     while before.step < 150:
         before.advance()
     after = make_trainer(CONFIG, second)
-    after.load(*before.saved())
+    after.load_state_dict(*before.state_dict())
     while after.step < after.last_step:
         after.advance()
     assert first + second == whole
@@ -103,7 +103,7 @@ def test_best_learning_rate_excludes_rates_with_diverged_seeds() -> None:
         ("seesaw", 0.05, 0): run(2.1),
         ("seesaw", 0.05, 1): run(2.3),
     }
-    row = best_rate("seesaw", StudyConfig(lrs=(0.05, 0.1, 0.2), seeds=2), trained)
+    row = summarize_at_best_lr("seesaw", StudyConfig(lrs=(0.05, 0.1, 0.2), seeds=2), trained)
     assert (row["lr"], row["test_loss"]["mean"]) == (0.1, pytest.approx(2.1))
 
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import ImageFont
 
-from mlscale.core.video import CAPTION_BACKGROUND, truncate_to_width, with_caption
+from mlscale.core.video import CAPTION_BACKGROUND, add_frame_caption, truncate_to_width
 
 
 def make_frame(height: int, width: int) -> np.ndarray:
@@ -20,7 +20,7 @@ def get_caption_region(captioned: np.ndarray, height: int) -> np.ndarray:
 )
 def test_caption_upscales_small_frames_by_integer_factor(width: int, scale: int) -> None:
     small = make_frame(7, width)
-    captioned = with_caption(small, [("left", "right")])
+    captioned = add_frame_caption(small, [("left", "right")])
     assert captioned.shape[1] == scale * width
     large = captioned[-7 * scale :]
     for row, column in ((0, 0), (3, width // 2), (6, width - 1)):
@@ -29,28 +29,30 @@ def test_caption_upscales_small_frames_by_integer_factor(width: int, scale: int)
 
 
 def test_caption_height_grows_with_number_of_lines() -> None:
-    single_line = with_caption(make_frame(10, 480), [("a", "b")])
-    two_lines = with_caption(make_frame(10, 480), [("a", "b"), ("c", "d")])
+    single_line = add_frame_caption(make_frame(10, 480), [("a", "b")])
+    two_lines = add_frame_caption(make_frame(10, 480), [("a", "b"), ("c", "d")])
     assert len(two_lines) > len(single_line) > 10
-    assert two_lines.shape == with_caption(make_frame(10, 480), [("", ""), ("", "")]).shape
+    assert two_lines.shape == add_frame_caption(make_frame(10, 480), [("", ""), ("", "")]).shape
 
 
 def test_caption_aligns_left_and_right_text() -> None:
     for row, half in ((("text", ""), slice(0, 240)), (("", "text"), slice(240, 480))):
-        strip = get_caption_region(with_caption(make_frame(10, 480), [row]), 10)
+        strip = get_caption_region(add_frame_caption(make_frame(10, 480), [row]), 10)
         written = (strip != CAPTION_BACKGROUND).any(axis=2)
         assert written[:, half].any()
         assert written.sum() == written[:, half].sum()
 
 
 def test_caption_pixels_depend_on_text() -> None:
-    minus, plus = (with_caption(make_frame(4, 480), [("", f"score {n}")]) for n in (-21, 21))
+    minus, plus = (add_frame_caption(make_frame(4, 480), [("", f"score {n}")]) for n in (-21, 21))
     assert not (minus == plus).all()
 
 
 def test_long_left_caption_does_not_overlap_right_caption() -> None:
-    free = get_caption_region(with_caption(make_frame(4, 480), [("", "score 1,234")]), 4)
-    crowded = get_caption_region(with_caption(make_frame(4, 480), [("W" * 200, "score 1,234")]), 4)
+    free = get_caption_region(add_frame_caption(make_frame(4, 480), [("", "score 1,234")]), 4)
+    crowded = get_caption_region(
+        add_frame_caption(make_frame(4, 480), [("W" * 200, "score 1,234")]), 4
+    )
     right_side = np.flatnonzero((free != CAPTION_BACKGROUND).any(axis=(0, 2)))[0]
     assert (free[:, right_side:] == crowded[:, right_side:]).all()
     assert not (free == crowded).all()

@@ -15,9 +15,9 @@ from runner import run_python
 
 from mlscale.core import checkpoints
 from mlscale.core.checkpoints import (
-    checkpoint_steps,
-    load_arrays,
+    list_checkpoint_steps,
     load_checkpoint,
+    load_checkpoint_arrays,
     save_checkpoint,
 )
 from mlscale.core.errors import UserError, WorkFailed
@@ -132,10 +132,10 @@ def test_checkpoint_round_trips_json_state(tmp_path: Path) -> None:
 
 
 def test_save_checkpoint_keeps_two_highest_steps(tmp_path: Path) -> None:
-    assert checkpoint_steps(tmp_path / "none") == []
+    assert list_checkpoint_steps(tmp_path / "none") == []
     for step in (9, 10, 100, 11):
         save(tmp_path, step)
-    assert checkpoint_steps(tmp_path) == [11, 100]
+    assert list_checkpoint_steps(tmp_path) == [11, 100]
     assert list_names(tmp_path) == ["100", "11"]
 
 
@@ -216,7 +216,7 @@ def test_kill_before_rename_keeps_previous_checkpoint(tmp_path: Path) -> None:
     done = run_python("-c", KILL_DURING_SAVE_SCRIPT, tmp_path)
     assert done.returncode == -signal.SIGKILL
     assert list_names(tmp_path) == [".2.tmp", "1"]
-    assert checkpoint_steps(tmp_path) == [1]
+    assert list_checkpoint_steps(tmp_path) == [1]
     assert load_value(tmp_path, 1) == 1
     save(tmp_path, 3)
     assert list_names(tmp_path) == ["1", "3"]  # The partial checkpoint was removed.
@@ -240,7 +240,7 @@ def test_interrupted_cleanup_leaves_no_partial_checkpoint(
         patch.setattr(checkpoints.shutil, "rmtree", killed)
         with pytest.raises(KeyboardInterrupt):
             save(tmp_path, 3)
-    assert checkpoint_steps(tmp_path) == [2, 3]
+    assert list_checkpoint_steps(tmp_path) == [2, 3]
     assert [load_value(tmp_path, step) for step in (2, 3)] == [2, 3]
 
 
@@ -262,7 +262,7 @@ def test_save_checkpoint_preserves_unrelated_files(tmp_path: Path) -> None:
     checkpoints.symlink_to(folder)
     for step in (8, 9, 10):
         save(checkpoints, step)
-    assert checkpoint_steps(checkpoints) == [
+    assert list_checkpoint_steps(checkpoints) == [
         7,
         9,
         10,
@@ -304,15 +304,15 @@ def test_load_checkpoint_reports_corruption_as_user_error(
 def test_load_checkpoint_arrays_reads_only_prefixed_tensors(tmp_path: Path) -> None:
     tensors = {"net/a": torch.arange(3.0), "net/b": torch.ones(2, 2), "replay": torch.zeros(5)}
     save_checkpoint(tmp_path, 7, tensors, {})
-    arrays = load_arrays(tmp_path, 7, "net/")
+    arrays = load_checkpoint_arrays(tmp_path, 7, "net/")
     assert {name: array.tolist() for name, array in arrays.items()} == {
         "a": [0.0, 1.0, 2.0],
         "b": [[1.0, 1.0], [1.0, 1.0]],
     }
     with pytest.raises(UserError) as caught:
-        load_arrays(tmp_path, 7, "nosuch/")
+        load_checkpoint_arrays(tmp_path, 7, "nosuch/")
     assert f"{tmp_path / '7'} has no tensor with the prefix 'nosuch/'" in caught.value.message
     with pytest.raises(UserError) as caught:
-        load_arrays(tmp_path, 8, "net/")
+        load_checkpoint_arrays(tmp_path, 8, "net/")
     assert caught.value.message.startswith(f"{tmp_path / '8'} is not a readable checkpoint")
     assert caught.value.hint == "available checkpoints: [7]"

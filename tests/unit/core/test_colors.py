@@ -5,44 +5,48 @@ from __future__ import annotations
 import pytest
 
 from mlscale.core.colors import (
-    ANCHORS,
     BLACK,
+    COLOR_MAP_STOPS,
     MIN_CONTRAST_RATIO,
     WHITE,
-    colour,
+    choose_text_color,
     contrast_ratio,
-    ink,
+    level_to_color,
 )
 
 LEVELS = [k / 200 for k in range(201)]
 
 
-@pytest.mark.parametrize("k", range(len(ANCHORS)))
+@pytest.mark.parametrize("k", range(len(COLOR_MAP_STOPS)))
 def test_color_map_stops_are_evenly_spaced(k: int) -> None:
-    assert colour(k / (len(ANCHORS) - 1)) == ANCHORS[k]
+    assert level_to_color(k / (len(COLOR_MAP_STOPS) - 1)) == COLOR_MAP_STOPS[k]
 
 
 def test_color_map_interpolates_linearly_between_stops() -> None:
     # Halfway from ff fb e3 to fd dc 8a: (255 + 253) / 2, (251 + 220) / 2, (227 + 138) / 2.
-    assert colour(0.1) == "#feecb6"
+    assert level_to_color(0.1) == "#feecb6"
 
 
-@pytest.mark.parametrize(("level", "expected"), [(-1.0, ANCHORS[0]), (7.0, ANCHORS[-1])])
+@pytest.mark.parametrize(
+    ("level", "expected"), [(-1.0, COLOR_MAP_STOPS[0]), (7.0, COLOR_MAP_STOPS[-1])]
+)
 def test_color_map_clamps_out_of_range_levels(level: float, expected: str) -> None:
-    assert colour(level) == expected
+    assert level_to_color(level) == expected
 
 
 def test_color_map_darkens_monotonically() -> None:
-    lightness = [contrast_ratio(colour(level), BLACK) for level in LEVELS]
+    lightness = [contrast_ratio(level_to_color(level), BLACK) for level in LEVELS]
     assert lightness == sorted(lightness, reverse=True)
 
 
 def test_text_color_meets_minimum_contrast_at_every_level() -> None:
     assert all(
-        contrast_ratio(colour(level), ink(colour(level))) >= MIN_CONTRAST_RATIO for level in LEVELS
+        contrast_ratio(level_to_color(level), choose_text_color(level_to_color(level)))
+        >= MIN_CONTRAST_RATIO
+        for level in LEVELS
     )
-    assert ink(ANCHORS[0]) == BLACK
-    assert ink(ANCHORS[-1]) == WHITE
+    assert choose_text_color(COLOR_MAP_STOPS[0]) == BLACK
+    assert choose_text_color(COLOR_MAP_STOPS[-1]) == WHITE
 
 
 def test_contrast_ratio_matches_wcag_examples() -> None:

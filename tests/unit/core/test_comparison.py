@@ -7,36 +7,36 @@ from scipy import stats
 from mlscale.core.comparison import (
     Verdict,
     assess_noninferiority,
-    by_seed,
-    curve_over_seeds,
-    difference,
+    compute_combined_interval,
+    compute_paired_difference,
     format_verdict,
-    over_seeds,
-    side,
+    get_interval_sign,
+    index_by_seed,
     spearman,
-    with_texts,
+    summarize_seed_curves,
+    summarize_seeds,
 )
 
 
 @pytest.mark.parametrize(("num_seeds", "expected"), [(2, None), (5, None), (6, (2.5, 2.5))])
 def test_over_seeds_needs_six_identical_values(num_seeds: int, expected: object) -> None:
-    assert over_seeds([2.5] * num_seeds)["ci95"] == expected
+    assert summarize_seeds([2.5] * num_seeds)["ci95"] == expected
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e200])
 def test_over_seeds_has_no_interval_after_divergence(value: float) -> None:
-    assert over_seeds([1.0, 2.0, value])["ci95"] is None
+    assert summarize_seeds([1.0, 2.0, value])["ci95"] is None
 
 
 def test_difference_ignores_rounding_error_between_ties() -> None:
     first = {0: 1e6 + 0.1, 1: 2e6 + 0.1, 2: 3e6 + 0.1}
-    assert difference(first, {0: 1e6, 1: 2e6, 2: 3e6})["ci95"] is None
+    assert compute_paired_difference(first, {0: 1e6, 1: 2e6, 2: 3e6})["ci95"] is None
 
 
 @pytest.mark.parametrize("num_seeds", [2, 3, 5, 10])
 def test_curve_over_seeds_covers_true_mean(num_seeds: int) -> None:
     trials_RK = np.random.default_rng(num_seeds).normal(3.0, 2.0, (num_seeds, 2000))
-    curve = curve_over_seeds(trials_RK)
+    curve = summarize_seed_curves(trials_RK)
     expected = stats.ttest_1samp(trials_RK, 0).confidence_interval()
     np.testing.assert_allclose([curve["low"], curve["high"]], expected, atol=1e-6)
     is_covered = (np.array(curve["low"]) <= 3) & (np.array(curve["high"]) >= 3)
@@ -44,9 +44,9 @@ def test_curve_over_seeds_covers_true_mean(num_seeds: int) -> None:
 
 
 def test_curve_over_seeds_handles_ties_and_missing_values() -> None:
-    assert curve_over_seeds([[1.0, 0.0], [1.0, 2.0]])["low"][0] == 1.0
-    assert curve_over_seeds([[1.0, 0.0]])["low"] is None
-    assert curve_over_seeds([[1.0, None], [1.0, 2.0]])["low"] is None
+    assert summarize_seed_curves([[1.0, 0.0], [1.0, 2.0]])["low"][0] == 1.0
+    assert summarize_seed_curves([[1.0, 0.0]])["low"] is None
+    assert summarize_seed_curves([[1.0, None], [1.0, 2.0]])["low"] is None
 
 
 @pytest.mark.parametrize("seed_effect", [0.0, 5.0])
@@ -57,7 +57,7 @@ def test_difference_covers_true_effect(seed_effect: float) -> None:
     second_TR = shared_TR + rng.normal(0.0, 0.5, shared_TR.shape)
     low_T, high_T = np.transpose(
         [
-            difference(dict(enumerate(first_R)), dict(enumerate(second_R)))["ci95"]
+            compute_paired_difference(dict(enumerate(first_R)), dict(enumerate(second_R)))["ci95"]
             for first_R, second_R in zip(first_TR, second_TR, strict=True)
         ]
     )
@@ -87,7 +87,7 @@ def test_assess_noninferiority_compares_with_margin(
 @pytest.mark.parametrize("num_seeds", [2, 3, 5, 30])
 def test_seed_summary_interval_matches_scipy_t_interval(num_seeds: int) -> None:
     values = np.random.default_rng(num_seeds).normal(3.0, 2.0, num_seeds)
-    summary = over_seeds(values.tolist())
+    summary = summarize_seeds(values.tolist())
     assert summary is not None
     assert summary["mean"] == pytest.approx(values.mean())
     expected = stats.t.interval(0.95, num_seeds - 1, values.mean(), stats.sem(values))
@@ -96,7 +96,7 @@ def test_seed_summary_interval_matches_scipy_t_interval(num_seeds: int) -> None:
 
 def test_seed_summary_interval_has_95_percent_coverage() -> None:
     rng = np.random.default_rng(0)
-    summaries = [over_seeds(rng.normal(size=3).tolist()) for _ in range(2000)]
+    summaries = [summarize_seeds(rng.normal(size=3).tolist()) for _ in range(2000)]
     missed = [
         summary
         for summary in summaries
@@ -107,20 +107,20 @@ def test_seed_summary_interval_has_95_percent_coverage() -> None:
 
 @pytest.mark.parametrize("values", [[], [None], [1.0, None, 2.0]])
 def test_seed_summary_is_none_if_any_value_is_missing(values: list[float | None]) -> None:
-    assert over_seeds(values) is None
+    assert summarize_seeds(values) is None
 
 
 def test_seed_summary_has_no_interval_for_one_seed() -> None:
-    assert over_seeds([4.0]) == {"values": [4.0], "mean": 4.0, "ci95": None}
+    assert summarize_seeds([4.0]) == {"values": [4.0], "mean": 4.0, "ci95": None}
 
 
 def test_paired_difference_uses_only_common_seeds() -> None:
-    candidate = by_seed([0, 1, 2], over_seeds([5.0, 7.0, 9.0]))
-    paired = difference(candidate, {2: 6.0, 1: 5.0, 8: 0.0})
+    candidate = index_by_seed([0, 1, 2], summarize_seeds([5.0, 7.0, 9.0]))
+    paired = compute_paired_difference(candidate, {2: 6.0, 1: 5.0, 8: 0.0})
     assert paired is not None
     assert (paired["seeds"], paired["values"], paired["mean"]) == ([1, 2], [2.0, 3.0], 2.5)
-    assert difference(candidate, {}) is None
-    assert by_seed([], None) == {}
+    assert compute_paired_difference(candidate, {}) is None
+    assert index_by_seed([], None) == {}
 
 
 @pytest.mark.parametrize(
@@ -129,16 +129,16 @@ def test_paired_difference_uses_only_common_seeds() -> None:
 def test_interval_sign_is_zero_if_interval_includes_zero(
     ci95: tuple[float, float] | None, expected: int | None
 ) -> None:
-    assert side(ci95) == expected
+    assert get_interval_sign(ci95) == expected
 
 
 def test_combined_interval_adds_test_set_variance() -> None:
-    summary = over_seeds([1.0, 2.0, 3.0])
+    summary = summarize_seeds([1.0, 2.0, 3.0])
     assert summary is not None
-    assert with_texts(summary, 0.0, 100) == pytest.approx(summary["ci95"])
+    assert compute_combined_interval(summary, 0.0, 100) == pytest.approx(summary["ci95"])
     # variance 1/3 + 1/3; dof (2/3)^2 / ((1/3)^2 / 2 + (1/3)^2 / 100) = 400/51
     half = stats.t.ppf(0.975, 400 / 51) * (2 / 3) ** 0.5
-    assert with_texts(summary, 1 / 3, 101) == pytest.approx((2 - half, 2 + half))
+    assert compute_combined_interval(summary, 1 / 3, 101) == pytest.approx((2 - half, 2 + half))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.core.config import Seeded, check_fields, from_dict, get_choices, opt, to_dict
+from mlscale.core.config import SeededConfig, from_dict, get_choices, opt, to_dict, validate_fields
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
 
@@ -23,11 +23,11 @@ class Optim:
     slack: float = opt(0.0, help="Slack.", ge=0, flag=False)
 
     def __post_init__(self) -> None:
-        check_fields(self)
+        validate_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AllFieldsConfig(Seeded):
+class AllFieldsConfig(SeededConfig):
     """A configuration with every supported field type."""
 
     name: str = opt(help="Required text.")
@@ -209,7 +209,7 @@ def test_invalid_value_error_pickles_with_hint() -> None:
 
 def test_base_config_rejects_negative_seed() -> None:
     with pytest.raises(UserError, match="--seed must be at least 0, got -1"):
-        Seeded(seed=-1)
+        SeededConfig(seed=-1)
 
 
 def test_choices_of_unwraps_optional_and_tuple() -> None:

@@ -7,7 +7,7 @@ from mlscale.core.report.curves import (
     MAX_CURVE_POINTS,
     MAX_PANELS,
     choose_x_axis,
-    curves_of,
+    extract_curves,
     plot_training_curves,
 )
 from mlscale.core.report.panels import Panel, format_metric_title
@@ -26,7 +26,7 @@ def test_extract_curves_skips_constant_and_counter_keys() -> None:
         {"step": 2, "loss": 1.0, "replicas": 4, "seconds": 2.0, "accuracy": None},
         {"outcome": "trained", "loss": 9.0},
     ]
-    curves = curves_of(records, "step")
+    curves = extract_curves(records, "step")
     assert list(curves) == ["loss"]
     (line,) = curves["loss"]
     assert (line.label, line.x, line.y) == ("", [1, 2], [2.0, 1.0])
@@ -38,7 +38,7 @@ def test_extract_curves_separates_sweep_runs_by_tag_and_seed() -> None:
         for agent, seed, value in (("dqn", 0, 1), ("dqn", 1, 2), ("mbe", 0, 3))
         for step in (1, 2)
     ]
-    curves = curves_of(records, "step", label="mine", first=("loss",))
+    curves = extract_curves(records, "step", label="mine", first=("loss",))
     assert list(curves) == ["loss", "return"]
     series = [(line.label, line.y) for line in curves["return"]]
     assert series == [("mine, dqn", [1, 2]), ("mine, dqn", [2, 4]), ("mine, mbe", [3, 6])]
@@ -46,20 +46,20 @@ def test_extract_curves_separates_sweep_runs_by_tag_and_seed() -> None:
 
 def test_extract_curves_downsamples_long_curves_by_averaging() -> None:
     records = [{"step": step, "loss": -step} for step in range(2 * MAX_CURVE_POINTS)]
-    (line,) = curves_of(records, "step")["loss"]
+    (line,) = extract_curves(records, "step")["loss"]
     assert len(line.x) == MAX_CURVE_POINTS
     assert (line.x[:2], line.y[:2]) == ([0.5, 2.5], [-0.5, -2.5])
 
 
 def test_extract_curves_labels_runs_by_replica_count() -> None:
     records = [{"n": n, "step": step, "loss": n * step} for n in (8, 16) for step in (1, 2)]
-    assert [line.label for line in curves_of(records, "step")["loss"]] == ["n = 8", "n = 16"]
+    assert [line.label for line in extract_curves(records, "step")["loss"]] == ["n = 8", "n = 16"]
 
 
 def test_curves_are_capped_at_max_panels_and_only_bottom_panels_have_x_label() -> None:
     names = [f"number_{k}" for k in range(MAX_PANELS + 3)]
     records = [{"step": step} | dict.fromkeys(names, step) for step in (1, 2)]
-    curves = curves_of(records, "step")
+    curves = extract_curves(records, "step")
     assert list(curves) == names[:MAX_PANELS]
     figure = Figure()
     plot_training_curves(figure, {name: curves[name] for name in names[:3]}, "step")
@@ -75,7 +75,9 @@ def test_declared_panels_come_first_and_skip_unlogged_keys() -> None:
         Panel("Loss", {"train_loss": "training", "missing": "missing", "test_loss": "test"}),
     ]
     figure = Figure()
-    plot_training_curves(figure, curves_of(records, "step", panels=panels), "step", panels=panels)
+    plot_training_curves(
+        figure, extract_curves(records, "step", panels=panels), "step", panels=panels
+    )
     loss, lr = figure.axes
     assert (loss.get_title(), lr.get_title()) == ("Loss", "Learning rate")
     assert len({line.get_color() for line in loss.lines}) == 2
@@ -93,7 +95,9 @@ def test_shared_panel_uses_color_for_runs_and_dashes_for_keys() -> None:
     ]
     panels = [Panel("Range", {"low": "low", "high": "high"})]
     figure = Figure()
-    plot_training_curves(figure, curves_of(records, "step", panels=panels), "step", panels=panels)
+    plot_training_curves(
+        figure, extract_curves(records, "step", panels=panels), "step", panels=panels
+    )
     low_a, low_b, high_a, _ = figure.axes[0].lines
     assert low_a.get_color() == high_a.get_color() != low_b.get_color()
     assert low_a.get_linestyle() == low_b.get_linestyle() != high_a.get_linestyle()

@@ -5,11 +5,11 @@ import torch
 
 from mlscale.core.devices import (
     check_device_name,
-    choice_in_words,
-    devices_for_jobs,
-    own_device,
+    describe_compute_setup,
+    list_job_devices,
     resolve_device,
-    resolve_number_format,
+    resolve_dtype,
+    select_rank_device,
 )
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World
@@ -85,17 +85,17 @@ def test_auto_dtype_is_bfloat16_if_cpu_supports_it(
     monkeypatch: pytest.MonkeyPatch, capabilities: dict[str, bool], automatic: str
 ) -> None:
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
-    assert resolve_number_format("auto", "cpu") == automatic
-    assert resolve_number_format("auto", "mps") == "float32"
+    assert resolve_dtype("auto", "cpu") == automatic
+    assert resolve_dtype("auto", "mps") == "float32"
     for requested in ("float32", "bfloat16"):
-        assert resolve_number_format(requested, "cpu") == requested
+        assert resolve_dtype(requested, "cpu") == requested
 
 
 def test_auto_dtype_is_float32_if_torch_cannot_report_cpu_features(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delattr(torch.cpu, "get_capabilities", raising=False)
-    assert resolve_number_format("auto", "cpu") == "float32"
+    assert resolve_dtype("auto", "cpu") == "float32"
 
 
 @pytest.mark.parametrize(("built_for_it", "automatic"), [(True, "bfloat16"), (False, "float32")])
@@ -106,14 +106,14 @@ def test_auto_dtype_is_float32_if_gpu_only_emulates_bfloat16(
         return including_emulation or built_for_it
 
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", is_bf16_supported)
-    assert resolve_number_format("auto", "cuda:1") == automatic
+    assert resolve_dtype("auto", "cuda:1") == automatic
 
 
 def test_job_devices_are_all_gpus_unless_one_is_specified(monkeypatch: pytest.MonkeyPatch) -> None:
     mock_devices(monkeypatch, cuda=2)
-    assert devices_for_jobs("cuda") == ("cuda:0", "cuda:1")
-    assert devices_for_jobs("cuda:1") == ("cuda:1",)
-    assert devices_for_jobs("cpu") == ("cpu",)
+    assert list_job_devices("cuda") == ("cuda:0", "cuda:1")
+    assert list_job_devices("cuda:1") == ("cuda:1",)
+    assert list_job_devices("cpu") == ("cpu",)
 
 
 def test_each_torchrun_rank_gets_its_own_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,15 +121,15 @@ def test_each_torchrun_rank_gets_its_own_gpu(monkeypatch: pytest.MonkeyPatch) ->
     chosen: list[int] = []
     monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
     mock_devices(monkeypatch, cuda=2)
-    assert own_device("auto", world) == "cuda:1"
+    assert select_rank_device("auto", world) == "cuda:1"
     assert chosen == [1]
-    assert own_device("cuda:0", None) == "cuda:0"
+    assert select_rank_device("cuda:0", None) == "cuda:0"
     with pytest.raises(UserError, match="cuda:0 is not supported under torchrun"):
-        own_device("cuda:0", world)
+        select_rank_device("cuda:0", world)
     mock_devices(monkeypatch, cuda=1)
     with pytest.raises(UserError, match="2 processes on a machine with 1 GPUs"):
-        own_device("auto", world)
-    assert own_device("cpu", world) == "cpu"
+        select_rank_device("auto", world)
+    assert select_rank_device("cpu", world) == "cpu"
     assert chosen == [1]
 
 
@@ -138,5 +138,5 @@ def test_compute_setup_note_lists_cpu_features_for_dtype(monkeypatch: pytest.Mon
 
     capabilities = {"avx2": True, "amx_bf16": True}
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
-    assert "bfloat16 on the CPU (amx_bf16);" in choice_in_words("bfloat16", "cpu")
-    assert choice_in_words("bfloat16", "cuda:1") == "using bfloat16 on cuda:1"
+    assert "bfloat16 on the CPU (amx_bf16);" in describe_compute_setup("bfloat16", "cpu")
+    assert describe_compute_setup("bfloat16", "cuda:1") == "using bfloat16 on cuda:1"

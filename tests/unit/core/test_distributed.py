@@ -100,8 +100,8 @@ def test_monitor_identifies_missing_rank(
     for rank, report in reports.items():
         store.set(f"{REPORT_KEY_PREFIX}/{rank}", json.dumps(report))
     monitor = RankMonitor(0, 4)
-    monitor.begun, monitor.timeout_hint = 7, "wait longer"
-    missing = monitor.missing(error, peer)
+    monitor.num_exchanges, monitor.timeout_hint = 7, "wait longer"
+    missing = monitor.diagnose(error, peer)
     assert (type(missing), missing.rank) == expected  # type: ignore[attr-defined]
     assert missing.hint == ("wait longer" if expected[0] is LATE else None)
     assert store.check([f"{REPORT_KEY_PREFIX}/0"])  # this rank left a report for the others
@@ -109,7 +109,7 @@ def test_monitor_identifies_missing_rank(
 
 def diagnose_on_rank(rank: int, error: RuntimeError, peer: int) -> MissingRankError:
     monitor = RankMonitor(rank, 4)
-    return monitor.missing(error, peer)
+    return monitor.diagnose(error, peer)
 
 
 def test_monitor_distinguishes_timeout_from_exit_without_store() -> None:

@@ -22,24 +22,24 @@ def test_describe_environment_records_versions_command_and_device(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["/usr/bin/mlscale", "atari", "score", "my file.csv"])
-    info = environment.describe("cuda:1")
+    info = environment.describe_environment("cuda:1")
     assert info["mlscale"] == mlscale.__version__
     assert info["command"] == "mlscale atari score 'my file.csv'"
     assert info["device"] == "cuda:1"
     assert info["python"] == ".".join(map(str, sys.version_info[:3]))
     assert info["torch"] == importlib.metadata.version("torch") == info["packages"]["torch"]
-    assert info["threads"] == environment.usable_cpus() >= 1
+    assert info["threads"] == environment.count_usable_cpus() >= 1
 
 
 def test_describe_environment_records_python_m_as_mlscale(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["/lib/mlscale/__main__.py", "walk", "train"])
-    assert environment.describe()["command"] == "mlscale walk train"
+    assert environment.describe_environment()["command"] == "mlscale walk train"
 
 
 def test_describe_environment_imports_no_heavy_modules() -> None:
     code = (
         "import sys; from mlscale.core import environment as e; "
-        f"e.{environment.describe.__name__}();"
+        f"e.{environment.describe_environment.__name__}();"
         "print({'torch', 'numpy', 'gymnasium', 'transformers'} & sys.modules.keys())"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
@@ -47,7 +47,7 @@ def test_describe_environment_imports_no_heavy_modules() -> None:
 
 
 def test_package_version_is_none_if_not_installed() -> None:
-    assert environment.version_of("no-such-package-anywhere") is None
+    assert environment.get_package_version("no-such-package-anywhere") is None
 
 
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs CPU affinity")
@@ -55,7 +55,7 @@ def test_usable_cpu_count_respects_affinity() -> None:
     allowed = os.sched_getaffinity(0)
     try:
         os.sched_setaffinity(0, {min(allowed)})
-        assert environment.usable_cpus() == 1
+        assert environment.count_usable_cpus() == 1
     finally:
         os.sched_setaffinity(0, allowed)
 
@@ -70,7 +70,7 @@ def test_describe_environment_records_git_commit_and_dirty_state(
     monkeypatch.setattr(mlscale, "__file__", str(code))
 
     def state() -> tuple[str, bool]:
-        info = environment.describe()
+        info = environment.describe_environment()
         return info["git"], info["dirty"]
 
     assert state() == ("", False)  # no repository

@@ -11,8 +11,8 @@ from mlscale.core.errors import (
     MlscaleError,
     UserError,
     WorkFailed,
-    nearest,
-    unknown_name,
+    find_closest_match,
+    make_unknown_name_error,
 )
 
 
@@ -32,24 +32,24 @@ def test_errors_keep_exit_code_and_hint_when_pickled(kind: type[MlscaleError], c
 
 
 def test_find_closest_match_ignores_case_and_keeps_spelling() -> None:
-    assert nearest("PONG", ["breakout", "Pong"]) == "Pong"
-    assert nearest("pogn", ["breakout", "pong"]) == "pong"
-    assert nearest("zzz", ["breakout", "pong"]) is None
-    assert nearest("pong", []) is None
+    assert find_closest_match("PONG", ["breakout", "Pong"]) == "Pong"
+    assert find_closest_match("pogn", ["breakout", "pong"]) == "pong"
+    assert find_closest_match("zzz", ["breakout", "pong"]) is None
+    assert find_closest_match("pong", []) is None
 
 
 @given(st.text(max_size=12), st.lists(st.text(max_size=12)))
 def test_find_closest_match_returns_a_choice_or_none(name: str, choices: list[str]) -> None:
-    assert nearest(name, choices) in [*choices, None]
+    assert find_closest_match(name, choices) in [*choices, None]
     if name.casefold() in {choice.casefold() for choice in choices} and name:
-        match = nearest(name, choices)
+        match = find_closest_match(name, choices)
         assert match is not None
         assert match.casefold() == name.casefold()
 
 
 def test_unknown_name_error_suggests_closest_match() -> None:
-    near = unknown_name("game", "pnog", ["pong"], listing="`x` lists them")
-    far = unknown_name("game", "zzzz", ["pong"], listing="`x` lists them")
+    near = make_unknown_name_error("game", "pnog", ["pong"], listing="`x` lists them")
+    far = make_unknown_name_error("game", "zzzz", ["pong"], listing="`x` lists them")
     assert (near.message, near.hint) == (
         "unknown game 'pnog'",
         "did you mean 'pong'? `x` lists them",

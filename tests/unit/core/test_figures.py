@@ -11,13 +11,13 @@ import pytest
 
 from mlscale.core.figures import (
     MATPLOTLIB_RC_PARAMS,
-    PALETTE,
+    SERIES_COLORS,
     SERIES_MARKERS,
     _count_legend_columns,
-    draw,
-    look,
-    short,
-    styled,
+    get_series_style,
+    render_figure,
+    truncate_label,
+    use_figure_style,
 )
 from mlscale.core.runs import Run
 
@@ -42,7 +42,7 @@ def paint(figure: Figure) -> None:
 
 def test_render_figure_writes_svg_and_png_and_returns_svg(tmp_path: Path) -> None:
     run = Run("test", Config(), tmp_path)
-    svg = draw(run, "curve", paint, height_in=2)
+    svg = render_figure(run, "curve", paint, height_in=2)
     assert run.artifacts == ["figures/curve.svg", "figures/curve.png"]
     assert (tmp_path / "figures/curve.svg").read_text("utf-8") == svg
     assert (tmp_path / "figures/curve.png").read_bytes().startswith(b"\x89PNG")
@@ -50,14 +50,14 @@ def test_render_figure_writes_svg_and_png_and_returns_svg(tmp_path: Path) -> Non
 
 def test_render_figure_is_byte_reproducible(tmp_path: Path) -> None:
     for name in ("a", "b"):
-        draw(Run("test", Config(), tmp_path / name), "curve", paint, height_in=2)
+        render_figure(Run("test", Config(), tmp_path / name), "curve", paint, height_in=2)
     for file in ("figures/curve.svg", "figures/curve.png"):
         assert (tmp_path / "a" / file).read_bytes() == (tmp_path / "b" / file).read_bytes()
     assert "<dc:date>" not in (tmp_path / "a/figures/curve.svg").read_text("utf-8")
 
 
 def test_figure_text_is_not_parsed_as_math_or_markup() -> None:
-    svg = draw(Run("test", Config()), "curve", paint, height_in=2)
+    svg = render_figure(Run("test", Config()), "curve", paint, height_in=2)
     texts = [element.text for element in ElementTree.fromstring(svg).iter(f"{SVG}text")]
     assert "a $5 <b> & $x_1$ $ \N{HANGUL SYLLABLE HAN}\\x1b" in texts
 
@@ -66,18 +66,18 @@ def test_render_figure_ignores_and_restores_user_rc_params() -> None:
     import matplotlib as mpl
 
     had_pyplot = "matplotlib.pyplot" in sys.modules
-    plain = draw(Run("test", Config()), "curve", paint, height_in=2)
+    plain = render_figure(Run("test", Config()), "curve", paint, height_in=2)
     with mpl.rc_context({"font.size": 30, "axes.facecolor": "red"}):
-        assert draw(Run("test", Config()), "curve", paint, height_in=2) == plain
+        assert render_figure(Run("test", Config()), "curve", paint, height_in=2) == plain
         assert mpl.rcParams["font.size"] == 30
-    with styled():
+    with use_figure_style():
         assert mpl.rcParams["svg.hashsalt"] == MATPLOTLIB_RC_PARAMS["svg.hashsalt"]
     assert ("matplotlib.pyplot" in sys.modules) is had_pyplot
 
 
 def test_series_styles_stay_distinct_when_colors_repeat() -> None:
-    assert look(3) == look(3)
-    styles = [look(k) for k in range(len(PALETTE) * len(SERIES_MARKERS))]
+    assert get_series_style(3) == get_series_style(3)
+    styles = [get_series_style(k) for k in range(len(SERIES_COLORS) * len(SERIES_MARKERS))]
     assert len({(style.color, style.marker) for style in styles}) == len(styles)
 
 
@@ -91,7 +91,7 @@ def test_series_styles_stay_distinct_when_colors_repeat() -> None:
     ],
 )
 def test_truncate_label_shortens_and_sanitizes_names(name: str, label: str) -> None:
-    assert short(name) == label
+    assert truncate_label(name) == label
 
 
 def test_legend_uses_as_many_columns_as_fit() -> None:

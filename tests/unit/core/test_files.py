@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.files import to_json, write_atomic, writing
+from mlscale.core.files import to_json, translate_write_errors, write_atomic
 
 
 def test_write_atomic_writes_text_and_bytes_without_leftovers(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_write_atomic_error_names_unwritable_path(tmp_path: Path, target: str, r
 
 
 def test_translate_write_errors_ignores_other_exceptions() -> None:
-    with pytest.raises(ZeroDivisionError), writing(Path("x")):
+    with pytest.raises(ZeroDivisionError), translate_write_errors(Path("x")):
         _ = 1 / 0
 
 

@@ -6,8 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from mlscale.core.config import Seeded
-from mlscale.core.engine.jobs import Failed, Finished, Job, Lost, Progressed, Recorded
+from mlscale.core.config import SeededConfig
+from mlscale.core.engine.jobs import (
+    Job,
+    JobFailed,
+    JobFinished,
+    JobProgressed,
+    JobRecorded,
+    WorkerLost,
+)
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.grid import Grid, GridOutcome, GridProgress, run_grid
 from mlscale.core.results import Result
@@ -17,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
     from pathlib import Path
 
-    from mlscale.core.engine.jobs import Event
+    from mlscale.core.engine.jobs import JobEvent
 
 A, B, C = (Job(name, {}) for name in "abc")
 
@@ -25,10 +32,10 @@ A, B, C = (Job(name, {}) for name in "abc")
 class ScriptedEngine:
     """An engine that replays fixed events and records its arguments and whether it was closed."""
 
-    def __init__(self, *events: Event) -> None:
+    def __init__(self, *events: JobEvent) -> None:
         self.events, self.asked, self.is_closed = events, None, False
 
-    def run(self, work: str, jobs: Sequence[Job], finished: Any) -> Generator[Event]:
+    def run(self, work: str, jobs: Sequence[Job], finished: Any) -> Generator[JobEvent]:
         self.asked = (work, [job.key for job in jobs], finished)
         try:
             yield from self.events
@@ -37,11 +44,11 @@ class ScriptedEngine:
 
 
 def make_grid(*jobs: Job, **more: Any) -> Grid:
-    return Grid(work="m:f", jobs=jobs, key_of=lambda record: record["name"], **more)
+    return Grid(work="m:f", jobs=jobs, get_job_key=lambda record: record["name"], **more)
 
 
 def make_run(*records: dict[str, object]) -> Run:
-    run = Run("rl.study", Seeded())
+    run = Run("rl.study", SeededConfig())
     run.records = list(records)
     return run
 
@@ -58,15 +65,15 @@ def test_run_grid_skips_finished_jobs_and_passes_records_to_started_ones() -> No
 def test_run_grid_logs_records_and_notes_failures() -> None:
     lost = {"name": "b", "outcome": "diverged", "why": "the loss is nan"}
     events = (
-        Recorded(A, {"name": "a", "loss": 1.0}),
-        Lost(A, 1, "ran out of memory"),
-        Recorded(B, lost),
-        Finished(B),
-        Failed(A, WorkFailed("no disk")),
-        Failed(C, WorkFailed("no disk")),
+        JobRecorded(A, {"name": "a", "loss": 1.0}),
+        WorkerLost(A, 1, "ran out of memory"),
+        JobRecorded(B, lost),
+        JobFinished(B),
+        JobFailed(A, WorkFailed("no disk")),
+        JobFailed(C, WorkFailed("no disk")),
     )
     run, engine = make_run(), ScriptedEngine(*events)
-    seen: list[Event] = []
+    seen: list[JobEvent] = []
     begun: list[int] = []
     ended = run_grid(
         run,
@@ -89,7 +96,7 @@ def test_run_grid_logs_records_and_notes_failures() -> None:
 
 def test_run_grid_stops_early_if_first_jobs_all_fail() -> None:
     jobs = [Job(str(number), {}) for number in range(9)]
-    engine = ScriptedEngine(*(Failed(job, WorkFailed("no GPU")) for job in jobs))
+    engine = ScriptedEngine(*(JobFailed(job, WorkFailed("no GPU")) for job in jobs))
     ended = run_grid(make_run(), make_grid(*jobs), engine, take=lambda _: None)
     assert len(ended.failures) == 3
     assert engine.is_closed
@@ -102,7 +109,7 @@ def test_run_grid_removes_only_checkpoint_directories_written_by_jobs(tmp_path: 
         (tmp_path / name / "5" / "state.json").touch()
     (tmp_path / "d" / "5" / "notes.txt").touch()  # not written by a training run
     jobs.append(Job("c", {"folder": None}))
-    engine = ScriptedEngine(*(Finished(jobs[number]) for number in (0, 2, 3)))
+    engine = ScriptedEngine(*(JobFinished(jobs[number]) for number in (0, 2, 3)))
     run_grid(make_run(), make_grid(*jobs), engine, take=lambda _: None)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["b", "d"]
 
@@ -110,7 +117,7 @@ def test_run_grid_removes_only_checkpoint_directories_written_by_jobs(tmp_path: 
 def test_grid_reports_line_number_of_unrecognized_record() -> None:
     run = make_run({"name": "a"}, {"loss": 1.0})
     with pytest.raises(UserError, match=r"metrics\.jsonl: line 2 is not a record of rl\.study"):
-        make_grid(A).finished(run)
+        make_grid(A).group_records(run)
 
 
 @pytest.mark.parametrize("kind", [UserError, WorkFailed])
@@ -118,17 +125,17 @@ def test_grid_result_raises_first_failure_with_partial_result(
     kind: type[MlscaleError],
 ) -> None:
     failures = [
-        Failed(A, kind("no text", "give one"), "Traceback"),
-        Failed(B, WorkFailed("killed")),
+        JobFailed(A, kind("no text", "give one"), "Traceback"),
+        JobFailed(B, WorkFailed("killed")),
     ]
     result = Result(study="x", tables={"rows": []})
     with pytest.raises(kind) as caught:
-        GridOutcome(failures, 5, "jobs").checked(result)
+        GridOutcome(failures, 5, "jobs").raise_on_failure(result)
     error = caught.value
     assert error.message == "a: no text (2 of 5 jobs failed: a; b)"
     assert (error.hint, error.worker_traceback) == ("give one", "Traceback")
     assert error.partial is result
-    assert GridOutcome([], 5, "jobs").checked(result) is result
+    assert GridOutcome([], 5, "jobs").raise_on_failure(result) is result
 
 
 def test_grid_progress_sums_over_all_jobs() -> None:
@@ -136,6 +143,6 @@ def test_grid_progress_sums_over_all_jobs() -> None:
     updates: list[tuple[float, float | None]] = []
     run.reporter.progress = lambda done, total, _: updates.append((done, total))  # type: ignore[method-assign]
     progress = GridProgress(run, "step", {"a": 10, "b": 20})
-    for event in (Progressed(A, {"step": 3}), Finished(A), Progressed(B, {"step": 4})):
+    for event in (JobProgressed(A, {"step": 3}), JobFinished(A), JobProgressed(B, {"step": 4})):
         progress.take(event)
     assert updates == [(3, 30), (10, 30), (14, 30)]

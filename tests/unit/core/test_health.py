@@ -5,15 +5,15 @@ import sys
 import pytest
 
 from mlscale.core import health
-from mlscale.core.health import OPTIONAL_EXTRAS, REQUIRED_PACKAGES, Check, check_all
+from mlscale.core.health import OPTIONAL_EXTRAS, REQUIRED_PACKAGES, HealthCheck, run_health_checks
 
 
-def index_by_name(checks: list[Check]) -> dict[str, Check]:
+def index_by_name(checks: list[HealthCheck]) -> dict[str, HealthCheck]:
     return {check.name: check for check in checks}
 
 
 def test_health_checks_cover_all_packages_extras_and_components() -> None:
-    checks = index_by_name(check_all())
+    checks = index_by_name(run_health_checks())
     assert set(checks) == {
         "machine",
         *REQUIRED_PACKAGES,
@@ -32,17 +32,19 @@ def test_health_checks_cover_all_packages_extras_and_components() -> None:
 
 
 def test_missing_required_package_is_broken_with_pip_fix(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = health.version_of
-    monkeypatch.setattr(health, "version_of", lambda name: None if name == "numpy" else real(name))
-    checks = index_by_name(check_all())
-    assert checks["numpy"] == Check("numpy", "broken", "not installed", "pip install numpy")
+    real = health.get_package_version
+    monkeypatch.setattr(
+        health, "get_package_version", lambda name: None if name == "numpy" else real(name)
+    )
+    checks = index_by_name(run_health_checks())
+    assert checks["numpy"] == HealthCheck("numpy", "broken", "not installed", "pip install numpy")
     assert checks["torch"].state == "ok"
 
 
 def test_missing_extra_is_absent_not_broken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(health.OPTIONAL_EXTRAS, "video", ("no_such_module_here", "video recording"))
-    check = index_by_name(check_all())["extra video"]
-    assert check == Check(
+    check = index_by_name(run_health_checks())["extra video"]
+    assert check == HealthCheck(
         "extra video", "absent", "video recording", "pip install 'mlscale[video]'"
     )
 
@@ -51,11 +53,11 @@ def test_missing_extra_is_absent_not_broken(monkeypatch: pytest.MonkeyPatch) -> 
 def test_failing_health_check_does_not_stop_the_others(
     monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    def broken() -> Check:
+    def broken() -> HealthCheck:
         raise error
 
     monkeypatch.setattr(health, "_check_torch", broken)
-    checks = index_by_name(check_all())
+    checks = index_by_name(run_health_checks())
     assert checks["torch build"].state == "broken"
     assert checks["torch build"].found == f"{type(error).__name__}: {error}"
     assert checks["torch build"].mend
@@ -69,7 +71,7 @@ def test_health_check_reports_ale_without_roms_as_broken(
     import ale_py.roms
 
     monkeypatch.setattr(ale_py.roms, "get_all_rom_ids", lambda: roms)
-    assert index_by_name(check_all())["Atari ROMs"].state == state
+    assert index_by_name(run_health_checks())["Atari ROMs"].state == state
 
 
 @pytest.mark.parametrize(
@@ -94,7 +96,9 @@ def test_device_check_without_gpu_suggests_fix_for_torch_build(
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     monkeypatch.setattr(torch.version, "cuda", built_for)
-    assert index_by_name(check_all())["devices"] == Check("devices", "absent", summary, fix)
+    assert index_by_name(run_health_checks())["devices"] == HealthCheck(
+        "devices", "absent", summary, fix
+    )
 
 
 def test_device_check_lists_gpu_names(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,12 +107,14 @@ def test_device_check_lists_gpu_names(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch.cuda, "get_device_name", ["H200", "A100"].__getitem__)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
-    assert index_by_name(check_all())["devices"] == Check("devices", "ok", "H200, A100")
+    assert index_by_name(run_health_checks())["devices"] == HealthCheck(
+        "devices", "ok", "H200, A100"
+    )
 
 
 def test_machine_check_works_if_torch_import_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)  # import torch raises ImportError
-    checks = index_by_name(check_all())
+    checks = index_by_name(run_health_checks())
     assert checks["machine"].state == "ok"
     assert {checks[name].state for name in ("torch build", "devices")} == {"broken"}
 
@@ -119,7 +125,7 @@ def test_health_check_reports_auto_dtype_from_cpu_features(monkeypatch):
     capabilities = {"avx2": True, "amx_bf16": True, "amx_int8": True, "amx_fp16": False}
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
     monkeypatch.setattr(health, "resolve_device", lambda _: "cpu")
-    summaries = {check.name: check.found for check in health.check_all()}
+    summaries = {check.name: check.found for check in health.run_health_checks()}
     assert summaries["instructions"] == (
         "float32: avx2; bfloat16: amx_bf16; float16: none; int8: amx_int8"
     )

@@ -7,7 +7,7 @@ import pytest
 
 from mlscale.core.data.hub_models import track_model
 from mlscale.core.errors import UserError
-from mlscale.core.inputs import InputRecorder, fingerprints, recording, track_input
+from mlscale.core.inputs import InputRecorder, fingerprints, record_inputs, track_input
 from mlscale.core.inputs.fingerprints import compute_fingerprint, describe_change
 
 
@@ -44,7 +44,7 @@ def test_fingerprint_skips_own_run_pipes_and_link_cycles():
 
 
 def test_input_recorder_merge_names_host_and_file_that_differ():
-    with recording() as worker:
+    with record_inputs() as worker:
         track_input("data")
     report = worker.take_report()
     assert worker.take_report() is None
@@ -57,7 +57,7 @@ def test_input_recorder_merge_names_host_and_file_that_differ():
 
 
 def test_track_model_compares_hub_revisions_not_cache_paths():
-    with recording():
+    with record_inputs():
         track_model(Path("cache/models--org--net/snapshots/abc"))
         track_model(Path("other_cache/models--org--net/snapshots/abc"))
         with pytest.raises(UserError, match="org/net"):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from mlscale.core import interrupts
-from mlscale.core.interrupts import INTERRUPT_SIGNALS, SIGNAL_DEBOUNCE_S, deferred_interrupts
+from mlscale.core.interrupts import INTERRUPT_SIGNALS, SIGNAL_DEBOUNCE_S, defer_interrupts
 
 
 class Terminated(Exception):
@@ -41,7 +41,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 def run_deferred(*steps: Callable[[], object]) -> None:
     """Run the steps in order with interrupts deferred."""
-    with deferred_interrupts():
+    with defer_interrupts():
         for step in steps:
             step()
 
@@ -60,7 +60,7 @@ def test_interrupt_is_deferred_until_end_of_block(number: int) -> None:
 
 def test_interrupt_sets_pending_flag() -> None:
     pending = []
-    with contextlib.suppress(KeyboardInterrupt), deferred_interrupts() as state:
+    with contextlib.suppress(KeyboardInterrupt), defer_interrupts() as state:
         pending.append(state.pending)
         signal.raise_signal(signal.SIGINT)
         pending.append(state.pending)
@@ -100,7 +100,7 @@ def test_duplicate_sigint_and_repeated_sigterm_stay_deferred(
 @pytest.mark.parametrize("error", [None, ValueError])
 def test_signal_handlers_are_restored_after_block(error: type[Exception] | None) -> None:
     try:
-        with deferred_interrupts():
+        with defer_interrupts():
             if error is not None:
                 raise error
     except ValueError:
@@ -118,7 +118,7 @@ def test_deferred_interrupt_does_not_mask_exception() -> None:
 
 def test_ignored_signal_stays_ignored_in_deferred_block() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    with deferred_interrupts() as held:
+    with defer_interrupts() as held:
         signal.raise_signal(signal.SIGINT)
         assert not held.pending
     assert signal.getsignal(signal.SIGINT) == signal.SIG_IGN
@@ -128,7 +128,7 @@ def test_interrupts_are_not_deferred_outside_main_thread() -> None:
     seen = []
 
     def work() -> None:
-        with deferred_interrupts() as held:
+        with defer_interrupts() as held:
             seen.append((held.pending, signal.getsignal(signal.SIGINT)))
 
     thread = threading.Thread(target=work)

@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from mlscale.core.intervals import mean_interval, paired_accuracy_interval, ratio_interval
-from mlscale.core.stats import bootstrap
+from mlscale.core.stats import stratified_bootstrap
 
 NUM_TRIALS = 2000
 
@@ -64,7 +64,7 @@ def test_paired_accuracy_interval_has_width_without_changes() -> None:
 def test_bootstrap_undercovers_as_documented(num_seeds: int, documented: float) -> None:
     # Each trial is one stratum, so that a single call resamples all of them independently.
     trials_RT = np.random.default_rng(0).normal(size=(num_seeds, 1000))
-    intervals = bootstrap(
+    intervals = stratified_bootstrap(
         trials_RT, lambda x_BN: x_BN.reshape(-1, 1000, num_seeds).mean(axis=2), num_resamples=500
     )
     assert intervals is not None

@@ -14,21 +14,21 @@ import pytest
 from mlscale.core import colors
 from mlscale.core.report import numbers
 from mlscale.core.report.blocks import (
-    Card,
+    CodeSnippet,
     Column,
-    Facts,
     FigureBlock,
+    KeyValueList,
+    MetricCard,
     Report,
+    ReportWidget,
     Section,
-    Snippet,
     SortableTable,
-    Widget,
 )
-from mlscale.core.report.build import render_html, report_on
-from mlscale.core.report.heat_map import HeatCell, HeatMap
+from mlscale.core.report.build import build_report, render_html
+from mlscale.core.report.heat_map import HeatMap, HeatMapCell
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
-from mlscale.core.safe_text import visible
+from mlscale.core.safe_text import escape_control_chars
 
 DASH, MINUS = "\N{EN DASH}", "\N{MINUS SIGN}"
 HOSTILE_TEXT = "<script>alert('x')</script>\"' onload=alert(1) {{ 7 * 7 }} a.\u202egpj\x1b[1m"
@@ -49,8 +49,8 @@ HEAT_MAP = HeatMap(
     corner=HOSTILE_TEXT,
     columns=("a.b", HOSTILE_TEXT),
     rows=(
-        (HOSTILE_TEXT, (HeatCell("1.5", 0.0, HOSTILE_TEXT), None)),
-        ("r", (HeatCell("", None, "d"), None)),
+        (HOSTILE_TEXT, (HeatMapCell("1.5", 0.0, HOSTILE_TEXT), None)),
+        ("r", (HeatMapCell("", None, "d"), None)),
     ),
     scale=((0.0, HOSTILE_TEXT), (0.25, "middle")),
     scale_title=HOSTILE_TEXT,
@@ -58,9 +58,11 @@ HEAT_MAP = HeatMap(
 REPORT = Report(
     title=HOSTILE_TEXT,
     status="failed",
-    facts=Facts({"command": HOSTILE_TEXT}),
+    facts=KeyValueList({"command": HOSTILE_TEXT}),
     notes=(HOSTILE_TEXT,),
-    cards=(Card(name=HOSTILE_TEXT, value="1", interval="0 to 2", n=HOSTILE_TEXT, unit="points"),),
+    cards=(
+        MetricCard(name=HOSTILE_TEXT, value="1", interval="0 to 2", n=HOSTILE_TEXT, unit="points"),
+    ),
     sections=(
         Section(
             HOSTILE_TEXT,
@@ -68,8 +70,8 @@ REPORT = Report(
                 TABLE,
                 FigureBlock(svg=SVG, caption=HOSTILE_TEXT, alt=HOSTILE_TEXT),
                 HEAT_MAP,
-                Snippet(caption=HOSTILE_TEXT, text=HOSTILE_TEXT),
-                Facts({HOSTILE_TEXT: HOSTILE_TEXT}),
+                CodeSnippet(caption=HOSTILE_TEXT, text=HOSTILE_TEXT),
+                KeyValueList({HOSTILE_TEXT: HOSTILE_TEXT}),
             ),
         ),
     ),
@@ -118,7 +120,7 @@ def test_report_escapes_hostile_text(page: str) -> None:
     assert "alert(&#39;x&#39;)" in page
     assert "{{ 7 * 7 }}" in page
     assert page.count("<script") == 1
-    assert visible(page, keep="\n\t") == page
+    assert escape_control_chars(page, keep="\n\t") == page
     assert r"\u202egpj\x1b[1m" in page
     assert not [
         tag for tag, attrs in ParsedReport(page).tags if any(k.startswith("on") for k in attrs)
@@ -150,7 +152,7 @@ def test_report_csp_allows_only_its_own_script(page: str) -> None:
 def test_report_embeds_figure_as_data_uri(page: str) -> None:
     (image,) = [attrs for tag, attrs in ParsedReport(page).tags if tag == "img"]
     assert base64.b64decode((image["src"] or "").partition(",")[2]).decode() == SVG
-    assert image["alt"] == visible(HOSTILE_TEXT)
+    assert image["alt"] == escape_control_chars(HOSTILE_TEXT)
 
 
 def test_table_cells_display_rounded_values_and_sort_by_exact_values(page: str) -> None:
@@ -166,9 +168,14 @@ def test_table_cells_display_rounded_values_and_sort_by_exact_values(page: str) 
 
 def test_heat_map_cells_have_text_color_and_tooltip(page: str) -> None:
     cells = [a for t, a in ParsedReport(page).tags if t == "td" and "data-sort" not in a]
-    assert [cell.get("title") for cell in cells] == [visible(HOSTILE_TEXT), None, "d", None]
+    assert [cell.get("title") for cell in cells] == [
+        escape_control_chars(HOSTILE_TEXT),
+        None,
+        "d",
+        None,
+    ]
     assert [cell.get("style") for cell in cells] == [
-        f"background:{colors.ANCHORS[0]};color:{colors.BLACK}",
+        f"background:{colors.COLOR_MAP_STOPS[0]};color:{colors.BLACK}",
         None,
         None,
         None,
@@ -180,7 +187,7 @@ def test_heat_map_cells_have_text_color_and_tooltip(page: str) -> None:
 def test_heat_map_has_color_bar(page: str) -> None:
     styles = [attrs.get("style") or "" for _, attrs in ParsedReport(page).tags]
     (bar,) = [style for style in styles if "gradient" in style]
-    assert bar.index(colors.ANCHORS[0]) < bar.index(colors.ANCHORS[-1])
+    assert bar.index(colors.COLOR_MAP_STOPS[0]) < bar.index(colors.COLOR_MAP_STOPS[-1])
     assert '<span style="left:25.0%">middle</span>' in page
 
 
@@ -199,7 +206,7 @@ def test_heat_map_rejects_row_of_wrong_length() -> None:
 def test_code_snippet_preserves_line_breaks() -> None:
     text = '{\n  "a": [1]\n}'
     page = render_html(
-        Report(title="t", sections=(Section("s", (Snippet(caption="c", text=text),)),))
+        Report(title="t", sections=(Section("s", (CodeSnippet(caption="c", text=text),)),))
     )
     assert "<code>{\n  &#34;a&#34;: [1]\n}</code>" in page
 
@@ -237,7 +244,7 @@ def test_table_has_sort_buttons_and_filter_only_if_long(page: str) -> None:
 
 
 def test_widget_embeds_script_and_escaped_data() -> None:
-    widget = Widget(
+    widget = ReportWidget(
         name="w", data={"a": HOSTILE_TEXT}, script="draw(1 < 2)", style="#w { color: red }"
     )
     page = render_html(Report(title="t", sections=(Section("s", (widget,)),)))
@@ -284,7 +291,7 @@ def test_build_report_includes_run_metadata_and_notes() -> None:
     run = Run("atari.score", Config())
     run.note("first")
     result = Result(study="atari.score", protocol={"ties": "count"}, notes=("first", "second"))
-    report = report_on(run, result, title="t")
+    report = build_report(run, result, title="t")
     assert report.facts.entries["study"] == "atari.score"
     assert report.facts.entries["seed"] == "7"
     assert report.notes == ("first", "second")
@@ -297,49 +304,52 @@ def test_build_report_includes_run_metadata_and_notes() -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        (numbers.fixed(-1234.567), f"{MINUS}1,234.57"),
-        (numbers.fixed(-0.001), "0.00"),
-        (numbers.fixed(None), DASH),
-        (numbers.fixed(float("nan")), DASH),
-        (numbers.significant(1234.5), "1,234"),
-        (numbers.significant(0.0), "0"),
-        (numbers.magnitude(0.00123456), "0.00123"),
-        (numbers.magnitude(0.000123456), f"1.23e{MINUS}4"),
-        (numbers.magnitude(-1.5e-10, 2), f"{MINUS}1.5e{MINUS}10"),
-        (numbers.magnitude(24178.6), "24,179"),
-        (numbers.magnitude(3.21e8), "3.21e8"),
-        (numbers.magnitude(0.0), "0"),
-        (numbers.magnitude(None), DASH),
-        (numbers.magnitude(float("inf")), DASH),
-        (numbers.percent(0.04651), "4.65\xa0%"),
-        (numbers.percent(1.26), "126\xa0%"),
-        (numbers.percent(-0.05), f"{MINUS}5.00\xa0%"),
-        (numbers.percent(None), DASH),
-        (numbers.points(0.0123, 2), "+1.23"),
-        (numbers.points(-0.012), f"{MINUS}1.2"),
-        (numbers.points(0.00001), "0.0"),
-        (numbers.interval((0.1, 0.2), numbers.percent), "10.0\xa0% to 20.0\xa0%"),
-        (numbers.interval(None), ""),
-        (numbers.interval_of({"ci95": (-0.01, 0.02)}, 1, 100), f"{MINUS}1.0 to 2.0"),
-        (numbers.interval_of(None), ""),
-        (numbers.mean_of({"mean": 0.02}, 100), 2.0),
-        (numbers.mean_of(None), None),
-        (numbers.estimate({"mean": 0.1, "ci95": (0.0, 0.2)}), "0.10 [0.00, 0.20]"),
-        (numbers.estimate({"mean": 0.1, "ci95": None}, unit=" nats"), "0.10 nats (no interval)"),
-        (numbers.counted(1, "tensor"), "1 tensor"),
-        (numbers.counted(1200, "matrix", "matrices"), "1,200 matrices"),
+        (numbers.format_fixed(-1234.567), f"{MINUS}1,234.57"),
+        (numbers.format_fixed(-0.001), "0.00"),
+        (numbers.format_fixed(None), DASH),
+        (numbers.format_fixed(float("nan")), DASH),
+        (numbers.format_significant(1234.5), "1,234"),
+        (numbers.format_significant(0.0), "0"),
+        (numbers.format_magnitude(0.00123456), "0.00123"),
+        (numbers.format_magnitude(0.000123456), f"1.23e{MINUS}4"),
+        (numbers.format_magnitude(-1.5e-10, 2), f"{MINUS}1.5e{MINUS}10"),
+        (numbers.format_magnitude(24178.6), "24,179"),
+        (numbers.format_magnitude(3.21e8), "3.21e8"),
+        (numbers.format_magnitude(0.0), "0"),
+        (numbers.format_magnitude(None), DASH),
+        (numbers.format_magnitude(float("inf")), DASH),
+        (numbers.format_percent(0.04651), "4.65\xa0%"),
+        (numbers.format_percent(1.26), "126\xa0%"),
+        (numbers.format_percent(-0.05), f"{MINUS}5.00\xa0%"),
+        (numbers.format_percent(None), DASH),
+        (numbers.format_percentage_points(0.0123, 2), "+1.23"),
+        (numbers.format_percentage_points(-0.012), f"{MINUS}1.2"),
+        (numbers.format_percentage_points(0.00001), "0.0"),
+        (numbers.format_interval((0.1, 0.2), numbers.format_percent), "10.0\xa0% to 20.0\xa0%"),
+        (numbers.format_interval(None), ""),
+        (numbers.format_summary_interval({"ci95": (-0.01, 0.02)}, 1, 100), f"{MINUS}1.0 to 2.0"),
+        (numbers.format_summary_interval(None), ""),
+        (numbers.get_scaled_mean({"mean": 0.02}, 100), 2.0),
+        (numbers.get_scaled_mean(None), None),
+        (numbers.format_mean_with_ci({"mean": 0.1, "ci95": (0.0, 0.2)}), "0.10 [0.00, 0.20]"),
         (
-            numbers.in_words({"max_bits": [1200, 8], "text": "", "tied": False}),
+            numbers.format_mean_with_ci({"mean": 0.1, "ci95": None}, unit=" nats"),
+            "0.10 nats (no interval)",
+        ),
+        (numbers.format_count(1, "tensor"), "1 tensor"),
+        (numbers.format_count(1200, "matrix", "matrices"), "1,200 matrices"),
+        (
+            numbers.format_json_value({"max_bits": [1200, 8], "text": "", "tied": False}),
             "max bits: 1,200, 8; tied: no",
         ),
-        (numbers.tick(0.001), "0.1\xa0%"),
-        (numbers.tick(10.0), "1,000\xa0%"),
-        (numbers.tick(-0.5), f"{MINUS}50\xa0%"),
-        (numbers.compact(200_000_000), "200M"),
-        (numbers.compact(10_000_000_000), "10B"),
-        (numbers.compact(400_000), "400k"),
-        (numbers.compact(12), "12"),
-        (numbers.compact(None), DASH),
+        (numbers.format_percent_tick(0.001), "0.1\xa0%"),
+        (numbers.format_percent_tick(10.0), "1,000\xa0%"),
+        (numbers.format_percent_tick(-0.5), f"{MINUS}50\xa0%"),
+        (numbers.format_compact(200_000_000), "200M"),
+        (numbers.format_compact(10_000_000_000), "10B"),
+        (numbers.format_compact(400_000), "400k"),
+        (numbers.format_compact(12), "12"),
+        (numbers.format_compact(None), DASH),
     ],
 )
 def test_number_formatters_produce_expected_text(text: str, expected: str) -> None:

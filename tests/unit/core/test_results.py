@@ -13,19 +13,19 @@ from hypothesis import strategies as st
 
 from mlscale.core import environment
 from mlscale.core.files import to_json
-from mlscale.core.results import Metric, Result, clean, to_document
+from mlscale.core.results import Metric, Result, build_result_document, to_jsonable
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 
 
 def make_document(result: Result, **config: Any) -> dict[str, Any]:
-    return to_document(
+    return build_result_document(
         result,
         seed=0,
         config=config,
         artifacts=[],
         elapsed_s=1.23456,
-        environment=environment.describe(),
+        environment=environment.describe_environment(),
     )
 
 
@@ -93,9 +93,9 @@ arbitrary_values = st.recursive(
 def test_to_jsonable_is_strict_json_and_idempotent(
     value: Any,
 ) -> None:
-    cleaned = clean(value)
+    cleaned = to_jsonable(value)
     assert json.loads(to_json(cleaned)) == cleaned
-    assert clean(cleaned) == cleaned
+    assert to_jsonable(cleaned) == cleaned
 
 
 @pytest.mark.parametrize(

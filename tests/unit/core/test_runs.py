@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from mlscale.core import runs
-from mlscale.core.config import Seeded, opt, to_dict
+from mlscale.core.config import SeededConfig, opt, to_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.runs import find_changed_fields, open_run
@@ -27,7 +27,7 @@ class Optim:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Config(Seeded):
+class Config(SeededConfig):
     steps: int = opt(5, help="Steps.", may_change=True)
     width: int = opt(8, help="Width.")
     names: tuple[str, ...] = opt(("a",), help="Names.")

@@ -6,7 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.core.seeding import derive_seed, generator, restore_draws
+from mlscale.core.seeding import derive_seed, make_rng, restore_rng_state
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_derive_seed_matches_pinned_values(
 
 
 def test_named_rng_matches_pinned_values() -> None:
-    assert generator(0, "bootstrap").integers(0, 1000, size=4).tolist() == [304, 455, 164, 386]
+    assert make_rng(0, "bootstrap").integers(0, 1000, size=4).tolist() == [304, 455, 164, 386]
 
 
 @given(st.integers(min_value=0), st.lists(st.text() | st.integers()), st.integers(1, 64))
@@ -53,7 +53,7 @@ def test_derive_seed_differs_by_seed_name_and_name_order() -> None:
 
 def test_named_rng_streams_are_independent_of_sampling_order() -> None:
     def sample(order: list[str]) -> dict[str, list[float]]:
-        return {name: generator(7, name).random(5).tolist() for name in order}
+        return {name: make_rng(7, name).random(5).tolist() for name in order}
 
     forward, backward = sample(["a", "b", "c"]), sample(["c", "b", "a"])
     assert forward == backward
@@ -74,14 +74,14 @@ def test_derived_seeds_are_uniformly_distributed() -> None:
 def test_restore_rng_state_continues_stream_or_reseeds_for_other_device() -> None:
     stored, restored, reseeded = (torch.Generator().manual_seed(seed) for seed in (0, 1, 1))
     torch.rand(5, generator=stored)
-    restore_draws(restored, stored.get_state())
+    restore_rng_state(restored, stored.get_state())
     assert torch.equal(torch.rand(5, generator=restored), torch.rand(5, generator=stored))
 
     gpu_state = torch.arange(16, dtype=torch.uint8)
     first = torch.rand(5, generator=reseeded)
-    restore_draws(reseeded, gpu_state)
+    restore_rng_state(reseeded, gpu_state)
     fresh = torch.Generator().manual_seed(1)
-    restore_draws(fresh, gpu_state)
+    restore_rng_state(fresh, gpu_state)
     after_reseed = torch.rand(5, generator=reseeded)
     assert torch.equal(after_reseed, torch.rand(5, generator=fresh))
     assert not torch.equal(after_reseed, first)

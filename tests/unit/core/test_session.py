@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch.distributed as dist
 
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.distributed import LostRankError, Session, launch, network, session
 from mlscale.core.distributed.agreement import check_launches, describe_launch
 from mlscale.core.distributed.store import BoundedStore, StoreUnreachableError
@@ -128,7 +128,7 @@ def test_check_launches_rejects_another_installation(key):
 
 
 def test_shared_checkpoint_dir_requires_token_on_all_ranks(tmp_path, monkeypatch):
-    runs = [Run("study", Seeded(), tmp_path), Run("study", Seeded())]
+    runs = [Run("study", SeededConfig(), tmp_path), Run("study", SeededConfig())]
 
     def find(*, resumes):
         return run_ranks(
@@ -157,7 +157,7 @@ def test_shared_checkpoint_dir_requires_token_on_all_ranks(tmp_path, monkeypatch
     ],
 )
 def test_explain_failures_names_last_checkpoint_on_disk(tmp_path, error, saved, expected):
-    run, leader = Run("study", Seeded(), tmp_path), make_session(dist.HashStore(), 0)
+    run, leader = Run("study", SeededConfig(), tmp_path), make_session(dist.HashStore(), 0)
     run.records = [{"epoch": 1}, {"epoch": 2}]
     for name in saved:
         (tmp_path / "checkpoints" / name).mkdir(parents=True)
@@ -171,7 +171,7 @@ def test_explain_failures_names_last_checkpoint_on_disk(tmp_path, error, saved, 
 
 
 def test_explain_failures_keeps_an_interrupt_without_a_cause():
-    run, leader = Run("study", Seeded()), make_session(dist.HashStore(), 0)
+    run, leader = Run("study", SeededConfig()), make_session(dist.HashStore(), 0)
     with pytest.raises(KeyboardInterrupt), explain_failures(run, leader, "rank-"):
         raise KeyboardInterrupt
     run.records = [{"epoch": 1}]

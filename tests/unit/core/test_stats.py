@@ -53,7 +53,7 @@ def compute_mean(x_BN: FloatArray) -> FloatArray:
 
 
 def assert_bounds_close(
-    intervals: stats.Intervals | None, low: list[float], high: list[float]
+    intervals: stats.BootstrapIntervals | None, low: list[float], high: list[float]
 ) -> None:
     """Assert that interval bounds match the reference within the Monte Carlo error of both.
 
@@ -131,7 +131,7 @@ def test_performance_profile_rejects_unsorted_thresholds() -> None:
 def test_bootstrap_intervals_of_aggregates_match_rliable() -> None:
     x_RG, _ = make_two_agent_scores()
     assert_bounds_close(
-        stats.bootstrap(x_RG, compute_four_aggregates),
+        stats.stratified_bootstrap(x_RG, compute_four_aggregates),
         [0.5273006045986884, 0.4090340978798019, 0.7848853976740027, 0.4762751314114844],
         [0.6258405005086051, 0.4522104933520755, 0.8985060582261835, 0.6739773297290693],
     )
@@ -156,14 +156,14 @@ def test_bootstrap_probability_of_improvement_matches_rliable() -> None:
 def test_bootstrap_of_one_game_matches_exact_distribution() -> None:
     # The 27 equally likely resamples of 0, 0, 1 have means 0, 1/3, 2/3, 1 with probabilities
     # 8, 12, 6 and 1 in 27, so the 97.5 % quantile is 1 (0.963 lies below it), the 2.5 % one 0.
-    intervals = stats.bootstrap(np.array([[0.0], [0.0], [1.0]]), compute_mean)
+    intervals = stats.stratified_bootstrap(np.array([[0.0], [0.0], [1.0]]), compute_mean)
     assert intervals is not None
     assert intervals.at(0) == (0.0, 1.0)
 
 
 def test_bootstrap_resamples_within_each_game() -> None:
     games = [np.full(3, 1.0), np.full(5, 20.0), np.full(4, 300.0)]
-    intervals = stats.bootstrap(games, lambda x_BN: x_BN, num_resamples=50)
+    intervals = stats.stratified_bootstrap(games, lambda x_BN: x_BN, num_resamples=50)
     assert intervals is not None
     np.testing.assert_array_equal(intervals.low, np.concatenate(games))
     np.testing.assert_array_equal(intervals.high, np.concatenate(games))
@@ -184,8 +184,8 @@ def test_bootstrap_samples_runs_uniformly() -> None:
 @pytest.mark.parametrize("chunk_draws", [1, 2000, 1 << 30])
 def test_bootstrap_is_independent_of_chunk_size(chunk_draws: int) -> None:
     x_RG, _ = make_two_agent_scores()
-    default = stats.bootstrap(x_RG, compute_four_aggregates, num_resamples=1500, seed=3)
-    chunked = stats.bootstrap(
+    default = stats.stratified_bootstrap(x_RG, compute_four_aggregates, num_resamples=1500, seed=3)
+    chunked = stats.stratified_bootstrap(
         x_RG, compute_four_aggregates, num_resamples=1500, seed=3, chunk_draws=chunk_draws
     )
     assert default is not None
@@ -197,7 +197,7 @@ def test_bootstrap_is_independent_of_chunk_size(chunk_draws: int) -> None:
 def test_bootstrap_is_determined_by_seed() -> None:
     x_RG, _ = make_two_agent_scores()
     first, again, other = (
-        stats.bootstrap(x_RG, compute_four_aggregates, num_resamples=500, seed=seed)
+        stats.stratified_bootstrap(x_RG, compute_four_aggregates, num_resamples=500, seed=seed)
         for seed in (1, 1, 2)
     )
     assert first is not None
@@ -210,18 +210,18 @@ def test_bootstrap_is_determined_by_seed() -> None:
 def test_bootstrap_returns_none_with_fewer_than_three_runs() -> None:
     two_runs = [np.arange(3.0), np.arange(2.0)]
     three_runs = [np.arange(3.0), np.arange(3.0)]
-    assert stats.bootstrap(two_runs, compute_mean) is None
+    assert stats.stratified_bootstrap(two_runs, compute_mean) is None
     assert stats.bootstrap_performance_profile(two_runs, THRESHOLDS) is None
     assert stats.bootstrap_probability_of_improvement(three_runs, two_runs) is None
-    assert stats.bootstrap(three_runs, compute_mean, num_resamples=10) is not None
+    assert stats.stratified_bootstrap(three_runs, compute_mean, num_resamples=10) is not None
 
 
 def test_bootstrap_reduces_resamples_for_large_inputs(monkeypatch: pytest.MonkeyPatch) -> None:
     scores = np.zeros((100, 2))
-    monkeypatch.setattr(stats, "MAX_DRAWS", 200 * 250)
-    reduced = stats.bootstrap(scores, compute_mean)
-    monkeypatch.setattr(stats, "MAX_DRAWS", 200)
-    minimal = stats.bootstrap(scores, compute_mean)
+    monkeypatch.setattr(stats, "MAX_RESAMPLED_SCORES", 200 * 250)
+    reduced = stats.stratified_bootstrap(scores, compute_mean)
+    monkeypatch.setattr(stats, "MAX_RESAMPLED_SCORES", 200)
+    minimal = stats.stratified_bootstrap(scores, compute_mean)
     assert reduced is not None
     assert reduced.num_resamples == 250
     assert minimal is not None
@@ -250,7 +250,7 @@ def test_probability_of_improvement_rejects_mismatched_games() -> None:
 
 def test_bootstrap_rejects_zero_resamples() -> None:
     with pytest.raises(ValueError, match="at least one resample, got 0"):
-        stats.bootstrap(SMALL_X, compute_mean, num_resamples=0)
+        stats.stratified_bootstrap(SMALL_X, compute_mean, num_resamples=0)
 
 
 score_matrices = hnp.arrays(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from mlscale.core import stored_runs
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.core.runs import open_run
@@ -15,7 +15,7 @@ from mlscale.core.stored_runs import list_runs, read_run
 
 
 def write_finished_run(path: Path) -> Path:
-    run = open_run("t.study", Seeded(), out=path)
+    run = open_run("t.study", SeededConfig(), out=path)
     run.log({"step": 1})
     run.finish(Result(study="t.study", metrics={"x": Metric(1.0, "s", 1)}))
     return path
@@ -59,7 +59,7 @@ def test_invalid_seed_and_duration_do_not_prevent_listing_or_resuming(
     (path / "result.json").write_text(json.dumps(document))
     (run,) = list_runs(tmp_path)
     assert (run.study, run.status, run.seed, run.elapsed_s) == ("t.study", "complete", None, None)
-    assert open_run("t.study", Seeded(), out=path).records == [{"step": 1}]
+    assert open_run("t.study", SeededConfig(), out=path).records == [{"step": 1}]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
@@ -68,7 +68,7 @@ def test_run_files_may_be_utf16_or_have_bom(tmp_path: Path, encoding: str) -> No
     for name in ("config.json", "result.json"):
         (path / name).write_text((path / name).read_text(), encoding=encoding)
     assert [run.status for run in list_runs(tmp_path)] == ["complete"]
-    assert open_run("t.study", Seeded(), out=path).records == [{"step": 1}]
+    assert open_run("t.study", SeededConfig(), out=path).records == [{"step": 1}]
 
 
 def test_list_runs_does_not_parse_result_tables(
@@ -77,7 +77,7 @@ def test_list_runs_does_not_parse_result_tables(
     """Listing must not load results that can be gigabytes in size."""
     monkeypatch.setattr(stored_runs, "RESULT_PEEK_BYTES", 3000)
     path = tmp_path / "run"
-    run = open_run("t.study", Seeded(seed=7), out=path)
+    run = open_run("t.study", SeededConfig(seed=7), out=path)
     run.finish(Result(study="t.study", tables={"status": [{"study": "x" * 9000, "seed": 1}]}))
     parsed = []
     monkeypatch.setattr(
@@ -93,7 +93,7 @@ def test_list_runs_does_not_parse_result_tables(
 
 def test_list_runs_finds_nested_runs_but_skips_checkpoints(tmp_path):
     for name in ("tables", "tables/pong-s0", "tables/checkpoints/copy"):
-        open_run("t.study", Seeded(), out=tmp_path / name).finish(Result(study="t.study"))
+        open_run("t.study", SeededConfig(), out=tmp_path / name).finish(Result(study="t.study"))
     assert {run.path.name for run in list_runs(tmp_path)} == {"tables", "pong-s0"}
 
 
@@ -114,7 +114,7 @@ def test_non_run_directory_hint_differs_for_reading_and_writing(
     assert caught.value.hint == "`mlscale runs list` shows the available runs"
     (tmp_path / "thesis.tex").write_text("mine")
     with pytest.raises(UserError) as caught:
-        open_run("t.study", Seeded(), out=tmp_path)
+        open_run("t.study", SeededConfig(), out=tmp_path)
     assert caught.value.hint == "choose an empty or new directory with --out DIR"
 
 
@@ -127,5 +127,5 @@ def test_corrupt_run_hint_differs_for_reading_and_writing(tmp_path: Path, name: 
     assert "mlscale runs list" in (caught.value.hint or "")
     assert "--out" not in (caught.value.hint or "")
     with pytest.raises(UserError, match=f"{name} is corrupt: ") as caught:
-        open_run("t.study", Seeded(), out=path)
+        open_run("t.study", SeededConfig(), out=path)
     assert caught.value.hint == "restart in another directory with --out DIR"

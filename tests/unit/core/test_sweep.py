@@ -9,8 +9,8 @@ from matplotlib.figure import Figure
 from scipy import stats
 
 from mlscale.core.comparison import Verdict, summarize_values
-from mlscale.core.config import Seeded
-from mlscale.core.engine.jobs import Finished, Recorded
+from mlscale.core.config import SeededConfig
+from mlscale.core.engine.jobs import JobFinished, JobRecorded
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.core.sweep import (
@@ -78,12 +78,12 @@ def test_run_sweep_runs_only_missing_jobs_and_reaches_full_progress() -> None:
     class CompletingEngine:
         def run(self, work, jobs, finished):
             for job in jobs:
-                yield Recorded(job, {**job.payload, "outcome": "complete"})
-                yield Finished(job)
+                yield JobRecorded(job, {**job.payload, "outcome": "complete"})
+                yield JobFinished(job)
 
     jobs = SWEEP.make_jobs(dict)
     expected = [{**job.payload, "outcome": "complete"} for job in jobs]
-    run = Run("rl.study", Seeded())
+    run = Run("rl.study", SeededConfig())
     run.records = expected[:3]
     updates = []
     run.reporter.progress = lambda done, total, _: updates.append((done, total))
@@ -94,7 +94,7 @@ def test_run_sweep_runs_only_missing_jobs_and_reaches_full_progress() -> None:
 
 
 def test_run_sweep_rejects_record_without_axis_field() -> None:
-    run = Run("rl.study", Seeded())
+    run = Run("rl.study", SeededConfig())
     run.records = [{"seed": 3, "lr": 0.1}]
     with pytest.raises(UserError, match="line 1"):
         run_sweep(run, SWEEP.make_grid("m:f", SWEEP.make_jobs(dict)), None, unit="step", job_size=1)

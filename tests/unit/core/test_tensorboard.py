@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.core.tensorboard import TENSORBOARD_DIR, TensorBoard, check_tensorboard
+from mlscale.core.tensorboard import TENSORBOARD_DIR, TensorBoardListener, check_tensorboard
 
 
 def open_run_with_tensorboard(path: Path) -> Run:
-    run = open_run("test", Seeded(), out=path)
-    run.listeners.append(TensorBoard(path))
+    run = open_run("test", SeededConfig(), out=path)
+    run.listeners.append(TensorBoardListener(path))
     return run
 
 
@@ -97,7 +97,7 @@ def test_tensorboard_purges_all_records_on_restart(tmp_path: Path) -> None:
 
 def test_tensorboard_enabled_on_resume_includes_earlier_records(tmp_path: Path) -> None:
     path = tmp_path / "run"
-    plain = open_run("test", Seeded(), out=path)
+    plain = open_run("test", SeededConfig(), out=path)
     plain.log(record(10, 1.0))
     plain.log(record(20, 2.0))
     plain.finish(Result(study="test", status="interrupted"))
@@ -113,7 +113,9 @@ def test_tensorboard_backfills_records_logged_while_disabled(tmp_path: Path) -> 
     path = tmp_path / "run"
     for step, is_enabled in ((10, True), (20, False), (30, True)):
         run = (
-            open_run_with_tensorboard(path) if is_enabled else open_run("test", Seeded(), out=path)
+            open_run_with_tensorboard(path)
+            if is_enabled
+            else open_run("test", SeededConfig(), out=path)
         )
         run.log(record(step, float(step)))
         run.finish(Result(study="test", status="interrupted"))

@@ -7,7 +7,7 @@ from mismatched_tokenizer import TEXTS, encode, write_tokenizer
 from transformers import AutoTokenizer
 
 from mlscale.core.tokenizer_files import (
-    LEGACY_NOTE,
+    LEGACY_TOKENIZATION_NOTE,
     align_auto_tokenizer,
     get_tokenizer_notes,
     load_transformers_tokenizer,
@@ -68,4 +68,4 @@ def test_load_transformers_tokenizer_keeps_ids_of_legacy_model(key, tmp_path):
     align_auto_tokenizer(tmp_path)
     tokenizer = load_transformers_tokenizer(tmp_path)
     assert tokenizer(TEXTS)["input_ids"] == expected
-    assert get_tokenizer_notes(tokenizer) == (LEGACY_NOTE,)
+    assert get_tokenizer_notes(tokenizer) == (LEGACY_TOKENIZATION_NOTE,)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mlscale.core.torchrun import World, follows, get_torchrun_world_size, torchrun_world
+from mlscale.core.torchrun import World, get_torchrun_rank, get_torchrun_world_size, torchrun_world
 
 TORCHRUN_ENV = {
     "TORCHELASTIC_RUN_ID": "none",
@@ -18,7 +18,7 @@ def test_torchrun_world_reads_environment(monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.setenv(name, value)
     assert torchrun_world() == World(rank=5, size=8, local_rank=1, local_size=4)
     assert get_torchrun_world_size() == 8
-    assert follows() == 5
+    assert get_torchrun_rank() == 5
 
 
 def test_torchrun_world_is_none_without_run_id(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,4 +27,4 @@ def test_torchrun_world_is_none_without_run_id(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.delenv("TORCHELASTIC_RUN_ID")  # cluster schedulers may set the other variables
     assert torchrun_world() is None
     assert get_torchrun_world_size() is None
-    assert follows() == 0
+    assert get_torchrun_rank() == 0

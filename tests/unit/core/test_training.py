@@ -8,13 +8,17 @@ from typing import Any
 import pytest
 import torch
 
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.core.training.loop import Checkpoints, train
-from mlscale.core.training.optimizers import decay_groups, restore, stored
-from mlscale.core.training.schedules import fallen, rise_and_fall
+from mlscale.core.training.loop import CheckpointManager, run_training_loop
+from mlscale.core.training.optimizers import (
+    build_weight_decay_groups,
+    collect_training_state,
+    load_training_state,
+)
+from mlscale.core.training.schedules import compute_decay_factor, compute_warmup_decay_factor
 
 
 class LinearRegression:
@@ -26,7 +30,7 @@ class LinearRegression:
             "w": torch.nn.Parameter(torch.ones(2, 1)),
             "b": torch.nn.Parameter(torch.ones(1)),
         }
-        groups = decay_groups(self._weights.values(), 0.1)
+        groups = build_weight_decay_groups(self._weights.values(), 0.1)
         self._optimizer = torch.optim.AdamW(groups, lr=0.1)
         self.step = 0
 
@@ -44,17 +48,17 @@ class LinearRegression:
         if self.step % 2 == 0:
             self._run.log({"step": self.step, "loss": float(loss.detach())})
 
-    def saved(self) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
-        return stored(self._weights, self._optimizer), {"step": self.step}
+    def state_dict(self) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
+        return collect_training_state(self._weights, self._optimizer), {"step": self.step}
 
-    def load(self, tensors: dict[str, torch.Tensor], state: dict[str, Any]) -> None:
-        restore(self._weights, self._optimizer, tensors)
+    def load_state_dict(self, tensors: dict[str, torch.Tensor], state: dict[str, Any]) -> None:
+        load_training_state(self._weights, self._optimizer, tensors)
         self.step = state["step"]
 
 
 def run_uninterrupted(tmp_path: Path) -> list[dict[str, Any]]:
-    run = open_run("x", Seeded(), out=tmp_path / "whole")
-    train(LinearRegression(run), run, 11)
+    run = open_run("x", SeededConfig(), out=tmp_path / "whole")
+    run_training_loop(LinearRegression(run), run, 11)
     return run.records
 
 
@@ -64,22 +68,22 @@ def test_resumed_training_logs_same_records_as_uninterrupted_run(tmp_path: Path,
         run_uninterrupted(tmp_path),
         {"fails_at": WorkFailed, "stopped_at": KeyboardInterrupt}[how],
     )
-    run = open_run("x", Seeded(), out=tmp_path / "cut")
+    run = open_run("x", SeededConfig(), out=tmp_path / "cut")
     with pytest.raises(kind) as caught:
-        train(LinearRegression(run, **{how: 7}), run, 11, every_steps=3)
+        run_training_loop(LinearRegression(run, **{how: 7}), run, 11, every_steps=3)
     if how == "fails_at":
         assert str(caught.value) == "step 7: the loss is nan; the last checkpoint is at step 6"
-    assert Checkpoints(run).steps()[-1] == {"fails_at": 6, "stopped_at": 8}[how]
+    assert CheckpointManager(run).steps()[-1] == {"fails_at": 6, "stopped_at": 8}[how]
     run.finish(Result(study="x", status="interrupted"))
-    run = open_run("x", Seeded(), out=tmp_path / "cut")
-    train(LinearRegression(run), run, 11, every_steps=3)
+    run = open_run("x", SeededConfig(), out=tmp_path / "cut")
+    run_training_loop(LinearRegression(run), run, 11, every_steps=3)
     assert run.records == expected
-    assert Checkpoints(run).steps()[-1] == 11
+    assert CheckpointManager(run).steps()[-1] == 11
 
 
 def test_training_loop_runs_without_run_directory() -> None:
-    run = Run("x", Seeded())
-    train(LinearRegression(run), run, 4, every_steps=1)
+    run = Run("x", SeededConfig())
+    run_training_loop(LinearRegression(run), run, 4, every_steps=1)
     assert [record["step"] for record in run.records] == [2, 4]
 
 
@@ -87,7 +91,7 @@ def test_weight_decay_groups_exclude_one_dimensional_parameters() -> None:
     matrix, kernel, bias = (
         torch.nn.Parameter(torch.ones(shape)) for shape in ((2, 3), (1,) * 4, 2)
     )
-    optimizer = torch.optim.SGD(decay_groups([matrix, bias, kernel], 0.5), lr=0.1)
+    optimizer = torch.optim.SGD(build_weight_decay_groups([matrix, bias, kernel], 0.5), lr=0.1)
     for param in (matrix, kernel, bias):
         param.grad = torch.zeros_like(param)
     optimizer.step()
@@ -96,7 +100,10 @@ def test_weight_decay_groups_exclude_one_dimensional_parameters() -> None:
 
 
 def test_lr_schedule_warms_up_and_decays() -> None:
-    factors = [rise_and_fall(k / 4, warmup=0.25, fall="linear", last=0.1) for k in range(5)]
+    factors = [
+        compute_warmup_decay_factor(k / 4, warmup=0.25, decay="linear", final_factor=0.1)
+        for k in range(5)
+    ]
     assert factors == pytest.approx([0, 1, 0.7, 0.4, 0.1])
-    assert [fallen(k / 2, "cosine") for k in range(3)] == pytest.approx([1, 0.5, 0])
-    assert fallen(0.7, "constant") == 1
+    assert [compute_decay_factor(k / 2, "cosine") for k in range(3)] == pytest.approx([1, 0.5, 0])
+    assert compute_decay_factor(0.7, "constant") == 1

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.trust import check_file, check_run, resume_command
+from mlscale.core.trust import check_config_file_trust, check_run_trust, format_resume_command
 
 
 @pytest.mark.parametrize(
@@ -16,23 +16,23 @@ def test_resuming_run_that_executes_code_requires_trust_flag(
     settings: dict[str, Any],
 ) -> None:
     with pytest.raises(UserError, match="--trust") as caught:
-        check_run(Path("r"), settings)
-    assert resume_command(Path("r"), settings) == "mlscale runs resume r --trust"
+        check_run_trust(Path("r"), settings)
+    assert format_resume_command(Path("r"), settings) == "mlscale runs resume r --trust"
     assert (caught.value.hint or "").endswith(": mlscale runs resume r --trust")
 
 
 def test_resuming_run_without_code_needs_no_trust_flag() -> None:
     settings = {"trust": False, "agent": "random", "env": "CartPole-v1", "device": "cuda:0"}
-    check_run(Path("r"), settings)
-    assert resume_command(Path("-r s"), settings) == "mlscale runs resume './-r s'"
+    check_run_trust(Path("r"), settings)
+    assert format_resume_command(Path("-r s"), settings) == "mlscale runs resume './-r s'"
 
 
 def test_config_file_cannot_grant_trust() -> None:
     with pytest.raises(UserError, match="only on the command line") as caught:
-        check_file(Path("c.json"), {"trust": True}, typed=["agent"])
+        check_config_file_trust(Path("c.json"), {"trust": True}, typed=["agent"])
     assert "--trust" in (caught.value.hint or "")
-    check_file(Path("c.json"), {"trust": True}, typed=["trust"])
-    check_file(Path("c.json"), {"trust": False}, typed=[])
+    check_config_file_trust(Path("c.json"), {"trust": True}, typed=["trust"])
+    check_config_file_trust(Path("c.json"), {"trust": False}, typed=[])
 
 
 def test_config_file_cannot_import_from_its_directory_or_a_run(
@@ -43,17 +43,17 @@ def test_config_file_cannot_import_from_its_directory_or_a_run(
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).touch()
     local_config, downloaded_config = Path("mine.json"), Path("got/c.json")
-    check_file(local_config, {"agent": "agents.fast:make"}, typed=[])
-    check_file(downloaded_config, {"agent": "agents.fast:make"}, typed=[])
+    check_config_file_trust(local_config, {"agent": "agents.fast:make"}, typed=[])
+    check_config_file_trust(downloaded_config, {"agent": "agents.fast:make"}, typed=[])
     for file, agent in (
         (local_config, "got.run.evil:make"),
         (local_config, "got.run:make"),
         (downloaded_config, "got.e:f"),
     ):
         with pytest.raises(UserError, match="untrusted directory") as caught:
-            check_file(file, {"agent": agent}, typed=[])
+            check_config_file_trust(file, {"agent": agent}, typed=[])
         assert (caught.value.hint or "").endswith(f": --agent {agent}")
-        check_file(file, {"agent": agent}, typed=["agent"])
+        check_config_file_trust(file, {"agent": agent}, typed=["agent"])
     monkeypatch.chdir("got/run")
     with pytest.raises(UserError, match="untrusted directory"):
-        check_file(Path("config.json"), {"agent": "evil:make"}, typed=[])
+        check_config_file_trust(Path("config.json"), {"agent": "evil:make"}, typed=[])

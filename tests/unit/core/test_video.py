@@ -11,16 +11,16 @@ import pytest
 from PIL import Image
 
 from mlscale.core import video
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
 from mlscale.core.video import (
-    Film,
-    add_film,
-    check_format,
+    VideoInfo,
+    check_video_format,
     compute_gif_durations,
     pad_to_even_size,
-    write_film,
+    save_run_video,
+    write_video,
 )
 
 
@@ -44,7 +44,7 @@ def decode(path: Path, height: int, width: int) -> tuple[str, np.ndarray]:
 
 def test_gif_contains_every_frame_losslessly(tmp_path: Path) -> None:
     path = tmp_path / "video.gif"
-    assert write_film(path, make_frames(7), "gif", 10) == Film(7, 0)
+    assert write_video(path, make_frames(7), "gif", 10) == VideoInfo(7, 0)
     with Image.open(path) as gif:
         assert (gif.n_frames, gif.size, gif.info["loop"]) == (7, (30, 20), 0)
         for number, frame in enumerate(make_frames(7)):
@@ -58,8 +58,8 @@ def test_gif_drops_frames_beyond_limit_but_consumes_iterator(
 ) -> None:
     monkeypatch.setattr(video, "MAX_GIF_FRAMES", 4)
     source = make_frames(7)
-    run = Run("test", Seeded())
-    assert add_film(run, source, "gif", 10) == Film(4, 3)
+    run = Run("test", SeededConfig())
+    assert save_run_video(run, source, "gif", 10) == VideoInfo(4, 3)
     assert next(source, None) is None
     (note,) = run.notes
     assert "limited to 4 frames, so the last 3 were dropped" in note
@@ -68,7 +68,7 @@ def test_gif_drops_frames_beyond_limit_but_consumes_iterator(
 
 def test_gif_of_identical_frames_keeps_total_duration(tmp_path: Path) -> None:
     (still,) = make_frames(1)
-    write_film(tmp_path / "video.gif", itertools.repeat(still, 5), "gif", 10)
+    write_video(tmp_path / "video.gif", itertools.repeat(still, 5), "gif", 10)
     with Image.open(tmp_path / "video.gif") as gif:
         assert gif.info["duration"] == 500
 
@@ -86,7 +86,7 @@ def test_gif_durations_do_not_drift(fps: float) -> None:
 def test_mp4_contains_every_frame(height: int, width: int, tmp_path: Path) -> None:
     pytest.importorskip("imageio_ffmpeg")
     path = tmp_path / "video.mp4"
-    assert write_film(path, make_frames(6, height, width), "mp4", 15) == Film(6, 0)
+    assert write_video(path, make_frames(6, height, width), "mp4", 15) == VideoInfo(6, 0)
     log, decoded = decode(path, height + height % 2, width + width % 2)
     for part in ("Video: h264", "yuv420p", f"{width + width % 2}x{height + height % 2}", "15 fps"):
         assert part in log
@@ -107,11 +107,11 @@ def test_pad_to_even_size_pads_only_odd_dimensions_with_black() -> None:
 
 
 def test_run_video_is_saved_as_artifact(tmp_path: Path) -> None:
-    run = open_run("test", Seeded(), out=tmp_path / "run")
-    video_info = add_film(run, make_frames(3), "gif", 10)
+    run = open_run("test", SeededConfig(), out=tmp_path / "run")
+    video_info = save_run_video(run, make_frames(3), "gif", 10)
     assert run.artifacts == ["episode.gif"]
     assert (tmp_path / "run" / "episode.gif").read_bytes().startswith(b"GIF89a")
-    assert video_info.described(10) == {"pictures": 3, "pictures_per_s": 10, "length_s": 0.3}
+    assert video_info.to_result_dict(10) == {"pictures": 3, "pictures_per_s": 10, "length_s": 0.3}
     assert run.notes == []
 
 
@@ -119,9 +119,9 @@ def test_mp4_requires_video_extra_but_gif_does_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "imageio_ffmpeg", None)
-    check_format("gif")
+    check_video_format("gif")
     with pytest.raises(UserError) as caught:
-        check_format("mp4")
+        check_video_format("mp4")
     assert "requires the 'video' extra" in caught.value.message
     assert "pip install 'mlscale[video]'" in caught.value.hint
     assert "--format gif" in caught.value.hint
@@ -138,7 +138,7 @@ def test_write_video_fails_if_ffmpeg_exits_early(
 
     monkeypatch.setattr(imageio_ffmpeg, "write_frames", broken_pipe)
     with pytest.raises(WorkFailed, match=r"ffmpeg exited before"):
-        write_film(tmp_path / "video.mp4", make_frames(3), "mp4", 15)
+        write_video(tmp_path / "video.mp4", make_frames(3), "mp4", 15)
 
 
 def test_write_video_fails_if_frames_are_missing(
@@ -147,4 +147,4 @@ def test_write_video_fails_if_frames_are_missing(
     imageio_ffmpeg = pytest.importorskip("imageio_ffmpeg")
     monkeypatch.setattr(imageio_ffmpeg, "count_frames_and_secs", lambda path: (2, 0.1))
     with pytest.raises(WorkFailed, match=r"only 2 of 3 frames"):
-        write_film(tmp_path / "video.mp4", make_frames(3), "mp4", 15)
+        write_video(tmp_path / "video.mp4", make_frames(3), "mp4", 15)

@@ -7,7 +7,7 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.interlock.config import TrainConfig, make_tiny_config
-from mlscale.interlock.training.learner import make_pipeline
+from mlscale.interlock.training.learner import build_pipeline_setup
 
 
 @pytest.mark.parametrize(
@@ -29,11 +29,11 @@ from mlscale.interlock.training.learner import make_pipeline
 )
 def test_pipeline_setup_rejects_invalid_options(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(UserError, match=message):
-        make_pipeline(dataclasses.replace(make_tiny_config(), **settings))
+        build_pipeline_setup(dataclasses.replace(make_tiny_config(), **settings))
 
 
 def test_pipeline_split_points_and_initial_weights_are_deterministic() -> None:
-    first, second = (make_pipeline(TrainConfig(max_train=100)) for _ in range(2))
+    first, second = (build_pipeline_setup(TrainConfig(max_train=100)) for _ in range(2))
     assert first.split_points == second.split_points
     weights = [
         next(pipeline.build_network()[0].parameters()).sum().item() for pipeline in (first, second)

@@ -4,7 +4,11 @@ import itertools
 
 import pytest
 
-from mlscale.interlock.plan.simulation import compute_1f1b_break_even, pipeline_period, simulate
+from mlscale.interlock.plan.simulation import (
+    compute_1f1b_break_even,
+    compute_1f1b_period,
+    simulate_pipeline,
+)
 
 REFERENCE_PERIODS = {  # by reach, for 8 stages, head time 0.3 and 1, 2, 4, 8 micro-batches
     1: (3.3, 3.3, 3.3, 3.3),
@@ -17,7 +21,7 @@ REFERENCE_PERIODS = {  # by reach, for 8 stages, head time 0.3 and 1, 2, 4, 8 mi
 
 @pytest.mark.parametrize("reach", REFERENCE_PERIODS)
 def test_simulated_periods_of_eight_stages_match_reference(reach: int) -> None:
-    actual = [simulate(8, reach, num_parts=parts).period for parts in (1, 2, 4, 8)]
+    actual = [simulate_pipeline(8, reach, num_parts=parts).period for parts in (1, 2, 4, 8)]
     assert actual == pytest.approx(REFERENCE_PERIODS[reach], rel=0.04)
 
 
@@ -28,23 +32,27 @@ def test_simulated_period_with_one_micro_batch_matches_closed_form(
     stages: int, reach: int, head: float
 ) -> None:
     closed = max(2 * reach + 1 + head, 3 * reach)
-    assert simulate(stages, reach, head=head).period == pytest.approx(closed, rel=0.02)
+    assert simulate_pipeline(stages, reach, head=head).period == pytest.approx(closed, rel=0.02)
 
 
 def test_transfer_time_adds_to_simulated_period() -> None:
-    assert simulate(8, 2, hop=0.5).period == pytest.approx(max(5.3, 6.0) + 2 * 0.5, rel=0.02)
+    assert simulate_pipeline(8, 2, hop=0.5).period == pytest.approx(
+        max(5.3, 6.0) + 2 * 0.5, rel=0.02
+    )
 
 
 def test_end_to_end_period_equals_1f1b_period() -> None:
     for parts in (1, 4, 16):
-        assert simulate(4, 4, num_parts=parts).period == pytest.approx(pipeline_period(4, parts))
+        assert simulate_pipeline(4, 4, num_parts=parts).period == pytest.approx(
+            compute_1f1b_period(4, parts)
+        )
     # The speedup, 3 K / period, is K M / (M + K - 1)
-    assert 3 * 4 / pipeline_period(4, 8) == pytest.approx(2.91, abs=0.01)
+    assert 3 * 4 / compute_1f1b_period(4, 8) == pytest.approx(2.91, abs=0.01)
     assert compute_1f1b_break_even(4, 2, 0.3) == pytest.approx(6.9, abs=0.05)
 
 
 def test_simulated_tasks_do_not_overlap_and_wait_for_inputs() -> None:
-    timeline = simulate(5, 3, num_parts=2, hop=0.1)
+    timeline = simulate_pipeline(5, 3, num_parts=2, hop=0.1)
     by_stage: dict[int, list] = {}
     for event in timeline.done:
         by_stage.setdefault(event.stage, []).append(event)

@@ -8,7 +8,7 @@ from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.interlock.routing import compute_gradient_routes
-from mlscale.interlock.stage import Stage, take_gradients
+from mlscale.interlock.stage import Stage, accumulate_pipeline_gradients
 
 
 class ScaleLayer(nn.Module):
@@ -44,7 +44,7 @@ def test_n_wise_gradients_match_manual_computation(reach: int, expected: tuple[f
             zip(compute_gradient_routes(4, reach), (2.0, -1.0, 0.5, 3.0), heads, strict=True)
         )
     ]
-    take_gradients(stages, [(torch.ones(1), torch.ones(1))])
+    accumulate_pipeline_gradients(stages, [(torch.ones(1), torch.ones(1))])
     assert [float(stage.body.weight.grad) for stage in stages] == pytest.approx(expected)
     by_head = (4.0, 4.8, -1.0)
     for stage, gradient in zip(stages, by_head, strict=False):
@@ -97,7 +97,7 @@ def test_end_to_end_equals_plain_backpropagation(parts: int) -> None:
     full_loss = half_mse_loss(plain(x), y)
     full_loss.backward()
     stages = make_stages(parts, 4, bodies)
-    take_gradients(stages, list(zip(x.chunk(parts), y.chunk(parts), strict=True)))
+    accumulate_pipeline_gradients(stages, list(zip(x.chunk(parts), y.chunk(parts), strict=True)))
     loss = stages[-1].step()
     assert loss == pytest.approx(full_loss.item(), rel=1e-5)
     for staged, reference in zip(
@@ -115,6 +115,6 @@ def test_stage_gradient_ignores_layers_beyond_reach() -> None:
         stages = make_stages(1, 2, bodies)
         with torch.no_grad():
             bodies[2][0].weight.mul_(scale)
-        take_gradients(stages, [(x, y)])
+        accumulate_pipeline_gradients(stages, [(x, y)])
         gradients.append(bodies[0][0].weight.grad)
     assert torch.equal(*gradients)

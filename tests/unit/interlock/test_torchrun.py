@@ -10,7 +10,7 @@ from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World
 from mlscale.interlock.config import TrainConfig, make_tiny_config
-from mlscale.interlock.training.learner import make_pipeline
+from mlscale.interlock.training.learner import build_pipeline_setup
 from mlscale.interlock.training.torchrun import broadcast_pipeline, check_torchrun_config
 
 WORLD = World(rank=3, size=4, local_rank=1, local_size=2)
@@ -36,7 +36,7 @@ def test_stage_uses_gpu_only_if_every_local_rank_has_one(
 
 def test_all_stages_use_split_points_and_start_epoch_of_rank_0() -> None:
     config = dataclasses.replace(make_tiny_config(), balance="time")
-    first, sent = make_pipeline(config, (1, 2, 4)), []
+    first, sent = build_pipeline_setup(config, (1, 2, 4)), []
     session = SimpleNamespace(
         broadcast=lambda value: sent.append(value) or sent[0], check_inputs=lambda digests: None
     )

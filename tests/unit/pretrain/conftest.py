@@ -11,20 +11,20 @@ from pathlib import Path
 import pytest
 import torch
 
-from mlscale.core.config import Seeded
-from mlscale.core.data.texts import docstrings
+from mlscale.core.config import SeededConfig
+from mlscale.core.data.texts import extract_docstrings
 from mlscale.core.runs import open_run
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.export import export_model
 from mlscale.pretrain.model.build import make_masked_lm
 from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale, RunConfig
-from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.tokenizer.saving import files_of
+from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
+from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 CORPUS_MODULES = (statistics, decimal, typing, dataclasses)
 
@@ -39,16 +39,16 @@ def read_corpus() -> str:
     texts = [
         text
         for module in CORPUS_MODULES
-        for text in docstrings(Path(str(module.__file__)).read_text(encoding="utf-8"))
+        for text in extract_docstrings(Path(str(module.__file__)).read_text(encoding="utf-8"))
     ]
     return "\n".join(texts)
 
 
 @cache
-def train_bpe(spaces: str) -> tuple[Variant, object]:
-    words = Words()
+def train_bpe(spaces: str) -> tuple[TokenizerVariant, object]:
+    words = WordCounts()
     words.add(read_corpus())
-    variant = Variant(model="bpe", spaces=spaces)  # type: ignore[arg-type]
+    variant = TokenizerVariant(model="bpe", spaces=spaces)  # type: ignore[arg-type]
     return variant, train_vocabulary(variant, words, 500)
 
 
@@ -59,7 +59,7 @@ def text() -> str:
 
 @pytest.fixture(scope="session")
 def make_tokenizer() -> Callable[[str], Tokenizer]:
-    return lambda spaces: tokenizer_from(*train_bpe(spaces))  # type: ignore[arg-type]
+    return lambda spaces: build_tokenizer(*train_bpe(spaces))  # type: ignore[arg-type]
 
 
 @pytest.fixture(scope="session")
@@ -67,7 +67,7 @@ def write_tokenizer_dir(tmp_path_factory: pytest.TempPathFactory) -> Callable[[s
     def write(spaces: str) -> Path:
         folder = tmp_path_factory.mktemp("tokenizer") / f"bpe-{spaces}"
         folder.mkdir()
-        for name, content in files_of(*train_bpe(spaces)).items():  # type: ignore[arg-type]
+        for name, content in serialize_tokenizer(*train_bpe(spaces)).items():  # type: ignore[arg-type]
             (folder / name).write_text(content, encoding="utf-8")
         return folder
 
@@ -120,7 +120,7 @@ def write_model_dir(
         model = make_masked_lm(
             "roberta", "very-low", vocabulary_size=500, specials=specials, table_rows=rows
         )
-        opened = open_run("pretrain.run", Seeded(), out=tmp_path / "run")
+        opened = open_run("pretrain.run", SeededConfig(), out=tmp_path / "run")
         export_model(model, tokenizer, method.stream, method.name, opened)
         return tmp_path / "run" / "model"
 

@@ -7,7 +7,7 @@ import pytest
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
 from transformers import AutoTokenizer, RobertaConfig, RobertaForMaskedLM
 
-from mlscale.core.engine.jobs import Finished, Recorded
+from mlscale.core.engine.jobs import JobFinished, JobRecorded
 from mlscale.core.runs import open_run
 from mlscale.pretrain.data import corpus
 from mlscale.pretrain.finetune import run as finetune
@@ -26,8 +26,8 @@ class InlineEngine:
         for job in jobs:
             for item in run_finetune_job(job.payload, finished[job.key]):
                 if isinstance(item, dict):
-                    yield Recorded(job, item)
-            yield Finished(job)
+                    yield JobRecorded(job, item)
+            yield JobFinished(job)
 
 
 def get_ids(trained):
@@ -82,7 +82,7 @@ def test_finetune_exports_training_tokenization(origin, tmp_path, monkeypatch):
     config = FinetuneConfig(
         ckpt=tmp_path / "source", task=str(tmp_path / "task.csv"), epochs=1, seeds=1, device="cpu"
     )
-    monkeypatch.setattr(finetune, "engine_for", lambda *_, **__: InlineEngine())
+    monkeypatch.setattr(finetune, "make_engine_from_settings", lambda *_, **__: InlineEngine())
     run = open_run("pretrain.finetune", config, out=tmp_path / "run")
     if origin == "legacy_run":  # interrupted in its first epoch
         (tmp_path / "run").mkdir(exist_ok=True)

@@ -42,9 +42,9 @@ def test_preserves_product_needs_matching_transforms() -> None:
 
 def test_rotation_is_skipped_if_it_is_not_orthogonal(monkeypatch: pytest.MonkeyPatch) -> None:
     w_OI, x_TI = torch.randn(5, 8), torch.randn(3, 8)
-    assert hadamard.Rotated().rotate(w_OI) is not None
+    assert hadamard.RotatedW8A8().rotate(w_OI) is not None
     monkeypatch.setattr(
         hadamard, "make_rotation", lambda *_: hadamard.DenseRotation(torch.ones(8, 8).triu())
     )
-    actual = hadamard.Rotated().prepare(w_OI, None).output(x_TI)
+    actual = hadamard.RotatedW8A8().prepare(w_OI, None).output(x_TI)
     assert torch.equal(actual, W8A8().prepare(w_OI, None).output(x_TI))

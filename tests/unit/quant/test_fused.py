@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.cli.main import run_command
-from mlscale.quant.analysis.wiring import find_wiring
+from mlscale.quant.analysis.wiring import trace_connectivity
 from mlscale.quant.fused import expand_to_groups, find_fused_groups
 from mlscale.quant.linears import find_linears
 
@@ -57,7 +57,7 @@ def test_wiring_fuses_unknown_siblings_that_read_the_same_input() -> None:
             return self.out(self.left(x) * self.right(x))
 
     model = nn.Sequential(Gated(), Gated())
-    wiring = find_wiring(model, find_linears(model).linears, lambda: model(torch.ones(2, 4)))
+    wiring = trace_connectivity(model, find_linears(model).linears, lambda: model(torch.ones(2, 4)))
     assert wiring.fused == (("0.left", "0.right"), ("1.left", "1.right"))
 
 

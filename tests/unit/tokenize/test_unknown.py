@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
@@ -33,5 +33,5 @@ def test_unk_id_of_third_party_tokenizers(
 def test_unk_id_of_mlscale_tokenizers() -> None:
     scored = Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, "a"), scores=(0.0,) * 5 + (-1.0,))
     for vocabulary in (scored, Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, "a"))):
-        variant = Variant(model=vocabulary.model, spaces="prime")
-        assert tokenizer_from(variant, vocabulary).unk_id == SPECIAL_TOKENS.index("[UNK]")
+        variant = TokenizerVariant(model=vocabulary.model, spaces="prime")
+        assert build_tokenizer(variant, vocabulary).unk_id == SPECIAL_TOKENS.index("[UNK]")

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.distributed.local import (
     EpochCollector,
@@ -25,7 +25,7 @@ from mlscale.core.distributed.local import (
 )
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import DivergenceError
-from mlscale.core.safe_text import command_line
+from mlscale.core.safe_text import format_shell_command
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.training.config import REPLICA_PRELOAD_MODULES, TrainConfig
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.engine.jobs import Failed, Record
+    from mlscale.core.engine.jobs import JobFailed, Record
     from mlscale.core.errors import WorkFailed
     from mlscale.core.runs import Run
     from mlscale.decentral.training.observer import EpochEvaluator
@@ -93,7 +93,9 @@ def find_resume_point(run: Run, config: TrainConfig) -> tuple[int, list[int]]:
         return 0, ranks
     directory = run.path / "checkpoints"
     logged = set(range(1, len(run.records) + 1))
-    saved = [logged.intersection(checkpoint_steps(directory / f"rank-{rank}")) for rank in ranks]
+    saved = [
+        logged.intersection(list_checkpoint_steps(directory / f"rank-{rank}")) for rank in ranks
+    ]
     usable = set.intersection(*saved) or set.union(*saved)
     if not usable:
         run.note("restarting from scratch: there is no checkpoint")
@@ -132,7 +134,7 @@ class ReplicaCollector(EpochCollector):
         rank_reports = [ReplicaEpochReport(**report) for report in reports.values()]
         self._observer.log_epoch(epoch, rank_reports, x_NP, norms_NK)
 
-    def continue_without(self, rank: int, event: Failed) -> bool:
+    def continue_without(self, rank: int, event: JobFailed) -> bool:
         """Return whether training continues without a failed replica, and add a note if so."""
         survivors = self.alive - {rank}
         may_continue = self._setup.config.on_failure == "continue" and not self.starting
@@ -145,13 +147,13 @@ class ReplicaCollector(EpochCollector):
         )
         return True
 
-    def build_error(self, event: Failed) -> WorkFailed:
+    def build_error(self, event: JobFailed) -> WorkFailed:
         """Build the error that ends the run, and add which checkpoint can be resumed."""
         error, num_epochs = super().build_error(event), self.logged_epochs.count
         status = "no epoch was finished"
         if num_epochs and self._run.path is not None:
             status = f"the checkpoint of epoch {num_epochs:,} is kept"
-            resume = command_line(["mlscale", "runs", "resume", self._run.path])
+            resume = format_shell_command(["mlscale", "runs", "resume", self._run.path])
             error.hint = error.hint or f"resume with: {resume}"
         error.message += f"; {status}"
         error.args = (error.message,)

@@ -12,9 +12,9 @@ import torch
 from torch import nn
 from torch.func import functional_call, grad_and_value, vmap
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
-from mlscale.core.interrupts import deferred_interrupts
-from mlscale.core.tasks.base import evaluate
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.interrupts import defer_interrupts
+from mlscale.core.tasks.base import evaluate_models
 from mlscale.decentral.exchange.flat import ParameterLayout
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.training.observer import ReplicaEpochReport
@@ -58,7 +58,7 @@ def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> Generato
     mixer = SimulatedMixer(setup.get_mixing, config.seed)
     trainer = setup.trainer(stack, mixer)
     directory = None if run.path is None else run.path / "checkpoints"
-    start_epoch = max(checkpoint_steps(directory), default=0) if directory else 0
+    start_epoch = max(list_checkpoint_steps(directory), default=0) if directory else 0
     if directory and start_epoch:
         trainer.load_state_dict(*load_checkpoint(directory, start_epoch))
         run.note(f"resuming from the checkpoint of epoch {start_epoch:,}")
@@ -71,7 +71,7 @@ def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> Generato
         trained = yield from train_epoch(trainer, setup.steps_per_epoch, get_batch, setup.lr)
         eval_ranks = setup.get_evaluated_ranks(epoch)
         outputs = functools.partial(stack.outputs, ranks=eval_ranks)
-        _, rank_accuracies = evaluate(task, task.test, outputs, len(eval_ranks), run.device)
+        _, rank_accuracies = evaluate_models(task, task.test, outputs, len(eval_ranks), run.device)
         accuracies = dict(zip(eval_ranks, rank_accuracies, strict=True))
         sent_bytes, mixer.traffic.sent_bytes = mixer.traffic.sent_bytes, 0.0
         reports = [
@@ -79,7 +79,7 @@ def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> Generato
             for rank, loss in enumerate(trained.loss.tolist())
         ]
         x_NP, norms_NK = stack.x.detach().cpu().numpy(), trained.norms.cpu().numpy()
-        with deferred_interrupts():  # every logged epoch must also be saved
+        with defer_interrupts():  # every logged epoch must also be saved
             observer.log_epoch(epoch, reports, x_NP, norms_NK)
             if directory:
                 save_checkpoint(directory, epoch + 1, *trainer.state_dict())

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from mlscale.core.data.source import Source, hash_texts
+from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.tasks.tags import are_span_tags, convert_to_iob2
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Task:
     train: tuple[Example, ...]
     dev: tuple[Example, ...]
     test: tuple[Example, ...]
-    source: Source
+    source: DataSource
     notes: tuple[str, ...] = ()
 
     @property
@@ -150,7 +150,7 @@ def make_task(
             f"{origin}: all examples have the label {label}",
             "provide examples of at least two labels",
         )
-    source = Source(
+    source = DataSource(
         name=name,
         origin=origin,
         version=version,
@@ -183,7 +183,7 @@ def split_examples(
     """
     keys = _get_split_keys(examples)
     names = sorted(set(keys))
-    order = generator(0, "parts").permutation(len(names))
+    order = make_rng(0, "parts").permutation(len(names))
     num_test = 0 if has_test else round(TEST_FRACTION * len(names))
     num_dev = round(VALIDATION_FRACTION * len(names))
     rank = {names[index]: position for position, index in enumerate(order)}

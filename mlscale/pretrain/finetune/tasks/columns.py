@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mlscale.core.data.header import blank, fold
-from mlscale.core.errors import UserError, nearest
+from mlscale.core.data.header import is_blank_cell, normalize_column_name
+from mlscale.core.errors import UserError, find_closest_match
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -50,7 +50,7 @@ KNOWN_COLUMNS = frozenset(
 )
 """Column names that identify a row as a header."""
 ROW_INDEX_COLUMNS = frozenset(("", "id", "index", "idx", "unnamed0", "guid", "uid"))
-"""Names of row index columns, normalized by `fold`."""
+"""Names of row index columns, normalized by `normalize_column_name`."""
 INDICATOR_VALUES = frozenset(("0", "1", "0.0", "1.0", "-1", "True", "False"))
 """Values of multi-label indicator columns. -1 marks an unannotated example."""
 
@@ -123,7 +123,7 @@ class ColumnSelection:
             others = [
                 column
                 for column in rest
-                if column not in labels and fold(column) not in ROW_INDEX_COLUMNS
+                if column not in labels and normalize_column_name(column) not in ROW_INDEX_COLUMNS
             ]
             text = others[0] if len(others) == 1 else None
             notes = _note_guessed_columns("text", others)
@@ -149,7 +149,7 @@ def _find_named_column(flag: str, name: str, names: Sequence[str], where: str) -
     """Return the column that the user named, ignoring case if there is no exact match."""
     column = name if name in names else _match_column((name,), names)
     if column is None:
-        close = nearest(name, names)
+        close = find_closest_match(name, names)
         raise UserError(
             f"{where} has no column {name!r}",
             f"did you mean --{flag} {close!r}?" if close else f"columns: {_format_names(names)}",
@@ -199,14 +199,14 @@ def _guess_label_columns(
     names: Sequence[str], rest: Sequence[str], sample: Sequence[Cells]
 ) -> tuple[str, ...]:
     """Guess the label columns: several 0/1 indicator columns, or the only remaining column."""
-    rest = [column for column in rest if fold(column) not in ROW_INDEX_COLUMNS]
+    rest = [column for column in rest if normalize_column_name(column) not in ROW_INDEX_COLUMNS]
     indicator_columns = [
         name
         for name in rest
         if {
             str(row[names.index(name)]).strip()
             for row in sample
-            if not blank(row[names.index(name)])
+            if not is_blank_cell(row[names.index(name)])
         }
         <= INDICATOR_VALUES
     ]
@@ -223,9 +223,16 @@ def _note_guessed_columns(what: str, names: Sequence[str]) -> tuple[str, ...]:
 
 def _match_column(wanted: Collection[str], names: Sequence[str]) -> str | None:
     """Return the column matching the first possible wanted name, ignoring case and spacing."""
-    folded = {fold(name): name for name in reversed(names)}
+    folded = {normalize_column_name(name): name for name in reversed(names)}
     exact = next((name for name in wanted if name in names), None)
-    return exact or next((folded[fold(name)] for name in wanted if fold(name) in folded), None)
+    return exact or next(
+        (
+            folded[normalize_column_name(name)]
+            for name in wanted
+            if normalize_column_name(name) in folded
+        ),
+        None,
+    )
 
 
 def _format_names(names: Sequence[str]) -> str:

@@ -11,8 +11,8 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.core.data.text_files import read_text
-from mlscale.core.errors import UserError, nearest
+from mlscale.core.data.text_files import read_text_file
+from mlscale.core.errors import UserError, find_closest_match
 from mlscale.pretrain.finetune.tasks.base import Example, make_task, normalize_split_tags
 from mlscale.pretrain.finetune.tasks.files import find_split_files
 from mlscale.pretrain.finetune.tasks.tags import SPAN_TAG_PATTERN, join_words
@@ -94,7 +94,7 @@ def read_conll(path: Path, label: str | None = None) -> tuple[list[Example], tup
     Raises:
         UserError: A word has no tag, or the `label` column does not exist.
     """
-    content, notes = read_text(path)
+    content, notes = read_text_file(path)
     sentences = _split_sentences(path, content.split("\n"))
     lines = [line for sentence in sentences for line in sentence.lines]
     if not lines:
@@ -176,7 +176,7 @@ def _find_word_and_tag_columns(
             return word, names.index(label.lower())
         if label.isdecimal() and 0 < int(label) <= width:
             return word, int(label) - 1
-        close = nearest(label.lower(), names)
+        close = find_closest_match(label.lower(), names)
         raise UserError(
             f"{path} has no column {label!r}",
             f"did you mean --label {close}?" if close else f"columns: {', '.join(names)}",

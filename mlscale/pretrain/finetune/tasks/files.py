@@ -12,7 +12,7 @@ import zipfile
 import zlib
 from typing import TYPE_CHECKING
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -143,7 +143,7 @@ def read_archive_members(path: Path, pattern: str) -> dict[str, bytes]:
             if name.endswith(".bz2"):
                 bz2.decompress(content)  # detect corruption while the archive can be named
     except ARCHIVE_ERRORS as error:
-        raise UserError(f"cannot read {path}: {one_line(error)}") from error
+        raise UserError(f"cannot read {path}: {summarize_error(error)}") from error
     if not contents:
         raise UserError(f"{path} contains no file matching {pattern.replace(chr(92), '')}")
     return contents
@@ -158,7 +158,7 @@ def read_tar_members(content: bytes, regex: re.Pattern[str]) -> dict[str, bytes]
     try:
         contents = _untar(content, regex)
     except ARCHIVE_ERRORS as error:
-        raise UserError(f"cannot read the nested archive: {one_line(error)}") from error
+        raise UserError(f"cannot read the nested archive: {summarize_error(error)}") from error
     if not contents:
         raise UserError("the nested archive contains none of the expected files")
     return contents

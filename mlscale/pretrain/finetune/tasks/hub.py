@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.hub import HubSet, load_split, version_of_split
+from mlscale.core.data.hub import HubDatasetSpec, get_split_version, load_hub_split
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
 from mlscale.pretrain.finetune.tasks.records import SplitTable, TaskOptions, build_task_from_tables
@@ -48,7 +48,7 @@ COLA_HEADER = ("source", "label", "author_label", "sentence")
 
 
 def load_hub_task(
-    dataset: HubSet,
+    dataset: HubDatasetSpec,
     columns: ColumnSelection,
     *,
     name: str | None = None,
@@ -68,7 +68,7 @@ def load_hub_task(
     Raises:
         UserError: The dataset is unavailable or has no labeled examples.
     """
-    loaded = load_split(dataset.repository, dataset.config, dataset.split, OFFLINE_HINT)
+    loaded = load_hub_split(dataset.repository, dataset.config, dataset.split, OFFLINE_HINT)
     if dataset.split is not None:
         loaded = {"train": loaded}
     splits = {
@@ -88,7 +88,7 @@ def load_hub_task(
         " ".join(("hub", *where)),
         primary_metric=primary_metric,
         kind=kind,
-        version=version_of_split(next(iter(loaded.values()))),
+        version=get_split_version(next(iter(loaded.values()))),
     )
     tables = {
         split_name: _wrap_hub_split(rows, dataset.repository) for split_name, rows in splits.items()
@@ -121,7 +121,7 @@ def load_glue(name: str, directory: Path | None) -> Task:
     """
     kind: TaskType = "number" if name == "stsb" else "classes"
     if directory is None:
-        dataset = HubSet(repository=GLUE_DATASET_ID, config=name)
+        dataset = HubDatasetSpec(repository=GLUE_DATASET_ID, config=name)
         return load_hub_task(
             dataset,
             ColumnSelection(),

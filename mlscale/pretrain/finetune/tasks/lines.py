@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.text_files import read_text
+from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.tasks.base import make_task
 from mlscale.pretrain.finetune.tasks.files import find_split_files
@@ -38,7 +38,7 @@ def load_labeled_lines(path: Path, kind: TaskType | None = None, *, is_fasttext:
     notes = [] if is_fasttext else ["treating the first word of each line as its label"]
     parse_line = _parse_fasttext_line if is_fasttext else _parse_label_first_line
     for split_name, file in files.items():
-        text, file_notes = read_text(file)
+        text, file_notes = read_text_file(file)
         notes += file_notes
         rows[split_name] = [parse_line(line.split()) for line in text.split("\n") if line.strip()]
     have_several = any(
@@ -94,7 +94,7 @@ def load_class_directories(
                 continue
             for file in sorted(class_dir.iterdir()):
                 if file.is_file() and not file.name.startswith("."):
-                    text, file_notes = read_text(file)
+                    text, file_notes = read_text_file(file)
                     num_non_utf8 += bool(file_notes)
                     rows[split_name].append(RawExample(text.strip(), class_dir.name))
     if not rows["train"]:

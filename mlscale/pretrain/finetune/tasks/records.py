@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mlscale.core.data.header import blank
-from mlscale.core.data.numbers import Decimal, parse_number
+from mlscale.core.data.header import is_blank_cell
+from mlscale.core.data.numbers import DecimalSeparator, parse_number
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.tasks.base import make_task, normalize_split_tags
 from mlscale.pretrain.finetune.tasks.labels import RawExample, resolve_labels
@@ -43,7 +43,7 @@ class SplitTable:
     names: Sequence[str]
     rows: Callable[[], Iterable[tuple[int, Sequence[Any]]]]
     classes: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    decimal: Decimal = "."
+    decimal: DecimalSeparator = "."
     notes: tuple[str, ...] = ()
 
     def sample(self) -> list[Sequence[Any]]:
@@ -188,7 +188,7 @@ def _iter_sentences(table: SplitTable, columns: ResolvedColumns) -> Iterator[Raw
     words: list[tuple[str, str]] = []
     for _, cells in table.rows():
         sentence, word, tag = (cells[index] for index in indices)
-        if not blank(sentence) and sentence != sentence_id:
+        if not is_blank_cell(sentence) and sentence != sentence_id:
             if words:
                 yield _join_tagged_words(words)
             sentence_id, words = sentence, []
@@ -214,7 +214,7 @@ def _make_indicator_parser(names: Sequence[str]) -> Callable[[Sequence[Any]], li
 
     def parse_indicators(cells: Sequence[Any]) -> list[str] | None:
         values = [str(cell).strip().lower() for cell in cells]
-        if all(map(blank, cells)) or "-1" in values:  # the example is not annotated
+        if all(map(is_blank_cell, cells)) or "-1" in values:  # the example is not annotated
             return None
         return [
             name for name, value in zip(names, values, strict=True) if value in ("1", "1.0", "true")
@@ -261,7 +261,7 @@ def _are_numbers(table: SplitTable, index: int) -> bool:
     return True
 
 
-def _cell_to_text(cell: Any, decimal: Decimal = ".") -> str:
+def _cell_to_text(cell: Any, decimal: DecimalSeparator = ".") -> str:
     """Return a cell as stripped text, converting a decimal comma in a number to a point."""
     text = "" if cell is None else str(cell).strip()
     if decimal != "." and "," in text and isinstance(cell, str):

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.data.binary_tables import is_parquet, is_workbook
-from mlscale.core.data.header import fold
-from mlscale.core.data.hub import PREFIX as HUB
-from mlscale.core.data.hub import parse_set
+from mlscale.core.data.header import normalize_column_name
+from mlscale.core.data.hub import HUB_PREFIX as HUB
+from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.json_records import is_json
-from mlscale.core.data.text_files import find_text
-from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.data.text_files import detect_text_file
+from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.inputs import track_input, track_inputs
 from mlscale.pretrain.finetune.tasks.brown import (
     load_brown_genre,
@@ -47,7 +47,7 @@ MIN_LINES_FOR_LABEL_DETECTION = 20
 """Minimum number of lines needed to detect that each line starts with a label."""
 MAX_WORDS_PER_SENTENCE = 200
 """A longer run of nonblank lines is not treated as one sentence in CoNLL format."""
-NORMALIZED_KNOWN_COLUMNS = frozenset(map(fold, KNOWN_COLUMNS))
+NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMNS))
 OFFLINE_TASK_LOADERS = {
     "movies": load_movie_sentiment,
     "rotten": load_rotten_tomatoes,
@@ -66,7 +66,7 @@ def detect_file_format(path: Path) -> DatasetFileFormat:
     """
     if is_parquet(path) or is_workbook(path, str(path)):
         return "table"
-    text = find_text(path)
+    text = detect_text_file(path)
     if is_json(text):
         return "table"
     with text.open() as stream:
@@ -110,7 +110,9 @@ def _have_equal_field_counts(lines: Sequence[str]) -> bool:
 def _has_header(lines: Sequence[str]) -> bool:
     """Return whether the first line contains a conventional column name."""
     cells = re.split(r"[\t,;|]", lines[0]) if lines else []
-    return len(cells) > 1 and any(fold(cell) in NORMALIZED_KNOWN_COLUMNS for cell in cells)
+    return len(cells) > 1 and any(
+        normalize_column_name(cell) in NORMALIZED_KNOWN_COLUMNS for cell in cells
+    )
 
 
 def _may_be_conll(lines: Sequence[str], *, is_named_table: bool) -> bool:
@@ -151,7 +153,7 @@ def load_task(
     columns = columns or ColumnSelection()
     task_type = None if kind is None else TASK_TYPES_BY_OPTION[kind]
     if name.startswith(HUB):
-        return load_hub_task(parse_set(name), columns, kind=task_type)
+        return load_hub_task(parse_dataset_spec(name), columns, kind=task_type)
     if name in OFFLINE_TASK_LOADERS:
         return OFFLINE_TASK_LOADERS[name](data)
     if name in GLUE_PRIMARY_METRICS:
@@ -160,7 +162,7 @@ def load_task(
     if not path.exists():
         if "/" in name or path.suffix:
             raise UserError(f"--task {name}: no such file or directory")
-        raise unknown_name(
+        raise make_unknown_name_error(
             "task",
             name,
             BUILTIN_TASK_NAMES,

@@ -12,7 +12,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.binary_tables import is_parquet
-from mlscale.core.data.header import fold
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import open_table
 from mlscale.pretrain.finetune.tasks.base import is_finite_number
 from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, ColumnSelection
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from mlscale.core.data.tables import Table
     from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
 
-NORMALIZED_KNOWN_COLUMNS = frozenset(map(fold, KNOWN_COLUMNS))
+NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMNS))
 
 
 def load_table_task(
@@ -110,7 +110,9 @@ def _guess_headerless_columns(
         table: The table, opened as if it had a header.
         columns: Columns that the user selected by number.
     """
-    if table.dialect is None or any(fold(name) in NORMALIZED_KNOWN_COLUMNS for name in table.names):
+    if table.dialect is None or any(
+        normalize_column_name(name) in NORMALIZED_KNOWN_COLUMNS for name in table.names
+    ):
         return None
     rows = [table.names, *(cells for _, cells in itertools.islice(table.rows(), NUM_SAMPLE_ROWS))]
     values = [[str(cell or "").strip() for cell in column] for column in zip(*rows, strict=True)]

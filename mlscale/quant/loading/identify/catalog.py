@@ -17,7 +17,7 @@ from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.build import (
     POOLER_PATTERN,
     ConfigMismatchError,
-    NoClassError,
+    NoModelClassError,
     build_meta_state_dict,
     make_config,
 )
@@ -129,7 +129,10 @@ def _list_required_shapes(base: BaseModel) -> Counter[tuple[int, ...]]:
             config = make_config(base.config)
             backbone: Any = transformers.MODEL_MAPPING[type(config)]
             expected = build_meta_state_dict(backbone, config)
-    except (NoClassError, ConfigMismatchError):  # the installed Transformers does not support it
+    except (
+        NoModelClassError,
+        ConfigMismatchError,
+    ):  # the installed Transformers does not support it
         return Counter([(-1,)])
     return Counter(
         tuple(tensor.shape)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.transformers_models import most_positions, quiet_transformers
+from mlscale.core.transformers_models import infer_context_length, quiet_transformers
 from mlscale.quant.loading.checkpoint import takes_text
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def compute_loss(model: Any, tokenizer: Any) -> float | None:
     """Compute the causal, masked or copying loss on `SAMPLE_TEXT`; None without an LM head."""
     if not takes_text(model) or model.get_output_embeddings() is None:
         return None
-    max_length = min(MAX_SAMPLE_TOKENS, most_positions(model, model.config.to_dict()))
+    max_length = min(MAX_SAMPLE_TOKENS, infer_context_length(model, model.config.to_dict()))
     ids_N = torch.tensor(tokenizer(SAMPLE_TEXT)["input_ids"][:max_length])
     try:
         with quiet_transformers():

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import huggingface_hub
 
-from mlscale.core.data.hub_models import download_files, hub_name
+from mlscale.core.data.hub_models import download_hub_files, parse_hub_model_id
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.identify.catalog import find_by_name
 from mlscale.quant.loading.tokenizers import TOKENIZER_FILES
@@ -63,7 +63,7 @@ class HubFiles:
             f"downloading the config and the tokenizer or preprocessor of {repo} from the "
             "Hugging Face Hub (no weights; HF_HUB_OFFLINE=1 prevents this)"
         )
-        return download_files(repo, HUB_METADATA_FILES)
+        return download_hub_files(repo, HUB_METADATA_FILES)
 
     def try_fetch(self, repo: str) -> Path | None:
         """Like `fetch`, but report a failure as a note and return None."""
@@ -87,7 +87,7 @@ class HubFiles:
         if path.is_file():
             return path.parent if path.name in HUB_METADATA_FILES else _isolate_tokenizer_file(path)
         base = find_by_name(name)
-        repo = base.repo if base else hub_name(name)
+        repo = base.repo if base else parse_hub_model_id(name)
         if repo is None:
             raise UserError(
                 f"{flag} {name} is neither an existing path nor a Hugging Face Hub ID",

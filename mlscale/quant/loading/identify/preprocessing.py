@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.tokenizer_files import get_tokenizer_notes
-from mlscale.quant.loading.checkpoint import takes_text, vocabulary_size
+from mlscale.quant.loading.checkpoint import get_vocab_size, takes_text
 from mlscale.quant.loading.identify.catalog import find_by_shapes, find_by_vocabulary
 from mlscale.quant.loading.identify.evidence import TokenizerEvidence, check_tokenizer
 from mlscale.quant.loading.identify.hub_files import PREPROCESSOR_FILE
@@ -76,7 +76,7 @@ class PreprocessorResolver:
             return self._attach_named(checkpoint, *self._tokenizer)
         if self._like and has_tokenizer(self._like[1]):
             return self._attach_named(checkpoint, *self._like)
-        tokenizer, notes = read_tokenizer(checkpoint.folder, vocabulary_size(checkpoint))
+        tokenizer, notes = read_tokenizer(checkpoint.folder, get_vocab_size(checkpoint))
         if tokenizer is None:
             return self._attach_from_catalog(checkpoint.with_notes(*notes), base)
         is_complete = checkpoint.identification.config_source == "config.json"
@@ -89,7 +89,7 @@ class PreprocessorResolver:
 
     def _load(self, folder: Path, checkpoint: Checkpoint) -> Any:
         if folder not in self._loaded:
-            self._loaded[folder] = load_tokenizer(folder, vocabulary_size(checkpoint))
+            self._loaded[folder] = load_tokenizer(folder, get_vocab_size(checkpoint))
         return self._loaded[folder]
 
     def _attach_named(self, checkpoint: Checkpoint, source: str, folder: Path) -> Checkpoint:
@@ -105,7 +105,7 @@ class PreprocessorResolver:
 
     def _attach_from_catalog(self, checkpoint: Checkpoint, base: BaseModel | None) -> Checkpoint:
         """Attach the first known tokenizer of the right size that the weights confirm."""
-        vocab_size = vocabulary_size(checkpoint) or 0
+        vocab_size = get_vocab_size(checkpoint) or 0
         for candidate in [base] if base else find_by_vocabulary(vocab_size, checkpoint.family):
             folder = self._files.try_fetch(candidate.repo)
             if folder is None:

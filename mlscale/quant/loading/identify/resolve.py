@@ -24,6 +24,7 @@ from mlscale.quant.loading.configs import (
     without_script_arguments,
 )
 from mlscale.quant.loading.contents import build_checkpoint
+from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.loading.identify.attention_heads import (
     find_attention_width,
     list_head_counts,
@@ -34,7 +35,6 @@ from mlscale.quant.loading.identify.evidence import compute_loss, is_tokenizer_u
 from mlscale.quant.loading.identify.hub_files import HubFiles
 from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
 from mlscale.quant.loading.identify.task_heads import build_from_base_config
-from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -198,7 +198,7 @@ class _Resolver:
         if not alternatives:
             return best
         return best.with_notes(
-            f"the weights also fit {listed(alternatives)}, with a different config; pass "
+            f"the weights also fit {format_name_list(alternatives)}, with a different config; pass "
             "--base-model "
             "if the checkpoint was trained from that model"
         )

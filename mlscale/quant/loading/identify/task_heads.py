@@ -13,7 +13,7 @@ from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import (
     POOLER_PATTERN,
     ConfigMismatchError,
-    NoClassError,
+    NoModelClassError,
     list_candidate_classes,
     load_model_as_class,
     make_config,
@@ -70,7 +70,7 @@ def build_from_base_config(
     try:
         with quiet_transformers():
             model_class = _select_class(contents, replace(config, settings=settings), model_class)
-    except NoClassError as error:
+    except NoModelClassError as error:
         raise ConfigMismatchError(str(error)) from None
     settings["architectures"] = [model_class.__name__]
     return build_checkpoint(contents, replace(config, settings=settings), None)

@@ -7,8 +7,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
-from mlscale.core.figures import INK, MUTED, bare, look, short
-from mlscale.core.report.numbers import fixed, magnitude, percent, tick
+from mlscale.core.figures import (
+    MUTED_COLOR,
+    TEXT_COLOR,
+    get_series_style,
+    hide_axes_frame,
+    truncate_label,
+)
+from mlscale.core.report.numbers import (
+    format_fixed,
+    format_magnitude,
+    format_percent,
+    format_percent_tick,
+)
 from mlscale.quant.analysis.rows import ActivationHeatmapRow, LayerRow, ResidualRow, SchemeRow
 from mlscale.quant.probe.report.maps import make_error_colormap
 
@@ -61,7 +72,7 @@ def _get_cosine_distance(row: SchemeRow) -> float | None:
 
 
 def _format_percent_tick(value: float, position: int) -> str:
-    return tick(round(value, 9))
+    return format_percent_tick(round(value, 9))
 
 
 def _format_plain_tick(value: float, position: int) -> str:
@@ -69,7 +80,7 @@ def _format_plain_tick(value: float, position: int) -> str:
 
 
 def _format_magnitude_tick(value: float, position: int) -> str:
-    return magnitude(value, 2)
+    return format_magnitude(value, 2)
 
 
 METRIC_PANELS = (
@@ -77,7 +88,7 @@ METRIC_PANELS = (
         "KL divergence, nats per position",
         lambda row: row["kl"],
         lambda row: row["kl_ci95"],
-        magnitude,
+        format_magnitude,
         _format_magnitude_tick,
         allow_log_scale=True,
     ),
@@ -85,17 +96,21 @@ METRIC_PANELS = (
         "perplexity change",
         lambda row: _get_perplexity_change(row, "value"),
         lambda row: _get_perplexity_change(row, "ci95"),
-        percent,
+        format_percent,
         _format_percent_tick,
     ),
     MetricPanel(
-        "top-1 agreement", lambda row: row["top1"], _no_interval, percent, _format_percent_tick
+        "top-1 agreement",
+        lambda row: row["top1"],
+        _no_interval,
+        format_percent,
+        _format_percent_tick,
     ),
     MetricPanel(
         "score RMSE",
         lambda row: row.get("score_error"),
         _no_interval,
-        magnitude,
+        format_magnitude,
         _format_magnitude_tick,
         allow_log_scale=True,
     ),
@@ -103,14 +118,14 @@ METRIC_PANELS = (
         "hidden-state SQNR, dB",
         lambda row: row["hidden_sqnr_db"],
         _no_interval,
-        lambda value: fixed(value, 1),
+        lambda value: format_fixed(value, 1),
         _format_plain_tick,
     ),
     MetricPanel(
         "hidden-state cosine distance",
         _get_cosine_distance,
         _no_interval,
-        magnitude,
+        format_magnitude,
         _format_magnitude_tick,
         allow_log_scale=True,
     ),
@@ -145,8 +160,8 @@ def plot_end_to_end_error(figure: Figure, rows: Sequence[SchemeRow]) -> None:
                 continue
             bounds = panel.get_interval(row)
             if bounds and not (is_log and bounds[0] <= 0):
-                axes.hlines(index, *bounds, color=look(0).color, linewidth=1.4)
-            axes.plot(value, index, "o", color=look(0).color)
+                axes.hlines(index, *bounds, color=get_series_style(0).color, linewidth=1.4)
+            axes.plot(value, index, "o", color=get_series_style(0).color)
             axes.annotate(
                 panel.format_value(value),
                 (value, index),
@@ -154,7 +169,7 @@ def plot_end_to_end_error(figure: Figure, rows: Sequence[SchemeRow]) -> None:
                 textcoords="offset points",
                 ha="center",
                 fontsize=8,
-                color=INK,
+                color=TEXT_COLOR,
             )
         if is_log:
             _set_log_scale(axes, "x")
@@ -163,7 +178,7 @@ def plot_end_to_end_error(figure: Figure, rows: Sequence[SchemeRow]) -> None:
             axes.xaxis.set_major_formatter(panel.format_tick)
         axes.margins(x=0.16)
         axes.set_xlabel(panel.title)
-        bare(axes, grid="x")
+        hide_axes_frame(axes, grid="x")
     _label_scheme_axis(all_axes[0], [row["scheme"] for row in rows])
 
 
@@ -183,13 +198,15 @@ def plot_sqnr_by_scheme(
         if not values:
             continue
         heights = [index + jitter.uniform(-STRIP_PLOT_JITTER, STRIP_PLOT_JITTER) for _ in values]
-        axes.plot(values, heights, "o", color=look(0).color, alpha=0.45, markersize=3.2, mew=0)
+        axes.plot(
+            values, heights, "o", color=get_series_style(0).color, alpha=0.45, markersize=3.2, mew=0
+        )
         median = (values[(len(values) - 1) // 2] + values[len(values) // 2]) / 2
-        axes.vlines(median, index - 0.38, index + 0.38, color=INK, linewidth=1.8)
+        axes.vlines(median, index - 0.38, index + 0.38, color=TEXT_COLOR, linewidth=1.8)
     if floor_db is not None:
-        axes.axvline(floor_db, color=look(1).color, linewidth=1.0, linestyle="--")
+        axes.axvline(floor_db, color=get_series_style(1).color, linewidth=1.0, linestyle="--")
     axes.set_xlabel("SQNR, dB")
-    bare(axes, grid="x")
+    hide_axes_frame(axes, grid="x")
     _label_scheme_axis(axes, schemes)
 
 
@@ -204,9 +221,11 @@ def plot_predicted_vs_measured(figure: Figure, rows: Sequence[LayerRow], *, titl
     axes = figure.subplots()
     predicted = [row["rank_score"] for row in rows]
     measured = [row["kl"] or 0.0 for row in rows]
-    axes.plot(predicted, measured, "o", color=look(0).color, alpha=0.6, markersize=4, mew=0)
+    axes.plot(
+        predicted, measured, "o", color=get_series_style(0).color, alpha=0.6, markersize=4, mew=0
+    )
     low, high = min(*predicted, *measured), max(*predicted, *measured)
-    axes.plot([low, high], [low, high], color=MUTED, linewidth=0.9, linestyle=":")
+    axes.plot([low, high], [low, high], color=MUTED_COLOR, linewidth=0.9, linestyle=":")
     _set_log_scale(axes, "x")
     _set_log_scale(axes, "y")
     axes.set_xlabel(f"predicted error ({title})")
@@ -219,7 +238,13 @@ def plot_residual_maxima(figure: Figure, rows: Sequence[ResidualRow]) -> None:
 
     axes = figure.subplots()
     depths = range(1, len(rows) + 1)
-    axes.plot(depths, [row["max_abs"] for row in rows], "o-", color=look(0).color, markersize=4)
+    axes.plot(
+        depths,
+        [row["max_abs"] for row in rows],
+        "o-",
+        color=get_series_style(0).color,
+        markersize=4,
+    )
     largest = [row["max_abs"] for row in rows]
     if _spans_wide_range(largest):
         _set_log_scale(axes, "y")
@@ -280,12 +305,12 @@ def _plot_activation_heatmap(figure: Figure, axes: Axes, site: ActivationHeatmap
         interpolation="none",  # embeds the cells in the SVG without resampling
         extent=(0, channels * len(values[0]), tokens * len(values), 0),
     )
-    axes.set_title(short(site["name"], MAX_TITLE_CHARS))
+    axes.set_title(truncate_label(site["name"], MAX_TITLE_CHARS))
     axes.set_xlabel("feature" + (f" ({channels} per cell)" if channels > 1 else ""))
     axes.set_ylabel("position" + (f" ({tokens} per cell)" if tokens > 1 else ""))
     for axis in (axes.xaxis, axes.yaxis):
         axis.set_major_locator(MaxNLocator(integer=True))
-    bare(axes)
+    hide_axes_frame(axes)
     bar = figure.colorbar(image, ax=axes, pad=0.01)
     format_log_axis(bar.ax.yaxis)
     bar.set_label("|x|")
@@ -304,6 +329,6 @@ def _make_log_formatter(**options: Any) -> Any:
         """Label the same ticks as `LogFormatter`, in the report's number format."""
 
         def __call__(self, x: float, pos: int | None = None) -> str:
-            return magnitude(x, 1) if super().__call__(x, pos) else ""
+            return format_magnitude(x, 1) if super().__call__(x, pos) else ""
 
     return CompactLogFormatter(**options)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.blocks import Facts, Section
+from mlscale.core.report.blocks import KeyValueList, Section
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -26,7 +26,7 @@ def describe_identification(identification: Mapping[str, Any]) -> list[str]:
 def build_identification_section(protocol: Mapping[str, Any]) -> list[Section]:
     """Build the report section on inferred model properties, if there are any."""
     facts = _collect_facts(protocol.get("identification") or {})
-    return [Section("Model identification", (Facts(facts),))] if facts else []
+    return [Section("Model identification", (KeyValueList(facts),))] if facts else []
 
 
 def _collect_facts(identification: Mapping[str, Any]) -> dict[str, str]:

@@ -5,18 +5,18 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import draw
+from mlscale.core.figures import render_figure
 from mlscale.core.files import to_json
 from mlscale.core.report.blocks import (
     Cell,
+    CodeSnippet,
     Column,
-    Facts,
     FigureBlock,
+    KeyValueList,
     Section,
-    Snippet,
     SortableTable,
 )
-from mlscale.core.report.numbers import counted, fixed, magnitude
+from mlscale.core.report.numbers import format_count, format_fixed, format_magnitude
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
     build_table,
@@ -52,7 +52,9 @@ def sort_by_rank(rows: Sequence[LayerRow]) -> list[LayerRow]:
     return sorted(rows, key=lambda row: row["rank"])
 
 
-def worst_table(rows: Sequence[LayerRow], protocol: Mapping[str, Any]) -> SortableTable:
+def build_sensitive_layers_table(
+    rows: Sequence[LayerRow], protocol: Mapping[str, Any]
+) -> SortableTable:
     """Build the table of the ten most sensitive layers that the calibration data reached."""
     worst = [row for row in sort_by_rank(rows) if row["calls"] and row["sqnr_db"]][:NUM_TOP_LAYERS]
     specs: list[ColumnSpec] = [
@@ -103,21 +105,24 @@ def build_ranking_section(
     if not additivity:
         return []
     metric_name = ERROR_METRIC_LABELS.get(protocol.get("output", ""), "quantization error")
-    facts = Facts(
+    facts = KeyValueList(
         {
             "rank correlation": (
-                f"{fixed(additivity['rank_correlation'])} (Spearman) between the ranking and the "
+                f"{format_fixed(additivity['rank_correlation'])} (Spearman) between the ranking "
+                "and the "
                 "measured sensitivity"
             ),
-            "sum of single-layer errors": f"{magnitude(additivity['sum_alone'])} ({metric_name})",
-            "error with all layers quantized": magnitude(additivity["together"]),
+            "sum of single-layer errors": (
+                f"{format_magnitude(additivity['sum_alone'])} ({metric_name})"
+            ),
+            "error with all layers quantized": format_magnitude(additivity["together"]),
             "sequences used": str(additivity["sequences"]),
         }
     )
     points = [row for row in rows if (row["kl"] or 0) > 0 and (row["rank_score"] or 0) > 0]
     if not has_predicted_ranking(protocol) or not points:
         return [Section("Ranking accuracy", (facts,))]
-    svg = draw(
+    svg = render_figure(
         run,
         "predictions",
         functools.partial(plot_predicted_vs_measured, rows=points, title=metric_name),
@@ -198,14 +203,16 @@ def build_recommendations_section(
     """Build the section with the recommended remedies and the settings for each tool."""
     if not advice:
         return []
-    blocks: list[Any] = [Facts(_summarize_advice(advice, protocol))]
+    blocks: list[Any] = [KeyValueList(_summarize_advice(advice, protocol))]
     if advice["remedies"]:
         blocks.append(_build_remedies_table(advice["remedies"], floor_db))
     kept = [row for row in sort_by_rank(rows) if row["keep"]]
     if kept:
         blocks.append(_build_kept_layers_table(kept))
     blocks += [
-        Snippet(caption=f"{caption} (advice/{name}.json)", text=to_json(advice["settings"][name]))
+        CodeSnippet(
+            caption=f"{caption} (advice/{name}.json)", text=to_json(advice["settings"][name])
+        )
         for name, caption in TOOL_CAPTIONS.items()
     ]
     return [Section("Recommendations", tuple(blocks))]
@@ -213,11 +220,12 @@ def build_recommendations_section(
 
 def _summarize_advice(advice: AdviceTable, protocol: Mapping[str, Any]) -> dict[str, str]:
     skipped = advice["skip_modules"]
-    num_kept = counted(len(advice["keep"]), "layer")
+    num_kept = format_count(len(advice["keep"]), "layer")
     facts = {"keep in 16-bit precision": num_kept}
     if skipped:
         facts["skip in W8A8 tools"] = (
-            f"{counted(len(skipped), 'module')}: the heads, and the layers that w8a8 leaves below "
+            f"{format_count(len(skipped), 'module')}: the heads, and the layers that w8a8 leaves "
+            "below "
             "the SQNR threshold or that the error target requires"
         )
     if advice["target"] is None:
@@ -225,9 +233,10 @@ def _summarize_advice(advice: AdviceTable, protocol: Mapping[str, Any]) -> dict[
     metric_name = ERROR_METRIC_LABELS.get(protocol.get("output", ""), "quantization error")
     verb = "brings" if advice["is_below"] else "does not bring"
     facts["error target"] = (
-        f"keeping {num_kept} {verb} the end-to-end error below {magnitude(advice['target'])} "
-        f"({metric_name}): measured {magnitude(advice['damage'])}, "
-        f"{counted(advice['num_measured'], 'candidate set')} evaluated"
+        f"keeping {num_kept} {verb} the end-to-end error below "
+        f"{format_magnitude(advice['target'])} "
+        f"({metric_name}): measured {format_magnitude(advice['damage'])}, "
+        f"{format_count(advice['num_measured'], 'candidate set')} evaluated"
     )
     return facts
 

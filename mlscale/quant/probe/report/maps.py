@@ -15,8 +15,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core import colors
-from mlscale.core.figures import INK, WIDTH_IN, bare, draw, short
-from mlscale.core.report.heat_map import HeatCell, HeatMap
+from mlscale.core.figures import (
+    FIGURE_WIDTH_IN,
+    TEXT_COLOR,
+    hide_axes_frame,
+    render_figure,
+    truncate_label,
+)
+from mlscale.core.report.heat_map import HeatMap, HeatMapCell
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -68,7 +74,7 @@ class HeatmapValues:
         """Return the name of the darkest layer among those that share a cell."""
         return max(names, key=lambda name: -1.0 if (x := self.level(name)) is None else x)
 
-    def cell(self, names: Sequence[str] | None) -> HeatCell | None:
+    def cell(self, names: Sequence[str] | None) -> HeatMapCell | None:
         """Build the heatmap cell shared by the given layers."""
         if not names:
             return None
@@ -76,7 +82,7 @@ class HeatmapValues:
         details = self.details[name]
         if len(names) > 1:
             details = f"worst of {len(names)}: {details}"
-        return HeatCell(self.text(name), self.level(name), details)
+        return HeatMapCell(self.text(name), self.level(name), details)
 
     def text(self, name: str) -> str:
         """Return the text of a layer's cell."""
@@ -101,7 +107,7 @@ def render_heatmap(
         )
     levels, texts = _collect_cell_values(layout, values)
     width_in, height_in = get_heatmap_size(layout)
-    draw(
+    render_figure(
         run,
         file_name,
         functools.partial(
@@ -169,7 +175,7 @@ def get_heatmap_size(layout: HeatmapLayout) -> tuple[float, float]:
     """Return the (width, height) of a heatmap figure in inches."""
     longest = max(len(shorten_label(name)) for name in layout.columns)
     return (
-        max(WIDTH_IN, LABEL_WIDTH_IN + COLUMN_WIDTH_IN * len(layout.columns)),
+        max(FIGURE_WIDTH_IN, LABEL_WIDTH_IN + COLUMN_WIDTH_IN * len(layout.columns)),
         MARGIN_HEIGHT_IN + CHAR_WIDTH_IN * longest + ROW_HEIGHT_IN * len(layout.rows),
     )
 
@@ -177,14 +183,14 @@ def get_heatmap_size(layout: HeatmapLayout) -> tuple[float, float]:
 def shorten_label(name: str) -> str:
     """Shorten a layer name for an axis label, keeping its distinctive end."""
     suffix = name if len(name) <= MAX_LABEL_CHARS else "…" + name[1 - MAX_LABEL_CHARS :]
-    return short(suffix, MAX_LABEL_CHARS)
+    return truncate_label(suffix, MAX_LABEL_CHARS)
 
 
 def make_error_colormap() -> Colormap:
     """Return the report's error color scale as a Matplotlib colormap."""
     from matplotlib.colors import LinearSegmentedColormap
 
-    return LinearSegmentedColormap.from_list("harm", colors.ANCHORS)
+    return LinearSegmentedColormap.from_list("harm", colors.COLOR_MAP_STOPS)
 
 
 def plot_heatmap(
@@ -218,7 +224,7 @@ def plot_heatmap(
     axes.set_xticks([k + 0.5 for k in range(len(layout.columns))])
     axes.set_xticklabels([shorten_label(name) for name in layout.columns], rotation=90)
     axes.xaxis.tick_top()
-    bare(axes)
+    hide_axes_frame(axes)
     bar = figure.colorbar(mesh, ax=axes, location="bottom", aspect=40, fraction=0.05, pad=0.02)
     bar.set_ticks([level for level, _ in scale.legend()], labels=[t for _, t in scale.legend()])
     bar.set_label(scale.title)
@@ -230,7 +236,11 @@ def _annotate_cells(
 ) -> None:
     for y, row in enumerate(levels):
         for x, level in enumerate(row):
-            color = INK if level is None else colors.ink(colors.colour(level))
+            color = (
+                TEXT_COLOR
+                if level is None
+                else colors.choose_text_color(colors.level_to_color(level))
+            )
             axes.text(
                 x + 0.5, y + 0.5, texts[y][x], color=color, fontsize=7, ha="center", va="center"
             )

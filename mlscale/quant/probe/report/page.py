@@ -7,18 +7,23 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core import environment
 from mlscale.core.config import to_dict
-from mlscale.core.report.blocks import Facts, Section
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import compact, in_words, percent, significant
-from mlscale.core.results import clean
-from mlscale.quant.loading.words import listed
+from mlscale.core.report.blocks import KeyValueList, Section
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import (
+    format_compact,
+    format_json_value,
+    format_percent,
+    format_significant,
+)
+from mlscale.core.results import to_jsonable
+from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.probe.report import weights
 from mlscale.quant.probe.report.identification import build_identification_section
 from mlscale.quant.probe.report.layers import (
     build_all_layers_table,
     build_ranking_section,
     build_recommendations_section,
-    worst_table,
+    build_sensitive_layers_table,
 )
 from mlscale.quant.probe.report.maps import (
     CREST_COLOR_SCALE,
@@ -52,10 +57,10 @@ if TYPE_CHECKING:
 
 def write_report(run: Run, result: Result) -> None:
     """Write the probe's figures and `report.html` to the run directory, if there is one."""
-    tables: Mapping[str, Any] = clean(result.tables)
+    tables: Mapping[str, Any] = to_jsonable(result.tables)
     if run.path is None or not (tables.get("layers") or tables.get("weights")):
         return
-    protocol: Mapping[str, Any] = clean(result.protocol)
+    protocol: Mapping[str, Any] = to_jsonable(result.protocol)
     has_model = bool(tables.get("layers"))
     sections = (
         _build_model_sections(run, tables, protocol)
@@ -65,7 +70,7 @@ def write_report(run: Run, result: Result) -> None:
     metrics = dict(result.metrics)
     if has_model:
         metrics.pop("worst_weight_sqnr", None)  # a headline only in weights-only reports
-    report = report_on(
+    report = build_report(
         run,
         result,
         title=_format_title(getattr(run.config, "ckpt", None), has_model=has_model),
@@ -76,7 +81,7 @@ def write_report(run: Run, result: Result) -> None:
             build_reproduction_section(run, protocol),
         ),
     )
-    write_page(run, report)
+    write_html_report(run, report)
 
 
 def _format_title(ckpt: PurePath | None, *, has_model: bool) -> str:
@@ -94,7 +99,7 @@ def _build_model_sections(
         *_build_heatmap_section(run, rows, protocol),
         *build_identification_section(protocol),
         *build_end_to_end_section(run, tables.get("model") or [], list_measured_schemes(rows)),
-        Section("Most sensitive layers", (worst_table(rows, protocol),)),
+        Section("Most sensitive layers", (build_sensitive_layers_table(rows, protocol),)),
         *build_recommendations_section(tables.get("advice"), rows, protocol, floor_db=floor_db),
         *build_sqnr_distribution_section(run, rows, key="sqnr_db", floor_db=floor_db),
         *build_activations_section(run, tables.get("sites") or []),
@@ -122,7 +127,7 @@ def _build_heatmap_section(
     crest = HeatmapValues(
         {row["name"]: row["crest"] for row in rows if row["crest"] is not None},
         CREST_COLOR_SCALE,
-        lambda value: significant(value, 2),
+        lambda value: format_significant(value, 2),
         tooltips,
     )
     if not sqnr.by_name and not crest.by_name:
@@ -193,12 +198,13 @@ MAX_LISTED_LAYERS = 20
 def build_definitions_section(protocol: Mapping[str, Any], *, has_model: bool) -> Section:
     """Build the section that lists the protocol and defines the metrics."""
     facts = {
-        PROTOCOL_LABELS.get(name, name.replace("_", " ")): in_words(value)
+        PROTOCOL_LABELS.get(name, name.replace("_", " ")): format_json_value(value)
         for name, value in protocol.items()
         if name not in HIDDEN_PROTOCOL_KEYS and value is not None
     }
     return Section(
-        "Definitions and protocol", (Facts(facts | (METRIC_DEFINITIONS if has_model else {})),)
+        "Definitions and protocol",
+        (KeyValueList(facts | (METRIC_DEFINITIONS if has_model else {})),),
     )
 
 
@@ -208,23 +214,27 @@ def build_coverage_section(table: CoverageTable | None) -> list[Section]:
         return []
     facts = {
         "covered": (
-            f"{table['linears']} layers, {compact(table['covered_weights'])} weights: "
-            f"{percent(table['share'])} of all matmul weights, excluding the output head"
+            f"{table['linears']} layers, {format_compact(table['covered_weights'])} weights: "
+            f"{format_percent(table['share'])} of all matmul weights, excluding the output head"
         ),
-        "not covered": compact(table["missed_weights"]) if table["missed_weights"] else "none",
+        "not covered": format_compact(table["missed_weights"])
+        if table["missed_weights"]
+        else "none",
     }
     if table["left_out"]:
         facts["not quantized"] = ", ".join(
-            f"{why}: {compact(size)}" for why, size in table["left_out"].items()
+            f"{why}: {format_compact(size)}" for why, size in table["left_out"].items()
         )
     if table["unseen"]:
-        facts["not called on the calibration data"] = listed(table["unseen"], MAX_LISTED_LAYERS)
-    return [Section("Coverage", (Facts(facts),))]
+        facts["not called on the calibration data"] = format_name_list(
+            table["unseen"], MAX_LISTED_LAYERS
+        )
+    return [Section("Coverage", (KeyValueList(facts),))]
 
 
 def build_reproduction_section(run: Run, protocol: Mapping[str, Any]) -> Section:
     """Build the section with the command, calibration data and versions behind a result."""
-    config, env = to_dict(run.config), environment.describe()
+    config, env = to_dict(run.config), environment.describe_environment()
     text = protocol.get("text")
     facts = {
         "command": env["command"],
@@ -240,7 +250,7 @@ def build_reproduction_section(run: Run, protocol: Mapping[str, Any]) -> Section
         ),
         "machine": f"{env['platform']}, {env['threads']} threads",
     }
-    return Section("How to reproduce", (Facts({k: v for k, v in facts.items() if v}),))
+    return Section("How to reproduce", (KeyValueList({k: v for k, v in facts.items() if v}),))
 
 
 def _format_rerun_command(run: Run, config: Mapping[str, Any]) -> str:

@@ -6,17 +6,22 @@ import functools
 import statistics
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import draw
+from mlscale.core.figures import render_figure
 from mlscale.core.report.blocks import (
-    Card,
     Cell,
     Column,
-    Facts,
     FigureBlock,
+    KeyValueList,
+    MetricCard,
     Section,
     SortableTable,
 )
-from mlscale.core.report.numbers import fixed, interval, magnitude, percent
+from mlscale.core.report.numbers import (
+    format_fixed,
+    format_interval,
+    format_magnitude,
+    format_percent,
+)
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
     build_table,
@@ -69,16 +74,16 @@ def list_measured_schemes(rows: Sequence[Mapping[str, Any]], key: str = "sqnr_db
     return list(dict.fromkeys(scheme for row in rows for scheme in row[key]))
 
 
-def describe_schemes(schemes: Sequence[str]) -> Facts:
+def describe_schemes(schemes: Sequence[str]) -> KeyValueList:
     """Return a report block that describes each quantization scheme."""
-    return Facts(
+    return KeyValueList(
         {name: SCHEME_DESCRIPTIONS[name] for name in schemes if name in SCHEME_DESCRIPTIONS}
     )
 
 
 def format_db(value: float | None) -> str:
     """Format a decibel value with one decimal and no unit."""
-    return fixed(value, 1)
+    return format_fixed(value, 1)
 
 
 def has_predicted_ranking(protocol: Mapping[str, Any]) -> bool:
@@ -97,14 +102,15 @@ def format_layer_tooltip(row: LayerRow, *, num_rows: int, protocol: Mapping[str,
     if row["sqnr_db"]:
         lines.append(f"SQNR, dB: {format_sqnr_by_scheme(row)}")
         lines.append(
-            f"crest factor {magnitude(row['crest'])} (predicts "
+            f"crest factor {format_magnitude(row['crest'])} (predicts "
             f"{format_db(row['predicted_a8_db'])} dB under a8), "
-            f"kurtosis {magnitude(row['kurtosis'])}, max |x| {magnitude(row['max_abs'])}"
+            f"kurtosis {format_magnitude(row['kurtosis'])}, max |x| "
+            f"{format_magnitude(row['max_abs'])}"
         )
     else:
         lines.append("not called on the calibration data")
     predicted = (
-        f", predicted error {magnitude(row['rank_score'])}"
+        f", predicted error {format_magnitude(row['rank_score'])}"
         if has_predicted_ranking(protocol)
         else ""
     )
@@ -116,34 +122,34 @@ def format_layer_tooltip(row: LayerRow, *, num_rows: int, protocol: Mapping[str,
 
 
 METRIC_CARDS: dict[str, tuple[str, Callable[[float | None], str], str]] = {
-    "kl": ("KL divergence", magnitude, "nats per position"),
-    "top1": ("top-1 agreement", percent, "of positions"),
-    "perplexity_change": ("perplexity change", percent, ""),
-    "score_error": ("score RMSE", magnitude, ""),
+    "kl": ("KL divergence", format_magnitude, "nats per position"),
+    "top1": ("top-1 agreement", format_percent, "of positions"),
+    "perplexity_change": ("perplexity change", format_percent, ""),
+    "score_error": ("score RMSE", format_magnitude, ""),
     "hidden_sqnr": ("hidden-state SQNR", format_db, "dB"),
     "mean_sqnr": ("mean layer SQNR", format_db, "dB"),
     "worst_sqnr": ("lowest layer SQNR", format_db, "dB"),
-    "coverage": ("weights covered", percent, ""),
+    "coverage": ("weights covered", format_percent, ""),
     "worst_weight_sqnr": ("lowest weight SQNR, w8", format_db, "dB"),
 }
 PER_LAYER_METRICS = ("mean_sqnr", "worst_sqnr", "worst_weight_sqnr")
 
 
-def build_metric_cards(metrics: Mapping[str, Metric], scheme: str) -> tuple[Card, ...]:
+def build_metric_cards(metrics: Mapping[str, Metric], scheme: str) -> tuple[MetricCard, ...]:
     """Build the headline metric cards of the probe report."""
     return tuple(
         _build_metric_card(name, metrics[name], scheme) for name in METRIC_CARDS if name in metrics
     )
 
 
-def _build_metric_card(name: str, metric: Metric, scheme: str) -> Card:
+def _build_metric_card(name: str, metric: Metric, scheme: str) -> MetricCard:
     title, format_value, unit = METRIC_CARDS[name]
     omit_scheme = name in ("coverage", "worst_weight_sqnr")
     sample_unit = "layers" if name in PER_LAYER_METRICS else "examples"
-    return Card(
+    return MetricCard(
         name=title if omit_scheme or not scheme else f"{title}, {scheme}",
         value=format_value(metric.value),
-        interval=interval(metric.ci95, format_value),
+        interval=format_interval(metric.ci95, format_value),
         n="" if name == "coverage" else f"{metric.n} {sample_unit}",
         unit=unit,
     )
@@ -157,7 +163,7 @@ def build_end_to_end_section(
         return []
     blocks: list[FigureBlock | SortableTable] = []
     if select_metric_panels(rows):
-        svg = draw(
+        svg = render_figure(
             run,
             "whole_model",
             functools.partial(plot_end_to_end_error, rows=rows),
@@ -172,22 +178,25 @@ def build_end_to_end_section(
         blocks.append(FigureBlock(svg=svg, caption=caption, alt="Quantization error by scheme"))
     return [
         Section(
-            "End-to-end quantization error", (*blocks, model_table(rows), describe_schemes(schemes))
+            "End-to-end quantization error",
+            (*blocks, build_end_to_end_table(rows), describe_schemes(schemes)),
         )
     ]
 
 
-def model_table(rows: Sequence[SchemeRow]) -> SortableTable:
+def build_end_to_end_table(rows: Sequence[SchemeRow]) -> SortableTable:
     """Build the table of end-to-end error by scheme, omitting metrics without values."""
     baseline_perplexity = next(
         (row["exact_perplexity"] for row in rows if row["exact_perplexity"]), None
     )
     caption = "End-to-end error with all linear layers quantized."
     if baseline_perplexity is not None:
-        caption += f" Perplexity of the unquantized model: {magnitude(baseline_perplexity, 4)}."
+        caption += (
+            f" Perplexity of the unquantized model: {format_magnitude(baseline_perplexity, 4)}."
+        )
     spread = rows[0].get("score_spread")
     if spread is not None:
-        caption += f" Standard deviation of the unquantized scores: {magnitude(spread)}."
+        caption += f" Standard deviation of the unquantized scores: {format_magnitude(spread)}."
     specs = [
         spec for spec in _END_TO_END_COLUMNS if any(spec[1](row) not in (None, "") for row in rows)
     ]
@@ -201,13 +210,13 @@ def _get_perplexity_change(row: SchemeRow) -> Cell:
 
 def _format_perplexity_change_ci(row: SchemeRow) -> Cell:
     change = row["perplexity_change"]
-    return None if change is None else interval(change["ci95"], percent)
+    return None if change is None else format_interval(change["ci95"], format_percent)
 
 
 _END_TO_END_COLUMNS: tuple[ColumnSpec, ...] = (
     (Column("scheme", short="scheme"), cell_getter("scheme")),
     float_column("KL, nats per position", "kl", short="KL, nats"),
-    (Column("KL, 95% CI"), lambda row: interval(row["kl_ci95"], magnitude)),
+    (Column("KL, 95% CI"), lambda row: format_interval(row["kl_ci95"], format_magnitude)),
     (
         Column("top-1 agreement, %", "percent", 1, help="fraction of positions", short="top-1, %"),
         cell_getter("top1"),
@@ -246,7 +255,7 @@ def build_sqnr_distribution_section(
     schemes = list_measured_schemes(rows, key)
     if not schemes:
         return []
-    svg = draw(
+    svg = render_figure(
         run,
         "schemes",
         functools.partial(

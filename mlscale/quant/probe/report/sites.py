@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import draw
-from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
+from mlscale.core.figures import render_figure
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.quant.probe.report.columns import (
     build_table,
     cell_getter,
@@ -39,7 +39,7 @@ def build_activations_section(run: Run, sites: Sequence[ActivationHeatmapRow]) -
     shown = [site for site in sites if site["values"] and site["values"][0]]
     if not shown:
         return []
-    svg = draw(
+    svg = render_figure(
         run,
         "activations",
         functools.partial(plot_activation_heatmaps, sites=shown),
@@ -63,7 +63,7 @@ def build_outliers_section(
 ) -> Section:
     """Build the section on each rule's outlier features and the layers that have them."""
     facts = {f"rule {_format_rule(row)}": _summarize_outliers(row) for row in rows}
-    blocks: list[Facts | SortableTable] = [Facts(facts)] if facts else []
+    blocks: list[KeyValueList | SortableTable] = [KeyValueList(facts)] if facts else []
     if any(row["any_site"] for row in rows):
         blocks.append(_build_features_table(rows, protocol))
     sites = [row for row in layers if row["num_outlier_features"]]
@@ -150,10 +150,10 @@ def build_massive_activations_section(
     if rows:
         blocks.append(_build_massive_table(rows, rule))
     else:
-        blocks.append(Facts({"massive activations": f"none ({rule})"}))
+        blocks.append(KeyValueList({"massive activations": f"none ({rule})"}))
     measured = [row for row in residual if row["max_abs"] is not None]
     if len(measured) > 1:
-        svg = draw(
+        svg = render_figure(
             run, "residual", functools.partial(plot_residual_maxima, rows=measured), height_in=2.8
         )
         blocks.append(

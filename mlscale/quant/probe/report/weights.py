@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from mlscale.core.report.blocks import Column, Section, SortableTable
-from mlscale.core.report.numbers import magnitude
+from mlscale.core.report.numbers import format_magnitude
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
     build_table,
@@ -49,7 +49,7 @@ def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
     )
     report_sections = [
         _build_heatmap_section(run, rows),
-        Section("Lowest-SQNR layers", (worst_weights(tables["weights"]),)),
+        Section("Lowest-SQNR layers", (build_lowest_sqnr_table(tables["weights"]),)),
         *build_sqnr_distribution_section(run, rows, key=WEIGHT_SQNR_KEY, floor_db=None),
         Section(
             "All weights",
@@ -63,7 +63,7 @@ def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
     )
 
 
-def worst_weights(rows: Sequence[WeightRow]) -> SortableTable:
+def build_lowest_sqnr_table(rows: Sequence[WeightRow]) -> SortableTable:
     """Build the table of the ten weights with the lowest int8 SQNR."""
     return _build_weights_table(_sort_and_shorten(rows)[:NUM_TOP_LAYERS], "Ranked by w8 SQNR.")
 
@@ -105,8 +105,8 @@ def _format_tooltip(row: WeightRow) -> str:
         (
             row["name"],
             f"weight SQNR, dB: {format_sqnr_by_scheme(row, WEIGHT_SQNR_KEY)}",
-            f"spectral norm {magnitude(row['spectral_norm'])}, max |w| "
-            f"{magnitude(row['max_abs'])}; {row['features_out']} by {row['features_in']}",
+            f"spectral norm {format_magnitude(row['spectral_norm'])}, max |w| "
+            f"{format_magnitude(row['max_abs'])}; {row['features_out']} by {row['features_in']}",
         )
     )
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.errors import WorkFailed
-from mlscale.quant.loading.words import printable
+from mlscale.quant.loading.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -80,7 +80,7 @@ def _run_program(program: str, arguments: list[str], stdin: str = "") -> str:
     log = process.stderr.decode(errors="replace")
     lines = log.strip().splitlines() or [f"exit code {process.returncode}"]
     errors = [line for line in lines if re.search(r"(?i)\berror\b|GGML_ASSERT", line)]
-    reason = printable((errors or lines[-1:])[0].strip(), 200)
+    reason = sanitize_for_display((errors or lines[-1:])[0].strip(), 200)
     if USAGE_ERROR_PATTERN.search(log) or _execute([executable, "--help"]).returncode != 0:
         raise ProgramUnavailable(f"{program} does not run ({reason})")
     raise WorkFailed(

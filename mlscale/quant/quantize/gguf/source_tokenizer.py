@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 from tokenizers import Tokenizer
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tokenizer_files import read_tokenizer_json
-from mlscale.quant.loading.gguf import APPROXIMATION_ATTRIBUTE
+from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.loading.gguf import APPROXIMATE_TOKENIZER_ATTRIBUTE
 from mlscale.quant.loading.gguf_vocabulary import SPACE_MARKER
-from mlscale.quant.loading.words import printable
 from mlscale.quant.quantize.gguf.architecture import USE_OTHER_FORMAT_HINT
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def load_source_backend(tokenizer: Any) -> Tokenizer:
     Raises:
         UserError: The tokenizer cannot be read or is not backed by the `tokenizers` library.
     """
-    if name := getattr(tokenizer, APPROXIMATION_ATTRIBUTE, None):
+    if name := getattr(tokenizer, APPROXIMATE_TOKENIZER_ATTRIBUTE, None):
         raise UserError(
             f"GGUF export does not support the source file's pre-tokenizer {name!r}",
             "requantize the file with llama-quantize, or export from the original checkpoint",
@@ -121,7 +121,7 @@ def load_source_backend(tokenizer: Any) -> Tokenizer:
         try:
             backend = read_tokenizer_json(path)
         except UserError as error:
-            reason = printable(one_line(error.__cause__ or error), 200)
+            reason = sanitize_for_display(summarize_error(error.__cause__ or error), 200)
             raise UserError(f"cannot read {path}: {reason}") from None
     elif hasattr(tokenizer, "backend_tokenizer"):
         backend = Tokenizer.from_str(tokenizer.backend_tokenizer.to_str())
@@ -171,7 +171,9 @@ def check_sentencepiece_model(tokenizer: Any, backend: Tokenizer) -> None:
     try:
         processor = SentencePieceProcessor(model_file=str(path))
     except (OSError, RuntimeError) as error:
-        raise UserError(f"cannot read {path}: {printable(one_line(error), 200)}") from None
+        raise UserError(
+            f"cannot read {path}: {sanitize_for_display(summarize_error(error), 200)}"
+        ) from None
     for text in (PROBE_PROSE, *TEXT_START_CASES, *EDGE_CASE_TEXTS[-2:]):
         expected = processor.encode(text)
         actual = backend.encode(text, add_special_tokens=False).ids
@@ -201,7 +203,7 @@ def describe_difference(backend: Tokenizer, expected: Sequence[int], actual: Seq
     pairs = enumerate(zip(expected, actual, strict=False))
     start = next((index for index, (a, b) in pairs if a != b), min(len(expected), len(actual)))
     expected_tokens, actual_tokens = (
-        printable(str([backend.id_to_token(i) or i for i in ids[start : start + 3]]))
+        sanitize_for_display(str([backend.id_to_token(i) or i for i in ids[start : start + 3]]))
         for ids in (expected, actual)
     )
     return f"expected {expected_tokens} at position {start}, got {actual_tokens}"

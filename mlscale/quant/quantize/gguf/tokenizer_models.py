@@ -9,15 +9,15 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
+from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.loading.gguf_vocabulary import (
-    BYTE_LEVEL,
+    BYTE_LEVEL_TOKENIZER_MODEL,
     DIGIT_PATTERN,
     GPT2_PATTERN,
     PRE_TOKENIZERS,
-    SENTENCEPIECE,
+    SENTENCEPIECE_TOKENIZER_MODEL,
     SPACE_MARKER,
 )
-from mlscale.quant.loading.words import printable
 from mlscale.quant.quantize.gguf.source_tokenizer import (
     TokenizerLimitations,
     unsupported_tokenizer_error,
@@ -117,7 +117,7 @@ def _convert_byte_level(
             f"{len(missing_bytes)} byte values are unknown to it, and llama.cpp would drop them"
         )
     return TokenizerModel(
-        model=BYTE_LEVEL,
+        model=BYTE_LEVEL_TOKENIZER_MODEL,
         pre_tokenizer=_find_pre_tokenizer(spec, _get_patterns(steps), merges),
         merges=merges,
         limits=TokenizerLimitations(requires_nfc=requires_nfc, missing_bytes=missing_bytes),
@@ -201,7 +201,7 @@ def _convert_sentencepiece(
     # Metaspace adds no marker to text that already starts with one.
     uses_metaspace_prefix = not is_prepended and prepend_scheme != "never"
     return TokenizerModel(
-        model=SENTENCEPIECE,
+        model=SENTENCEPIECE_TOKENIZER_MODEL,
         scores=_compute_scores(spec),
         add_space_prefix=is_prepended or uses_metaspace_prefix,
         limits=TokenizerLimitations(
@@ -242,6 +242,8 @@ def _compute_scores(spec: Mapping[str, Any]) -> dict[str, float]:
         symbols, rank = _apply_merges(token, ranks)
         if len(symbols) == 2:
             # llama.cpp merges any two symbols that form a token.
-            raise unsupported_tokenizer_error(f"no merge produces its token '{printable(token)}'")
+            raise unsupported_tokenizer_error(
+                f"no merge produces its token '{sanitize_for_display(token)}'"
+            )
         scores[token] = -float(rank + 1 if len(symbols) == 1 else len(ranks) + 1)
     return scores

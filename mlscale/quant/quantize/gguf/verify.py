@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.quant.loading.gguf import NEEDED, read_gguf
+from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.loading.gguf import GGUF_REQUIRED_PACKAGES, read_gguf
 from mlscale.quant.loading.gguf_header import read_header
 from mlscale.quant.loading.gguf_vocabulary import read_vocabulary
-from mlscale.quant.loading.words import listed
 from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.architecture import (
     USE_OTHER_FORMAT_HINT,
@@ -99,8 +99,8 @@ def verify_gguf(folder: Path, model: Any, tokenizer: Any | None) -> GgufVerifica
             notes.append(f"{'logits ' if loaders else ''}not verified in llama.cpp: {error}")
 
     # The model in transformers
-    if missing := [name for name in NEEDED if find_spec(name) is None]:
-        notes.append(f"not verified in transformers: {listed(missing)} is not installed")
+    if missing := [name for name in GGUF_REQUIRED_PACKAGES if find_spec(name) is None]:
+        notes.append(f"not verified in transformers: {format_name_list(missing)} is not installed")
     else:
         relative_error, ignored_settings = _compare_transformers_logits(path, model)
         loaders.append("transformers")
@@ -108,7 +108,7 @@ def verify_gguf(folder: Path, model: Any, tokenizer: Any | None) -> GgufVerifica
         if ignored_settings:
             notes.append(
                 "to load the GGUF file in transformers, pass the original config: its loader "
-                f"ignores {listed(ignored_settings)}"
+                f"ignores {format_name_list(ignored_settings)}"
             )
     return GgufVerification(
         loaders=tuple(loaders),

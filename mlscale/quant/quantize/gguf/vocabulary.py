@@ -11,15 +11,15 @@ from tokenizers import Tokenizer
 
 from mlscale.core.errors import UserError
 from mlscale.core.tokenizer_files import get_auto_tokenizer
+from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.loading.gguf_vocabulary import (
-    ADDED_TYPES,
-    SENTENCEPIECE,
+    ADDED_TOKEN_TYPES,
+    SENTENCEPIECE_TOKENIZER_MODEL,
     SPECIAL_ID_KEYS,
     TokenType,
     Vocabulary,
-    build_backend,
+    build_tokenizer_backend,
 )
-from mlscale.quant.loading.words import listed
 from mlscale.quant.quantize.gguf.source_tokenizer import (
     TokenizerLimitations,
     build_probe_texts,
@@ -88,7 +88,7 @@ class ConvertedTokenizer:
     def get_added_tokens(self) -> list[str]:
         """Return the tokens that llama.cpp matches in the raw text."""
         pairs = zip(self.vocabulary.tokens, self.vocabulary.token_types, strict=True)
-        return [token for token, token_type in pairs if token_type in ADDED_TYPES]
+        return [token for token, token_type in pairs if token_type in ADDED_TOKEN_TYPES]
 
     def get_probe_texts(self) -> list[str]:
         """Return texts that the source and the file must tokenize identically."""
@@ -96,7 +96,7 @@ class ConvertedTokenizer:
 
     def find_difference(self, vocabulary: Vocabulary) -> str | None:
         """Describe where a vocabulary encodes the probe texts unlike the source, if anywhere."""
-        backend = build_backend(vocabulary)
+        backend = build_tokenizer_backend(vocabulary)
         for text in self.get_probe_texts():
             expected, actual = self.source.encode(text).ids, backend.encode(text).ids
             if actual != expected:
@@ -122,9 +122,11 @@ def convert_tokenizer(tokenizer: Any, model: Any) -> ConvertedTokenizer:
     special_ids, notes = _assign_special_ids(tokenizer, model, tokens, token_types, bos_id, eos_id)
     added_ids = {token["content"]: token["id"] for token in spec["added_tokens"]}
     if omitted := [token for token, token_id in added_ids.items() if token_id >= vocab_size]:
-        notes.append(f"the GGUF file omits tokens that have no embedding: {listed(omitted)}")
+        notes.append(
+            f"the GGUF file omits tokens that have no embedding: {format_name_list(omitted)}"
+        )
     excluded_tokens = tuple(added_ids if converted.limits.leading_space else omitted)
-    is_sentencepiece = converted.model == SENTENCEPIECE
+    is_sentencepiece = converted.model == SENTENCEPIECE_TOKENIZER_MODEL
     vocabulary = Vocabulary(
         model=converted.model,
         pre_tokenizer=converted.pre_tokenizer,
@@ -160,7 +162,7 @@ def check_tokenizer(tokenizer: Any, model: Any) -> list[str]:
     if difference := converted.find_difference(converted.vocabulary):
         raise unsupported_tokenizer_error(f"on a test text, {difference}")
     if converted.limits.leading_space:
-        check_sentencepiece_model(tokenizer, build_backend(converted.vocabulary))
+        check_sentencepiece_model(tokenizer, build_tokenizer_backend(converted.vocabulary))
     _check_overlaps(converted.source, converted.get_added_tokens())
     return converted.notes
 
@@ -171,7 +173,7 @@ def write_vocabulary(writer: Any, vocabulary: Vocabulary) -> None:
     writer.add_tokenizer_pre(vocabulary.pre_tokenizer)
     writer.add_token_list(vocabulary.tokens)
     writer.add_token_types([int(token_type) for token_type in vocabulary.token_types])
-    if vocabulary.model == SENTENCEPIECE:
+    if vocabulary.model == SENTENCEPIECE_TOKENIZER_MODEL:
         writer.add_token_scores(vocabulary.scores)
         writer.add_add_space_prefix(vocabulary.add_space_prefix)
     else:
@@ -208,7 +210,7 @@ def _list_tokens(
     # llama.cpp requires unique tokens, and the tokenizer may use a placeholder's name elsewhere.
     tokens = [name if token_ids.get(name, i) == i else f"[{name}]" for i, name in enumerate(tokens)]
     token_types: list[int] = [TokenType.UNUSED] * vocab_size
-    is_sentencepiece = converted.model == SENTENCEPIECE
+    is_sentencepiece = converted.model == SENTENCEPIECE_TOKENIZER_MODEL
     for token, token_id in token_ids.items():
         if token_id >= vocab_size and token not in added:
             raise UserError(
@@ -275,7 +277,7 @@ def _assign_special_ids(
         # Config defaults such as eos_token_id=2 often point at regular tokens.
         ids = [i for item in candidates for i in (item if isinstance(item, list) else [item])]
         ids = [i for i in ids if isinstance(i, int) and 0 <= i < len(tokens)]
-        return [i for i in ids if token_types[i] in ADDED_TYPES or i in (bos_id, eos_id)]
+        return [i for i in ids if token_types[i] in ADDED_TOKEN_TYPES or i in (bos_id, eos_id)]
 
     generation_eos = getattr(getattr(model, "generation_config", None), "eos_token_id", None)
     stop_ids = get_ids(eos_id, tokenizer.eos_token_id, generation_eos, model.config.eos_token_id)
@@ -298,7 +300,7 @@ def _assign_special_ids(
     if not stop_ids:
         notes.append("the tokenizer has no EOS token, so llama.cpp will stop at a default token ID")
     if ignored := [tokens[i] for i in extra_ids[2:]]:
-        notes.append(f"llama.cpp will not stop generating at {listed(ignored)}")
+        notes.append(f"llama.cpp will not stop generating at {format_name_list(ignored)}")
     return {role: ids[0] for role, ids in candidates.items() if ids}, notes
 
 

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import writing
-from mlscale.quant.loading.gguf_header import ROPE_FACTORS
-from mlscale.quant.loading.words import printable
+from mlscale.core.files import translate_write_errors
+from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.loading.gguf_header import ROPE_FACTORS_TENSOR
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.quantize.gguf.architecture import (
     GGUF_ARCHITECTURES,
@@ -151,7 +151,7 @@ def write_gguf(
     else:
         write_vocabulary(writer, convert_tokenizer(tokenizer, model).vocabulary)
     _add_tensors(writer, model, GGUF_TENSOR_TYPES[scheme], set(quantized))
-    with writing(folder / GGUF_FILE_NAME):
+    with translate_write_errors(folder / GGUF_FILE_NAME):
         folder.mkdir(parents=True, exist_ok=True)
         try:
             writer.write_header_to_file()
@@ -178,7 +178,7 @@ def _get_model_name(source: str | None, default: str) -> str:
     name = path.stem if path.suffix in WEIGHT_SUFFIXES else path.name
     if path.parent.name == "snapshots":  # the Hub cache: models--OWNER--NAME/snapshots/COMMIT
         name = path.parent.parent.name.rpartition("--")[2]
-    name = printable(name.strip(".")) or default
+    name = sanitize_for_display(name.strip(".")) or default
     # Some names change how a file is read: llama.cpp strips whitespace next to special tokens for
     # Phi-3 and ModernBERT, and transformers adds a sliding window if the name is "mistral".
     name = re.sub(r"(?i)(phi)-?(?=3)|(modern)-(?=bert)", r"\1\2 ", name)
@@ -219,7 +219,7 @@ def _add_tensors(writer: Any, model: Any, quantized_type: str, quantized: set[st
         num_rotary_heads["q_proj"] = config.num_attention_heads
         num_rotary_heads["k_proj"] = config.num_key_value_heads
     if (rope_factors := compute_rope_factors(model)) is not None:
-        writer.add_tensor(ROPE_FACTORS, rope_factors.numpy())
+        writer.add_tensor(ROPE_FACTORS_TENSOR, rope_factors.numpy())
     for name, gguf_name in _map_tensor_names(model).items():
         module_name = name.rpartition(".")[0]
         tensor = model.get_parameter(name).detach().float()

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.rl.atari.agents.base import Task
-    from mlscale.rl.atari.play.protocols import Protocol
+    from mlscale.rl.atari.play.protocols import EvalProtocol
 
 FULL_ACTION_SET = tuple(range(18))
 
@@ -45,7 +45,7 @@ def get_action_sets(game: str) -> ActionSets:
     )
 
 
-def offered_actions(game: str, protocol: Protocol) -> tuple[int, ...]:
+def get_protocol_actions(game: str, protocol: EvalProtocol) -> tuple[int, ...]:
     """Return the ALE action IDs available in `game` under an evaluation protocol."""
     sets = get_action_sets(game)
     return sets.legal if protocol.full_actions else sets.minimal

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def _load_torch_policy(path: Path, data: bytes) -> SavedPolicy:
     try:
         saved = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
-        raise UserError(f"cannot load {path}: {one_line(error)}") from None
+        raise UserError(f"cannot load {path}: {summarize_error(error)}") from None
     settings = saved.get("args") if isinstance(saved, dict) else None
     weights = saved["model_weights"] if settings and "model_weights" in saved else saved
     if not isinstance(weights, dict) or not _is_supported_state_dict(weights):

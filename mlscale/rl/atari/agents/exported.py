@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.agents.actions import infer_policy_actions
 from mlscale.rl.atari.agents.network_agent import NetworkAgent
 
@@ -39,7 +39,7 @@ def load_exported_agent(path: Path, task: Task) -> Agent:
         program = torch.export.load(path)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
         raise UserError(
-            f"{path} is not a torch.export program: {one_line(error)}",
+            f"{path} is not a torch.export program: {summarize_error(error)}",
             "export the policy with torch.export.save",
         ) from None
     batch_size = _get_static_batch_size(program, path)
@@ -50,7 +50,7 @@ def load_exported_agent(path: Path, task: Task) -> Agent:
     try:
         values_NA = module(frames_NFHW.to(task.device))
     except Exception as error:  # noqa: BLE001 - a program may do anything
-        raise UserError(f"the forward pass of {path} failed: {one_line(error)}") from None
+        raise UserError(f"the forward pass of {path} failed: {summarize_error(error)}") from None
     if not isinstance(values_NA, torch.Tensor) or values_NA.ndim != 2:
         raise UserError(f"{path} must return one (N, actions) tensor of values or logits")
     network = module if batch_size is None else _with_dynamic_batch(module, batch_size)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from mlscale.rl.atari.agents.base import Task
 
-BLOCK_STEPS = 1024  # sampling in blocks is 100x cheaper than sampling per step
+RNG_BLOCK_STEPS = 1024  # sampling in blocks is 100x cheaper than sampling per step
 
 
 class NetworkAgent:
@@ -117,23 +117,23 @@ class PerEpisodeRng:
         self._num_actions = num_actions
         self._generators = [np.random.default_rng(0) for _ in range(num_envs)]
         dtype = np.float64 if num_actions is None else np.int64
-        self._blocks_NT = np.zeros((num_envs, BLOCK_STEPS), dtype)
-        self._used_N = np.full(num_envs, BLOCK_STEPS)
+        self._blocks_NT = np.zeros((num_envs, RNG_BLOCK_STEPS), dtype)
+        self._used_N = np.full(num_envs, RNG_BLOCK_STEPS)
         self._env_indices_N = np.arange(num_envs)
 
     def begin(self, env_index: int, seed: int) -> None:
         """Reseed an environment's stream for a new episode."""
         self._generators[env_index] = np.random.default_rng(seed)
-        self._used_N[env_index] = BLOCK_STEPS
+        self._used_N[env_index] = RNG_BLOCK_STEPS
 
     def next(self) -> NDArray[Any]:
         """Return the next (N,) random numbers, one per environment."""
-        for env_index in np.flatnonzero(self._used_N == BLOCK_STEPS):
+        for env_index in np.flatnonzero(self._used_N == RNG_BLOCK_STEPS):
             rng, num_actions = self._generators[env_index], self._num_actions
             self._blocks_NT[env_index] = (
-                rng.random(BLOCK_STEPS)
+                rng.random(RNG_BLOCK_STEPS)
                 if num_actions is None
-                else rng.integers(num_actions, size=BLOCK_STEPS)
+                else rng.integers(num_actions, size=RNG_BLOCK_STEPS)
             )
             self._used_N[env_index] = 0
         samples_N: NDArray[Any] = self._blocks_NT[self._env_indices_N, self._used_N]

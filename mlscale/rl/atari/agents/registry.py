@@ -15,8 +15,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.checkpoints import checkpoint_steps
-from mlscale.core.errors import UserError, one_line, unknown_name
+from mlscale.core.checkpoints import list_checkpoint_steps
+from mlscale.core.errors import UserError, make_unknown_name_error, summarize_error
 from mlscale.core.inputs import track_input, watch_user_code
 from mlscale.core.stored_runs import read_run
 from mlscale.core.user_code import import_user_module
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 AGENT_ENTRY_POINT_GROUP = "mlscale.agents"
 RUN_LOADER_ENTRY_POINT_GROUP = "mlscale.agent_runs"
-CHECKPOINTS = "checkpoints"
+CHECKPOINTS_DIR = "checkpoints"
 
 
 def _make_random(task: Task) -> Agent:
@@ -144,7 +144,7 @@ def find_agent(
             name, _import_guarded(name, functools.partial(_import_attribute, name))
         )
     listing = "see `mlscale atari agents`, or pass a custom agent as module:factory"
-    raise unknown_name("agent", name, list_runnable_agents(), listing=listing)
+    raise make_unknown_name_error("agent", name, list_runnable_agents(), listing=listing)
 
 
 def _load_named_run_agent(name: str, checkpoints: Sequence[Path]) -> AgentEntry:
@@ -174,7 +174,7 @@ def _import_guarded(name: str, load: Any) -> Any:
         raise
     except (Exception, SystemExit) as error:  # a script may exit when it is imported
         raise UserError(
-            f"cannot import agent {name!r}: {one_line(error)}",
+            f"cannot import agent {name!r}: {summarize_error(error)}",
             "use the form module:factory, with a module that is importable from the current "
             "directory",
         ) from error
@@ -302,7 +302,7 @@ def find_checkpoint(path: Path) -> tuple[Path, int]:
     run = _get_run_dir(path)
     if run != path:
         return run, int(path.name)
-    steps = checkpoint_steps(run / CHECKPOINTS)
+    steps = list_checkpoint_steps(run / CHECKPOINTS_DIR)
     if not steps:
         raise UserError(
             f"{path} has no checkpoint yet",
@@ -312,7 +312,7 @@ def find_checkpoint(path: Path) -> tuple[Path, int]:
 
 
 def _get_run_dir(path: Path) -> Path:
-    is_checkpoint = path.parent.name == CHECKPOINTS and path.name.isdigit()
+    is_checkpoint = path.parent.name == CHECKPOINTS_DIR and path.name.isdigit()
     return path.parent.parent if is_checkpoint else path
 
 

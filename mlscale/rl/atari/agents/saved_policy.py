@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.agents.actions import infer_policy_actions
 from mlscale.rl.atari.agents.network_agent import NetworkAgent, SamplingAgent
 
@@ -94,7 +94,8 @@ def build_saved_policy(
         raise UserError(f"cannot load {path}: missing weights {error}") from None
     except (AttributeError, RuntimeError, TypeError, ValueError) as error:
         raise UserError(
-            f"{path} does not contain a policy for four stacked 84x84 frames: {one_line(error)}"
+            f"{path} does not contain a policy for four stacked 84x84 frames: "
+            f"{summarize_error(error)}"
         ) from None
     return SavedPolicy(
         load_network=lambda device: acting_network(network.to(device), "float32"),

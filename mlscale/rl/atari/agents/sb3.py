@@ -13,7 +13,7 @@ import json
 import zipfile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.agents.saved_policy import (
     STACKED_FRAMES_SHAPE,
     SavedPolicy,
@@ -131,7 +131,7 @@ def _read_zip(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
         weights = torch.load(content, map_location="cpu", weights_only=True)
         return data, dict(weights)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
-        raise UserError(f"cannot load {path}: {one_line(error)}") from None
+        raise UserError(f"cannot load {path}: {summarize_error(error)}") from None
 
 
 def _infer_algorithm(path: Path, data: Mapping[str, Any]) -> str:
@@ -237,7 +237,7 @@ def _load_with_library(
             path, device=device, custom_objects=replaced, buffer_size=1, optimize_memory_usage=False
         )
     except Exception as error:  # noqa: BLE001 - unpickling a foreign file may raise anything
-        raise UserError(f"cannot load {path}: {one_line(error)}") from None
+        raise UserError(f"cannot load {path}: {summarize_error(error)}") from None
     policy = model.policy
     policy.set_training_mode(False)
     if name == "DQN":

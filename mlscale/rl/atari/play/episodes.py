@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.errors import MlscaleError, WorkFailed, one_line
+from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.rl.atari.agents.base import EpisodicAgent
-from mlscale.rl.atari.play.lanes import AsyncAtariEnv, Episode
+from mlscale.rl.atari.play.async_env import AsyncAtariEnv, Episode
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.rl.atari.agents.base import Agent
-    from mlscale.rl.atari.play.lanes import EpisodeChunk
-    from mlscale.rl.atari.play.protocols import Protocol
+    from mlscale.rl.atari.play.async_env import EpisodeChunk
+    from mlscale.rl.atari.play.protocols import EvalProtocol
 
 OBSERVATION_SHAPE = (4, 84, 84)
 HEARTBEAT_INTERVAL_S = 1.0
@@ -47,7 +47,7 @@ class RolloutHeartbeat:
 
 def play_episodes(
     game: str,
-    protocol: Protocol,
+    protocol: EvalProtocol,
     chunks: Sequence[EpisodeChunk],
     make_agent: Callable[[int], Agent],
     *,
@@ -192,7 +192,7 @@ def call_agent(method: Callable[[], Any]) -> Any:
         raise
     except Exception as error:
         raise WorkFailed(
-            f"the agent raised {one_line(error)}", "rerun with --debug for the traceback"
+            f"the agent raised {summarize_error(error)}", "rerun with --debug for the traceback"
         ) from error
 
 

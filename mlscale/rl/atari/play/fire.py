@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from mlscale.rl.atari.agents.actions import get_action_sets, offered_actions
+from mlscale.rl.atari.agents.actions import get_action_sets, get_protocol_actions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from mlscale.core.runs import Run
     from mlscale.rl.atari.agents.base import AgentEntry
-    from mlscale.rl.atari.play.protocols import Protocol
+    from mlscale.rl.atari.play.protocols import EvalProtocol
 
 NOOP_ACTION, FIRE_ACTION = 0, 1  # ALE action IDs
 
@@ -38,9 +38,9 @@ class FireResetOverride:
     Source: FireResetEnv and EpisodicLifeEnv of Stable-Baselines3, which CleanRL also uses.
     """
 
-    def __init__(self, game: str, protocol: Protocol) -> None:
+    def __init__(self, game: str, protocol: EvalProtocol) -> None:
         pressed = get_fire_reset_actions(game) if protocol.fire else ()
-        offered = offered_actions(game, protocol) if pressed else ()
+        offered = get_protocol_actions(game, protocol) if pressed else ()
         self._first = [offered.index(action) for action in pressed]
         self._after_life = [offered.index(NOOP_ACTION), *self._first] if pressed else []
         self._pending: deque[int] = deque()

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.work import limit_threads
 from mlscale.core.seeding import derive_seed
-from mlscale.rl.atari.agents.actions import offered_actions
+from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.registry import find_agent, make_agent
+from mlscale.rl.atari.play.async_env import EpisodeSeeds, split_into_chunks
 from mlscale.rl.atari.play.episodes import RolloutHeartbeat, play_episodes
-from mlscale.rl.atari.play.lanes import EpisodeSeeds, split_into_chunks
-from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.base import Agent
     from mlscale.rl.atari.config import EvalConfig
 
-EVAL_JOB_FUNCTION = "mlscale.rl.atari.play.jobs:play_job"
+EVAL_JOB_FUNCTION = "mlscale.rl.atari.play.jobs:run_eval_job"
 THREADS_PER_WORKER = 2  # one emulates while the other acts
 POLICY_THREADS = 1  # a second thread would spin-wait for the emulators' core
 
 
-def make_jobs(
+def make_eval_jobs(
     config: EvalConfig,
     games: Sequence[str],
     devices: Sequence[str] = ("cpu",),
@@ -75,9 +75,9 @@ def make_jobs(
     ]
 
 
-def resolve_protocol(config: EvalConfig, *, fire: bool = False) -> Protocol:
+def resolve_protocol(config: EvalConfig, *, fire: bool = False) -> EvalProtocol:
     """Return the configured evaluation protocol with `--max-frames` and `fire` applied."""
-    protocol = dataclasses.replace(PROTOCOLS[config.protocol], fire=fire)
+    protocol = dataclasses.replace(EVAL_PROTOCOLS[config.protocol], fire=fire)
     if config.max_frames is None:
         return protocol
     name = f"{protocol.name}, cap {config.max_frames}"
@@ -93,12 +93,12 @@ def derive_episode_seeds(game: str, seed: int, episode: int) -> EpisodeSeeds:
     )
 
 
-def play_job(
+def run_eval_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Run the unfinished episodes of one game and seed. Implements the engine's `Work` protocol."""
     game, seed = payload["game"], payload["seed"]
-    protocol = Protocol(**payload["protocol"])
+    protocol = EvalProtocol(**payload["protocol"])
     checkpoints = [Path(path) for path in payload["checkpoints"]]
 
     # Each group of environments gets its own agent instance.
@@ -109,7 +109,7 @@ def play_job(
         deterministic=payload["deterministic"],
     )
     limit_threads(POLICY_THREADS)
-    action_ids = offered_actions(game, protocol)
+    action_ids = get_protocol_actions(game, protocol)
 
     def make_group_agent(group: int) -> Agent:
         task = Task(

@@ -15,7 +15,7 @@ HALF_HOUR_FRAMES = 108_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Protocol:
+class EvalProtocol:
     """An Atari evaluation protocol: emulator settings and episode termination rules.
 
     Args:
@@ -43,10 +43,10 @@ class Protocol:
     source: str
 
 
-PROTOCOLS = {
+EVAL_PROTOCOLS = {
     protocol.name: protocol
     for protocol in (
-        Protocol(
+        EvalProtocol(
             name="saber",
             sticky_prob=0.25,
             full_actions=True,
@@ -55,14 +55,14 @@ PROTOCOLS = {
             reported_episodes=100,
             source="Toromanoff et al. 2019 (SABER)",
         ),
-        Protocol(
+        EvalProtocol(
             name="machado",
             sticky_prob=0.25,
             full_actions=True,
             max_frames=HALF_HOUR_FRAMES,
             source="Machado et al. 2018, with frame skip 4 and a 30-minute cap as used since",
         ),
-        Protocol(
+        EvalProtocol(
             name="nature",
             sticky_prob=0.0,
             full_actions=False,
@@ -70,7 +70,7 @@ PROTOCOLS = {
             noop_max=30,
             source="DQN-era evaluation as in DQN Zoo: up to 30 no-ops, 30-minute cap",
         ),
-        Protocol(
+        EvalProtocol(
             name="atari100k",
             sticky_prob=0.0,
             full_actions=False,
@@ -79,7 +79,7 @@ PROTOCOLS = {
             reported_episodes=100,
             source="Atari 100k (Kaiser et al. 2020), as SPR and Dopamine's labs/atari_100k play it",
         ),
-        Protocol(
+        EvalProtocol(
             name="v5",
             sticky_prob=0.25,
             full_actions=False,

@@ -6,11 +6,11 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import add_legend, draw, look, short
+from mlscale.core.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.blocks import FigureBlock
-from mlscale.core.report.numbers import compact, tick
+from mlscale.core.report.numbers import format_compact, format_percent_tick
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.measures.scales import SCORE_SCALES
+from mlscale.rl.atari.metrics.scales import SCORE_SCALES
 from mlscale.rl.atari.report.labels import get_extra_legend_height
 
 if TYPE_CHECKING:
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from mlscale.core.runs import Run
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
     )
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.scales import ScoreScale
 
 PANELS_PER_ROW = 4
 PANEL_HEIGHT_IN = 1.35
@@ -46,7 +46,7 @@ def build_learning_curve_figures(
     for name in dict.fromkeys(row["metric"] for row in curves["aggregates"]):
         scale = SCORE_SCALES[name]
         rows = [row for row in curves["aggregates"] if row["metric"] == name]
-        svg = draw(
+        svg = render_figure(
             run,
             f"learning_{name}",
             partial(plot_aggregate_curves, rows=rows, names=names, scale=scale),
@@ -61,7 +61,7 @@ def build_learning_curve_figures(
     # One panel per game
     if rows := curves["games"]:
         num_games = len({row["game"] for row in rows})
-        svg = draw(
+        svg = render_figure(
             run,
             "learning_by_game",
             lambda figure: plot_game_curves(figure, rows, names),
@@ -84,8 +84,8 @@ def plot_aggregate_curves(
     """Plot each agent's IQM over games against training frames."""
     axes = figure.add_subplot()
     handles = [_plot_curve(axes, row, row["iqm"], names, 1.8) for row in rows]
-    axes.yaxis.set_major_formatter(lambda value, _: tick(round(value, 12)))
-    axes.xaxis.set_major_formatter(lambda value, _: compact(value))
+    axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 12)))
+    axes.xaxis.set_major_formatter(lambda value, _: format_compact(value))
     axes.set_xlabel("Training frames per game")
     axes.set_ylabel(f"IQM {scale.title}, % of the {scale.full}")
     add_legend(figure, handles)
@@ -107,7 +107,7 @@ def plot_game_curves(
         axes.locator_params(nbins=3)
         axes.tick_params(labelsize=7.5)
         for axis in (axes.xaxis, axes.yaxis):
-            axis.set_major_formatter(lambda value, _: compact(value))
+            axis.set_major_formatter(lambda value, _: format_compact(value))
     for axes in panels.flat[len(games) :]:
         axes.remove()
     figure.supxlabel("Training frames", fontsize=9)
@@ -122,7 +122,7 @@ def _plot_curve(
     width: float,
 ) -> Any:
     """Plot a learning curve with its confidence band, and return the line for the legend."""
-    style = look(names.index(row["agent"]))
+    style = get_series_style(names.index(row["agent"]))
     if row["low"] is not None:
         axes.fill_between(
             row["frames"], row["low"], row["high"], color=style.color, alpha=0.2, linewidth=0
@@ -133,6 +133,6 @@ def _plot_curve(
         color=style.color,
         linestyle=style.dashes,
         linewidth=width,
-        label=short(row["agent"]),
+        label=truncate_label(row["agent"]),
     )
     return line

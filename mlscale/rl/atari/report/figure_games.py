@@ -8,8 +8,16 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import FAINT, INK, MUTED, add_legend, bare, look, short
-from mlscale.core.report.numbers import percent, tick
+from mlscale.core.figures import (
+    GRID_COLOR,
+    MUTED_COLOR,
+    TEXT_COLOR,
+    add_legend,
+    get_series_style,
+    hide_axes_frame,
+    truncate_label,
+)
+from mlscale.core.report.numbers import format_percent, format_percent_tick
 from mlscale.rl.atari.report.ratio_axis import (
     LogAxisRange,
     draw_reference_line,
@@ -23,10 +31,10 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
     )
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.scales import ScoreScale
 
 
 GAME_ROW_HEIGHT_IN = 0.185
@@ -65,14 +73,14 @@ def plot_game_scores(figure: Figure, agents: Sequence[AgentRow], scale: ScoreSca
     games = rank_games(agents, scale)
     span = compute_games_axis_range(agents, scale)
     axes = figure.add_subplot()
-    bare(axes, grid="x")
+    hide_axes_frame(axes, grid="x")
     axes.set_xscale("log")
     if len(agents) == 1:
         handles = _plot_bars(axes, [float(values[0] or 0) for _, values in games], span, scale)
     else:
         handles = _plot_dots(axes, agents, games, span)
     handles += [draw_reference_line(axes, scale), *_shade_off_scale_strip(axes, span)]
-    axes.set_yticks(range(len(games)), [short(name) for name, _ in games], fontsize=8.5)
+    axes.set_yticks(range(len(games)), [truncate_label(name) for name, _ in games], fontsize=8.5)
     axes.set_ylim(-0.7, len(games) - 0.3)
     set_log_percent_ticks(axes, span)
     axes.tick_params(labeltop=len(games) > 25)
@@ -85,7 +93,7 @@ def _plot_bars(
 ) -> list[Any]:
     from matplotlib.patches import Patch
 
-    reached, below = look(0).color, "#8fb8d6"
+    reached, below = get_series_style(0).color, "#8fb8d6"
     shown = [(y, value) for y, value in enumerate(values) if value >= span.floor]
     axes.barh(
         [y for y, _ in shown],
@@ -103,13 +111,13 @@ def _plot_bars(
         start = value if value >= span.floor else span.floor
         crosses = -number_decades < math.log10(start) < 0
         axes.annotate(
-            percent(value),
+            format_percent(value),
             (1.0 if crosses else start, y),
             (4, 0),
             textcoords="offset points",
             va="center",
             fontsize=8,
-            color=INK,
+            color=TEXT_COLOR,
         )
     word = scale.full.split()[-1]
     return [
@@ -137,13 +145,13 @@ def _plot_dots(
         range(len(games)),
         [min(row) for row in extents],
         [max(row) for row in extents],
-        color=FAINT,
+        color=GRID_COLOR,
         linewidth=3,
         zorder=1,
     )
     handles = []
     for k, agent in enumerate(agents):
-        style = look(k)
+        style = get_series_style(k)
         # Offset agents vertically so that equal values remain visible.
         offset = 0.4 * (0.5 - k / (len(agents) - 1))
         values = [(y + offset, values[k]) for y, (_, values) in enumerate(games)]
@@ -157,7 +165,7 @@ def _plot_dots(
             markeredgecolor="white",
             markeredgewidth=0.5,
             markersize=6.5,
-            label=short(agent["agent"]),
+            label=truncate_label(agent["agent"]),
         )
         low = [y for y, value in values if value is not None and value < span.floor]
         _plot_off_scale_markers(axes, low, span, style.color)
@@ -179,8 +187,8 @@ def _shade_off_scale_strip(axes: Axes, span: LogAxisRange) -> list[Any]:
             linestyle="",
             marker="<",
             markerfacecolor="white",
-            color=MUTED,
-            label=f"zero, negative or below {tick(span.floor)}",
+            color=MUTED_COLOR,
+            label=f"zero, negative or below {format_percent_tick(span.floor)}",
         )
     ]
 

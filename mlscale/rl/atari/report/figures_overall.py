@@ -8,9 +8,15 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import MUTED, add_legend, bare, look, short
-from mlscale.core.report.numbers import compact, tick
-from mlscale.rl.atari.measures.scales import SCORE_SCALES
+from mlscale.core.figures import (
+    MUTED_COLOR,
+    add_legend,
+    get_series_style,
+    hide_axes_frame,
+    truncate_label,
+)
+from mlscale.core.report.numbers import format_compact, format_percent_tick
+from mlscale.rl.atari.metrics.scales import SCORE_SCALES
 from mlscale.rl.atari.report.ratio_axis import (
     LogAxisRange,
     draw_reference_line,
@@ -25,12 +31,12 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
         AggregateRow,
         ImprovementRow,
     )
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.scales import ScoreScale
 
 
 MAX_ANNOTATED_COLUMNS = 12
@@ -46,7 +52,7 @@ def plot_performance_profiles(
     axes.set_xscale("log")
     handles = []
     for curve in profiles["curves"]:
-        style = look(order.index(curve["agent"]))
+        style = get_series_style(order.index(curve["agent"]))
         if curve["low"] is not None:
             axes.fill_between(
                 thresholds, curve["low"], curve["high"], color=style.color, alpha=0.2, linewidth=0
@@ -56,11 +62,11 @@ def plot_performance_profiles(
             curve["share"],
             color=style.color,
             linestyle=style.dashes,
-            label=short(curve["agent"]),
+            label=truncate_label(curve["agent"]),
         )
     handles.append(draw_reference_line(axes, scale))
     axes.set_ylim(0, 1.02)
-    axes.yaxis.set_major_formatter(lambda value, _: tick(value))
+    axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(value))
     set_log_percent_ticks(axes, LogAxisRange(thresholds[0], thresholds[0], thresholds[-1]))
     axes.set_xlim(thresholds[0], thresholds[-1])
     axes.set_xlabel(format_score_axis_label(scale))
@@ -84,13 +90,13 @@ def plot_learning_efficiency(figure: Figure, agents: Sequence[AgentRow], scale: 
         ]
         axes.set_xscale("log")
         for frames, value, k in points:
-            style = look(k)
+            style = get_series_style(k)
             axes.plot(frames, value, marker=style.marker, color=style.color, markersize=8)
         _pad_axis_limits(axes, points)
         _annotate_points(axes, points, agents)
         axes.set_title(f"{name.capitalize()} {scale.title}")
         axes.set_xlabel("Training frames per game (log scale)")
-        axes.yaxis.set_major_formatter(lambda value, _: tick(value))
+        axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(value))
         _set_frame_ticks(axes)
     panels[0].set_ylabel(f"% of the {scale.full}")
 
@@ -108,7 +114,7 @@ def _set_frame_ticks(axes: Axes) -> None:
     """Label the training frames axis at powers of ten, skipping ticks that do not fit."""
     left, right = (math.log10(end) for end in axes.get_xlim())
     exponents = range(math.ceil(left), math.floor(right) + 1, math.ceil((right - left) / 5))
-    axes.set_xticks([10.0**e for e in exponents], [compact(10.0**e) for e in exponents])
+    axes.set_xticks([10.0**e for e in exponents], [format_compact(10.0**e) for e in exponents])
     axes.minorticks_off()
 
 
@@ -127,14 +133,14 @@ def _annotate_points(
         is_left = frames <= math.sqrt(left * right)
         is_moved = abs(height - value) > gap / 3
         axes.annotate(
-            short(agents[k]["agent"]),
+            truncate_label(agents[k]["agent"]),
             (frames, value),
             (frames * (right / left) ** (0.04 if is_left else -0.04), height),
             ha="left" if is_left else "right",
             va="center",
             fontsize=8.5,
             zorder=1.9,
-            arrowprops={"arrowstyle": "-", "color": MUTED, "linewidth": 0.6, "shrinkA": 0}
+            arrowprops={"arrowstyle": "-", "color": MUTED_COLOR, "linewidth": 0.6, "shrinkA": 0}
             if is_moved
             else None,
         )
@@ -169,13 +175,13 @@ def plot_aggregate_intervals(figure: Figure, agents: Sequence[AgentRow], scale: 
         _plot_intervals(axes, [(y, aggregate) for y, aggregate in known if aggregate])
         is_better_low = name.endswith("_gap")
         axes.set_title(title + " \N{DOWNWARDS ARROW}" * is_better_low, fontsize=9)
-        axes.set_yticks(range(len(agents)), [short(agent["agent"]) for agent in agents])
+        axes.set_yticks(range(len(agents)), [truncate_label(agent["agent"]) for agent in agents])
         axes.set_ylim(len(agents) - 0.4, -0.6)
-        bare(axes, grid="x")
+        hide_axes_frame(axes, grid="x")
         axes.margins(x=0.12)
         axes.locator_params(axis="x", nbins=4)
         axes.tick_params(axis="x", labelsize=8)
-        axes.xaxis.set_major_formatter(lambda value, _: tick(value))
+        axes.xaxis.set_major_formatter(lambda value, _: format_percent_tick(value))
 
 
 def _plot_intervals(axes: Axes, rows: Sequence[tuple[int, AggregateRow]]) -> None:
@@ -183,18 +189,18 @@ def _plot_intervals(axes: Axes, rows: Sequence[tuple[int, AggregateRow]]) -> Non
     intervals = [(y, *aggregate["ci95"]) for y, aggregate in rows if aggregate["ci95"]]
     if intervals:
         heights, lows, highs = zip(*intervals, strict=True)
-        colors = [look(y).color for y in heights]
+        colors = [get_series_style(y).color for y in heights]
         axes.hlines(heights, lows, highs, colors=colors, linewidth=1.8)
         for ends in (lows, highs):
             axes.scatter(ends, heights, s=81, marker="|", c=colors, linewidths=1.4)
-    for marker in dict.fromkeys(look(y).marker for y, _ in rows):
-        points = [(y, row["value"]) for y, row in rows if look(y).marker == marker]
+    for marker in dict.fromkeys(get_series_style(y).marker for y, _ in rows):
+        points = [(y, row["value"]) for y, row in rows if get_series_style(y).marker == marker]
         axes.scatter(
             [value for _, value in points],
             [y for y, _ in points],
             s=30,
             marker=marker,
-            c=[look(y).color for y, _ in points],
+            c=[get_series_style(y).color for y, _ in points],
             zorder=2.5,
         )
 
@@ -219,7 +225,7 @@ def plot_improvement_heatmap(
     has_numbers = len(columns) <= MAX_ANNOTATED_COLUMNS
     grid = [[math.nan] * len(columns) for _ in rows]
     axes = figure.add_subplot()
-    bare(axes)
+    hide_axes_frame(axes)
     for pair in improvement:
         if pair["probability"] is not None and pair["y"] in columns:
             y, x = rows[pair["x"]], columns[pair["y"]]
@@ -233,11 +239,13 @@ def plot_improvement_heatmap(
     # Avoid the ends of the colormap, which are too dark for the annotations.
     image = axes.imshow(grid, cmap="RdBu", vmin=-0.4, vmax=1.4, aspect="auto")
     if not has_numbers:
-        bar = figure.colorbar(image, ax=axes, format=lambda value, _: tick(value), shrink=0.5)
+        bar = figure.colorbar(
+            image, ax=axes, format=lambda value, _: format_percent_tick(value), shrink=0.5
+        )
         bar.ax.set_ylim(0, 1)
     if not has_numbers:
         axes.tick_params(labelsize=7)
-    names = [short(name) for name in columns]
+    names = [truncate_label(name) for name in columns]
     is_long = 0.085 * max(map(len, names)) * len(names) > 5.5
     axes.set_xticks(
         range(len(names)),
@@ -247,7 +255,7 @@ def plot_improvement_heatmap(
         ha="right" if is_long else "center",
         va="center" if is_long and not has_numbers else "top",
     )
-    axes.set_yticks(range(len(rows)), [short(name) for name in rows])
+    axes.set_yticks(range(len(rows)), [truncate_label(name) for name in rows])
     axes.set_ylabel("Agent X")
     axes.set_xlabel("Agent Y")
 

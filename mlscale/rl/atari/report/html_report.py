@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import draw
-from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
+from mlscale.core.figures import render_figure
+from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section, SortableTable
+from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.exports import to_csv, to_latex, to_markdown
-from mlscale.core.report.numbers import counted, fixed, interval, percent
-from mlscale.rl.atari.measures.scales import SABER_SCALE, SCORE_SCALES, get_metric_scales
+from mlscale.core.report.numbers import format_count, format_fixed, format_interval, format_percent
+from mlscale.rl.atari.metrics.scales import SABER_SCALE, SCORE_SCALES, get_metric_scales
 from mlscale.rl.atari.report import figure_games, figures_overall
 from mlscale.rl.atari.report.curves import build_learning_curve_figures
 from mlscale.rl.atari.report.labels import (
@@ -38,11 +38,11 @@ from mlscale.rl.atari.report.tables import (
 if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.rl.atari.measures.published_baselines import PublishedBaselines
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
     )
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.scales import ScoreScale
 
 
 SUMMARY_CARD_AGGREGATES = {
@@ -136,14 +136,14 @@ def write_scoring_report(
         Section("Learning curves", _build_curve_blocks(run, tables)),
         Section("Protocol and scoring", (_build_protocol_facts(result, agents, scales),)),
     ]
-    report = report_on(
+    report = build_report(
         run,
         result,
         title=title,
         cards=_build_cards(agents, SUMMARY_CARD_AGGREGATES[metric]),
         sections=tuple(section for section in sections if section.blocks),
     )
-    write_page(run, report)
+    write_html_report(run, report)
 
     # CSV exports keep the agents' full names.
     named = result.tables["agents"]
@@ -154,7 +154,7 @@ def write_scoring_report(
     run.write("games.tex", to_latex(printed))
 
 
-def _build_cards(agents: Sequence[AgentRow], wanted: Sequence[str]) -> tuple[Card, ...]:
+def _build_cards(agents: Sequence[AgentRow], wanted: Sequence[str]) -> tuple[MetricCard, ...]:
     """Build summary cards: all `wanted` aggregates for one agent, or the first one per agent."""
     if len(agents) == 1:
         named = [(format_aggregate_title(name), agents[0], name) for name in wanted]
@@ -171,20 +171,20 @@ def _build_cards(agents: Sequence[AgentRow], wanted: Sequence[str]) -> tuple[Car
     num_more = len(cards) - MAX_SUMMARY_CARDS
     if num_more <= 0:
         return tuple(cards)
-    more = Card(name="more agents", value=str(num_more), unit="in the table below")
+    more = MetricCard(name="more agents", value=str(num_more), unit="in the table below")
     return (*cards[:MAX_SUMMARY_CARDS], more)
 
 
-def _build_card(title: str, agent: AgentRow, name: str) -> Card:
+def _build_card(title: str, agent: AgentRow, name: str) -> MetricCard:
     def show(value: float | None) -> str:
-        return fixed(value, 0) if is_count_aggregate(name) else percent(value)
+        return format_fixed(value, 0) if is_count_aggregate(name) else format_percent(value)
 
     aggregate, num_games = agent["aggregates"][name], count_aggregate_games(agent, name)
-    return Card(
+    return MetricCard(
         name=title,
         value=show(aggregate["value"]),
-        interval=interval(aggregate["ci95"], show),
-        n=counted(num_games, "game"),
+        interval=format_interval(aggregate["ci95"], show),
+        n=format_count(num_games, "game"),
         unit="" if is_count_aggregate(name) else CARD_UNIT_LABELS[name.split("_")[0]],
     )
 
@@ -204,7 +204,7 @@ def _build_aggregate_figures(
     for scale in scales if len(agents) > 1 or has_intervals else ():
         if not any(f"{scale.name}_mean" in agent["aggregates"] for agent in agents):
             continue
-        svg = draw(
+        svg = render_figure(
             run,
             _get_figure_name("aggregates", scale, scales),
             partial(figures_overall.plot_aggregate_intervals, agents=agents, scale=scale),
@@ -237,7 +237,7 @@ def _build_game_figure(
     num_games = len(figure_games.rank_games(agents, scale))
     if not num_games:
         return None
-    svg = draw(
+    svg = render_figure(
         run,
         f"{scale.name}_by_game",
         lambda figure: figure_games.plot_game_scores(figure, agents, scale),
@@ -280,7 +280,7 @@ def _build_profile_figure(
     if not profiles["curves"]:
         return None
     scale = SCORE_SCALES[profiles["metric"]]
-    svg = draw(
+    svg = render_figure(
         run,
         _get_figure_name("profiles", scale, scales),
         lambda figure: figures_overall.plot_performance_profiles(figure, profiles, agents),
@@ -303,7 +303,7 @@ def _build_efficiency_figure(
     ]
     if len(omitted) == len(agents):
         return None
-    svg = draw(
+    svg = render_figure(
         run,
         _get_figure_name("efficiency", scale, scales),
         lambda figure: figures_overall.plot_learning_efficiency(figure, agents, scale),
@@ -325,7 +325,7 @@ def _build_improvement_figure(
     if not any(pair["probability"] is not None for pair in pairs):
         return None
     against = tables.get("improvement_against")
-    svg = draw(
+    svg = render_figure(
         run,
         "improvement",
         lambda figure: figures_overall.plot_improvement_heatmap(figure, pairs, agents, against),
@@ -355,14 +355,14 @@ def _build_curve_blocks(run: Run, tables: Mapping[str, Any]) -> tuple[FigureBloc
 
 def _build_protocol_facts(
     result: Result, agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
-) -> Facts:
+) -> KeyValueList:
     """List the metric, evaluation protocol, scoring options and games behind the scores."""
     shown = "; ".join(f"{scale.title}, 100% is the {scale.full}" for scale in scales)
     entries = {"metric shown": shown} | {
         PROTOCOL_KEY_LABELS.get(name, name.replace("_", " ")): _format_protocol_value(value)
         for name, value in result.protocol.items()
     }
-    return Facts(entries | describe_scored_games(agents))
+    return KeyValueList(entries | describe_scored_games(agents))
 
 
 def _format_protocol_value(value: Any) -> str:

@@ -10,14 +10,14 @@ import itertools
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import WIDTH_IN
-from mlscale.core.safe_text import visible
+from mlscale.core.figures import FIGURE_WIDTH_IN
+from mlscale.core.safe_text import escape_control_chars
 from mlscale.rl.atari.games import get_benchmark_games
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
     )
 
@@ -38,7 +38,7 @@ def truncate_name(name: str, limit: int = MAX_LABEL_LENGTH) -> str:
 
     The end is kept because experiment names often share a prefix.
     """
-    line = " ".join(visible(name).split()) or "(no name)"
+    line = " ".join(escape_control_chars(name).split()) or "(no name)"
     if len(line) <= limit:
         return line
     tail = (limit - 1) // 2
@@ -92,7 +92,7 @@ def with_short_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
 def get_extra_legend_height(agents: Sequence[AgentRow]) -> float:
     """Return the extra figure height, in inches, for a legend with more than two rows."""
     longest = max(len(agent["agent"]) for agent in agents)
-    columns = max(1, int(WIDTH_IN / (0.56 + 0.077 * longest)))
+    columns = max(1, int(FIGURE_WIDTH_IN / (0.56 + 0.077 * longest)))
     return 0.2 * max(0, math.ceil((len(agents) + 2) / columns) - 2)
 
 

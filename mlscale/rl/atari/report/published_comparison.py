@@ -5,11 +5,17 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import INK, add_legend, bare, draw, look
+from mlscale.core.figures import (
+    TEXT_COLOR,
+    add_legend,
+    get_series_style,
+    hide_axes_frame,
+    render_figure,
+)
 from mlscale.core.report.blocks import Column, FigureBlock, Section, SortableTable
-from mlscale.core.report.numbers import compact, counted, percent
+from mlscale.core.report.numbers import format_compact, format_count, format_percent
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.measures.scales import HNS_SCALE, HWRNS_SCALE
+from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE
 from mlscale.rl.atari.report.labels import format_name_list
 from mlscale.rl.atari.report.ratio_axis import (
     LogAxisRange,
@@ -26,9 +32,9 @@ if TYPE_CHECKING:
 
     from mlscale.core.report.blocks import Cell
     from mlscale.core.runs import Run
-    from mlscale.rl.atari.measures.published_baselines import PublishedBaselines
-    from mlscale.rl.atari.measures.rows import AgentRow
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
+    from mlscale.rl.atari.metrics.rows import AgentRow
+    from mlscale.rl.atari.metrics.scales import ScoreScale
 
 PROTOCOL_CAVEAT = (
     "Evaluation protocols differ (sticky actions, start conditions, episode length limits), and so "
@@ -55,7 +61,7 @@ def build_published_section(
     entries = [(agent, protocol), *((row, info.protocol) for info, row in baselines.scored)]
     entries.sort(key=lambda entry: -entry[0]["aggregates"][f"{scale.name}_mean"]["value"])
     ranked = [row for row, _ in entries]
-    svg = draw(
+    svg = render_figure(
         run,
         "published_agents",
         lambda figure: plot_published_ranking(figure, ranked, agent, scale),
@@ -83,7 +89,9 @@ def plot_published_ranking(
     statistics = ["mean", "median"]
     if count_aggregate_games(evaluated, f"{scale.name}_mean") < 3:  # the median equals the mean
         statistics.pop()
-    colors = [look(0).color if row is evaluated else PUBLISHED_AGENT_COLOR for row in ranked]
+    colors = [
+        get_series_style(0).color if row is evaluated else PUBLISHED_AGENT_COLOR for row in ranked
+    ]
     evaluated_y = next(y for y, row in enumerate(ranked) if row is evaluated)
     panels = figure.subplots(1, len(statistics), sharey=True, squeeze=False)[0]
     handles: dict[str, Any] = {}
@@ -92,24 +100,28 @@ def plot_published_ranking(
         values = [row["aggregates"][key]["value"] for row in ranked]
         bounds = evaluated["aggregates"][key]["ci95"] or ()
         span = LogAxisRange.from_values([*values, *bounds])
-        bare(axes, grid="x")
+        hide_axes_frame(axes, grid="x")
         axes.set_xscale("log")
-        axes.axhspan(evaluated_y - 0.5, evaluated_y + 0.5, color=look(0).color, alpha=0.1, lw=0)
+        axes.axhspan(
+            evaluated_y - 0.5, evaluated_y + 0.5, color=get_series_style(0).color, alpha=0.1, lw=0
+        )
         if span.has_strip:
             axes.axvspan(span.left, span.floor, color="#efefef", zorder=0, linewidth=0)
         if bounds:
-            axes.hlines(evaluated_y, *map(span.get_position, bounds), color=look(0).color)
+            axes.hlines(
+                evaluated_y, *map(span.get_position, bounds), color=get_series_style(0).color
+            )
         for y, (value, color) in enumerate(zip(values, colors, strict=True)):
             marker = "o" if value >= span.floor else "<"
             axes.plot(span.get_position(value), y, marker=marker, color=color, zorder=3)
             axes.annotate(
-                percent(value),
+                format_percent(value),
                 (1, y),
                 xycoords=("axes fraction", "data"),
                 ha="right",
                 va="center",
                 fontsize=8,
-                color=INK,
+                color=TEXT_COLOR,
             )
         handles["reference"] = draw_reference_line(axes, scale)
         set_log_percent_ticks(axes, span, max_ticks=7 // len(statistics) + 1)
@@ -129,22 +141,29 @@ def plot_published_ranking(
             axes.set_xlabel("Normalized score (log scale)")
     markers = [
         Line2D([], [], linestyle="", marker="o", color=color, label=label)
-        for color, label in ((look(0).color, "this run"), (PUBLISHED_AGENT_COLOR, "published"))
+        for color, label in (
+            (get_series_style(0).color, "this run"),
+            (PUBLISHED_AGENT_COLOR, "published"),
+        )
     ]
     add_legend(figure, [*markers, handles["reference"]])
 
 
 def _format_label(agent: AgentRow) -> str:
     """Return an agent's name followed by its training budget, which some names already include."""
-    budget = "budget unknown" if agent["frames"] is None else f"{compact(agent['frames'])} frames"
+    budget = (
+        "budget unknown" if agent["frames"] is None else f"{format_compact(agent['frames'])} frames"
+    )
     return f"{agent['agent'].removesuffix(f' ({budget})')}, {budget}"
 
 
 def _build_caption(agent: AgentRow, baselines: PublishedBaselines, scale: ScoreScale) -> str:
     games = [row["name"] for row in agent["games"] if row[scale.name] is not None]
     caption = (
-        f"{scale.title} of {agent['agent']} and {counted(len(baselines.scored), 'published agent')}"
-        f" on the same {counted(len(games), 'game')} ({format_name_list(games)}). 0% is a random "
+        f"{scale.title} of {agent['agent']} and "
+        f"{format_count(len(baselines.scored), 'published agent')}"
+        f" on the same {format_count(len(games), 'game')} ({format_name_list(games)}). 0% is a "
+        "random "
         f"policy and 100% is the {scale.full}. Labels give the training frames per game. "
         f"{PROTOCOL_CAVEAT}"
     )

@@ -7,15 +7,15 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import INK
-from mlscale.core.report.numbers import tick
+from mlscale.core.figures import TEXT_COLOR
+from mlscale.core.report.numbers import format_percent_tick
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from matplotlib.axes import Axes
 
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.scales import ScoreScale
 
 MIN_AXIS_RATIO = 1e-5
 """Smallest normalized score that extends the log axis (0.001%)."""
@@ -70,8 +70,8 @@ def draw_reference_line(axes: Axes, scale: ScoreScale) -> Any:
     """Draw the 100% line (world record or average human) and return its legend handle."""
     from matplotlib.lines import Line2D
 
-    axes.axvline(1.0, color=INK, linewidth=1.2, zorder=1.5, gid="full")
-    return Line2D([], [], color=INK, linewidth=1.2, label=scale.full)
+    axes.axvline(1.0, color=TEXT_COLOR, linewidth=1.2, zorder=1.5, gid="full")
+    return Line2D([], [], color=TEXT_COLOR, linewidth=1.2, label=scale.full)
 
 
 def set_log_percent_ticks(axes: Axes, span: LogAxisRange, max_ticks: int = 7) -> None:
@@ -80,7 +80,7 @@ def set_log_percent_ticks(axes: Axes, span: LogAxisRange, max_ticks: int = 7) ->
     step = math.ceil((last - first + 1) / max_ticks)
     # Anchor the ticks at 100%, so that it is always labeled.
     exponents = [e for e in range(first, last + 1) if e % step == 0]
-    axes.set_xticks([10.0**e for e in exponents], [tick(10.0**e) for e in exponents])
+    axes.set_xticks([10.0**e for e in exponents], [format_percent_tick(10.0**e) for e in exponents])
     minor = itertools.product(range(first, last + 1), range(2, 10))
     axes.set_xticks([m * 10.0**e for e, m in minor if m * 10.0**e <= span.right], minor=True)
     axes.xaxis.set_minor_formatter("")

@@ -8,22 +8,22 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, SortableTable
-from mlscale.core.report.exports import Table
-from mlscale.core.report.numbers import fixed, interval
-from mlscale.core.safe_text import visible
+from mlscale.core.report.exports import ExportTable
+from mlscale.core.report.numbers import format_fixed, format_interval
+from mlscale.core.safe_text import escape_control_chars
 from mlscale.rl.atari.report.labels import format_origin, truncate_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from mlscale.core.report.blocks import Cell
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
         GameRow,
         ImprovementRow,
         ScoreKey,
     )
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.scales import ScoreScale
 
 
 STATISTIC_TITLES = {"mean": "mean", "median": "median", "iqm": "IQM", "gap": "optimality gap"}
@@ -163,7 +163,7 @@ def _build_table(
 
 
 def _format_interval(ends: Sequence[float] | None, digits: int, factor: int = 1) -> str | None:
-    return interval(ends, lambda end: fixed(factor * end, digits)) or None
+    return format_interval(ends, lambda end: format_fixed(factor * end, digits)) or None
 
 
 def _format_end_reasons(row: GameRow) -> str | None:
@@ -189,7 +189,7 @@ def build_agents_table(agents: Sequence[AgentRow], scale: ScoreScale) -> Sortabl
                 _per_million_frames(efficiency.get(f"{scale.name}_{name}"))
                 for name in ("mean", "median")
             ),
-            visible(format_origin(agent["origin"])),
+            escape_control_chars(format_origin(agent["origin"])),
             truncate_name(agent.get("full_name", agent["agent"]), 80) if has_full_names else None,
         )
 
@@ -295,9 +295,9 @@ def build_improvement_table(pairs: Sequence[ImprovementRow]) -> SortableTable:
     )
 
 
-def build_aggregates_csv_table(agents: Sequence[AgentRow]) -> Table:
+def build_aggregates_csv_table(agents: Sequence[AgentRow]) -> ExportTable:
     """Build the `aggregates.csv` table of every agent's aggregates, as ratios."""
-    return Table.from_records(
+    return ExportTable.from_records(
         [
             {
                 "agent": agent["agent"],
@@ -313,7 +313,7 @@ def build_aggregates_csv_table(agents: Sequence[AgentRow]) -> Table:
     )
 
 
-def build_games_csv_table(agents: Sequence[AgentRow]) -> Table:
+def build_games_csv_table(agents: Sequence[AgentRow]) -> ExportTable:
     """Build the `games.csv` table (one row per agent and game), which `atari score` can read."""
     metric_keys: tuple[ScoreKey, ...] = (
         "score",
@@ -325,7 +325,7 @@ def build_games_csv_table(agents: Sequence[AgentRow]) -> Table:
         "hwrns",
         "saber",
     )
-    return Table.from_records(
+    return ExportTable.from_records(
         [
             {
                 "agent": agent["agent"],
@@ -340,7 +340,7 @@ def build_games_csv_table(agents: Sequence[AgentRow]) -> Table:
     )
 
 
-def build_publication_table(agents: Sequence[AgentRow], scale: ScoreScale) -> Table:
+def build_publication_table(agents: Sequence[AgentRow], scale: ScoreScale) -> ExportTable:
     """Build the Markdown and LaTeX table: one row per game in percent, aggregates in the footer.
 
     A single agent is shown with both HNS and HWRNS. Several agents are shown on `scale` only.
@@ -381,7 +381,7 @@ def build_publication_table(agents: Sequence[AgentRow], scale: ScoreScale) -> Ta
             if "records_broken" in agent["aggregates"]
         }
         footer.append(broken)
-    return Table.from_records(list(records.values()), footer)
+    return ExportTable.from_records(list(records.values()), footer)
 
 
 def _to_percent(value: float | None, metric: str) -> float | None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.data.columns import NotPlain, column_blocks
+from mlscale.core.data.columns import IrregularTableError, iter_column_blocks
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores.cells import MAX_ABS_SCORE, UNKNOWN_FRAMES, CellParser
@@ -234,7 +234,7 @@ def accumulate_table_scores(
             for rows in _read_columnar_batches(table, layout.long, agents, cells):
                 cells.rollovers.add(rows.games, rows.scores)
                 totals.add(rows)
-        except NotPlain:
+        except IrregularTableError:
             pass  # the row-by-row reader handles irregular rows and reports errors
         else:
             return agents.names(), totals
@@ -278,14 +278,14 @@ def _read_columnar_batches(
         try:
             game = cells.parse_game(name, 0)
         except UserError as error:
-            raise NotPlain from error
+            raise IrregularTableError from error
         if game is None:
-            raise NotPlain
+            raise IrregularTableError
         return game
 
     texts = {roles[role] for role in ("agent", "game") if role in roles}
     numbers = set(roles.values()) - texts
-    for block in column_blocks(table, texts=texts, numbers=numbers):
+    for block in iter_column_blocks(table, texts=texts, numbers=numbers):
         column = {role: block[index] for role, index in roles.items()}
         score_R = _to_bounded_floats(column["score"], MAX_ABS_SCORE)
         zero_R = np.zeros(len(score_R), np.int64)
@@ -305,7 +305,7 @@ def _encode_text_column(column: Any, encode: Callable[[str], int]) -> NDArray[np
     """Return (R,) codes of a dictionary-encoded text column."""
     names = [clean_name(name) for name in column.dictionary.to_pylist()]
     if not all(names):
-        raise NotPlain
+        raise IrregularTableError
     codes = np.array([encode(name) for name in names], np.int64)
     return codes[np.asarray(np.from_dlpack(column.indices), np.int32)]
 
@@ -314,7 +314,7 @@ def _to_bounded_floats(column: Any, limit: float) -> NDArray[np.float64]:
     """Convert a column to (R,) finite floats whose magnitude is at most `limit`."""
     value_R = np.asarray(np.from_dlpack(column), np.float64)  # Arrow's to_numpy imports pandas
     if not (np.abs(value_R) <= limit).all():  # written this way to also reject NaN
-        raise NotPlain
+        raise IrregularTableError
     return value_R
 
 
@@ -322,5 +322,5 @@ def _to_integers(column: Any) -> NDArray[np.int64]:
     value_R = _to_bounded_floats(column, 2**53)
     int_R = value_R.astype(np.int64)
     if not (int_R == value_R).all():
-        raise NotPlain
+        raise IrregularTableError
     return int_R

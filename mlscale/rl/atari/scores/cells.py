@@ -9,7 +9,12 @@ from typing import Any
 
 from mlscale.core.data.numbers import is_missing, is_number
 from mlscale.core.data.tables import Table
-from mlscale.rl.atari.games import find_game, get_benchmark_games, is_game, is_non_benchmark_game
+from mlscale.rl.atari.games import (
+    find_game,
+    get_benchmark_games,
+    is_benchmark_game,
+    is_non_benchmark_game,
+)
 from mlscale.rl.atari.scores.rollover import RolloverCheck
 from mlscale.rl.atari.scores.vocabulary import clean_name
 
@@ -68,7 +73,9 @@ class CellParser:
     def _find_game_index(self, name: str, line: int) -> int | None:
         if not name:
             raise self.table.error("blank game", "fill in the game name", line=line)
-        if not is_game(name) and (_SUMMARY.fullmatch(name) or _is_other_environment(name)):
+        if not is_benchmark_game(name) and (
+            _SUMMARY.fullmatch(name) or _is_other_environment(name)
+        ):
             return None
         with self.table.errors_at(line):
             rom_id = find_game(name).rom_id
@@ -80,7 +87,7 @@ class CellParser:
         """Parse a raw score, ignoring any "± error" suffix. Returns None for an empty cell."""
         if isinstance(cell, str):
             cell = _SPREAD.sub("", cell)
-        value = self.table.number(cell, "score", line)
+        value = self.table.parse_number(cell, "score", line)
         if value is None:
             return None
         if not -MAX_ABS_SCORE <= value <= MAX_ABS_SCORE:
@@ -92,7 +99,7 @@ class CellParser:
 
     def parse_int(self, column: str, cell: Any, line: int) -> int:
         """Parse an integer cell, such as a seed or an episode index."""
-        value = self.table.number(cell, column, line)
+        value = self.table.parse_number(cell, column, line)
         if value is None or not value.is_integer() or abs(value) >= 2**53:
             raise self.table.error(
                 f"{column} {cell!r} is not an integer" if value is not None else f"blank {column}",
@@ -109,7 +116,7 @@ class CellParser:
         short = _COUNT.fullmatch(cell.strip()) if isinstance(cell, str) else None
         if short:
             cell = float(short[1]) * {"k": 1e3, "m": 1e6, "b": 1e9}[short[2].lower()]
-        value = self.table.number(cell, unit, line)
+        value = self.table.parse_number(cell, unit, line)
         if value is None:
             return UNKNOWN_FRAMES
         if not 0 <= value < 2**50:

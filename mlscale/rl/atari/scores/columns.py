@@ -6,9 +6,9 @@ import functools
 import itertools
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.header import fold
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.games import is_game
+from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.scores.cells import is_numeric_column
 from mlscale.rl.atari.scores.vocabulary import (
     BOOKKEEPING_WORDS,
@@ -70,9 +70,9 @@ def is_score_name(name: str) -> bool:
     is_other = words & (STATISTIC_WORDS | {"loss", "losses"}) or NORMALIZED_SCORE_PATTERN.fullmatch(
         name
     )
-    return fold(name) in map(fold, COLUMN_NAMES_BY_ROLE["score"]) or bool(
-        words & SCORE_WORDS and not is_other
-    )
+    return normalize_column_name(name) in map(
+        normalize_column_name, COLUMN_NAMES_BY_ROLE["score"]
+    ) or bool(words & SCORE_WORDS and not is_other)
 
 
 def is_auxiliary_column(name: str) -> bool:
@@ -103,12 +103,12 @@ def choose_metric(source: str, names: Sequence[str], score_column: str) -> str:
         NoScoresError: No metric matches.
         UserError: Several metrics match.
     """
-    by_folded = {fold(name): name for name in names}
+    by_folded = {normalize_column_name(name): name for name in names}
     if score_column in names:
         return score_column
     for wanted in [score_column] if score_column else COLUMN_NAMES_BY_ROLE["score"]:
-        if fold(wanted) in by_folded and (score_column or wanted != "value"):
-            return by_folded[fold(wanted)]
+        if normalize_column_name(wanted) in by_folded and (score_column or wanted != "value"):
+            return by_folded[normalize_column_name(wanted)]
     candidates = [] if score_column else [name for name in names if is_score_name(name)]
     if len(candidates) == 1:
         return candidates[0]
@@ -135,20 +135,20 @@ def find_column_roles(table: Table, score_column: str) -> dict[str, int]:
     Raises:
         UserError: `score_column` is missing, or the score column is ambiguous.
     """
-    roles = table.places(COLUMN_NAMES_BY_ROLE)
+    roles = table.find_columns(COLUMN_NAMES_BY_ROLE)
     if "game" not in roles and not table.names[0]:
         first_cells = (str(row[0]) for _, row in itertools.islice(table.rows(), NUM_SAMPLE_ROWS))
-        if any(map(is_game, first_cells)):
+        if any(map(is_benchmark_game, first_cells)):
             roles["game"] = 0
     if score_column:
-        index = table.places({"score": (score_column,)}).get("score")
+        index = table.find_columns({"score": (score_column,)}).get("score")
         if score_column in table.names:
             index = table.names.index(score_column)
         if index is None:
             available = ", ".join(filter(None, table.names))
             raise table.error(f"--score-column {score_column!r} not found", f"columns: {available}")
         return {role: other for role, other in roles.items() if other != index} | {"score": index}
-    if "score" not in roles and not any(map(is_game, table.names)):
+    if "score" not in roles and not any(map(is_benchmark_game, table.names)):
         index = _infer_score_column(table, roles)
         if index is not None:
             roles["score"] = index

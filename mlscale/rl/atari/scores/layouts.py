@@ -11,8 +11,8 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.header import fold
-from mlscale.rl.atari.games import find_game, get_benchmark_games, is_game
+from mlscale.core.data.header import normalize_column_name
+from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game
 from mlscale.rl.atari.scores.cells import FRAMES_PER_UNIT, UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columns import (
     COLUMN_NAMES_BY_ROLE,
@@ -67,7 +67,7 @@ def detect_table_layout(
     if runs:
         return _run_columns_layout(table, cells, runs, source)
     if tag := source.name.tag:  # a TensorBoard export calls every metric "Value"
-        if fold(score_column) != "value":
+        if normalize_column_name(score_column) != "value":
             choose_metric(table.name, [tag], score_column)
         score_column = ""
     roles = find_column_roles(table, score_column)
@@ -81,13 +81,15 @@ def _detect_long_or_wide_layout(
 ) -> TableLayout:
     if "score" in roles and ("game" in roles or source.game):
         return _long_layout(table, cells, roles, source)
-    games = {index: name for index, name in enumerate(table.names) if is_game(clean_name(name))}
+    games = {
+        index: name for index, name in enumerate(table.names) if is_benchmark_game(clean_name(name))
+    }
     if games and "score" not in roles:
         return _game_columns_layout(table, cells, roles, games)
     others = [index for index in range(len(table.names)) if index not in roles.values()]
     missing = "score" if "score" not in roles else "game"
     unknown = [name for index in others if not is_score_name(name := table.names[index])]
-    table.refuse_mistyped(unknown, (missing,))
+    table.reject_misspelled_columns(unknown, (missing,))
     if missing == "score" and "agent" not in roles and ("game" in roles or not table.names[0]):
         return _agent_columns_layout(table, cells, roles, others)
     available = ", ".join(filter(None, table.names[:10]))
@@ -107,7 +109,7 @@ def _long_layout(
 ) -> TableLayout:
     """Read a long-format table. Without a seed column, rows at one step are different seeds."""
     others = [name for index, name in enumerate(table.names) if index not in roles.values()]
-    table.refuse_mistyped(others, {"agent", "seed", "episode", "frames"} - roles.keys())
+    table.reject_misspelled_columns(others, {"agent", "seed", "episode", "frames"} - roles.keys())
     steps = _find_step_column(roles)
     agent_index, seed_index, episode_index = (
         roles.get(role) for role in ("agent", "seed", "episode")
@@ -171,7 +173,7 @@ def _game_columns_layout(
         for index in unused
         if (name := table.names[index]) and not NORMALIZED_SCORE_PATTERN.fullmatch(name)
     ]
-    table.refuse_mistyped(others, [game.rom_id for game in get_benchmark_games()])
+    table.reject_misspelled_columns(others, [game.rom_id for game in get_benchmark_games()])
     _reject_duplicate_columns(
         table, [find_game(clean_name(name)).rom_id for name in games.values()], "game"
     )
@@ -201,7 +203,7 @@ def _agent_columns_layout(
         index: name
         for index, name in names.items()
         if not NORMALIZED_SCORE_PATTERN.fullmatch(name)
-        and fold(name) not in _SETTING_COLUMNS
+        and normalize_column_name(name) not in _SETTING_COLUMNS
         and not (has_normalized and is_auxiliary_column(name) and not is_score_name(name))
     }
     if not agents:
@@ -242,9 +244,14 @@ def _find_run_columns(table: Table, score_column: str) -> dict[int, re.Match[str
         and not name.endswith(("__MIN", "__MAX"))
     }
     metrics = list(dict.fromkeys(match["metric"] for match in matches.values()))
-    if not any(fold(name) == fold(score_column) or is_score_name(name) for name in metrics):
+    if not any(
+        normalize_column_name(name) == normalize_column_name(score_column) or is_score_name(name)
+        for name in metrics
+    ):
         return {}
-    if "game" in table.places(COLUMN_NAMES_BY_ROLE) or score_column in filter(None, table.names):
+    if "game" in table.find_columns(COLUMN_NAMES_BY_ROLE) or score_column in filter(
+        None, table.names
+    ):
         return {}
     metric = choose_metric(table.name, metrics, score_column)
     return {index: match for index, match in matches.items() if match["metric"] == metric}
@@ -254,7 +261,7 @@ def _run_columns_layout(
     table: Table, cells: CellParser, columns: dict[int, re.Match[str]], source: ScoreSource
 ) -> TableLayout:
     """Read a Weights & Biases chart export, with one row per step and one column per run."""
-    step_index = table.places(COLUMN_NAMES_BY_ROLE).get("steps")
+    step_index = table.find_columns(COLUMN_NAMES_BY_ROLE).get("steps")
     runs: dict[int, tuple[str, str, int, int]] = {}
     names: dict[tuple[str, int, int], str] = {}
     for index, column in columns.items():

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.header import fold
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import Table
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.scores.cells import CellParser
 from mlscale.rl.atari.scores.columns import NoScoresError, choose_metric, is_score_name
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
@@ -33,11 +33,11 @@ MAX_MONITOR_GAP_S = 600.0
 GAME_IN_PATH_HINT = "put the game in the file or directory name, e.g. dqn_pong.csv or pong/PPO_1/"
 SEPARATE_RUNS_HINT = "give each training run its own directory"
 METRIC_NOTES = {
-    fold("rollout/ep_rew_mean"): (
+    normalize_column_name("rollout/ep_rew_mean"): (
         "rollout/ep_rew_mean averages training episodes; it is the game score only if Monitor "
         "wraps the environment before reward clipping and EpisodicLifeEnv, as in make_atari_env"
     ),
-    fold("charts/episodic_return"): (
+    normalize_column_name("charts/episodic_return"): (
         "charts/episodic_return has single training episodes, so a run's score is its last episode"
     ),
 }
@@ -61,7 +61,7 @@ def read_sb3_evaluations(path: Path) -> Table:
         ]
     except (OSError, EOFError, ValueError, KeyError, TypeError, zipfile.BadZipFile) as error:
         raise UserError(
-            f"{path} is not a Stable-Baselines3 evaluations file: {one_line(error)}"
+            f"{path} is not a Stable-Baselines3 evaluations file: {summarize_error(error)}"
         ) from None
     return _make_table(str(path), ("timesteps", "eval/mean_reward"), rows)
 
@@ -87,7 +87,7 @@ def is_scalar_log(table: Table, roles: dict[str, int]) -> bool:
     """Return whether a table is one run's metric by training step."""
     if "score" not in roles or roles.keys() & {"agent", "game", "seed", "episode"}:
         return False
-    is_export = tuple(map(fold, table.names)) == ("walltime", "step", "value")
+    is_export = tuple(map(normalize_column_name, table.names)) == ("walltime", "step", "value")
     return len(roles) > 1 and (is_export or "/" in table.names[roles["score"]])
 
 
@@ -113,7 +113,11 @@ def read_scalar_log_layout(
             if game is not None:
                 yield ScoreEntry(line, "", game, 0, frames, 0, fmean(scores), env_id)
 
-    notes = [METRIC_NOTES[fold(name)]] if fold(name) in METRIC_NOTES else []
+    notes = (
+        [METRIC_NOTES[normalize_column_name(name)]]
+        if normalize_column_name(name) in METRIC_NOTES
+        else []
+    )
     if sum(map(is_score_name, table.names)) > 1:
         notes.append(f"scores are from {name}; --score-column chooses another column")
     return TableLayout(entries, score_name=name, notes=tuple(notes))
@@ -202,7 +206,9 @@ def _read_episodes(
                 parser.parse_int("length", row[1], line),
                 parser.parse_score(row[0], line),
             )
-            end_time = header.get("t_start", 0.0) + (table.number(row[2], "time", line) or 0.0)
+            end_time = header.get("t_start", 0.0) + (
+                table.parse_number(row[2], "time", line) or 0.0
+            )
             if score is None:
                 cells.num_missing += 1
             else:

@@ -8,9 +8,9 @@ import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from mlscale.core.data.tables import SUFFIXES
-from mlscale.core.data.text_files import PACKED
-from mlscale.rl.atari.games import canonicalize_name, is_game, is_non_benchmark_game
+from mlscale.core.data.tables import TABLE_SUFFIXES
+from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
+from mlscale.rl.atari.games import canonicalize_name, is_benchmark_game, is_non_benchmark_game
 from mlscale.rl.atari.scores.vocabulary import (
     ALGORITHM_WORDS,
     HYPERPARAMETER_WORDS,
@@ -64,7 +64,7 @@ GENERIC_PATH_NAMES = frozenset(
 MAX_PARENT_DIRS = 3
 """Directories above the given path that are searched for a game or an agent."""
 
-_SUFFIXES = sorted({".monitor", ".npz"} | SUFFIXES | PACKED, reverse=True)
+_SUFFIXES = sorted({".monitor", ".npz"} | TABLE_SUFFIXES | COMPRESSED_SUFFIXES, reverse=True)
 _ENDINGS = re.compile(f"({'|'.join(map(re.escape, _SUFFIXES))})+$", re.IGNORECASE)
 _NO_AGENT = re.compile(r"[\d.]*|monitor|evaluations|progress|tb|tb_logs?|tensorboard|summaries|-")
 _BEFORE_GAME = re.compile(
@@ -118,7 +118,7 @@ def _find_game(text: str) -> tuple[int, int] | None:
         for length in range(min(len(words), 6), 0, -1)
         for first in range(len(words) - length + 1)
     ]
-    for is_known in (is_game, is_non_benchmark_game):
+    for is_known in (is_benchmark_game, is_non_benchmark_game):
         for start, end in spans:
             if is_known(text[start:end]):
                 suffix = _ENV_SUFFIX.match(text, end)

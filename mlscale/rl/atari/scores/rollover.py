@@ -1,7 +1,8 @@
 """Detect scores that were corrupted by an overflow of the game's score counter.
 
 The emulator's reward is the change in the counter, so a rollover subtracts the counter's modulus
-(usually one million) from the return. Moduli are listed in `mlscale.rl.atari.play.score`. An
+(usually one million) from the return. Moduli are listed in `mlscale.rl.atari.play.episode_score`.
+An
 example is an Up'n Down episode with a return of -919,890 (openai/gym, issue 2233). A rollover
 that leaves a positive return cannot be detected from the score.
 """
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.play.score import OVERFLOW_SYMBOL_SCORES
+from mlscale.rl.atari.play.episode_score import OVERFLOW_SYMBOL_SCORES
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -14,8 +14,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
-from mlscale.core.data.columns import NotPlain, column_blocks
-from mlscale.core.data.header import fold
+from mlscale.core.data.columns import IrregularTableError, iter_column_blocks
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import is_missing, parse_number
 from mlscale.rl.atari.scores import accumulate, vocabulary
 from mlscale.rl.atari.scores.columns import COLUMN_NAMES_BY_ROLE
@@ -91,11 +91,11 @@ _LOGGING_WORDS = vocabulary.BOOKKEEPING_WORDS | {
 def classify_column(name: str) -> ColumnKind:
     """Classify an unused column by its name."""
     words = split_words(name)
-    if fold(name) in ("run", "runid", "trial"):
+    if normalize_column_name(name) in ("run", "runid", "trial"):
         return "run"
-    if _SETTING_NAME.search(fold(name)):
+    if _SETTING_NAME.search(normalize_column_name(name)):
         return "setting"
-    if _AMBIGUOUS_NAME.fullmatch(fold(name)):
+    if _AMBIGUOUS_NAME.fullmatch(normalize_column_name(name)):
         return "unknown"
     measurements = vocabulary.MEASUREMENT_WORDS | vocabulary.BOOKKEEPING_WORDS
     is_measurement = get_last_word(name) in measurements - {"id", "index", "idx", "hash", "value"}
@@ -149,11 +149,11 @@ def collect_columns(
         agent and game are stored once, with the seed None.
     """
     table = cells.table
-    ignored = set(map(fold, ignore_columns))
+    ignored = set(map(normalize_column_name, ignore_columns))
     names = {
         index: name
         for index in layout.unused
-        if fold(name := table.names[index]) not in ignored
+        if normalize_column_name(name := table.names[index]) not in ignored
         and classify_column(name) != "measurement"
     }
     by_run: dict[RunKey, dict[str, ColumnValues]] = {}
@@ -162,11 +162,11 @@ def collect_columns(
         if len(triples) == len({triple[:2] for triple in triples}):
             for agent, game, cell in triples:
                 values = ColumnValues(name, counts=Counter([_parse_value(table, cell, None)]))
-                by_run.setdefault((agent, game, None), {})[fold(name)] = values
+                by_run.setdefault((agent, game, None), {})[normalize_column_name(name)] = values
             del names[index]
         elif len(triples) > accumulate.ROWS_PER_CHUNK and classify_column(name) == "unknown":
             del names[index]
-    keys = {index: fold(name) for index, name in names.items()}
+    keys = {index: normalize_column_name(name) for index, name in names.items()}
     for entry in layout.entries() if names else ():
         columns = by_run.setdefault((entry.agent, entry.game, entry.seed), {})
         for index, name in names.items():
@@ -199,7 +199,7 @@ def _scan_large_table(
     keys = {role: roles[role] for role in ("agent", "game") if role in roles}
     distinct: dict[int, set[tuple[str, int, str]]] = {index: set() for index in names}
     try:
-        for block in column_blocks(table, texts=[*keys.values(), *names], numbers=()):
+        for block in iter_column_blocks(table, texts=[*keys.values(), *names], numbers=()):
             for index, triples in distinct.items():
                 if len(triples) > accumulate.ROWS_PER_CHUNK:
                     continue
@@ -208,7 +208,7 @@ def _scan_large_table(
                     game = cells.parse_game(row["game"], 0) if row["game"].strip() else None
                     if game is not None:
                         triples.add((clean_name(row.get("agent")), game, row["cell"]))
-    except NotPlain:
+    except IrregularTableError:
         return {}
     return distinct
 
@@ -315,9 +315,12 @@ def find_settings_conflict(
     first: Mapping[str, Any], second: Mapping[str, Any], ignore_keys: Collection[str]
 ) -> str | None:
     """Return a key, other than the seed or a logging option, in which two configurations differ."""
-    ignored = {*map(fold, ignore_keys), *map(fold, COLUMN_NAMES_BY_ROLE["game"])}
+    ignored = {
+        *map(normalize_column_name, ignore_keys),
+        *map(normalize_column_name, COLUMN_NAMES_BY_ROLE["game"]),
+    }
     for key, value in first.items():
-        if second.get(key, value) == value or fold(key) in ignored:
+        if second.get(key, value) == value or normalize_column_name(key) in ignored:
             continue
         words = split_words(key)
         is_setting = words & {*vocabulary.HYPERPARAMETER_WORDS, "weights", "init", "pretrained"}

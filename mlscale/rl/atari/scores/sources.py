@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.data.tables import SUFFIXES
-from mlscale.core.data.text_files import PACKED
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.data.tables import TABLE_SUFFIXES
+from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.stored_runs import read_run
-from mlscale.rl.atari.games import is_game
+from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.scores.columns import is_score_name
 from mlscale.rl.atari.scores.names import RunName, get_env_variant, parse_score_path
 
@@ -51,7 +51,12 @@ class ScoreSource:
         """The game of scores that do not carry one."""
         values = (self.settings.get(key) for key in _ENV_KEYS)
         saved = next(
-            (v for v in values if isinstance(v, str) and (is_game(v) or get_env_variant(v))), None
+            (
+                v
+                for v in values
+                if isinstance(v, str) and (is_benchmark_game(v) or get_env_variant(v))
+            ),
+            None,
         )
         if _get_log_format(self.files[0]):
             return self.env_id or saved or self.name.game
@@ -60,13 +65,14 @@ class ScoreSource:
 
 def is_event_file(path: Path) -> bool:
     """Return whether a file is named like a TensorBoard event file."""
-    return "tfevents" in path.name and path.suffix.lower() not in SUFFIXES
+    return "tfevents" in path.name and path.suffix.lower() not in TABLE_SUFFIXES
 
 
 def is_score_file(path: Path) -> bool:
     """Return whether a file in a directory can hold scores."""
-    is_table = path.suffix.lower() in SUFFIXES | PACKED and not path.name.endswith(
-        VEGA_CHART_SUFFIXES
+    is_table = (
+        path.suffix.lower() in TABLE_SUFFIXES | COMPRESSED_SUFFIXES
+        and not path.name.endswith(VEGA_CHART_SUFFIXES)
     )
     if _SETTINGS_FILE.fullmatch(path.name) or path.name.startswith(("._", "~$")):
         return False
@@ -253,7 +259,9 @@ def _read_settings(directory: Path) -> dict[str, Any]:
                 document = dict(document[0])
             settings |= _flatten(document or {})
         except (OSError, ValueError, TypeError, LookupError, AttributeError, yaml.YAMLError) as e:
-            raise UserError(f"cannot read the run settings in {file}: {one_line(e)}") from None
+            raise UserError(
+                f"cannot read the run settings in {file}: {summarize_error(e)}"
+            ) from None
     return settings
 
 

@@ -15,9 +15,9 @@ import numpy as np
 
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.games import get_benchmark_games, is_game
-from mlscale.rl.atari.measures.curves import Curve, get_final_scores
-from mlscale.rl.atari.measures.scoring import AgentRuns
+from mlscale.rl.atari.games import get_benchmark_games, is_benchmark_game
+from mlscale.rl.atari.metrics.curves import LearningCurve, get_final_scores
+from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.scores.accumulate import (
     AgentEncoder,
     TooManyValuesError,
@@ -145,7 +145,7 @@ def _open_source(source: ScoreSource, score_column: str, notes: list[str]) -> It
 
 def _flatten_json_scores(document: dict[str, Any]) -> list[dict[str, Any]] | None:
     """Convert `{agent: {game: scores}}` or `{game: scores}` JSON to one record per seed."""
-    if any(map(is_game, document)):
+    if any(map(is_benchmark_game, document)):
         document = {"": document}
     records = []
     has_lists = any(
@@ -153,7 +153,7 @@ def _flatten_json_scores(document: dict[str, Any]) -> list[dict[str, Any]] | Non
         for games in document.values()
     )
     for agent, games in document.items():
-        if not isinstance(games, dict) or not any(map(is_game, games)):
+        if not isinstance(games, dict) or not any(map(is_benchmark_game, games)):
             return None
         agent_field = {"agent": agent} if agent else {}
         for game, scores in games.items():
@@ -293,7 +293,7 @@ def _make_duplicate_error(
 
 def _build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> AgentRuns:
     scores: dict[str, NDArray[np.float64]] = {}
-    curves: list[Curve] = []
+    curves: list[LearningCurve] = []
     ends: list[int] = []
     for game, seeds in sorted(games.items()):
         rom_id = get_benchmark_games()[game].rom_id
@@ -322,10 +322,10 @@ def _mean_over_episodes(totals: list[RunStepMean]) -> float:
     )
 
 
-def _build_curve(agent: str, game: str, steps: list[int], seeds: list[ScoredRun]) -> Curve:
+def _build_curve(agent: str, game: str, steps: list[int], seeds: list[ScoredRun]) -> LearningCurve:
     step_index = {frames: index for index, frames in enumerate(steps)}
     score_SP = np.full((len(seeds), len(steps)), np.nan)
     for seed, run in enumerate(seeds):
         for total in run.totals:
             score_SP[seed, step_index[total.frames]] = total.mean
-    return Curve(agent=agent, game=game, frames=np.array(steps, np.int64), scores=score_SP)
+    return LearningCurve(agent=agent, game=game, frames=np.array(steps, np.int64), scores=score_SP)

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.agents.actions import offered_actions
+from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.network_agent import SamplingAgent
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -64,8 +64,8 @@ def check_action_set(trained_ids: Sequence[int], task: Task) -> None:
         return
     matching = [
         name
-        for name, protocol in PROTOCOLS.items()
-        if set(offered_actions(task.game, protocol)) == set(trained_ids)
+        for name, protocol in EVAL_PROTOCOLS.items()
+        if set(get_protocol_actions(task.game, protocol)) == set(trained_ids)
     ]
     raise UserError(
         f"the weights for {task.game} were trained with {len(trained_ids)} actions, but this "

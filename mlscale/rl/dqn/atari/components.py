@@ -8,10 +8,10 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.devices import resolve_number_format
+from mlscale.core.devices import resolve_dtype
 from mlscale.core.errors import UserError
-from mlscale.core.seeding import derive_seed, generator
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.core.seeding import derive_seed, make_rng
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.density import KnnNovelty, LowRankGaussian
 from mlscale.rl.dqn.atari.emulators import AtariVectorEnv, FrameCollector
 from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
@@ -83,7 +83,7 @@ def make_replay_components(
         n_step=learn.n_step,
         bootstrap_at_limit=learn.time_limits == "bootstrap",
     )
-    emulators = AtariVectorEnv(config.game, PROTOCOLS[config.protocol], config.lanes, seed)
+    emulators = AtariVectorEnv(config.game, EVAL_PROTOCOLS[config.protocol], config.lanes, seed)
     num_actions = len(emulators.action_ids)
     online, target = (_make_network(config, num_actions, device) for _ in range(2))
     return DqnComponents(
@@ -108,13 +108,13 @@ def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
         )
     size = COMPACT_FRAME_SIZE if config.network == "compact" else 2 * COMPACT_FRAME_SIZE
     screens = SyncAtariVectorEnv(
-        config.game, PROTOCOLS[config.protocol], config.lanes, config.seed, size
+        config.game, EVAL_PROTOCOLS[config.protocol], config.lanes, config.seed, size
     )
     num_actions = len(screens.action_ids)
     network = _make_network(config, num_actions, device)
-    rng = generator(config.seed, "shuffle")
+    rng = make_rng(config.seed, "shuffle")
     make_q_function = None
-    in_float32 = resolve_number_format(config.number_format, device) == "float32"
+    in_float32 = resolve_dtype(config.number_format, device) == "float32"
     if isinstance(network, CompactNetwork) and device == "cpu" and in_float32:
         make_q_function = functools.partial(DeduplicatedQFunction, network)
     return PqnComponents(
@@ -133,7 +133,7 @@ def _make_network(config: AtariTrainConfig, num_actions: int, device: str) -> At
         num_actions,
         derive_seed(config.seed, "network"),
         head=config.learn.head,
-        bfloat16=resolve_number_format(config.number_format, device) == "bfloat16",
+        bfloat16=resolve_dtype(config.number_format, device) == "bfloat16",
     )
 
 
@@ -141,7 +141,7 @@ def _make_explorer(
     config: AtariTrainConfig, num_actions: int, latents: LatentEncoder, device: str
 ) -> Explorer:
     """Create the configured agent's exploration strategy for Atari frames."""
-    rng = generator(config.seed, "explore")
+    rng = make_rng(config.seed, "explore")
     num_features = ENCODER_SPECS[config.network].num_features
     if config.agent == "dqn_mbe":
         settings = config.mbe

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from mlscale.core.config import Seeded, check_fields, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.rl.atari.config import ProtocolName
 from mlscale.rl.dqn.config import (
@@ -65,11 +65,11 @@ class LatentMbeConfig:
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AtariAgentConfig(Seeded):
+class AtariAgentConfig(SeededConfig):
     """Training settings shared by `atari train` and `atari study`."""
 
     frames: int = opt(
@@ -127,7 +127,7 @@ class AtariAgentConfig(Seeded):
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
-        check_fields(self)
+        validate_fields(self)
         check_device_name(self.device)
 
     @property

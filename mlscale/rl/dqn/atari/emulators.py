@@ -20,9 +20,9 @@ import numpy as np
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed
-from mlscale.rl.atari.agents.actions import offered_actions
-from mlscale.rl.atari.play.lanes import make_emulator
-from mlscale.rl.atari.play.score import EpisodeScore
+from mlscale.rl.atari.agents.actions import get_protocol_actions
+from mlscale.rl.atari.play.async_env import make_emulator
+from mlscale.rl.atari.play.episode_score import EpisodeScore
 from mlscale.rl.dqn.training.components import ExperienceCollector
 from mlscale.rl.dqn.training.environments import FinishedEpisode, VectorStep
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
-    from mlscale.rl.atari.play.protocols import Protocol
+    from mlscale.rl.atari.play.protocols import EvalProtocol
     from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
 
 OBSERVATION_SHAPE = (4, 84, 84)
@@ -49,7 +49,7 @@ class AsyncEmulator:
         steps: Number of steps taken so far.
     """
 
-    def __init__(self, game: str, protocol: Protocol, seed: int) -> None:
+    def __init__(self, game: str, protocol: EvalProtocol, seed: int) -> None:
         self._env = make_emulator(game, protocol)
         self._score = EpisodeScore(game, protocol)
         self._seed = seed
@@ -89,7 +89,7 @@ class AsyncEmulator:
             truncated, or lost a life.
         """
         observation_1FHW, reward_1, terminated_1, truncated_1, info = self._env.recv()
-        reward = self._score.take(int(reward_1[0]), int(info["episode_frame_number"][0]))
+        reward = self._score.update(int(reward_1[0]), int(info["episode_frame_number"][0]))
         self.steps += 1
         self._length += 1
         terminated = bool(terminated_1[0])
@@ -120,8 +120,8 @@ class AtariVectorEnv:
     Source: Mnih et al. 2015, methods (reward clipping).
     """
 
-    def __init__(self, game: str, protocol: Protocol, num_envs: int, seed: int) -> None:
-        self.action_ids = offered_actions(game, protocol)
+    def __init__(self, game: str, protocol: EvalProtocol, num_envs: int, seed: int) -> None:
+        self.action_ids = get_protocol_actions(game, protocol)
         self.emulators = [
             AsyncEmulator(game, protocol, derive_seed(seed, "env", env_index))
             for env_index in range(num_envs)

@@ -158,7 +158,7 @@ TRAIN_PRESETS: dict[str, Callable[[], AtariTrainConfig]] = {
 }
 
 
-def usual_preset(given: Mapping[str, Any]) -> str:
+def choose_default_preset(given: Mapping[str, Any]) -> str:
     """Return the name of the default preset, given the settings from flags and the config file.
 
     Settings under `learn` imply the replay learner. Older stored runs have them without a `learner`

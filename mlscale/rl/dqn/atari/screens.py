@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.seeding import derive_seed, generator
-from mlscale.rl.atari.agents.actions import offered_actions
-from mlscale.rl.atari.play.lanes import SCREEN_SHAPE
-from mlscale.rl.atari.play.score import EpisodeScore
+from mlscale.core.seeding import derive_seed, make_rng
+from mlscale.rl.atari.agents.actions import get_protocol_actions
+from mlscale.rl.atari.play.async_env import SCREEN_SHAPE
+from mlscale.rl.atari.play.episode_score import EpisodeScore
 from mlscale.rl.dqn.training.environments import FinishedEpisode
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
-    from mlscale.rl.atari.play.protocols import Protocol
+    from mlscale.rl.atari.play.protocols import EvalProtocol
 
 FRAME_STACK_SIZE = 4
 NOOP_ACTION = 0
@@ -59,7 +59,7 @@ class SyncEmulator:
     previous action.
     """
 
-    def __init__(self, game: str, protocol: Protocol, seed: int) -> None:
+    def __init__(self, game: str, protocol: EvalProtocol, seed: int) -> None:
         from ale_py import ALEInterface, LoggerMode, roms
 
         ALEInterface.setLoggerMode(LoggerMode.Error)
@@ -104,7 +104,7 @@ class SyncEmulator:
             if frame >= -1:
                 ale.getScreenGrayscale(screens_2HW[frame])
         self._length += 1
-        reward = self._score.take(reward, ale.getEpisodeFrameNumber())
+        reward = self._score.update(reward, ale.getEpisodeFrameNumber())
         previous_lives, self._lives = self._lives, ale.lives()
         truncated = not terminated and (ale.game_truncated() or self._score.is_stuck)
         return reward, terminated, truncated, self._lives < previous_lives
@@ -120,7 +120,7 @@ class SyncEmulator:
             "action": self._action,
             "lives": self._lives,
             "length": self._length,
-            "score": self._score.saved(),
+            "score": self._score.state_dict(),
         }
 
     def load_state_dict(self, emulator: bytes, state: dict[str, Any]) -> None:
@@ -133,7 +133,7 @@ class SyncEmulator:
 
         self._action, self._lives = state["action"], state["lives"]
         self._length = state["length"]
-        self._score.load(state["score"])
+        self._score.load_state_dict(state["score"])
         try:
             ale_state = ALEState(emulator)
             # A saved state omits whether a frame is half rendered (ale-py 0.12.1), as it is at the
@@ -160,10 +160,10 @@ class SyncAtariVectorEnv:
     """
 
     def __init__(
-        self, game: str, protocol: Protocol, num_envs: int, seed: int, size: int = 42
+        self, game: str, protocol: EvalProtocol, num_envs: int, seed: int, size: int = 42
     ) -> None:
-        self.action_ids = offered_actions(game, protocol)
-        self._protocol, self._rng = protocol, generator(seed, "emulators")
+        self.action_ids = get_protocol_actions(game, protocol)
+        self._protocol, self._rng = protocol, make_rng(seed, "emulators")
         self._emulators = [
             SyncEmulator(game, protocol, derive_seed(seed, "env", env_index))
             for env_index in range(num_envs)

@@ -20,20 +20,20 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.config import flag_name, from_dict
+from mlscale.core.config import format_flag, from_dict
 from mlscale.core.errors import MlscaleError, UserError
 from mlscale.core.files import to_json, write_atomic
 from mlscale.core.intervals import mean_interval
 from mlscale.core.metrics_log import read_records
 from mlscale.core.stored_runs import StoredRun, read_run
-from mlscale.rl.atari.agents.actions import offered_actions
+from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.emulator_build import UNKNOWN_BUILD, read_build
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari import shipped
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
-from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
+from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
 from mlscale.rl.dqn.atari.trained import read_trained_checkpoint
 
 if TYPE_CHECKING:
@@ -164,12 +164,16 @@ def _build_manifest_entry(checkpoint: TrainedCheckpoint, evaluation: Evaluation)
         "sha256": checkpoint.sha256,
         "bytes": len(checkpoint.data),
         "network": checkpoint.network,
-        "action_ids": list(offered_actions(checkpoint.game, PROTOCOLS[checkpoint.protocol])),
+        "action_ids": list(
+            get_protocol_actions(checkpoint.game, EVAL_PROTOCOLS[checkpoint.protocol])
+        ),
         "protocol": checkpoint.protocol,
         "frames": checkpoint.trained_frames,
         "seed": checkpoint.seed,
         "training": {
-            "command": command_line("mlscale atari train", config, TRAIN_PRESETS, usual_preset({}))
+            "command": command_line(
+                "mlscale atari train", config, TRAIN_PRESETS, choose_default_preset({})
+            )
             or "mlscale atari train --config CONFIG.json",
             "config": result["config"],
             **{name: environment[name] for name in ("git", "dirty", "mlscale", "torch")},
@@ -239,7 +243,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         required=True,
         help="Completed `mlscale atari eval` runs of those weights.",
     )
-    parser.add_argument("--protocol", default="saber", choices=list(PROTOCOLS))
+    parser.add_argument("--protocol", default="saber", choices=list(EVAL_PROTOCOLS))
     parser.add_argument(
         "--allow-dirty", action="store_true", help="Accept runs made with uncommitted code."
     )
@@ -424,9 +428,9 @@ def _get_differing_flags(
 def _format_flag(name: str, value: Any) -> str:
     if isinstance(value, bool):
         *nesting, leaf = name.split(".")
-        return flag_name(name) if value else flag_name(".".join([*nesting, f"no-{leaf}"]))
+        return format_flag(name) if value else format_flag(".".join([*nesting, f"no-{leaf}"]))
     text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
-    return f"{flag_name(name)} {shlex.quote(text)}"
+    return f"{format_flag(name)} {shlex.quote(text)}"
 
 
 if __name__ == "__main__":

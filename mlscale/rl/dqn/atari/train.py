@@ -6,10 +6,15 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.devices import choice_in_words, resolve_device, resolve_number_format, use_threads
+from mlscale.core.devices import (
+    describe_compute_setup,
+    resolve_device,
+    resolve_dtype,
+    set_torch_threads,
+)
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
-from mlscale.core.safe_text import command_line
+from mlscale.core.safe_text import format_shell_command
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.components import make_pqn_components, make_replay_components
@@ -24,7 +29,7 @@ from mlscale.rl.dqn.training.trainer import DqnTrainer
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.atari.config import AtariTrainConfig
     from mlscale.rl.dqn.training.loop import EpisodeTrainer
@@ -43,7 +48,7 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
 
     games = parse_games(config.game)
     if len(games) != 1:
-        study = command_line(["mlscale", "atari", "study", "--games", config.game])
+        study = format_shell_command(["mlscale", "atari", "study", "--games", config.game])
         raise UserError(
             f"--game must be a single game, but {config.game!r} selects {len(games)}",
             f"choose one, e.g. --game {games[0].rom_id}, or train on all of them with: {study}",
@@ -51,10 +56,10 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     config = dataclasses.replace(config, game=games[0].rom_id)  # normalizes Pong and ALE/Pong-v5
     note_atari100k_deviation(config, run)
 
-    use_threads(config.threads)
+    set_torch_threads(config.threads)
     keep_freed_memory()
     run.device = resolve_device(config.device)
-    fastest_dtype = resolve_number_format("auto", run.device)
+    fastest_dtype = resolve_dtype("auto", run.device)
     if config.number_format == "bfloat16" != fastest_dtype:
         run.note(
             "no native bfloat16 support was detected on this device; emulating it is many times "
@@ -72,12 +77,12 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
         warn_if_buffer_exceeds_ram(components.experience.buffer, config.steps, run)
         trainer = DqnTrainer(config, config.agent, components)
 
-    dtype = resolve_number_format(config.number_format, run.device)
-    run.reporter.note(choice_in_words(dtype, run.device))
+    dtype = resolve_dtype(config.number_format, run.device)
+    run.reporter.note(describe_compute_setup(dtype, run.device))
     budget = make_training_budget(config)
     record_build(run)
 
-    def make_result(status: Status) -> Result:
+    def make_result(status: RunStatus) -> Result:
         return build_result(config, run, status, budget.describe(trainer.step, config.frames))
 
     with threadpool_limits(config.threads):  # also limits NumPy's BLAS threads
@@ -96,7 +101,7 @@ def make_training_budget(config: AtariTrainConfig) -> TrainingBudget:
 
 
 def build_result(
-    config: AtariTrainConfig, run: Run, status: Status, trained: Mapping[str, int]
+    config: AtariTrainConfig, run: Run, status: RunStatus, trained: Mapping[str, int]
 ) -> Result:
     """Build the result from the logged episodes; `trained` describes the training length."""
     return Result(
@@ -106,7 +111,7 @@ def build_result(
             "game": config.game,
             **trained,
             "conditions": config.protocol,
-            "number_format": resolve_number_format(config.number_format, run.device),
+            "number_format": resolve_dtype(config.number_format, run.device),
             "returns": "game score of training episodes, including exploratory actions",
         },
         status=status,

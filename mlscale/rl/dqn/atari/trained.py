@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.checkpoints import load_arrays
+from mlscale.core.checkpoints import load_checkpoint_arrays
 from mlscale.core.errors import UserError
 from mlscale.core.stored_runs import read_run
 from mlscale.rl.atari.agents.base import AgentEntry
-from mlscale.rl.atari.agents.registry import CHECKPOINTS, find_checkpoint
+from mlscale.rl.atari.agents.registry import CHECKPOINTS_DIR, find_checkpoint
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.agent import compute_sha256, deserialize_weights, serialize_weights
 
 if TYPE_CHECKING:
@@ -55,12 +55,12 @@ class TrainedCheckpoint:
     @property
     def trained_frames(self) -> int:
         """Emulator frames trained so far."""
-        return self.step * PROTOCOLS[self.protocol].frame_skip
+        return self.step * EVAL_PROTOCOLS[self.protocol].frame_skip
 
     @property
     def checkpoint(self) -> Path:
         """The checkpoint directory."""
-        return self.run / CHECKPOINTS / str(self.step)
+        return self.run / CHECKPOINTS_DIR / str(self.step)
 
     @property
     def sha256(self) -> str:
@@ -83,7 +83,7 @@ def read_trained_checkpoint(path: Path) -> TrainedCheckpoint:
     except KeyError as error:
         raise UserError(f"{run / 'config.json'} is missing the key {error}") from None
     settings["game"] = find_game(settings["game"]).rom_id
-    arrays = load_arrays(run / CHECKPOINTS, step, ONLINE_NETWORK_PREFIX)
+    arrays = load_checkpoint_arrays(run / CHECKPOINTS_DIR, step, ONLINE_NETWORK_PREFIX)
     return TrainedCheckpoint(
         run=run, step=step, data=serialize_weights(arrays, str(path)), **settings
     )
@@ -144,10 +144,10 @@ def _check_distinct(checkpoints: Sequence[TrainedCheckpoint]) -> None:
 
 
 def _make_agent(by_game: dict[str, TrainedCheckpoint], task: Task) -> Agent:
-    from mlscale.rl.atari.agents.actions import offered_actions
+    from mlscale.rl.atari.agents.actions import get_protocol_actions
     from mlscale.rl.dqn.atari.agent import make_agent_from_weights
 
     trained = by_game[task.game]
-    trained_ids = offered_actions(trained.game, PROTOCOLS[trained.protocol])
+    trained_ids = get_protocol_actions(trained.game, EVAL_PROTOCOLS[trained.protocol])
     weights = deserialize_weights(trained.data, str(trained.checkpoint))
     return make_agent_from_weights(weights, trained.network, trained_ids, task)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.training.schedules import fallen
+from mlscale.core.training.schedules import compute_decay_factor
 from mlscale.rl.dqn.learning.gradients import BETA2, FusedAdam, clip_grad_norm
 from mlscale.rl.dqn.learning.networks import get_prefixed_state_dict, load_prefixed_state_dict
 
@@ -122,7 +122,7 @@ class PqnLearner:
         import torch
 
         config, losses = self._config, []
-        lr = config.lr * fallen(progress, "linear", config.lr_last)
+        lr = config.lr * compute_decay_factor(progress, "linear", config.lr_last)
         actions_N1 = torch.from_numpy(a_N).unsqueeze(1).to(self._device)
         targets_N = torch.from_numpy(target_N).to(self._device)
         q_function = self._make_q_function(s_NS)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.devices import machine_bytes
+from mlscale.core.devices import get_memory_bytes
 from mlscale.core.errors import UserError
 from mlscale.rl.dqn.replay.step_ring import StepRing
 
@@ -54,7 +54,7 @@ def guard_allocation(name: str, num_transitions: int, bytes_per_transition: int)
 def warn_if_buffer_exceeds_ram(buffer: BaseReplayBuffer, steps: int, run: Run) -> None:
     """Add a note if the replay buffer will outgrow the machine's RAM within `steps` steps."""
     fill_fraction = min(1.0, steps / (buffer.steps.num_rows * buffer.steps.num_envs))
-    needed_bytes, ram_bytes = fill_fraction * buffer.nbytes, machine_bytes()
+    needed_bytes, ram_bytes = fill_fraction * buffer.nbytes, get_memory_bytes()
     if ram_bytes is not None and needed_bytes > ram_bytes:
         run.note(
             f"the replay buffer will grow to {needed_bytes / BYTES_PER_GB:,.1f} GB, but this "

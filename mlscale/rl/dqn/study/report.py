@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.figures import add_legend, draw
-from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import counted, fixed, interval_of
+from mlscale.core.figures import add_legend, render_figure
+from mlscale.core.report.blocks import (
+    Column,
+    FigureBlock,
+    KeyValueList,
+    MetricCard,
+    Section,
+    SortableTable,
+)
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import format_count, format_fixed, format_summary_interval
 from mlscale.core.sweep_report import (
     CI_BAND_CAPTION,
     make_estimate_cells,
@@ -36,7 +43,7 @@ METRIC_TITLES: dict[MetricName, str] = {
 def write_report(run: Run, result: Result) -> None:
     """Plot the learning curves and write `report.html` to the run directory."""
     rows, env = result.tables["agents"], result.protocol["env"]
-    svg = draw(
+    svg = render_figure(
         run,
         "learning_curves",
         lambda figure: plot_learning_curves(figure, rows, result.tables["grid"]),
@@ -50,12 +57,17 @@ def write_report(run: Run, result: Result) -> None:
             "Learning curves",
             (FigureBlock(svg=svg, caption=caption, alt=f"Learning curves on {env}"),),
         ),
-        Section("Agents", (agents_table(rows), differences_table(result.tables["differences"]))),
-        Section("Protocol", (Facts.of(result.protocol),)),
+        Section(
+            "Agents",
+            (build_agents_table(rows), build_differences_table(result.tables["differences"])),
+        ),
+        Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )
     cards = tuple(_make_return_card(row) for row in rows)
-    report = report_on(run, result, title=f"Exploration on {env}", cards=cards, sections=sections)
-    write_page(run, report)
+    report = build_report(
+        run, result, title=f"Exploration on {env}", cards=cards, sections=sections
+    )
+    write_html_report(run, report)
 
 
 def plot_learning_curves(figure: Figure, rows: Sequence[AgentRow], steps: Sequence[float]) -> None:
@@ -71,16 +83,16 @@ def plot_learning_curves(figure: Figure, rows: Sequence[AgentRow], steps: Sequen
     add_legend(figure, lines)
 
 
-def _make_return_card(row: AgentRow) -> Card:
-    return Card(
+def _make_return_card(row: AgentRow) -> MetricCard:
+    return MetricCard(
         name=f"{row['agent']}: final return",
-        value=fixed(row["final_return"]["mean"], 1),
-        interval=interval_of(row["final_return"], 1),
-        n=counted(len(row["seeds"]), "seed"),
+        value=format_fixed(row["final_return"]["mean"], 1),
+        interval=format_summary_interval(row["final_return"], 1),
+        n=format_count(len(row["seeds"]), "seed"),
     )
 
 
-def agents_table(rows: Sequence[AgentRow]) -> SortableTable:
+def build_agents_table(rows: Sequence[AgentRow]) -> SortableTable:
     """Build the table with one row per metric and agent."""
     return SortableTable(
         caption="Means over seeds. A seed that never succeeds counts as the full step budget.",
@@ -106,7 +118,7 @@ def agents_table(rows: Sequence[AgentRow]) -> SortableTable:
     )
 
 
-def differences_table(rows: Sequence[DifferenceRow]) -> SortableTable:
+def build_differences_table(rows: Sequence[DifferenceRow]) -> SortableTable:
     """Build the table of paired differences for every metric and pair of agents."""
     return SortableTable(
         caption="Agent A minus agent B, paired by seed.",

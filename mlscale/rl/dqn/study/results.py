@@ -10,7 +10,12 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 
 import numpy as np
 
-from mlscale.core.comparison import INTERVAL_METHOD, curve_over_seeds, over_seeds, summarize_values
+from mlscale.core.comparison import (
+    INTERVAL_METHOD,
+    summarize_seed_curves,
+    summarize_seeds,
+    summarize_values,
+)
 from mlscale.core.results import Result
 from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
 from mlscale.rl.dqn.training.environments import get_success_criterion
@@ -25,7 +30,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.comparison import MeanCurve, SeedSummary
     from mlscale.core.intervals import Interval
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.dqn.config import StudyConfig
@@ -73,7 +78,7 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_agents(config: StudyConfig, run: Run, *, status: Status) -> Result:
+def compare_agents(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
     """Compare the agents over the completed training runs in `run.records`."""
     rows = [
         _build_row(agent, episodes, config.steps)
@@ -124,10 +129,10 @@ def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentRow:
         "seeds": list(runs),
         "never_succeeded": num_censored,
         "first_success_step": first_success,
-        "successes": over_seeds([summary["successes"] for summary in summaries]),
+        "successes": summarize_seeds([summary["successes"] for summary in summaries]),
         "auc": summarize_values(curves_RK.mean(axis=1)),
         "final_return": summarize_values(final_returns),
-        "curve": curve_over_seeds(curves_RK),
+        "curve": summarize_seed_curves(curves_RK),
     }
 
 

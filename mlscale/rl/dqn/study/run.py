@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
+from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
-from mlscale.core.engine.make import make_engine
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.dqn.config import AgentConfig
 from mlscale.rl.dqn.study.report import write_report
@@ -52,7 +52,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     result = compare_agents(config, run, status=outcome.status)
     if config.report and run.path is not None and result.tables["agents"]:
         write_report(run, result)
-    return outcome.checked(result)
+    return outcome.raise_on_failure(result)
 
 
 def make_jobs(config: StudyConfig) -> list[Job]:
@@ -67,7 +67,7 @@ def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Train one agent with one seed and yield the episodes that are not yet logged; see `Work`."""
-    use_threads()
+    set_torch_threads()
     agent, settings = payload["agent"], payload["settings"]
     config = from_dict(AgentConfig, settings, where="job settings")
     job_fields: Record = {"agent": agent, "seed": config.seed}

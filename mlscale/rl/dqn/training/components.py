@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.exploration.base import UniformExplorer
 from mlscale.rl.dqn.exploration.dynamics import make_dynamics
 from mlscale.rl.dqn.exploration.mbe import ModelBasedExplorer
@@ -128,13 +128,13 @@ def make_vector_obs_components(config: AgentConfig, agent: str) -> DqnComponents
         n_step=learn.n_step,
         bootstrap_at_limit=learn.time_limits == "bootstrap",
     )
-    rng = generator(seed, "network")
+    rng = make_rng(seed, "network")
     online, target = (make_q_network(obs_dim, num_actions, learn, rng) for _ in range(2))
     return DqnComponents(
         experience=VectorObsCollector(envs, replay),
         learner=DqnLearner(online, target, learn),
         q_function=NumpyNetwork(online),
-        explorer=make_explorer(agent, num_actions, obs_dim, config, generator(seed, "explore")),
+        explorer=make_explorer(agent, num_actions, obs_dim, config, make_rng(seed, "explore")),
         success=get_success_criterion(config.env),
     )
 

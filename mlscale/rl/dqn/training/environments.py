@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.errors import UserError, WorkFailed, unknown_name
+from mlscale.core.errors import UserError, WorkFailed, make_unknown_name_error
 from mlscale.core.inputs import watch_user_code
 from mlscale.core.seeding import derive_seed
-from mlscale.rl.atari.games import find_game, is_game
+from mlscale.rl.atari.games import find_game, is_benchmark_game
 
 if TYPE_CHECKING:
     import gymnasium
@@ -61,7 +61,7 @@ def make_environment(env_id: str, *, render_mode: str | None = None) -> gymnasiu
         ) from None
     except (Error, ImportError):
         _reject_atari_game(env_id)
-        raise unknown_name(
+        raise make_unknown_name_error(
             "environment", env_id, gymnasium.registry, listing=LIST_ENVS_HINT
         ) from None
     _check_spaces(env_id, env)
@@ -76,7 +76,7 @@ def _watch_environment(env_id: str) -> contextlib.AbstractContextManager[None]:
 
 def _reject_atari_game(env_id: str) -> None:
     """Raise a UserError that points to `mlscale atari train` if the ID is an Atari game."""
-    if is_game(env_id):
+    if is_benchmark_game(env_id):
         raise UserError(
             f"{env_id} is an Atari game, and `mlscale rl` does not support image observations",
             USE_ATARI_TRAIN_HINT.format(game=find_game(env_id).rom_id),

@@ -8,20 +8,20 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.report.numbers import compact
-from mlscale.core.training.loop import Checkpoints
-from mlscale.core.training.loop import train as train_steps
+from mlscale.core.report.numbers import format_compact
+from mlscale.core.training.loop import CheckpointManager
+from mlscale.core.training.loop import run_training_loop as train_steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import Tensor
 
-    from mlscale.core.results import Result, Status
+    from mlscale.core.results import Result, RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.training.episodes import EpisodeRecord
 
-    ResultFactory = Callable[[Status], Result]
+    ResultFactory = Callable[[RunStatus], Result]
 
 PROGRESS_INTERVAL_STEPS = 1_000
 PROGRESS_WINDOW_EPISODES = 10
@@ -138,11 +138,11 @@ class _LoggingTrainer:
         if self.step // PROGRESS_INTERVAL_STEPS != before // PROGRESS_INTERVAL_STEPS:
             self._report()
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the checkpoint state of the wrapped trainer."""
         return self._trainer.state_dict()
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the wrapped trainer and restart the throughput measurement."""
         self._trainer.load_state_dict(tensors, state)
         self._start_step, self._start_s = self.step, time.monotonic()
@@ -161,7 +161,9 @@ class _LoggingTrainer:
                 "novelty": self._recent[-1].novelty,
             }
             parts += [
-                f"{name} {compact(value)}" for name, value in numbers.items() if value is not None
+                f"{name} {format_compact(value)}"
+                for name, value in numbers.items()
+                if value is not None
             ]
         total = factor * self._budget.last_step
         self._run.reporter.progress(factor * self.step, total, ", ".join(parts))
@@ -169,7 +171,7 @@ class _LoggingTrainer:
 
 def _check_budget(budget: TrainingBudget, run: Run) -> None:
     """Raise UserError if the latest checkpoint is already past the end of the budget."""
-    steps = Checkpoints(run).steps()
+    steps = CheckpointManager(run).steps()
     if steps and steps[-1] > budget.last_step:
         done = f"{budget.per_step * steps[-1]:,} {budget.unit}"
         raise UserError(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
 from mlscale.rl.dqn.learning.rollouts import compute_lambda_returns
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer
@@ -61,7 +61,7 @@ class PqnTrainer:
         self._explore, self._rollout, self._components = config.explore, config.rollout, components
         self._num_envs, self._last_step = config.lanes, config.steps
         self._seed = config.seed
-        self._act_rng = generator(config.seed, "act")
+        self._act_rng = make_rng(config.seed, "act")
         self._repeats = RepeatedActions(config.lanes, config.explore.hold_steps, self._act_rng)
         self.only_steps = config.explore.get_exploration_only_steps(config.agent)
         self.first_update = config.steps_at_once
@@ -85,7 +85,7 @@ class PqnTrainer:
         background = getattr(self._components.network, "background", None)
         if not self.step and background is not None:
             median_frame = self._components.envs.estimate_background(
-                generator(self._seed, "still picture")
+                make_rng(self._seed, "still picture")
             )
             background.copy_(torch.from_numpy(median_frame))
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
 from mlscale.rl.dqn.replay.sampling import make_sampler
 from mlscale.rl.dqn.training.episodes import EpisodeRecord
@@ -39,8 +39,8 @@ class DqnTrainer:
         learn, seed, num_envs = config.learn, config.seed, config.lanes
         self._explore, self._learn, self._components = config.explore, learn, components
         self._sampler = make_sampler(components.experience.buffer, learn)
-        self._sample_rng = generator(seed, "sample")
-        self._act_rng = generator(seed, "act")
+        self._sample_rng = make_rng(seed, "sample")
+        self._act_rng = make_rng(seed, "act")
         self._repeats = RepeatedActions(num_envs, config.explore.hold_steps, self._act_rng)
         self.only_steps = config.explore.get_exploration_only_steps(agent)
         updates_from = max(learn.start_steps, learn.batch + (learn.n_step - 1) * num_envs)

@@ -9,7 +9,7 @@ import numpy as np
 
 from mlscale.core import colors
 from mlscale.core.report.assets import read_asset
-from mlscale.core.report.blocks import Widget
+from mlscale.core.report.blocks import ReportWidget
 from mlscale.rl.qd.cells import CentroidCells, GridCells
 
 if TYPE_CHECKING:
@@ -28,11 +28,11 @@ MAX_EMBEDDED_GENOME_BYTES = 2_000_000
 """Size limit for genomes embedded in the report; above it they are only in archive.csv."""
 
 
-def build_heatmap_widget(archive: Archive, task: QdTask) -> Widget:
+def build_heatmap_widget(archive: Archive, task: QdTask) -> ReportWidget:
     """Build the interactive heatmap widget for a non-empty archive."""
     visualization = task.build_visualization(archive.elites())
     script = visualization.script if visualization else "const createViewer = null;"
-    return Widget(
+    return ReportWidget(
         name=WIDGET_NAME,
         data=serialize_archive(archive, task)
         | ({"motions": visualization.motions} if visualization else {}),
@@ -57,7 +57,7 @@ def serialize_archive(archive: Archive, task: QdTask) -> dict[str, Any]:
             "low": float(np.quantile(fitness_F, COLOR_SCALE_MIN_QUANTILE)),
             "high": float(fitness_F.max()),
             "colors": [
-                colors.colour(MIN_COLOR_LEVEL + (1 - MIN_COLOR_LEVEL) * k / last)
+                colors.level_to_color(MIN_COLOR_LEVEL + (1 - MIN_COLOR_LEVEL) * k / last)
                 for k in range(NUM_COLORS)
             ],
         },

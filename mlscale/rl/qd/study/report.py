@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.figures import add_legend, draw
-from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
+from mlscale.core.figures import add_legend, render_figure
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
+from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.sweep_report import plot_mean_curve, use_compact_ticks
 from mlscale.rl.qd.study.results import VERDICT_LABELS, label_findings
 
@@ -28,7 +28,9 @@ def write_report(run: Run, result: Result) -> None:
     """Plot the QD-score curves and write `report.html` to the run directory."""
     rows = result.tables["batches"]
     curves = average_curves(run.records, [row["batch"] for row in rows])
-    svg = draw(run, "curves", lambda figure: plot_qd_score_curves(figure, curves), height_in=3.4)
+    svg = render_figure(
+        run, "curves", lambda figure: plot_qd_score_curves(figure, curves), height_in=3.4
+    )
     caption = (
         "QD-score, averaged over seeds, against evaluations, generations and "
         f"{result.protocol['seconds']}. Each line is one batch size."
@@ -38,10 +40,15 @@ def write_report(run: Run, result: Result) -> None:
             "QD-score curves",
             (FigureBlock(svg=svg, caption=caption, alt="QD-score by batch size"),),
         ),
-        Section("Findings", (Facts(label_findings(result.tables["verdict"])), batches_table(rows))),
-        Section("Protocol", (Facts.of(result.protocol),)),
+        Section(
+            "Findings",
+            (KeyValueList(label_findings(result.tables["verdict"])), build_batch_sizes_table(rows)),
+        ),
+        Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )
-    write_page(run, report_on(run, result, title="MAP-Elites batch size study", sections=sections))
+    write_html_report(
+        run, build_report(run, result, title="MAP-Elites batch size study", sections=sections)
+    )
 
 
 def average_curves(
@@ -88,7 +95,7 @@ def plot_qd_score_curves(
     add_legend(figure, lines)
 
 
-def batches_table(rows: Sequence[BatchSizeRow]) -> SortableTable:
+def build_batch_sizes_table(rows: Sequence[BatchSizeRow]) -> SortableTable:
     """Build the table of QD-score, coverage and time, with one row per batch size."""
     return SortableTable(
         caption=(

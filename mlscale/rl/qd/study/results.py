@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import by_seed, summarize_values
-from mlscale.core.report.numbers import counted, fixed
+from mlscale.core.comparison import index_by_seed, summarize_values
+from mlscale.core.report.numbers import format_count, format_fixed
 from mlscale.core.results import Result
 from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.comparison import SeedSummary
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.qd.config import StudyConfig
@@ -94,7 +94,7 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_batch_sizes(config: StudyConfig, run: Run, *, status: Status) -> Result:
+def compare_batch_sizes(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
     """Compare the batch sizes over the completed searches in `run.records`."""
     baseline = BASELINE_BATCH_SIZE if BASELINE_BATCH_SIZE in config.batches else min(config.batches)
     sweep = make_sweep(config)
@@ -149,7 +149,7 @@ def _build_row(batch: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) ->
         baseline = SeedValues(list(baseline_runs), _summarize_qd_scores(baseline_runs))
         paired, _ = compare_paired(SeedValues(list(runs), qd_score), baseline)
         if paired and paired["ci95"]:
-            baseline_scores = by_seed(*baseline)
+            baseline_scores = index_by_seed(*baseline)
             baseline_mean = float(np.mean([baseline_scores[seed] for seed in paired["seeds"]]))
             relative_ci = [bound / baseline_mean for bound in paired["ci95"]]
     return {
@@ -207,11 +207,11 @@ def describe_findings(
     for row in rows:
         if row["verdict"] != EquivalenceVerdict.DIFFERENT or row["difference"] is None:
             continue
-        low, high = (fixed(100 * bound, 1) for bound in row["difference"])
+        low, high = (format_fixed(100 * bound, 1) for bound in row["difference"])
         text = f"The QD-score differs by {low}% to {high}% from that of batch size {baseline:,}"
         if row["generations"] < MIN_USEFUL_GENERATIONS:
             text += (
-                f": the budget allows only {counted(row['generations'], 'generation')}, and "
+                f": the budget allows only {format_count(row['generations'], 'generation')}, and "
                 "solutions improve only between generations"
             )
         findings[f"batches of {row['batch']:,}"] = f"{text}."

@@ -10,9 +10,9 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import devices_for_jobs, resolve_device
+from mlscale.core.devices import list_job_devices, resolve_device
+from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.engine.jobs import Progress, Record
-from mlscale.core.engine.make import engine_for
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.qd.config import RunConfig
 from mlscale.rl.qd.run import make_evolution
@@ -40,7 +40,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         WorkFailed: A search failed; `partial` holds the results of the others.
     """
     run.device = device = resolve_device(config.device)
-    devices = devices_for_jobs(device)
+    devices = list_job_devices(device)
     largest = config.search_of(max(config.batches), config.seed)
     make_evolution(largest, devices[0])  # fail here rather than in every job
 
@@ -49,12 +49,12 @@ def run(config: StudyConfig, run: Run) -> Result:
 
     sweep = make_sweep(config)
     grid = sweep.make_grid(WORK_FUNCTION, sweep.make_jobs(make_payload, devices))
-    engine = engine_for(config, devices, ("torch",))
+    engine = make_engine_from_settings(config, devices, ("torch",))
     outcome = run_sweep(run, grid, engine, unit="evaluations", job_size=config.evaluations)
     result = compare_batch_sizes(config, run, status=outcome.status)
     if config.report and run.path is not None and result.tables["batches"]:
         write_report(run, result)
-    return outcome.checked(result)
+    return outcome.raise_on_failure(result)
 
 
 def search_job(
@@ -78,7 +78,7 @@ def search_job(
         if evolution.step * NUM_CURVE_POINTS < (num_points + 1) * config.evaluations:
             continue
         num_points = evolution.step * NUM_CURVE_POINTS // config.evaluations
-        record: Record = {"batch": config.batch, "seed": config.seed, **evolution.measured()}
+        record: Record = {"batch": config.batch, "seed": config.seed, **evolution.get_metrics()}
         record["seconds"] = round(seconds, 6)
         if evolution.step == config.evaluations:
             record["outcome"] = "finished"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, nearest, one_line
+from mlscale.core.errors import UserError, find_closest_match, summarize_error
 from mlscale.core.user_code import import_user_module
 from mlscale.rl.qd.cells import parse_cells
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, QdTask, TaskEvaluation
@@ -57,7 +57,9 @@ class CustomTask(QdTask):
         try:
             output = self._function(inputs if self._wants_tensors else inputs.cpu().numpy())
         except Exception as error:
-            raise UserError(f"{self.name} raised {one_line(error)}", SIGNATURE_HINT) from error
+            raise UserError(
+                f"{self.name} raised {summarize_error(error)}", SIGNATURE_HINT
+            ) from error
         if not isinstance(output, tuple | list) or len(output) != 2:
             raise UserError(
                 f"{self.name} returned {_describe_output(output)}; expected a (fitness, "
@@ -77,7 +79,7 @@ class CustomTask(QdTask):
         try:
             tensor = torch.as_tensor(values, dtype=like.dtype, device=like.device).detach()
         except (TypeError, ValueError, RuntimeError) as error:
-            text = f"{self.name} returned non-numeric {label}: {one_line(error)}"
+            text = f"{self.name} returned non-numeric {label}: {summarize_error(error)}"
             raise UserError(text, SIGNATURE_HINT) from None
         if tensor.shape != shape:
             raise UserError(
@@ -137,14 +139,14 @@ def _import_function(name: str) -> tuple[Callable[[Any], Any], ModuleType]:
         raise
     except (Exception, SystemExit) as error:  # a script may exit when it is imported
         raise UserError(
-            f"cannot import {module_name}: {one_line(error)}",
+            f"cannot import {module_name}: {summarize_error(error)}",
             "use --task module:function with a module that is importable from the current "
             "directory",
         ) from error
     function = getattr(module, attribute, None)
     if not callable(function):
         functions = [key for key, value in vars(module).items() if callable(value)]
-        close = nearest(attribute, functions)
+        close = find_closest_match(attribute, functions)
         raise UserError(
             f"{module_name} has no function {attribute!r}",
             f"did you mean {module_name}:{close}?" if close else SIGNATURE_HINT,

@@ -14,7 +14,7 @@ from mlscale.rl.qd.tasks.base import BehaviorDescriptor, EliteVisualization, QdT
 from mlscale.rl.robots.motion import PLAYER_SCRIPT, PLAYER_STYLE, pack_motion
 from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen
 from mlscale.rl.robots.physics import CpuPhysics
-from mlscale.rl.robots.robot import CONTROL_STEP_S, NUM_FEET, NUM_JOINTS, own_robot
+from mlscale.rl.robots.robot import CONTROL_STEP_S, NUM_FEET, NUM_JOINTS, load_default_robot
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -61,7 +61,7 @@ class QuadrupedTask(QdTask):
     fitness = "fraction of time upright minus an action penalty"
 
     def __init__(self, descriptor: str = "position") -> None:
-        self._robot = own_robot()
+        self._robot = load_default_robot()
         self._physics: CpuPhysics | None = None
         self._num = 0
         self._is_gait = descriptor == "gait"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.errors import unknown_name
+from mlscale.core.errors import make_unknown_name_error
 
 if TYPE_CHECKING:
     from mlscale.rl.qd.config import RunConfig
@@ -36,7 +36,7 @@ def make_task(config: RunConfig) -> QdTask:
         listing = (
             f"built-in tasks: {', '.join(BUILTIN_TASKS)}; specify a custom task as module:function"
         )
-        raise unknown_name("task", config.task, BUILTIN_TASKS, listing=listing)
+        raise make_unknown_name_error("task", config.task, BUILTIN_TASKS, listing=listing)
     if config.offset is not None:
         task.offset = config.offset
     return task

@@ -5,10 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, draw, look
-from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import fixed, interval_of
+from mlscale.core.figures import add_legend, get_series_style, render_figure
+from mlscale.core.report.blocks import (
+    Column,
+    FigureBlock,
+    KeyValueList,
+    MetricCard,
+    Section,
+    SortableTable,
+)
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import format_fixed, format_summary_interval
 from mlscale.core.sweep_report import (
     make_estimate_cells,
     make_estimate_columns,
@@ -29,7 +36,9 @@ if TYPE_CHECKING:
 def write_report(run: Run, result: Result) -> None:
     """Plot the learning curves and write `report.html` to the run directory."""
     rows = result.tables["splits"]
-    svg = draw(run, "splits", lambda figure: plot_tracking_rewards(figure, rows), height_in=3.4)
+    svg = render_figure(
+        run, "splits", lambda figure: plot_tracking_rewards(figure, rows), height_in=3.4
+    )
     caption = (
         "Velocity tracking reward during training, with exploration noise. Left: mean over seeds "
         "(environments x rollout steps). Right: final value, one point per seed."
@@ -38,20 +47,20 @@ def write_report(run: Run, result: Result) -> None:
         svg=svg, caption=caption, alt="Tracking reward by step and by rollout length"
     )
     cards = tuple(
-        Card(
+        MetricCard(
             name=f"{row['robots']:,} envs x {row['steps']} steps",
-            value=fixed(row["exploring"]["mean"]),
-            interval=interval_of(row["exploring"]),
+            value=format_fixed(row["exploring"]["mean"]),
+            interval=format_summary_interval(row["exploring"]),
             unit="tracking reward (max 1)",
         )
         for row in rows
     )
     sections = (
-        Section("Number of environments vs. rollout length", (block, splits_table(rows))),
-        Section("Protocol", (Facts.of(result.protocol),)),
+        Section("Number of environments vs. rollout length", (block, build_splits_table(rows))),
+        Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )
     title = f"Parallel environments at a PPO batch size of {result.protocol['batch']:,}"
-    write_page(run, report_on(run, result, title=title, cards=cards, sections=sections))
+    write_html_report(run, build_report(run, result, title=title, cards=cards, sections=sections))
 
 
 def plot_tracking_rewards(figure: Figure, rows: Sequence[SplitRow]) -> None:
@@ -59,7 +68,7 @@ def plot_tracking_rewards(figure: Figure, rows: Sequence[SplitRow]) -> None:
     left, right = figure.subplots(1, 2)
     handles = []
     for series, row in enumerate(rows):
-        style, name = look(series), f"{row['robots']:,} x {row['steps']}"
+        style, name = get_series_style(series), f"{row['robots']:,} x {row['steps']}"
         curve, values = row["curve"], row["exploring"]["values"]
         handles.append(plot_mean_curve(left, series, name, curve["step"], curve["tracking"]))
         right.scatter([row["steps"]] * len(values), values, color=style.color, marker=style.marker)
@@ -71,7 +80,7 @@ def plot_tracking_rewards(figure: Figure, rows: Sequence[SplitRow]) -> None:
     add_legend(figure, handles)
 
 
-def splits_table(rows: Sequence[SplitRow]) -> SortableTable:
+def build_splits_table(rows: Sequence[SplitRow]) -> SortableTable:
     """Build the table with one row per number of parallel environments."""
     return SortableTable(
         caption=(

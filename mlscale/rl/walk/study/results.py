@@ -18,8 +18,8 @@ from mlscale.core.sweep import (
 )
 
 if TYPE_CHECKING:
-    from mlscale.core.comparison import Difference, SeedSummary
-    from mlscale.core.results import Status
+    from mlscale.core.comparison import MeanDifference, SeedSummary
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.walk.config import StudyConfig
@@ -44,7 +44,7 @@ class SplitRow(TypedDict):
     cpu_s: SeedSummary
     exploring: SeedSummary
     curve: dict[str, list[float]]
-    against_best: NotRequired[Difference | None]
+    against_best: NotRequired[MeanDifference | None]
     verdict: NotRequired[str]
 
 
@@ -57,7 +57,7 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_splits(config: StudyConfig, run: Run, *, status: Status) -> Result:
+def compare_splits(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
     """Compare the numbers of environments over the completed training runs in `run.records`."""
     sweep = make_sweep(config)
     rows = [

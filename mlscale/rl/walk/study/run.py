@@ -10,16 +10,16 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import use_threads
+from mlscale.core.devices import set_torch_threads
+from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
-from mlscale.core.engine.make import make_engine
 from mlscale.core.sweep import run_sweep
-from mlscale.rl.robots.robot import own_robot
-from mlscale.rl.walk.config import RobotsConfig
-from mlscale.rl.walk.playing import Command, measure, standing
+from mlscale.rl.robots.robot import load_default_robot
+from mlscale.rl.walk.config import LocomotionConfig
+from mlscale.rl.walk.rollouts import VelocityCommand, evaluate_tracking, spawn_robots
 from mlscale.rl.walk.study.report import write_report
 from mlscale.rl.walk.study.results import compare_splits, make_sweep
-from mlscale.rl.walk.trainer import Trainer
+from mlscale.rl.walk.trainer import PpoTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 WORK_FUNCTION = "mlscale.rl.walk.study.run:train_job"
 NUM_EVAL_ENVS = 256
-EVAL_COMMAND = Command(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
+EVAL_COMMAND = VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
 
 
 def run(config: StudyConfig, run: Run) -> Result:
@@ -47,7 +47,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     result = compare_splits(config, run, status=outcome.status)
     if run.path is not None and result.tables["splits"]:
         write_report(run, result)
-    return outcome.checked(result)
+    return outcome.raise_on_failure(result)
 
 
 def make_jobs(config: StudyConfig) -> list[Job]:
@@ -64,12 +64,12 @@ def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Train and evaluate one policy, yielding the records that are not yet logged; see `Work`."""
-    use_threads()
-    config = from_dict(RobotsConfig, payload, where="job settings")
+    set_torch_threads()
+    config = from_dict(LocomotionConfig, payload, where="job settings")
     job_fields: Record = {"robots": config.robots, "seed": config.seed}
     records: list[dict[str, Any]] = []
     start_s = time.process_time()
-    trainer = Trainer(config, own_robot(), records.append, threads=1)
+    trainer = PpoTrainer(config, load_default_robot(), records.append, threads=1)
     while trainer.step < config.samples:
         trainer.advance()
         if len(records) > len(finished):
@@ -79,8 +79,8 @@ def train_job(
     elapsed_s = time.process_time() - start_s
 
     # Evaluate with deterministic actions.
-    envs = standing(own_robot(), NUM_EVAL_ENVS, [0.0])
-    metrics = measure(envs, trainer.networks.actor, EVAL_COMMAND)
+    envs = spawn_robots(load_default_robot(), NUM_EVAL_ENVS, [0.0])
+    metrics = evaluate_tracking(envs, trainer.networks.actor, EVAL_COMMAND)
     yield {
         **job_fields,
         "outcome": "complete",

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from huggingface_hub.errors import HfHubHTTPError
 
-from mlscale.core.data.hub import HubSet, hub_errors, parse_set
-from mlscale.core.data.hub_models import hub_name
+from mlscale.core.data.hub import HubDatasetSpec, parse_dataset_spec, translate_hub_errors
+from mlscale.core.data.hub_models import parse_hub_model_id
 from mlscale.core.errors import UserError
 
 GLUE = "nyu-mll/glue"
@@ -32,8 +32,8 @@ GLUE = "nyu-mll/glue"
 def test_parse_dataset_spec_splits_config_split_and_column(
     spec: str, config: str, split: str, column: str
 ) -> None:
-    expected = HubSet(repository=GLUE, config=config, split=split, column=column)
-    assert parse_set(f"hf:{GLUE}{spec}") == expected
+    expected = HubDatasetSpec(repository=GLUE, config=config, split=split, column=column)
+    assert parse_dataset_spec(f"hf:{GLUE}{spec}") == expected
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_parse_dataset_spec_splits_config_split_and_column(
 )
 def test_parse_dataset_spec_rejects_malformed_specs(spec: str) -> None:
     with pytest.raises(UserError, match="invalid Hugging Face Hub dataset"):
-        parse_set(spec)
+        parse_dataset_spec(spec)
 
 
 class DatasetNotFoundError(FileNotFoundError):
@@ -71,7 +71,7 @@ class DatasetNotFoundError(FileNotFoundError):
     ],
 )
 def test_hub_errors_are_translated_to_user_errors(error: Exception, message: str) -> None:
-    with pytest.raises(UserError) as caught, hub_errors("a/b", "name a file"):
+    with pytest.raises(UserError) as caught, translate_hub_errors("a/b", "name a file"):
         raise error
     assert message in caught.value.message
     assert "a/b" in caught.value.message
@@ -83,12 +83,12 @@ def test_parse_hub_model_id_distinguishes_ids_from_paths(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "runs").mkdir()
-    assert hub_name("openai-community/gpt2") == "openai-community/gpt2"
-    assert hub_name(Path("hf:gpt/two")) == "gpt/two"
-    assert hub_name("runs/mistyped") is None
-    assert hub_name("./a/b") is None
-    assert hub_name("model.pt") is None
-    assert hub_name("mistyped/model.pt") is None
-    assert hub_name("Qwen/Qwen2.5-0.5B") == "Qwen/Qwen2.5-0.5B"
+    assert parse_hub_model_id("openai-community/gpt2") == "openai-community/gpt2"
+    assert parse_hub_model_id(Path("hf:gpt/two")) == "gpt/two"
+    assert parse_hub_model_id("runs/mistyped") is None
+    assert parse_hub_model_id("./a/b") is None
+    assert parse_hub_model_id("model.pt") is None
+    assert parse_hub_model_id("mistyped/model.pt") is None
+    assert parse_hub_model_id("Qwen/Qwen2.5-0.5B") == "Qwen/Qwen2.5-0.5B"
     with pytest.raises(UserError, match="invalid Hugging Face Hub model ID"):
-        hub_name("hf:a b/c")
+        parse_hub_model_id("hf:a b/c")

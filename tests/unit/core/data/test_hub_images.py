@@ -34,7 +34,7 @@ def load(monkeypatch: pytest.MonkeyPatch):
         columns = {"image": rows, "label": labels}
         split = datasets.Dataset.from_dict(columns, datasets.Features(FEATURES | features))
         asked = {("someone/animals", None, "train"): split}
-        monkeypatch.setattr(hub_images, "load_split", lambda *which: asked[which])
+        monkeypatch.setattr(hub_images, "load_hub_split", lambda *which: asked[which])
         return load_hub_images("someone/animals", "train", image="image", label="label")
 
     return load
@@ -50,8 +50,8 @@ def test_hub_images_match_images_read_from_files(load, tmp_path: Path) -> None:
     for number, content in enumerate(files):
         path = tmp_path / str(number)
         path.write_bytes(content)
-        assert (images.square(number, 8, 0.9) == read_center_crop(path, 8, 0.9)).all()
-    assert (images.square(2, 8, 0.9) == images.square(1, 8, 0.9)).all()
+        assert (images.load_center_crop(number, 8, 0.9) == read_center_crop(path, 8, 0.9)).all()
+    assert (images.load_center_crop(2, 8, 0.9) == images.load_center_crop(1, 8, 0.9)).all()
 
 
 def test_hub_images_are_decoded_lazily(load, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,7 +60,7 @@ def test_hub_images_are_decoded_lazily(load, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(Image, "open", lambda *given: opened.append(1) or original(*given))
     images = load([encode_image(seed, format="PNG") for seed in range(5)], [0] * 5)
     assert opened == []
-    images.square(3, 4, 1.0)
+    images.load_center_crop(3, 4, 1.0)
     assert opened == [1]
 
 
@@ -69,7 +69,7 @@ def test_hub_images_error_names_corrupt_image(load) -> None:
     for number in (0, 1):
         text = f"^image {number} of train of someone/animals cannot be read as an image"
         with pytest.raises(UserError, match=text):
-            images.square(number, 4, 1.0)
+            images.load_center_crop(number, 4, 1.0)
 
 
 def test_load_hub_images_rejects_invalid_columns_and_labels(load) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mlscale.core.data.numbers import find_decimal, parse_number
+from mlscale.core.data.numbers import detect_decimal_separator, parse_number
 
 
 @pytest.mark.parametrize(
@@ -60,4 +60,4 @@ def test_parse_number_rejects_invalid_and_ambiguous_cells(cell: str, decimal: st
 def test_detect_decimal_separator_from_sample_cells(
     cells: list[str], semicolons: bool, expected: str
 ) -> None:
-    assert find_decimal(cells, semicolons=semicolons) == expected
+    assert detect_decimal_separator(cells, semicolons=semicolons) == expected

@@ -6,7 +6,7 @@ import json
 
 import numpy as np
 
-from mlscale.core.data.source import Source, hash_arrays, hash_texts
+from mlscale.core.data.source import DataSource, hash_arrays, hash_texts
 
 
 def test_hash_arrays_and_texts_match_reference_digests() -> None:
@@ -36,7 +36,7 @@ def test_hash_arrays_depends_on_values_shape_dtype_and_boundaries() -> None:
 
 
 def test_data_source_serializes_to_json_and_summary_line() -> None:
-    source = Source(
+    source = DataSource(
         name="set",
         origin="folder x",
         version="",
@@ -45,6 +45,6 @@ def test_data_source_serializes_to_json_and_summary_line() -> None:
         hashed="all",
     )
     assert json.loads(json.dumps(source.to_json()))["licence"] == "MIT"
-    assert source.sentence() == "data: set from folder x, sha256 0123456789ab"
+    assert source.format_summary() == "data: set from folder x, sha256 0123456789ab"
     named_after_origin = dataclasses.replace(source, name="a.txt", origin="a.txt")
     assert named_after_origin.sentence() == "data: a.txt, sha256 0123456789ab"

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.core.data.json_records import by_line
+from mlscale.core.data.json_records import iter_json_lines
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import TextFile
 from mlscale.core.errors import UserError
@@ -32,13 +32,13 @@ def zip_bytes(content: bytes) -> bytes:
 
 def read_rows(path: Path, **options: object) -> list[list[object]]:
     with open_table(path, known=KNOWN, **options) as table:
-        columns = table.places({"text": ["text"], "label": ["label"], "score": ["score"]})
+        columns = table.find_columns({"text": ["text"], "label": ["label"], "score": ["score"]})
         indices = columns["text"], columns["label"], columns["score"]
         return [
             [
                 cells[indices[0]].strip(),
                 cells[indices[1]].strip(),
-                table.number(cells[indices[2]], "score", line),
+                table.parse_number(cells[indices[2]], "score", line),
             ]
             for line, cells in table.rows()
         ]
@@ -229,7 +229,7 @@ def test_text_file_reads_byte_range(tmp_path: Path) -> None:
     path = tmp_path / "t.jsonl"
     path.write_text('{"a": 1}\n{"a": 2}\n{"a": 3}\n{"a": 4}\n')
     part = TextFile(path, "t", "utf-8", begin=9, end=27)
-    assert list(by_line(part)) == [(1, {"a": 2}), (2, {"a": 3})]
+    assert list(iter_json_lines(part)) == [(1, {"a": 2}), (2, {"a": 3})]
     with part.open() as stream:
         assert stream.read() == '{"a": 2}\n{"a": 3}\n'
 

@@ -5,7 +5,12 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.data import texts
-from mlscale.core.data.texts import collect_numpy_docstrings, docstrings, load_text, load_wikitext2
+from mlscale.core.data.texts import (
+    collect_numpy_docstrings,
+    extract_docstrings,
+    load_text_dataset,
+    load_wikitext2,
+)
 from mlscale.core.errors import UserError
 
 
@@ -15,7 +20,7 @@ def test_text_dataset_holds_out_last_tenth_of_each_file(tmp_path: Path) -> None:
     (tmp_path / "sub" / "a.MD").write_bytes(b"0123456789")
     (tmp_path / "a.txt").write_bytes(b"short")
     (tmp_path / "code.py").write_bytes(b"left out")
-    loaded = load_text(tmp_path)
+    loaded = load_text_dataset(tmp_path)
     assert loaded.train == (b"short", bytes(range(100, 118)), b"012345678")
     assert loaded.test == (b"", bytes([118, 119]), b"9")
     assert loaded.source.origin == f"folder {tmp_path}"
@@ -26,14 +31,14 @@ def test_text_dataset_hash_depends_on_content_not_location(tmp_path: Path) -> No
     for folder, content in (("one", b"same"), ("two", b"same"), ("three", b"other")):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "a.txt").write_bytes(content)
-        hashes.append(load_text(tmp_path / folder).source.sha256)
+        hashes.append(load_text_dataset(tmp_path / folder).source.sha256)
     assert hashes[0] == hashes[1] != hashes[2]
 
 
 def test_extract_docstrings_keeps_source_order() -> None:
     source = '"""Module."""\nclass A:\n    """Class."""\n    def f(self):\n        "Method."\n'
     source += "def g():\n    x = 'no documentation'\nasync def h():\n    '''Last.'''\n"
-    assert docstrings(source) == ["Module.", "Class.", "Method.", "Last."]
+    assert extract_docstrings(source) == ["Module.", "Class.", "Method.", "Last."]
 
 
 def test_text_dataset_defaults_to_numpy_docstrings(tmp_path: Path, monkeypatch) -> None:
@@ -45,7 +50,7 @@ def test_text_dataset_defaults_to_numpy_docstrings(tmp_path: Path, monkeypatch) 
     (tmp_path / "tests" / "test_a.py").write_text('"""Left out."""\n')
     monkeypatch.setattr(np, "__file__", str(tmp_path / "__init__.py"))
     assert collect_numpy_docstrings() == [b"First.\n\nSecond."]
-    source = load_text(None).source
+    source = load_text_dataset(None).source
     assert source.origin == "package numpy"
     assert source.version == np.__version__
 
@@ -92,5 +97,5 @@ def test_load_wikitext2_from_hub_matches_local_files(hub, tmp_path: Path) -> Non
 
 def test_text_dataset_rejects_directory_without_text_files(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no text files found") as caught:
-        load_text(tmp_path)
+        load_text_dataset(tmp_path)
     assert all(suffix in caught.value.hint for suffix in texts.TEXT_SUFFIXES)

@@ -5,13 +5,20 @@ import sys
 import pytest
 
 from mlscale.core.engine import process
-from mlscale.core.engine.jobs import Failed, Finished, Job, Lost, Progressed, Recorded
+from mlscale.core.engine.jobs import (
+    Job,
+    JobFailed,
+    JobFinished,
+    JobProgressed,
+    JobRecorded,
+    WorkerLost,
+)
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import UserError, WorkFailed
 
 
 def get_record_indices(events, key="job0"):
-    return [e.record["i"] for e in events if isinstance(e, Recorded) and e.job.key == key]
+    return [e.record["i"] for e in events if isinstance(e, JobRecorded) and e.job.key == key]
 
 
 def get_event_types(events, key="job0"):
@@ -25,7 +32,7 @@ def test_local_engine_delivers_records_once_in_order_with_more_jobs_than_workers
     events = list(run("count", *({"num": n} for n in (200, 0, 3, 1, 50))))
     for i, num in enumerate((200, 0, 3, 1, 50)):
         assert get_record_indices(events, f"job{i}") == list(range(num))
-        assert get_event_types(events, f"job{i}") == [Recorded] * num + [Finished]
+        assert get_event_types(events, f"job{i}") == [JobRecorded] * num + [JobFinished]
 
 
 def test_local_engine_skips_finished_records(run):
@@ -37,9 +44,9 @@ def test_heartbeat_yields_no_event_and_progress_yields_no_record(run):
     events = list(run("say", {}))
     job = Job("job0", {})
     assert events == [
-        Progressed(job, {"frac": 0.5}),
-        Recorded(job, {"score": 1.5, "name": "pong", "won": True, "note": None}),
-        Finished(job),
+        JobProgressed(job, {"frac": 0.5}),
+        JobRecorded(job, {"score": 1.5, "name": "pong", "won": True, "note": None}),
+        JobFinished(job),
     ]
 
 
@@ -47,16 +54,18 @@ def test_heartbeat_yields_no_event_and_progress_yields_no_record(run):
 def test_invalid_record_fails_only_its_own_job(run, item):
     invalid = {} if item == "object" else {"item": item}
     events = list(run("answer", invalid, {"item": {"i": 1}}))
-    assert get_event_types(events) == [Failed]
-    assert get_event_types(events, "job1") == [Recorded, Finished]
-    assert next(e for e in events if isinstance(e, Failed)).error.message.startswith("TypeError: ")
+    assert get_event_types(events) == [JobFailed]
+    assert get_event_types(events, "job1") == [JobRecorded, JobFinished]
+    assert next(e for e in events if isinstance(e, JobFailed)).error.message.startswith(
+        "TypeError: "
+    )
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the monotonic clock is per process")
 def test_local_engine_limits_concurrency_to_num_workers(run):
     changes = []
     for event in run("clock", {}, {}, {}, {}, {}, num_workers=2):
-        if isinstance(event, Recorded):
+        if isinstance(event, JobRecorded):
             changes += [(at_s, 1 if what == "began" else -1) for what, at_s in event.record.items()]
     assert len(changes) == 10
     num_running = 0
@@ -87,7 +96,7 @@ def test_local_engine_rejects_duplicate_job_keys():
 )
 def test_job_user_error_keeps_type_message_and_hint(run, what, kind, message, hint):
     events = list(run("throw", {"what": what}))
-    assert get_event_types(events) == [Recorded, Failed]
+    assert get_event_types(events) == [JobRecorded, JobFailed]
     assert type(events[-1].error) is kind
     assert (events[-1].error.message, events[-1].error.hint) == (message, hint)
     assert events[-1].traceback == ""
@@ -103,7 +112,7 @@ def test_job_user_error_keeps_type_message_and_hint(run, what, kind, message, hi
 )
 def test_unexpected_job_error_includes_traceback(run, what, message):
     events = list(run("throw", {"what": what}))
-    assert get_event_types(events) == [Recorded, Failed]
+    assert get_event_types(events) == [JobRecorded, JobFailed]
     assert type(events[-1].error) is WorkFailed
     assert events[-1].error.message == message
     assert "in throw" in events[-1].traceback
@@ -138,25 +147,32 @@ def test_job_resumes_after_last_record_when_worker_dies(run, how, reason):
         run("die", {"num": 4, "lives": 2, "how": how}, {"num": 2, "lives": 0, "how": how})
     )
     assert get_record_indices(events) == [0, 1, 2, 3]
-    lost = [e for e in events if isinstance(e, Lost)]
+    lost = [e for e in events if isinstance(e, WorkerLost)]
     assert [(e.attempt, e.reason) for e in lost] == [(1, reason), (2, reason)]
-    assert get_event_types(events)[-1] is Finished
-    assert get_event_types(events, "job1") == [Recorded, Recorded, Finished]
+    assert get_event_types(events)[-1] is JobFinished
+    assert get_event_types(events, "job1") == [JobRecorded, JobRecorded, JobFinished]
 
 
 def test_job_fails_after_max_attempts_worker_deaths(run):
     events = list(run("die", {"num": 9, "lives": 9, "how": "SIGKILL"}, {"num": 1, "lives": 0}))
-    assert get_event_types(events) == [Recorded, Lost, Recorded, Lost, Recorded, Failed]
-    error = next(e for e in events if isinstance(e, Failed)).error
+    assert get_event_types(events) == [
+        JobRecorded,
+        WorkerLost,
+        JobRecorded,
+        WorkerLost,
+        JobRecorded,
+        JobFailed,
+    ]
+    error = next(e for e in events if isinstance(e, JobFailed)).error
     assert type(error) is WorkFailed
     assert "died 3 times" in error.message
     assert "killed by SIGKILL (out of memory?)" in error.message
-    assert get_event_types(events, "job1") == [Recorded, Finished]
+    assert get_event_types(events, "job1") == [JobRecorded, JobFinished]
 
 
 def test_job_is_not_retried_with_max_attempts_one(run):
     events = list(run("die", {"num": 9, "lives": 9, "how": "SIGKILL"}, max_attempts=1))
-    assert get_event_types(events) == [Recorded, Failed]
+    assert get_event_types(events) == [JobRecorded, JobFailed]
     assert "worker was killed by SIGKILL (out of memory?)" in events[-1].error.message
 
 
@@ -166,7 +182,11 @@ def test_worker_start_failure_counts_as_attempt(run, monkeypatch):
 
     monkeypatch.setattr(process.MULTIPROCESSING_CONTEXT.Process, "start", fail_to_start)
     events = list(run("count", {"num": 1}, {"num": 1}, silence_limit_s=0.1))
-    assert get_event_types(events) == get_event_types(events, "job1") == [Lost, Lost, Failed]
+    assert (
+        get_event_types(events)
+        == get_event_types(events, "job1")
+        == [WorkerLost, WorkerLost, JobFailed]
+    )
     assert events[0].reason.startswith("failed to start: BlockingIOError(11")
 
 
@@ -176,22 +196,22 @@ def test_worker_start_failure_counts_as_attempt(run, monkeypatch):
 @pytest.mark.parametrize("where", ["sleep", "c", "stop"])
 def test_heartbeat_timeout_kills_only_the_hung_job(run, where):
     events = list(run("hang", {"where": where}, {"where": "nowhere"}, silence_limit_s=0.8))
-    assert get_event_types(events) == [Recorded, Failed]
-    error = next(e for e in events if isinstance(e, Failed)).error
+    assert get_event_types(events) == [JobRecorded, JobFailed]
+    error = next(e for e in events if isinstance(e, JobFailed)).error
     assert type(error) is WorkFailed
     assert "no heartbeat for 0.8 s" in error.message
-    assert get_event_types(events, "job1") == [Recorded, Finished]
+    assert get_event_types(events, "job1") == [JobRecorded, JobFinished]
 
 
 def test_heartbeats_keep_slow_job_alive(run):
     events = list(run("beat", {"num": 30, "every_s": 0.05}, silence_limit_s=1.0))
-    assert get_event_types(events) == [Recorded, Finished]
+    assert get_event_types(events) == [JobRecorded, JobFinished]
 
 
 def test_completed_job_finishes_even_if_worker_does_not_exit(run):
     events = list(run("linger", {}, {}, num_workers=1, silence_limit_s=0.8))
-    assert get_event_types(events) == [Recorded, Finished]
-    assert get_event_types(events, "job1") == [Recorded, Finished]
+    assert get_event_types(events) == [JobRecorded, JobFinished]
+    assert get_event_types(events, "job1") == [JobRecorded, JobFinished]
 
 
 def test_local_engine_works_with_spawn_start_method(run, monkeypatch):
@@ -200,4 +220,4 @@ def test_local_engine_works_with_spawn_start_method(run, monkeypatch):
     monkeypatch.setattr(process, "MULTIPROCESSING_CONTEXT", multiprocessing.get_context("spawn"))
     events = list(run("die", {"num": 2, "lives": 1, "how": "SIGKILL"}))
     assert get_record_indices(events) == [0, 1]
-    assert get_event_types(events) == [Recorded, Lost, Recorded, Finished]
+    assert get_event_types(events) == [JobRecorded, WorkerLost, JobRecorded, JobFinished]

@@ -13,7 +13,7 @@ import pytest
 
 import mlscale
 from mlscale.core.engine import process
-from mlscale.core.engine.jobs import Finished, Lost, Progressed, Recorded
+from mlscale.core.engine.jobs import JobFinished, JobProgressed, JobRecorded, WorkerLost
 
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 
@@ -40,7 +40,7 @@ def test_job_is_retried_after_fork_server_dies(run):
         os.kill(int(Path(f"/proc/{first}/stat").read_text().rpartition(")")[2].split()[1]), 9)
         assert next(events).attempt == 1
         # A second attempt may be lost if the server's death is noticed late.
-        second = next(event for event in events if not isinstance(event, Lost))
+        second = next(event for event in events if not isinstance(event, WorkerLost))
         assert second.record["pid"] != first
         wait_until(lambda: not is_running(first))
 
@@ -143,7 +143,7 @@ def test_worker_ignores_sigint(run):
     with contextlib.closing(run("hang", {"where": "pipe"})) as events:
         os.kill(next(events).record["pid"], signal.SIGINT)
         for _ in range(3000):  # more than a pipe holds
-            assert isinstance(next(events), Progressed)
+            assert isinstance(next(events), JobProgressed)
 
 
 def test_workers_use_preloaded_modules_and_do_not_rerun_main(script):
@@ -178,7 +178,7 @@ def test_suspending_driver_does_not_trigger_heartbeat_timeout(script):
         output, errors = caller.communicate(timeout=300)
     assert errors == ""
     assert sorted(output.split()) == sorted(
-        [Finished.__name__, Recorded.__name__] * 2 + ["started"]
+        [JobFinished.__name__, JobRecorded.__name__] * 2 + ["started"]
     )
 
 

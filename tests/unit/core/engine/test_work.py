@@ -4,9 +4,9 @@ import importlib.util
 import os
 import sys
 
-from mlscale.core.engine.jobs import Finished, Job, Recorded
-from mlscale.core.engine.tries import JobAttempts
-from mlscale.core.engine.work import DoneMessage, limit_threads, perform
+from mlscale.core.engine.attempts import JobAttempts
+from mlscale.core.engine.jobs import Job, JobFinished, JobRecorded
+from mlscale.core.engine.work import DoneMessage, limit_threads, run_job
 
 
 def test_limit_threads_applies_to_already_imported_torch(monkeypatch):
@@ -29,7 +29,7 @@ def test_job_attempts_ignores_messages_after_done(works_dir, monkeypatch):
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr("mlscale.core.engine.work.limit_threads", lambda num_threads: None)
     assert importlib.util.find_spec("mlscale_test_works") is not None
-    messages = list(perform("mlscale_test_works:count", {"num": 2}, [{"i": 0}], 1))
+    messages = list(run_job("mlscale_test_works:count", {"num": 2}, [{"i": 0}], 1))
     assert messages == [None, {"i": 1}, DoneMessage()]
     attempts = JobAttempts(Job("a", {}), [], 3)
     assert [
@@ -37,8 +37,8 @@ def test_job_attempts_ignores_messages_after_done(works_dir, monkeypatch):
         for message in [*messages, {"late": 1}, DoneMessage()]
     ] == [
         type(None),
-        Recorded,
-        Finished,
+        JobRecorded,
+        JobFinished,
         type(None),
         type(None),
     ]

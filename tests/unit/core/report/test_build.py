@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.report.blocks import Column, Report, Section, SortableTable
-from mlscale.core.report.build import render_html, report_on, write_page
+from mlscale.core.report.build import build_report, render_html, write_html_report
 from mlscale.core.report.heat_map import HeatMap
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
@@ -26,8 +26,8 @@ def test_exported_tables_get_unique_file_names(tmp_path: Path) -> None:
         Section("by game!", (make_table("third"),)),
         Section("%", (make_table("fourth"),)),
     )
-    run = open_run("t.study", Seeded(), out=tmp_path / "run")
-    write_page(run, Report(title="t", sections=sections))
+    run = open_run("t.study", SeededConfig(), out=tmp_path / "run")
+    write_html_report(run, Report(title="t", sections=sections))
     files = (tmp_path / "run" / "tables").glob("*.csv")
     assert {path.name: path.read_text() for path in files} == {
         "by_game.csv": "a\nfirst\n",
@@ -39,7 +39,9 @@ def test_exported_tables_get_unique_file_names(tmp_path: Path) -> None:
 
 def test_section_export_name_overrides_table_file_name(tmp_path: Path) -> None:
     section = Section("New title", (make_table("first"),), export_name="old_title")
-    write_page(open_run("t.study", Seeded(), out=tmp_path), Report(title="t", sections=(section,)))
+    write_html_report(
+        open_run("t.study", SeededConfig(), out=tmp_path), Report(title="t", sections=(section,))
+    )
     assert [path.name for path in (tmp_path / "tables").glob("*.csv")] == ["old_title.csv"]
 
 
@@ -56,5 +58,5 @@ def test_heat_map_name_column_fits_longest_name() -> None:
 
 
 def test_report_omits_seed_for_config_without_seed() -> None:
-    report = report_on(Run("t.study", WithoutSeed()), Result(study="t.study"), title="t")
+    report = build_report(Run("t.study", WithoutSeed()), Result(study="t.study"), title="t")
     assert list(report.facts.entries) == ["study", "date", "versions", "command"]

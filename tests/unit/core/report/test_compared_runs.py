@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.config import Seeded, opt
+from mlscale.core.config import SeededConfig, opt
 from mlscale.core.report.compared_runs import compare_runs
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
@@ -22,7 +22,7 @@ class Optim:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Config(Seeded):
+class Config(SeededConfig):
     lr: float = opt(1.0, help="A top-level field with the same name as a nested one.")
     optim: Optim = opt(Optim(), help="Optimizer.")
 
@@ -38,7 +38,9 @@ def write_run(path: Path, config: Config, **metrics: float) -> Path:
 
 def test_compare_runs_labels_same_named_runs_by_path(tmp_path: Path) -> None:
     paths = [write_run(tmp_path / folder / "run", Config(), loss=1.0) for folder in "ab"]
-    result = compare_runs(open_run("runs.compare", Seeded(), out=tmp_path / "both"), paths, None)
+    result = compare_runs(
+        open_run("runs.compare", SeededConfig(), out=tmp_path / "both"), paths, None
+    )
     assert [row["run"] for row in result.tables["runs"]] == list(map(str, paths))
 
 
@@ -48,7 +50,9 @@ def test_compare_runs_lists_differing_nested_settings_with_dotted_names(tmp_path
         write_run(tmp_path / "a", Config(), loss=1.0),
         write_run(tmp_path / "b", other, loss=1.0),
     ]
-    result = compare_runs(open_run("runs.compare", Seeded(), out=tmp_path / "both"), paths, None)
+    result = compare_runs(
+        open_run("runs.compare", SeededConfig(), out=tmp_path / "both"), paths, None
+    )
     assert result.tables["runs"][0]["settings"] == {
         "optim.lr": 0.1,
         "optim.betas": [0.9, 0.99],
@@ -68,7 +72,7 @@ def test_compare_runs_plots_all_curves_if_none_are_shared(tmp_path: Path) -> Non
         write_run(tmp_path / "a", Config(), loss=1.0),
         write_run(tmp_path / "b", Config(), reward=2.0),
     ]
-    compare_runs(open_run("runs.compare", Seeded(), out=tmp_path / "both"), paths, None)
+    compare_runs(open_run("runs.compare", SeededConfig(), out=tmp_path / "both"), paths, None)
     svg = (tmp_path / "both" / "figures" / "curves.svg").read_text()
     assert "Loss" in svg
     assert "Reward" in svg

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.report.blocks import Column, SortableTable
-from mlscale.core.report.exports import Table, export_table, to_csv, to_latex, to_markdown
-from mlscale.core.safe_text import csv_cell
+from mlscale.core.report.exports import ExportTable, export_table, to_csv, to_latex, to_markdown
+from mlscale.core.safe_text import escape_csv_cell
 
-TABLE = Table(
+TABLE = ExportTable(
     columns=("game", "a_1", "frames"),
     rows=(("Q*bert", 0.125, 200_000_000), ("Tom & Jerry|50%", None, -3)),
     footer=(("mean", -1234.567, None),),
@@ -52,11 +52,11 @@ def test_to_latex_formats_and_escapes_cells() -> None:
 
 
 def test_to_latex_omits_footer_rule_without_footer() -> None:
-    assert to_latex(Table(("a",), ((1,),))).count("midrule") == 1
+    assert to_latex(ExportTable(("a",), ((1,),))).count("midrule") == 1
 
 
 def test_to_latex_escapes_each_special_character_once() -> None:
-    text = to_latex(Table(("x",), ((r"\&%$#_{}~^<>|",),)))
+    text = to_latex(ExportTable(("x",), ((r"\&%$#_{}~^<>|",),)))
     escaped = (
         r"\textbackslash{}\&\%\$\#\_\{\}\textasciitilde{}\textasciicircum{}"
         r"\textless{}\textgreater{}\textbar{} \\"
@@ -65,7 +65,7 @@ def test_to_latex_escapes_each_special_character_once() -> None:
 
 
 def test_exports_replace_newlines_in_cells() -> None:
-    table = Table(("a\nb",), (("c\r\nd",),))
+    table = ExportTable(("a\nb",), (("c\r\nd",),))
     assert to_csv(table) == "a b\nc d\n"
     assert to_markdown(table) == "| a b |\n| --- |\n| c d |\n"
     assert "a b \\\\\n" in to_latex(table)
@@ -73,25 +73,29 @@ def test_exports_replace_newlines_in_cells() -> None:
 
 
 def test_exports_escape_formulas_markup_and_control_characters() -> None:
-    table = Table(("a",), (("=1+1",), ("-1",), ("\x1b[1m\u202e",), ("~~s~~ _d_ a_b $x$ &lt; & b",)))
+    table = ExportTable(
+        ("a",), (("=1+1",), ("-1",), ("\x1b[1m\u202e",), ("~~s~~ _d_ a_b $x$ &lt; & b",))
+    )
     assert to_csv(table).splitlines()[1:4] == ["'=1+1", "-1", r"\x1b[1m\u202e"]
     assert to_markdown(table).splitlines()[4:] == [
         r"| \\x1b\[1m\\u202e |",
         r"| \~\~s\~\~ \_d\_ a_b \$x\$ \&lt; & b |",
     ]
     assert r"\textbackslash{}x1b[1m\textbackslash{}u202e \\" in to_latex(table)
-    assert to_latex(Table(("a",), (("[x] *",), ("*x",)))).splitlines()[5:7] == [
+    assert to_latex(ExportTable(("a",), (("[x] *",), ("*x",)))).splitlines()[5:7] == [
         r"{[}x] * \\",
         r"{*}x \\",
     ]
 
 
 def test_to_markdown_omits_sign_of_negative_zero() -> None:
-    assert to_markdown(Table(("x",), ((-0.001,),))).splitlines()[2] == "| 0.00 |"
+    assert to_markdown(ExportTable(("x",), ((-0.001,),))).splitlines()[2] == "| 0.00 |"
 
 
 def test_table_from_records_has_column_for_every_key() -> None:
-    table = Table.from_records([{"game": "pong", "a": 1}, {"game": "qbert", "b": 2.0}], [{"b": 3}])
+    table = ExportTable.from_records(
+        [{"game": "pong", "a": 1}, {"game": "qbert", "b": 2.0}], [{"b": 3}]
+    )
     assert table.columns == ("game", "a", "b")
     assert table.rows == (("pong", 1, None), ("qbert", None, 2.0))
     assert table.footer == ((None, None, 3),)
@@ -99,14 +103,14 @@ def test_table_from_records_has_column_for_every_key() -> None:
 
 def test_export_table_rejects_row_of_wrong_length() -> None:
     with pytest.raises(ValueError, match="1 cells for 2 columns"):
-        Table(("a", "b"), ((1,),))
+        ExportTable(("a", "b"), ((1,),))
 
 
 @given(st.lists(st.tuples(st.text(), st.floats(allow_nan=False)), min_size=1))
 def test_to_csv_round_trips(rows: list[tuple[str, float]]) -> None:
-    text = to_csv(Table(("name", "value"), tuple(rows)))
+    text = to_csv(ExportTable(("name", "value"), tuple(rows)))
     read = list(csv.reader(io.StringIO(text, newline="")))[1:]
-    expected = [(csv_cell(re.sub("[\r\n]+", " ", name)), value) for name, value in rows]
+    expected = [(escape_csv_cell(re.sub("[\r\n]+", " ", name)), value) for name, value in rows]
     assert [(name, float(value)) for name, value in read] == expected
 
 

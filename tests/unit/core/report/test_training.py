@@ -3,16 +3,16 @@
 from html import unescape
 from pathlib import Path
 
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.report.blocks import Section
 from mlscale.core.report.panels import Panel
-from mlscale.core.report.training import write_training_page
+from mlscale.core.report.training import write_training_report
 from mlscale.core.results import Metric, Result
 from mlscale.core.runs import open_run
 
 
 def test_training_report_orders_panels_and_suggests_runnable_commands(tmp_path: Path) -> None:
-    run = open_run("t.train", Seeded(), out=tmp_path / "run")
+    run = open_run("t.train", SeededConfig(), out=tmp_path / "run")
     for step in (1, 2):
         run.log({"step": step, "loss": 1 / step, "reward": step})
     result = Result(
@@ -20,7 +20,7 @@ def test_training_report_orders_panels_and_suggests_runnable_commands(tmp_path: 
         metrics={"best_reward": Metric(0.98765, "points", 1)},
         protocol={"train_examples": 60_000},
     )
-    write_training_page(
+    write_training_report(
         run,
         result,
         panels=[Panel("Mean reward", {"reward": "reward"})],

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.tasks.base import evaluate
+from mlscale.core.tasks.base import evaluate_models
 from mlscale.core.tasks.registry import make_task
 
 
@@ -23,10 +23,12 @@ def test_evaluate_models_matches_full_batch_loss_and_accuracy(
         loss, negated_loss = (float(F.cross_entropy(sign * output, y_B)) for sign in (1, -1))
         accuracy = float((output.argmax(1) == y_B).float().mean())
         monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_BATCH_SIZE", 100)
-        losses, accuracies = evaluate(task, task.test, lambda x: iter([model(x), -model(x)]), 2)
+        losses, accuracies = evaluate_models(
+            task, task.test, lambda x: iter([model(x), -model(x)]), 2
+        )
     assert losses == pytest.approx([loss, negated_loss], rel=1e-6)
     assert accuracies[0] == pytest.approx(accuracy)
-    assert evaluate(task, task.test, lambda x: iter([]), 0) == ([], [])
+    assert evaluate_models(task, task.test, lambda x: iter([]), 0) == ([], [])
 
 
 def test_evaluate_models_limits_logits_per_batch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,7 +40,7 @@ def test_evaluate_models_limits_logits_per_batch(monkeypatch: pytest.MonkeyPatch
 
     for max_logits, size in ((10 * 70, 70), (10 * 71 - 1, 70), (3, 1)):
         monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_LOGITS", max_logits)
-        losses, _ = evaluate(task, task.test, outputs, 1)
+        losses, _ = evaluate_models(task, task.test, outputs, 1)
         assert losses == pytest.approx([math.log(10)])
         assert (max(sizes), sum(sizes)) == (size, len(task.test))
         sizes.clear()

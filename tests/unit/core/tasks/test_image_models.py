@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from mlscale.core.tasks.image_models import PlainBlock, make_cifar_resnet, make_resnet50
+from mlscale.core.tasks.image_models import BasicBlock, make_cifar_resnet, make_resnet50
 
 
 def count_parameters(model: nn.Module) -> int:
@@ -37,14 +37,14 @@ def test_cifar_resnet_halves_resolution_twice() -> None:
     sizes = []
     for module in model:
         x = module(x)
-        if isinstance(module, PlainBlock):
+        if isinstance(module, BasicBlock):
             sizes.append(tuple(x.shape[1:]))
     assert sizes == [(16, 28, 28), (32, 14, 14), (64, 7, 7)]
     assert x.shape == (2, 10)
 
 
 def test_basic_block_shortcut_subsamples_and_zero_pads() -> None:
-    block = PlainBlock(2, 4).eval()
+    block = BasicBlock(2, 4).eval()
     nn.init.zeros_(block.second[1].weight)  # Only the shortcut remains.
     x = torch.randn(1, 2, 6, 6)
     out = block(x)

@@ -126,7 +126,7 @@ def test_digits_source_records_origin_and_version(task: Task) -> None:
     assert source["origin"] == "package scikit-learn"
     assert len(source["sha256"]) == 64
     assert source["version"]
-    assert task.source.sentence().startswith("data: digits from package scikit-learn ")
+    assert task.source.format_summary().startswith("data: digits from package scikit-learn ")
 
 
 def test_make_task_rejects_invalid_arguments(tmp_path) -> None:
@@ -314,7 +314,7 @@ def hub(image_dir: Path, monkeypatch) -> dict[str, datasets.Dataset]:
         }
         splits[split] = datasets.Dataset.from_dict(columns, features)
     asked = {("ILSVRC/imagenet-1k", None, split): rows for split, rows in splits.items()}
-    monkeypatch.setattr(hub_images, "load_split", lambda *which: asked[which])
+    monkeypatch.setattr(hub_images, "load_hub_split", lambda *which: asked[which])
     return splits
 
 
@@ -343,14 +343,14 @@ def test_imagenet_hash_changes_with_a_label(hub, monkeypatch) -> None:
     rows[0]["label"] = 1
     other = datasets.Dataset.from_list(rows, hub["train"].features)
     splits = hub | {"train": other}
-    monkeypatch.setattr(hub_images, "load_split", lambda *which: splits[which[2]])
+    monkeypatch.setattr(hub_images, "load_hub_split", lambda *which: splits[which[2]])
     assert make_task("imagenet").source.sha256 != before.sha256
 
 
 def test_imagenet_rejects_hub_splits_with_different_classes(hub, monkeypatch) -> None:
     names = datasets.ClassLabel(names=["cat", "wolf"])
     splits = hub | {"validation": hub["validation"].cast_column("label", names)}
-    monkeypatch.setattr(hub_images, "load_split", lambda *which: splits[which[2]])
+    monkeypatch.setattr(hub_images, "load_hub_split", lambda *which: splits[which[2]])
     with pytest.raises(UserError, match="ILSVRC/imagenet-1k have different classes"):
         make_task("imagenet")
 

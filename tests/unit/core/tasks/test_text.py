@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import nn
 
-from mlscale.core.data.source import Source
+from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.base import evaluate
+from mlscale.core.tasks.base import evaluate_models
 from mlscale.core.tasks.registry import make_task
 from mlscale.core.tasks.text import (
     BYTE_SEQ_LEN,
@@ -21,9 +21,9 @@ from mlscale.core.tasks.text import (
     compute_perplexity,
     make_token_blocks,
 )
-from mlscale.core.tasks.text_models import Block, ByteGPT, ByteLSTM, WordLSTM
+from mlscale.core.tasks.text_models import ByteGPT, ByteLSTM, TransformerBlock, WordLSTM
 
-SOURCE = Source(name="", origin="folder x", version="", licence="", sha256="", hashed="")
+SOURCE = DataSource(name="", origin="folder x", version="", licence="", sha256="", hashed="")
 
 
 def make_blocks(*texts: bytes, positions: int) -> TokenBlocks:
@@ -76,7 +76,7 @@ def test_byte_language_models_are_causal(make) -> None:
 
 def test_attention_matches_reference_loop() -> None:
     torch.manual_seed(0)
-    block, x = Block(8, 2), torch.randn(1, 5, 8)
+    block, x = TransformerBlock(8, 2), torch.randn(1, 5, 8)
     q, k, v = block.attend(x)[0].split(8, dim=1)
     slow = torch.zeros(5, 8)
     for head in (slice(0, 4), slice(4, 8)):
@@ -88,7 +88,7 @@ def test_attention_matches_reference_loop() -> None:
 
 def test_transformer_block_is_identity_with_zero_output_projections() -> None:
     torch.manual_seed(0)
-    block, x = Block(8, 2), torch.randn(2, 5, 8)
+    block, x = TransformerBlock(8, 2), torch.randn(2, 5, 8)
     for part in (block.mix, block.narrow):
         nn.init.zeros_(part.weight)
         nn.init.zeros_(part.bias)
@@ -267,7 +267,7 @@ def test_evaluate_models_limits_logits_per_batch_for_sequences(
 
     for max_logits, size in ((2 * 35 * 8, 2), (2 * 35 * 8 - 1, 1)):
         monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_LOGITS", max_logits)
-        losses, accuracies = evaluate(task, task.test, outputs, 1)
+        losses, accuracies = evaluate_models(task, task.test, outputs, 1)
         assert losses == pytest.approx([math.log(8)])
         assert accuracies == pytest.approx([expected_accuracy])
         assert (max(sizes), sum(sizes)) == (size, 2)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
@@ -131,9 +131,9 @@ def test_interrupted_bench_job_yields_only_missing_epochs(tmp_path: Path) -> Non
     assert run_job(resumable) == complete
     # Simulate a kill after epoch 2 was logged but before it was saved. The caller has no records.
     directory = Path(resumable["folder"])
-    assert checkpoint_steps(directory / "checkpoints") == [1, 2]
+    assert list_checkpoint_steps(directory / "checkpoints") == [1, 2]
     shutil.rmtree(directory / "checkpoints" / "2")
-    assert checkpoint_steps(directory / "checkpoints") == [1]
+    assert list_checkpoint_steps(directory / "checkpoints") == [1]
     assert run_job(resumable) == complete
 
 

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from mlscale.cli.summary import print_summary
-from mlscale.core.results import clean
+from mlscale.core.results import to_jsonable
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.figures import plot_metric_curves
 from mlscale.decentral.bench.results import build_findings, compare_training_runs
@@ -236,7 +236,7 @@ def render_summary(training_runs: list[TrainingRun]) -> list[str]:
     """Return the lines of the benchmark summary in an 80-column terminal."""
     console = Console(width=80, record=True, file=io.StringIO(), highlight=False)
     result = compare_training_runs("decentral.bench", training_runs, protocol={})
-    print_summary(summarize_bench(clean(dataclasses.asdict(result))), console)
+    print_summary(summarize_bench(to_jsonable(dataclasses.asdict(result))), console)
     lines = console.export_text().splitlines()
     assert max(map(len, lines)) <= 80
     return lines

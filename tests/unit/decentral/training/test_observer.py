@@ -10,7 +10,7 @@ from torch import nn
 
 from mlscale.core.checkpoints import save_checkpoint
 from mlscale.core.runs import Run, open_run
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 from mlscale.core.tasks.base import Task
 from mlscale.core.tasks.registry import make_task
 from mlscale.decentral.exchange.flat import ParameterLayout
@@ -64,7 +64,7 @@ def test_mean_model_recomputes_batch_norm_statistics_from_training_data(
     mean_P = np.random.default_rng(0).normal(size=layout.num_parameters).astype(np.float32)
     mean_model.evaluate(mean_P)
     state = load(mean_model.to_safetensors())
-    x_N, _ = task.train.take(generator(1, "statistics").permutation(300))
+    x_N, _ = task.train.take(make_rng(1, "statistics").permutation(300))
     with torch.no_grad():
         hidden = x_N.flatten(1) @ state["first.weight"].T + state["first.bias"]
     batches = hidden.split(100)

@@ -4,15 +4,17 @@ from pathlib import Path
 
 import pytest
 
-from mlscale.core.report.blocks import Block, Facts, FigureBlock
-from mlscale.core.results import Result, Status
+from mlscale.core.report.blocks import FigureBlock, KeyValueList, ReportBlock
+from mlscale.core.results import Result, RunStatus
 from mlscale.core.runs import Run
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.report import build_graph_sections, format_schedule_titles
 from mlscale.decentral.training.setup import build_topology_schedule
 
 
-def build_graph_block(config: TrainConfig, directory: Path, status: Status = "complete") -> Block:
+def build_graph_block(
+    config: TrainConfig, directory: Path, status: RunStatus = "complete"
+) -> ReportBlock:
     run = Run("decentral.train", config, directory)
     num_epochs = config.epochs if status == "complete" else 0
     run.records = [{"epoch": epoch + 1} for epoch in range(num_epochs)]
@@ -27,7 +29,7 @@ def build_graph_block(config: TrainConfig, directory: Path, status: Status = "co
     [("exp", 8, "complete"), ("onepeer", 4, "interrupted"), ("complete", 1, "failed")],
 )
 def test_graph_section_plots_topology_for_any_status(
-    graph: str, num_replicas: int, status: Status, tmp_path: Path
+    graph: str, num_replicas: int, status: RunStatus, tmp_path: Path
 ) -> None:
     block = build_graph_block(TrainConfig(graph=graph, gpus=num_replicas), tmp_path, status)
     assert isinstance(block, FigureBlock)
@@ -57,12 +59,12 @@ def test_schedule_titles_mark_graphs_that_training_did_not_reach() -> None:
 
 def test_graph_section_has_no_plot_for_algorithm_without_topology(tmp_path: Path) -> None:
     block = build_graph_block(TrainConfig(algorithm="allreduce"), tmp_path)
-    assert isinstance(block, Facts)
+    assert isinstance(block, KeyValueList)
     assert "allreduce" in block.entries["topology"]
     assert not (tmp_path / "figures").exists()
 
 
 def test_graph_section_reports_missing_edge_list_file(tmp_path: Path) -> None:
     block = build_graph_block(TrainConfig(graph=f"file:{tmp_path / 'edges.txt'}"), tmp_path)
-    assert isinstance(block, Facts)
+    assert isinstance(block, KeyValueList)
     assert "edges.txt cannot be plotted" in block.entries["topology"]

@@ -32,7 +32,7 @@ def test_tokenized_corpus_round_trips_documents(
     begin = 0
     for number, size in zip(indices, read.sizes, strict=True):
         span = slice(begin, begin + size)
-        letters = "".join(tokenizer.surface(token_id) for token_id in read.ids_N[span].tolist())
+        letters = "".join(tokenizer.id_to_text(token_id) for token_id in read.ids_N[span].tolist())
         assert len(letters) == text.chars_D[number]
         encoded = tokenizer.encode(letters, stream="kept")
         assert encoded.ids_T.tolist() == read.ids_N[span].tolist()
@@ -57,7 +57,7 @@ def test_validation_documents_are_spread_across_corpus(
     assert np.histogram([int(doc) for doc in text.held_out], 4, (10_000, 20_000))[0].min() > 0
     assert list(text.held_out) == sorted(text.held_out)
     read = text.read(np.arange(len(text.chars_D)))
-    letters = "".join(tokenizer.surface(token) for token in read.ids_N.tolist())
+    letters = "".join(tokenizer.id_to_text(token) for token in read.ids_N.tolist())
     trained = [letters[begin : begin + 5] for begin in range(0, len(letters), 5)]
     assert sorted([*trained, *text.held_out]) == lines
 

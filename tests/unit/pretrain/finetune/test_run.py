@@ -8,8 +8,15 @@ from typing import Any
 
 import pytest
 
-from mlscale.core.config import Seeded
-from mlscale.core.engine.jobs import Event, Finished, Job, Progress, Progressed, Recorded
+from mlscale.core.config import SeededConfig
+from mlscale.core.engine.jobs import (
+    Job,
+    JobEvent,
+    JobFinished,
+    JobProgressed,
+    JobRecorded,
+    Progress,
+)
 from mlscale.core.errors import UserError
 from mlscale.core.grid import Grid
 from mlscale.core.results import Result
@@ -25,23 +32,23 @@ EXECUTED_JOBS: list[str] = []
 class InlineEngine:
     """An engine that runs jobs sequentially in this process."""
 
-    def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[Event]:
+    def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[JobEvent]:
         assert work == "mlscale.pretrain.finetune.job:run_finetune_job"
         for job in jobs:
             EXECUTED_JOBS.append(job.key)
             for item in run_finetune_job(job.payload, finished[job.key]):
                 if isinstance(item, Progress):
-                    yield Progressed(job, item.values)
+                    yield JobProgressed(job, item.values)
                 elif item is not None:
-                    yield Recorded(job, item)
-            yield Finished(job)
+                    yield JobRecorded(job, item)
+            yield JobFinished(job)
 
 
 @pytest.fixture
 def config(
     write_model_dir: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> FinetuneConfig:
-    monkeypatch.setattr(study, "engine_for", lambda *_, **__: InlineEngine())
+    monkeypatch.setattr(study, "make_engine_from_settings", lambda *_, **__: InlineEngine())
     table = tmp_path / "words.csv"
     table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
     return FinetuneConfig(
@@ -145,12 +152,12 @@ def test_models_with_legacy_head_are_retrained_only_in_unfinished_grid() -> None
     )
     words = {"model": "bag-of-words", "seed": 0, "outcome": "trained"}
     keys = ["trained, seed 0", "trained, seed 1", "bag-of-words, seed 0", "trained, seed 2"]
-    run = Run("pretrain.finetune", Seeded())
+    run = Run("pretrain.finetune", SeededConfig())
     run.records = [old, new, words]
-    finished = Grid(work="", jobs=[Job(key, {}) for key in keys[:3]], key_of=study.get_job_key)
+    finished = Grid(work="", jobs=[Job(key, {}) for key in keys[:3]], get_job_key=study.get_job_key)
     assert study.retrain_legacy_heads(run, finished) is finished
-    grid = Grid(work="", jobs=[Job(key, {}) for key in keys], key_of=study.get_job_key)
-    assert study.retrain_legacy_heads(run, grid).finished(run) == {
+    grid = Grid(work="", jobs=[Job(key, {}) for key in keys], get_job_key=study.get_job_key)
+    assert study.retrain_legacy_heads(run, grid).group_records(run) == {
         keys[0]: [],
         keys[1]: [new],
         keys[2]: [words],

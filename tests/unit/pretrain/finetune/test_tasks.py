@@ -130,7 +130,7 @@ def test_hub_dataset_loads_text_pairs_and_tags(monkeypatch: pytest.MonkeyPatch) 
         ),
     )
     splits = {"train": texts, "validation": texts}
-    monkeypatch.setattr(hub, "load_split", lambda *given: splits)
+    monkeypatch.setattr(hub, "load_hub_split", lambda *given: splits)
     task = load_task("hf:some/set:one")
     assert task.train == (Example("a", "yes", "d"), Example("b", "no", "e"))
     strings = datasets.Sequence(datasets.Value("string"))
@@ -151,7 +151,7 @@ def test_hub_task_spec_selects_split_and_column(monkeypatch: pytest.MonkeyPatch)
         requested.extend(given[:3])
         return datasets.Dataset.from_dict(rows)
 
-    monkeypatch.setattr(hub, "load_split", load)
+    monkeypatch.setattr(hub, "load_hub_split", load)
     task = load_task("hf:some/set:small:test:body")
     assert requested == ["some/set", "small", "test"]
     assert {example.text for example in task.train} == {"a b", "c d"}
@@ -164,7 +164,7 @@ def test_hub_class_labels_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> N
         {"text": ["a", "b", "c"], "label": [1, 0, 1]},
         features=datasets.Features(text=datasets.Value("string"), label=names),
     )
-    monkeypatch.setattr(hub, "load_split", lambda *given: {"train": texts, "validation": texts})
+    monkeypatch.setattr(hub, "load_hub_split", lambda *given: {"train": texts, "validation": texts})
     task = load_task("mrpc")
     assert (task.primary_metric, task.labels) == ("f1", ("not_equivalent", "equivalent"))
     assert compute_metrics(task, [1, 0, 1], [1, 1, 1])["f1"] == pytest.approx(0.8)
@@ -181,7 +181,7 @@ def test_hub_label_minus_one_is_class_unless_all_are_hidden(
         "validation": split_of([0]),
         "test": split_of([-1, -1]),
     }
-    monkeypatch.setattr(hub, "load_split", lambda *given: splits)
+    monkeypatch.setattr(hub, "load_hub_split", lambda *given: splits)
     task = load_task("hf:some/set")
     assert task.labels == ("-1", "0", "1")
     assert task.test == ()

@@ -14,7 +14,7 @@ from mlscale.core.runs import Run
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.predict.config import FillConfig
 from mlscale.pretrain.predict.fill import encode_masked_text, run
-from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 pytestmark = pytest.mark.usefixtures("tiny_model_scale")
 
@@ -26,7 +26,7 @@ TEXT = "Return the mean, the median (or mode) of numbers."
     [("default", "kept"), ("default", "removed"), ("prime", "kept"), ("prime", "removed")],
 )
 def test_encode_masked_text_matches_unmasked_tokenization(
-    spaces: str, stream: Stream, make_tokenizer: Callable[[str], Tokenizer]
+    spaces: str, stream: TokenStream, make_tokenizer: Callable[[str], Tokenizer]
 ) -> None:
     tokenizer = make_tokenizer(spaces)
     mask = find_special_token_ids(tokenizer).mask

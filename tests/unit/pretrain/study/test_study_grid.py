@@ -10,7 +10,14 @@ from typing import Any
 
 import pytest
 
-from mlscale.core.engine.jobs import Event, Finished, Job, Progress, Progressed, Recorded
+from mlscale.core.engine.jobs import (
+    Job,
+    JobEvent,
+    JobFinished,
+    JobProgressed,
+    JobRecorded,
+    Progress,
+)
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
@@ -31,12 +38,12 @@ class InlineEngine:
     def __init__(self, max_records: int | None = None) -> None:
         self.left = max_records
 
-    def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[Event]:
+    def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[JobEvent]:
         assert work == "mlscale.pretrain.study.jobs:run_cell_job"
         for job in jobs:
             for item in run_cell_job(job.payload, finished[job.key]):
                 if isinstance(item, Progress):
-                    yield Progressed(job, item.values)
+                    yield JobProgressed(job, item.values)
                 elif item is not None:
                     if self.left == 0:
                         raise ConnectionError
@@ -45,8 +52,8 @@ class InlineEngine:
                         FINISHED_RUNS.append(
                             (item["boundary"], item.get("task"), item.get("model"))
                         )
-                    yield Recorded(job, item)
-            yield Finished(job)
+                    yield JobRecorded(job, item)
+            yield JobFinished(job)
 
 
 @pytest.fixture
@@ -56,7 +63,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> StudyC
         "very-low",
         ModelScale(layers=1, width=16, heads=2, inner=32, lr=2e-3, batch_chars=4_096),
     )
-    monkeypatch.setattr(grid, "engine_for", lambda *_, **__: InlineEngine())
+    monkeypatch.setattr(grid, "make_engine_from_settings", lambda *_, **__: InlineEngine())
     (tmp_path / "text.txt").write_text(text[:60_000], encoding="utf-8")
     for name in ("words", "more"):
         table = "text,label\n" + "to read,1\nto write,0\n" * 20
@@ -97,7 +104,7 @@ def test_study_resumes_exactly_after_crash(
     )  # bag of words; per cell, pretraining and two fine-tunings
     with monkeypatch.context() as patch:
         # Crash within the second cell's pretraining records.
-        patch.setattr(grid, "engine_for", lambda *_, **__: InlineEngine(9))
+        patch.setattr(grid, "make_engine_from_settings", lambda *_, **__: InlineEngine(9))
         with pytest.raises(ConnectionError):
             run_study(config, tmp_path / "killed")
     before = len(FINISHED_RUNS)
@@ -146,11 +153,11 @@ def submitted_jobs(monkeypatch: pytest.MonkeyPatch) -> list[Job]:
     jobs: list[Job] = []
 
     class Engine:
-        def run(self, work: str, asked: list[Job], finished: object) -> Iterator[Recorded]:
+        def run(self, work: str, asked: list[Job], finished: object) -> Iterator[JobRecorded]:
             jobs.extend(asked)
-            yield Recorded(asked[0], asked[0].payload["names"])
+            yield JobRecorded(asked[0], asked[0].payload["names"])
 
-    monkeypatch.setattr(grid, "engine_for", lambda *_, **__: Engine())
+    monkeypatch.setattr(grid, "make_engine_from_settings", lambda *_, **__: Engine())
     return jobs
 
 
@@ -172,7 +179,7 @@ def test_study_keeps_original_dtype_when_resumed(
 ) -> None:
     for device_dtype in ("bfloat16", "float32"):
         monkeypatch.setattr(
-            "mlscale.pretrain.runs.resolve_number_format",
+            "mlscale.pretrain.runs.resolve_dtype",
             lambda *_, taken=device_dtype: taken,
         )
         run_study(config, tmp_path / "study")

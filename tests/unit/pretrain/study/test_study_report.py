@@ -40,9 +40,9 @@ def test_study_report_captions_state_caveats(monkeypatch: pytest.MonkeyPatch) ->
         "pretraining": [{**trained, "curve": curve}],
     }
     reports: list[Report] = []
-    monkeypatch.setattr(report, "draw", lambda *_, **__: "<svg/>")
+    monkeypatch.setattr(report, "render_figure", lambda *_, **__: "<svg/>")
     monkeypatch.setattr(
-        "mlscale.core.report.build.write_page", lambda _, page: reports.append(page)
+        "mlscale.core.report.build.write_html_report", lambda _, page: reports.append(page)
     )
     report.write_report(Run("pretrain.study", make_tiny_config()), Result(study="s", tables=tables))
     _, task, pretraining, _ = reports[0].sections

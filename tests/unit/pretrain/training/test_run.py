@@ -16,7 +16,7 @@ from transformers import AutoModelForMaskedLM, AutoTokenizer
 
 from mlscale.cli.main import run_command
 from mlscale.commands.pretrain import RUN as PRETRAIN_RUN
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
@@ -80,7 +80,7 @@ def test_pretraining_resumes_exactly_from_checkpoint(
         raise_at_step(patch, 9, ConnectionError())  # like a kill, this saves nothing on exit
         with pytest.raises(ConnectionError):
             train(often, tmp_path / "killed")
-    assert checkpoint_steps(tmp_path / "killed" / "checkpoints") == [8, 9]
+    assert list_checkpoint_steps(tmp_path / "killed" / "checkpoints") == [8, 9]
     train(config, tmp_path / "killed")
     assert read_untimed_records(tmp_path / "killed") == read_untimed_records(tmp_path / "whole")
     expected, actual = (
@@ -116,7 +116,7 @@ def test_resumed_pretraining_keeps_original_dtype(
     config = dataclasses.replace(config, number_format="auto", epochs=0.2)
     for device_dtype in ("bfloat16", "float32"):
         monkeypatch.setattr(
-            "mlscale.pretrain.runs.resolve_number_format",
+            "mlscale.pretrain.runs.resolve_dtype",
             lambda *_, taken=device_dtype: taken,
         )
         opened = open_run("pretrain.run", config, out=tmp_path / "run")
@@ -228,7 +228,7 @@ def test_nan_loss_stops_pretraining_and_deletes_bad_checkpoint(
         train(config, tmp_path / "run")
     assert caught.value.message.startswith("step 4: training diverged: the loss became nan")
     assert "step 2" in caught.value.message
-    assert checkpoint_steps(tmp_path / "run" / "checkpoints") == [
+    assert list_checkpoint_steps(tmp_path / "run" / "checkpoints") == [
         2
     ]  # step 3's checkpoint led to the divergence
 
@@ -245,7 +245,7 @@ def test_pretraining_saves_and_stops_when_another_rank_is_interrupted(
     monkeypatch.setattr(MaskedLMTrainer, "advance", stopping)
     with pytest.raises(KeyboardInterrupt):
         train(config, tmp_path / "run")
-    assert checkpoint_steps(tmp_path / "run" / "checkpoints") == [3]
+    assert list_checkpoint_steps(tmp_path / "run" / "checkpoints") == [3]
 
 
 def test_pretraining_result_uses_last_value_of_each_metric() -> None:

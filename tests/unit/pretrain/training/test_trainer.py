@@ -124,7 +124,7 @@ def test_first_step_matches_adamw_with_warmup_and_clipping(
     assert stats.lr == pytest.approx(1 / (steps.total + 1))  # the peak of 0.5 is reached halfway
     assert stats.grad_norm > 0.01
 
-    saved = trainer.saved()
+    saved = trainer.state_dict()
     g = {name: saved[f"exp_avg/{name}"] / (1 - config.beta1) for name in before}
     norm = torch.stack([tensor.norm() for tensor in g.values()]).norm()
     assert float(norm) == pytest.approx(0.01, rel=1e-3)

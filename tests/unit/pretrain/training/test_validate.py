@@ -56,7 +56,7 @@ def test_validation_masks_same_words_for_every_tokenizer(
     words: dict[int, str] = {}
     targets = [token_id for batch in masked.batches for token_id in batch.targets_M.tolist()]
     for word, target in zip(masked.word_M.tolist(), targets, strict=True):
-        words[word] = words.get(word, "") + tokenizer.surface(target)
+        words[word] = words.get(word, "") + tokenizer.id_to_text(target)
     spans = [
         (document, span)
         for n, document in enumerate(texts)

@@ -25,7 +25,7 @@ from mlscale.quant.calibration.sequences import load_sequences
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.quant.calibration.examples import Examples
+    from mlscale.quant.calibration.examples import CalibrationData
 
 VOCAB_SIZE = 64
 SIZES: dict[str, Any] = {
@@ -70,10 +70,10 @@ def make_model() -> Callable[[str], nn.Module]:
 
 
 @pytest.fixture
-def make_sequences() -> Callable[..., Examples]:
+def make_sequences() -> Callable[..., CalibrationData]:
     """Return a factory of random token sequences."""
 
-    def make(num_sequences: int, length: int) -> Examples:
+    def make(num_sequences: int, length: int) -> CalibrationData:
         return load_sequences(
             "", tokenizer=None, vocabulary=VOCAB_SIZE, length=length, num_sequences=num_sequences
         )

@@ -24,11 +24,11 @@ from transformers import (
     WhisperForConditionalGeneration,
 )
 
-from mlscale.core.data.source import Source
+from mlscale.core.data.source import DataSource
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.calibration.examples import Examples
+from mlscale.quant.calibration.examples import CalibrationData
 
-SOURCE = Source(name="noise", origin="", version="", licence="", sha256="", hashed="")
+SOURCE = DataSource(name="noise", origin="", version="", licence="", sha256="", hashed="")
 VIT_SIZES: dict[str, Any] = {
     "hidden_size": 32,
     "num_hidden_layers": 2,
@@ -131,15 +131,15 @@ def test_prober_measures_image_and_audio_models(name: str, kind: str, measure: s
         targets = (torch.tensor([5, 6, 7, 2]),)
     if name == "wav2vec2":
         inputs = {"input_values": torch.randn(4000, generator=rng)}
-    examples = Examples(inputs=(inputs,), targets=targets, source=SOURCE, kind="images")
+    examples = CalibrationData(inputs=(inputs,), targets=targets, source=SOURCE, kind="images")
     prober = Prober(build_model(name).eval(), examples)
     assert prober.kind == kind
     with torch.inference_mode():
         values = prober.forward({key: tensor[None] for key, tensor in inputs.items()}).values
     assert values.shape[-1] == OUTPUT_WIDTHS[name]
-    assert prober.coverage.share > 0.5
+    assert prober.coverage.covered_fraction > 0.5
     calibration = prober.calibrate()
-    outputs, whole = prober.measure(calibration, schemes=("w8a8",), whole=("w8a8",))
+    outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=("w8a8",))
     row = whole["w8a8"].row()
     assert row[measure] is not None
     assert row["damage"] > 0
@@ -161,11 +161,11 @@ def test_lean_forward_defers_logits_unless_model_caps_them(cap, width):
         final_logit_softcapping=cap,
     )
     model, ids = Gemma2ForCausalLM(config).eval(), torch.randint(3, 99, (3, 7))
-    examples = Examples(
+    examples = CalibrationData(
         inputs=tuple({"input_ids": ids_N} for ids_N in ids), source=SOURCE, kind="ids"
     )
     with torch.inference_mode():
         lean = Prober(model, examples).lean_forward({"input_ids": ids})
         expected = model(ids).logits
     assert lean.values.shape == (3, 7, width)
-    torch.testing.assert_close(torch.stack([lean.of_example(n) for n in range(3)]), expected)
+    torch.testing.assert_close(torch.stack([lean.get_example(n) for n in range(3)]), expected)

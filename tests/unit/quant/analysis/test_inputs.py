@@ -17,15 +17,20 @@ from mlscale.quant.analysis.inputs import (
     MAX_INPUT_SAMPLE_ROWS,
     InputStatistics,
     InputStatisticsPass,
-    Residual,
+    ResidualMonitor,
     sample_row_indices,
     sample_rows_stratified,
 )
-from mlscale.quant.analysis.intercept import Product, intercepted
-from mlscale.quant.analysis.wiring import find_wiring
+from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
+from mlscale.quant.analysis.wiring import trace_connectivity
 from mlscale.quant.linears import find_linears
-from mlscale.quant.metrics.values import crest_rows, kurtosis_rows, predicted_a8_db, std_per_token
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.metrics.values import (
+    crest_factor_per_token,
+    kurtosis_per_token,
+    predicted_a8_db,
+    std_per_token,
+)
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 MakeModel = Callable[[str], nn.Module]
 IDS = torch.randint(64, (4, 16), generator=torch.Generator().manual_seed(1))
@@ -44,14 +49,14 @@ def test_input_statistics_match_batch_computation() -> None:
         stats.add(x_RI)
     x_RI = torch.cat(parts)
     row = stats.row()
-    error = x_RI - round_trip_rows(x_RI)
-    crest = float(crest_rows(x_RI).mean())
+    error = x_RI - fake_quantize_rows(x_RI)
+    crest = float(crest_factor_per_token(x_RI).mean())
     assert row["crest"] == pytest.approx(crest, rel=1e-5)
     assert row["predicted_a8_db"] == pytest.approx(predicted_a8_db(crest), rel=1e-5)
     assert row["rmse"] == pytest.approx(float(error.square().mean().sqrt()), rel=1e-5)
     assert row["relative_rmse"] == pytest.approx(float(error.norm() / x_RI.norm()), rel=1e-5)
     assert row["token_std"] == pytest.approx(float(std_per_token(x_RI).mean()), rel=1e-5)
-    assert row["kurtosis"] == pytest.approx(float(kurtosis_rows(x_RI).nanmean()), rel=1e-5)
+    assert row["kurtosis"] == pytest.approx(float(kurtosis_per_token(x_RI).nanmean()), rel=1e-5)
     assert row["max_abs"] == float(x_RI.abs().max())
     assert row["num_outlier_features"] == 1
     assert torch.equal(stats.maxima_I, x_RI.abs().amax(dim=0))
@@ -82,19 +87,19 @@ def run_input_pass(
 ) -> tuple[InputStatisticsPass, dict[str, list[Tensor]]]:
     """Run the input pass; return it and every input that each layer received."""
     linears = find_linears(model).linears
-    wiring = find_wiring(model, linears, lambda: model(ids_BN))
+    wiring = trace_connectivity(model, linears, lambda: model(ids_BN))
     inputs = InputStatisticsPass(
         wiring, {linear.name: linear.weight.shape[1] for linear in linears}
     )
     received: dict[str, list[Tensor]] = {}
 
-    def handler(product: Product) -> Tensor:
+    def handler(product: MatmulCall) -> Tensor:
         received.setdefault(product.linear.name, []).append(product.rows.clone())
         return inputs(product)
 
     for ids in ids_BN.split(2):
         inputs.begin()
-        with torch.no_grad(), intercepted(model, linears, handler):
+        with torch.no_grad(), intercept_matmuls(model, linears, handler):
             model(input_ids=ids)
     return inputs, received
 
@@ -109,7 +114,9 @@ def test_input_pass_records_statistics_of_each_layers_input(
         x_RI = torch.cat(parts)
         stats = inputs.by_name[linear]
         assert torch.equal(stats.maxima_I, x_RI.abs().amax(dim=0))
-        assert stats.row()["crest"] == pytest.approx(float(crest_rows(x_RI).mean()), rel=1e-5)
+        assert stats.row()["crest"] == pytest.approx(
+            float(crest_factor_per_token(x_RI).mean()), rel=1e-5
+        )
         assert stats.num_rows == len(x_RI)
 
 
@@ -171,9 +178,9 @@ class MassiveActivationModel(nn.Module):
 def test_residual_monitor_finds_massive_activation_in_later_blocks() -> None:
     torch.manual_seed(0)
     model = MassiveActivationModel()
-    residual = Residual(model, [f"layers.{index}" for index in range(3)])
+    residual = ResidualMonitor(model, [f"layers.{index}" for index in range(3)])
     for sequences in ((0, 1), (2,)):
-        with residual.watching(sequences):
+        with residual.record(sequences):
             model(torch.ones(len(sequences), 8, 16))
     rows = residual.massive()
     assert [row["site"] for row in rows] == ["layers.1", "layers.2"]
@@ -193,11 +200,11 @@ def test_residual_monitor_finds_massive_activation_in_later_blocks() -> None:
 
 def test_residual_monitor_reports_largest_value_per_feature() -> None:
     model = MassiveActivationModel()
-    residual = Residual(model, ["layers.1"])
+    residual = ResidualMonitor(model, ["layers.1"])
     for sequence, more in enumerate((0.0, -1000.0, 1000.0)):
         x_BNI = torch.ones(1, 8, 16)
         x_BNI[0, 2, 5] += more
-        with residual.watching((sequence,)):
+        with residual.record((sequence,)):
             model(x_BNI)
     (row,) = residual.massive()
     assert (row["hits"], row["value"], row["times_median"]) == (3, -5999.0, 5999.0)
@@ -206,8 +213,8 @@ def test_residual_monitor_reports_largest_value_per_feature() -> None:
 def test_residual_monitor_separates_calls_of_shared_block(make_model: MakeModel) -> None:
     model: Any = make_model("albert")
     ids_BN = torch.arange(20)[None]
-    residual = Residual(model, find_wiring(model, [], lambda: model(ids_BN)).blocks)
-    with residual.watching((0,)), torch.no_grad():
+    residual = ResidualMonitor(model, trace_connectivity(model, [], lambda: model(ids_BN)).blocks)
+    with residual.record((0,)), torch.no_grad():
         model(ids_BN)
     name = "encoder.albert_layer_groups.0"
     assert [row["site"] for row in residual.largest()] == [f"{name} call {n}" for n in (1, 2, 3)]
@@ -217,8 +224,8 @@ def test_residual_monitor_separates_calls_of_shared_block(make_model: MakeModel)
 def test_residual_monitor_maxima_match_hidden_states(make_model: MakeModel, name: str) -> None:
     model = make_model(name)
     ids_BN = torch.arange(20)[None]
-    residual = Residual(model, find_wiring(model, [], lambda: model(ids_BN)).blocks)
-    with residual.watching((0,)), torch.no_grad():
+    residual = ResidualMonitor(model, trace_connectivity(model, [], lambda: model(ids_BN)).blocks)
+    with residual.record((0,)), torch.no_grad():
         states = model(ids_BN, output_hidden_states=True).hidden_states
     largest = [row["max_abs"] for row in residual.largest()]
     # If the model has a final norm, its last hidden state is that norm's output.

@@ -25,7 +25,7 @@ from transformers.models.llama4.modeling_llama4 import (
     Llama4TextExperts,
 )
 
-from mlscale.quant.analysis.intercept import Product, intercepted
+from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
 from mlscale.quant.linears import find_linears
 
 
@@ -36,7 +36,7 @@ class Recorder:
         self.recompute = recompute
         self.calls: dict[str, list[tuple[int, ...]]] = {}
 
-    def __call__(self, product: Product) -> Tensor:
+    def __call__(self, product: MatmulCall) -> Tensor:
         name = product.linear.name
         self.calls.setdefault(name, []).append(tuple(product.rows.shape))
         assert product.rows.shape[1] == product.linear.weight.shape[1]
@@ -54,7 +54,7 @@ def assert_all_layers_intercepted(
         plain = output(model(*inputs, **kwargs))
         for recompute in (False, True):
             recorder = Recorder(recompute=recompute)
-            with intercepted(model, coverage.linears, recorder):
+            with intercept_matmuls(model, coverage.linears, recorder):
                 watched = output(model(*inputs, **kwargs))
             torch.testing.assert_close(watched, plain, rtol=1e-4, atol=1e-5)
             assert set(recorder.calls) == {linear.name for linear in coverage.linears}
@@ -130,7 +130,7 @@ def test_intercept_skips_attention_with_bias_kv() -> None:
     model = nn.MultiheadAttention(8, 2, add_bias_kv=True).eval()
     x = torch.randn(5, 3, 8)
     recorder = Recorder(recompute=True)
-    with torch.no_grad(), intercepted(model, find_linears(model).linears, recorder):
+    with torch.no_grad(), intercept_matmuls(model, find_linears(model).linears, recorder):
         watched = model(x, x, x)[0]
     assert recorder.calls == {}
     torch.testing.assert_close(watched, model(x, x, x)[0])
@@ -234,11 +234,11 @@ def test_intercept_ignores_matmuls_inside_handler() -> None:
     (linear,) = find_linears(model).linears
     calls = []
 
-    def handler(product: Product) -> Tensor:
+    def handler(product: MatmulCall) -> Tensor:
         calls.append(product)
         return torch.nn.functional.linear(product.x, linear.weight)
 
-    with intercepted(model, [linear], handler):
+    with intercept_matmuls(model, [linear], handler):
         model(torch.randn(2, 4))
     assert len(calls) == 1
 
@@ -249,7 +249,7 @@ def test_intercept_preserves_gradients() -> None:
     model(x).sum().backward()
     plain = [param.grad.clone() for param in model.parameters() if param.grad is not None]
     model.zero_grad()
-    with intercepted(model, find_linears(model).linears, Recorder(recompute=False)):
+    with intercept_matmuls(model, find_linears(model).linears, Recorder(recompute=False)):
         model(x).sum().backward()
     watched = [param.grad for param in model.parameters()]
     torch.testing.assert_close(watched, plain)
@@ -292,7 +292,7 @@ def test_intercept_ignores_other_uses_of_a_weight(compute: Any) -> None:
         torch.randn(2, 5, 6),
         Recorder(recompute=True),
     )
-    with intercepted(model, find_linears(model).linears, recorder):
+    with intercept_matmuls(model, find_linears(model).linears, recorder):
         actual = model(x_BTI)
     assert torch.equal(actual, model(x_BTI))
     assert not recorder.calls

@@ -15,33 +15,33 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.comparison import spearman
-from mlscale.quant.analysis.damage import (
-    MEASURES,
+from mlscale.quant.analysis.forward import ForwardOutput, make_forward
+from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.output_error import (
+    OUTPUT_METRIC_NAMES,
     SensitivityEstimator,
-    compare,
-    fisher_draw,
-    parts_of,
+    make_output_comparison,
+    sample_fisher_noise,
+    select_gradient_inputs,
 )
-from mlscale.quant.analysis.forward import Output, make_forward
-from mlscale.quant.analysis.intercept import intercepted
 from mlscale.quant.analysis.outputs import QuantizingHandler
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.calibration.examples import IGNORE_INDEX, Batch, Examples
+from mlscale.quant.calibration.examples import IGNORE_INDEX, CalibrationBatch, CalibrationData
 from mlscale.quant.linears import find_linears
-from mlscale.quant.metrics.outputs import kl_rows, mean_interval
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.metrics.outputs import kl_divergence_per_position, mean_interval
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 
-def make_batch(ids: list[list[int]], targets: list[list[int]] | None = None) -> Batch:
-    return Batch(
+def make_batch(ids: list[list[int]], targets: list[list[int]] | None = None) -> CalibrationBatch:
+    return CalibrationBatch(
         tuple(range(len(ids))),
         {"input_ids": torch.tensor(ids)},
         None if targets is None else torch.tensor(targets),
     )
 
 
-def make_logits_output(*probabilities: list[list[float]]) -> Output:
-    return Output("words", torch.tensor(probabilities).log())
+def make_logits_output(*probabilities: list[list[float]]) -> ForwardOutput:
+    return ForwardOutput("words", torch.tensor(probabilities).log())
 
 
 REFERENCE_OUTPUT = make_logits_output([[0.5, 0.5], [0.2, 0.8], [0.9, 0.1]])
@@ -54,10 +54,10 @@ EXPECTED_KL = [
 
 
 def test_logits_comparison_computes_next_token_metrics() -> None:
-    comparison = compare("words")
+    comparison = make_output_comparison("words")
     comparison.add(make_batch([[0, 1, 0]]), REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
     row = comparison.row()
-    assert tuple(row) == MEASURES
+    assert tuple(row) == OUTPUT_METRIC_NAMES
     assert row["kl"] == row["damage"] == pytest.approx(sum(EXPECTED_KL) / 3, rel=1e-5)
     # The reference is tied at the first position, so argmax picks the first token.
     assert row["top1"] == pytest.approx(1 / 3)
@@ -70,7 +70,7 @@ def test_logits_comparison_computes_next_token_metrics() -> None:
 
 
 def test_logits_comparison_uses_masked_targets_for_perplexity() -> None:
-    comparison = compare("words")
+    comparison = make_output_comparison("words")
     targets = [[IGNORE_INDEX, 1, IGNORE_INDEX]]
     comparison.add(make_batch([[0, 0, 0]], targets), REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
     row = comparison.row()
@@ -79,7 +79,7 @@ def test_logits_comparison_uses_masked_targets_for_perplexity() -> None:
 
 
 def test_logits_comparison_has_no_perplexity_without_targets() -> None:
-    comparison = compare("words")
+    comparison = make_output_comparison("words")
     comparison.add(
         make_batch([[0, 0, 0]], [[IGNORE_INDEX] * 3]), REFERENCE_OUTPUT, QUANTIZED_OUTPUT
     )
@@ -89,9 +89,10 @@ def test_logits_comparison_has_no_perplexity_without_targets() -> None:
 
 
 def test_logits_comparison_averages_class_kl_per_example() -> None:
-    comparison = compare("classes")
+    comparison = make_output_comparison("classes")
     reference, quantized = (
-        Output("classes", output.values[0, :2]) for output in (REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
+        ForwardOutput("classes", output.values[0, :2])
+        for output in (REFERENCE_OUTPUT, QUANTIZED_OUTPUT)
     )
     comparison.add(make_batch([[0, 0, 0], [1, 1, 1]]), reference, quantized)
     row = comparison.row()
@@ -100,9 +101,9 @@ def test_logits_comparison_averages_class_kl_per_example() -> None:
 
 
 def test_hidden_state_comparison_computes_sqnr_and_cosine() -> None:
-    comparison = compare("hidden states")
-    reference = Output("hidden states", torch.tensor([[[3.0, 4.0], [1.0, 0.0]]]))
-    quantized = Output("hidden states", torch.tensor([[[3.0, 4.0], [0.0, 1.0]]]))
+    comparison = make_output_comparison("hidden states")
+    reference = ForwardOutput("hidden states", torch.tensor([[[3.0, 4.0], [1.0, 0.0]]]))
+    quantized = ForwardOutput("hidden states", torch.tensor([[[3.0, 4.0], [0.0, 1.0]]]))
     comparison.add(make_batch([[0, 0]]), reference, quantized)
     row = comparison.row()
     assert row["damage"] == pytest.approx(2 / 26)
@@ -112,9 +113,11 @@ def test_hidden_state_comparison_computes_sqnr_and_cosine() -> None:
 
 
 def test_score_comparison_computes_rmse_in_score_units() -> None:
-    comparison = compare("scores")
+    comparison = make_output_comparison("scores")
     for reference, quantized in ((1.0, 4.0), (3.0, -1.0)):  # off by 3 and by 4
-        outputs = (Output("scores", torch.tensor([[score]])) for score in (reference, quantized))
+        outputs = (
+            ForwardOutput("scores", torch.tensor([[score]])) for score in (reference, quantized)
+        )
         comparison.add(make_batch([[0, 0]]), *outputs)
     row = comparison.row()
     assert row["damage"] == pytest.approx(25 / 2)
@@ -124,13 +127,15 @@ def test_score_comparison_computes_rmse_in_score_units() -> None:
 
 
 def test_logits_comparison_is_independent_of_batching() -> None:
-    at_once, by_one = compare("words"), compare("words")
+    at_once, by_one = make_output_comparison("words"), make_output_comparison("words")
     both = make_logits_output([[0.5, 0.5], [0.2, 0.8]], [[0.9, 0.1], [0.6, 0.4]])
     other = make_logits_output([[0.4, 0.6], [0.3, 0.7]], [[0.8, 0.2], [0.5, 0.5]])
     ids = [[0, 1], [1, 1]]
     at_once.add(make_batch(ids), both, other)
     for index in range(2):
-        parts = (Output("words", output.values[index : index + 1]) for output in (both, other))
+        parts = (
+            ForwardOutput("words", output.values[index : index + 1]) for output in (both, other)
+        )
         by_one.add(make_batch([ids[index]]), *parts)
     assert at_once.row() == by_one.row()
 
@@ -147,7 +152,7 @@ def test_mean_interval_contains_mean_and_needs_three_sequences() -> None:
 
 
 MakeModel = Callable[[str], nn.Module]
-MakeSequences = Callable[..., Examples]
+MakeSequences = Callable[..., CalibrationData]
 
 
 class SingleLinearModel(nn.Module):
@@ -178,7 +183,9 @@ def compute_reference_and_quantized(
     x_RI, weight = model.table(ids_BN).flatten(0, 1), model.matrix.weight
     return (
         nn.functional.linear(x_RI, weight, model.matrix.bias),
-        nn.functional.linear(round_trip_rows(x_RI), round_trip_rows(weight), model.matrix.bias),
+        nn.functional.linear(
+            fake_quantize_rows(x_RI), fake_quantize_rows(weight), model.matrix.bias
+        ),
     )
 
 
@@ -187,7 +194,9 @@ def test_predicted_sensitivity_matches_kl_to_second_order() -> None:
     model = SingleLinearModel("logits")
     ids_BN = torch.arange(4096).view(2, 2048)
     with torch.no_grad():
-        divergence = float(kl_rows(*compute_reference_and_quantized(model, ids_BN)).mean())
+        divergence = float(
+            kl_divergence_per_position(*compute_reference_and_quantized(model, ids_BN)).mean()
+        )
     # The mean of 4,096 chi-squared variables with one degree of freedom is within about 10%.
     assert predict_sensitivity(model, ids_BN)["matrix"] == pytest.approx(divergence, rel=0.1)
 
@@ -200,14 +209,16 @@ def test_predicted_sensitivity_matches_kl_for_confident_model() -> None:
     with torch.no_grad():
         reference, quantized = compute_reference_and_quantized(model, ids_BN)
         assert reference.softmax(dim=1)[:, 2].mean() > 0.98
-        divergence = float(kl_rows(reference.double(), quantized.double()).mean())
+        divergence = float(
+            kl_divergence_per_position(reference.double(), quantized.double()).mean()
+        )
     assert predict_sensitivity(model, ids_BN)["matrix"] == pytest.approx(divergence, rel=0.2)
 
 
 def test_fisher_noise_has_fisher_information_as_covariance() -> None:
     torch.manual_seed(0)
     logits_V = torch.randn(5)
-    drawn_RV = fisher_draw(logits_V.expand(200_000, 5), torch.randn(200_000, 5))
+    drawn_RV = sample_fisher_noise(logits_V.expand(200_000, 5), torch.randn(200_000, 5))
     p_V = logits_V.softmax(dim=0)
     torch.testing.assert_close(
         drawn_RV.T @ drawn_RV / len(drawn_RV), p_V.diag() - p_V.outer(p_V), rtol=0, atol=3e-3
@@ -273,9 +284,9 @@ def test_predicted_sensitivity_correlates_with_measured_error(
         reference = prober.forward({"input_ids": ids_BN}).rows
         for name, linear in prober.linears.items():
             swap = QuantizingHandler("w8a8", calibration.inputs.by_name, calibration.scales)
-            with intercepted(prober.model, [linear], swap):
+            with intercept_matmuls(prober.model, [linear], swap):
                 quantized = prober.forward({"input_ids": ids_BN}).rows
-                measured[name] = float(kl_rows(reference, quantized).mean())
+                measured[name] = float(kl_divergence_per_position(reference, quantized).mean())
     correlation = spearman([score[name] for name in measured], list(measured.values()))
     assert correlation is not None
     assert correlation > 0.9
@@ -283,7 +294,10 @@ def test_predicted_sensitivity_correlates_with_measured_error(
 
 def test_gradient_inputs_stop_at_token_budget(make_sequences: MakeSequences) -> None:
     def lengths(index: int, length: int) -> list[int]:
-        return [inputs["input_ids"].numel() for inputs in parts_of(make_sequences(index, length))]
+        return [
+            inputs["input_ids"].numel()
+            for inputs in select_gradient_inputs(make_sequences(index, length))
+        ]
 
     assert lengths(9, 300) == [128] * 4
     assert lengths(3, 50) == [50] * 3
@@ -292,10 +306,14 @@ def test_gradient_inputs_stop_at_token_budget(make_sequences: MakeSequences) -> 
 def test_box_error_counts_only_detected_objects() -> None:
     # The second query predicts the last class, "no object", so its box is ignored.
     logits_BQV = torch.tensor([[[5.0, 0.0, 0.0], [0.0, 0.0, 5.0]]])
-    reference = Output("classes", logits_BQV, torch.tensor([[[0.5, 0.5, 0.2, 0.2], [0.1] * 4]]))
+    reference = ForwardOutput(
+        "classes", logits_BQV, torch.tensor([[[0.5, 0.5, 0.2, 0.2], [0.1] * 4]])
+    )
     moved = torch.tensor([[[0.6, 0.5, 0.2, 0.1], [0.9] * 4]])
-    comparison = compare("classes")
-    comparison.add(Batch((0,), {}), reference, Output("classes", logits_BQV, moved))
+    comparison = make_output_comparison("classes")
+    comparison.add(
+        CalibrationBatch((0,), {}), reference, ForwardOutput("classes", logits_BQV, moved)
+    )
     row = comparison.row()
     assert row["box_error"] == pytest.approx(0.05)
     assert row["kl"] == 0

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.quant.analysis.inputs import InputStatistics
-from mlscale.quant.analysis.intercept import intercepted
+from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.outputs import (
     INTEGER_KERNEL_SCHEMES,
     MAX_OUTPUT_SAMPLE_ROWS,
@@ -23,17 +23,17 @@ from mlscale.quant.analysis.outputs import (
     integer_matmul,
     iter_quantized_outputs,
 )
-from mlscale.quant.analysis.prober import Calibration, Prober
-from mlscale.quant.calibration.examples import Examples
+from mlscale.quant.analysis.prober import CalibrationStats, Prober
+from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.linears import find_linears
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.schemes import registry
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 from mlscale.quant.schemes.registry import FULL_SCHEMES, SCHEMES
-from mlscale.quant.schemes.smoothquant import Smoothquant, smoothing_scale
+from mlscale.quant.schemes.smoothquant import SmoothQuant, compute_smoothquant_scales
 
 MakeModel = Callable[[str], nn.Module]
-MakeSequences = Callable[..., Examples]
+MakeSequences = Callable[..., CalibrationData]
 
 
 def run_output_pass(x_RI: Tensor) -> tuple[OutputSqnrPass, nn.Linear]:
@@ -42,9 +42,9 @@ def run_output_pass(x_RI: Tensor) -> tuple[OutputSqnrPass, nn.Linear]:
     linears = find_linears(model).linears
     maxima_I = x_RI.abs().amax(dim=0)
     inputs = {"": InputStatistics(maxima_I, torch.zeros_like(maxima_I))}
-    scales = {"": smoothing_scale(maxima_I, [model.weight.detach()])}
+    scales = {"": compute_smoothquant_scales(maxima_I, [model.weight.detach()])}
     output_pass = OutputSqnrPass(inputs, scales, FULL_SCHEMES)
-    with torch.no_grad(), intercepted(model, linears, output_pass):
+    with torch.no_grad(), intercept_matmuls(model, linears, output_pass):
         y_RO = model(x_RI)
     torch.testing.assert_close(y_RO, nn.functional.linear(x_RI, model.weight, model.bias))
     return output_pass, model
@@ -77,7 +77,7 @@ def test_output_pass_ignores_empty_input() -> None:
     x_RI = torch.randn(30, 16)
     output_pass, _ = run_output_pass(x_RI)
     model = nn.Linear(16, 4)
-    with torch.no_grad(), intercepted(model, find_linears(model).linears, output_pass):
+    with torch.no_grad(), intercept_matmuls(model, find_linears(model).linears, output_pass):
         assert model(torch.empty(0, 16)).shape == (0, 4)
     assert output_pass.by_name[""].num_calls == 1
 
@@ -93,7 +93,7 @@ def test_smoothing_scales_are_shared_by_layers_after_one_norm(
         assert torch.equal(scales[name], scales[names[0]])
     weights = [prober.linears[name].weight for name in names]
     maxima_I = calibration.inputs.by_name[names[0]].maxima_I
-    torch.testing.assert_close(scales[names[0]], smoothing_scale(maxima_I, weights))
+    torch.testing.assert_close(scales[names[0]], compute_smoothquant_scales(maxima_I, weights))
     assert set(scales) == set(prober.linears)
 
 
@@ -102,7 +102,7 @@ def make_outlier_inputs(largest: float) -> tuple[dict[str, Any], Tensor, Tensor]
     x_SI, w_OI = torch.randn(20, 16), torch.randn(8, 16)
     x_SI[:, 3] *= largest / float(x_SI[:, 3].abs().max())
     maxima_I = x_SI.abs().amax(dim=0)
-    options = {"maxima_I": maxima_I, "scale_I": smoothing_scale(maxima_I, [w_OI])}
+    options = {"maxima_I": maxima_I, "scale_I": compute_smoothquant_scales(maxima_I, [w_OI])}
     return options, x_SI, w_OI
 
 
@@ -135,14 +135,14 @@ def test_smoothquant_output_uses_given_scales() -> None:
     ((_, y_SO),) = iter_quantized_outputs(
         x_SI, options["maxima_I"], w_OI, schemes=("smoothquant",), **options
     )
-    expected_SO = Smoothquant(options["scale_I"]).prepare(w_OI, None).output(x_SI)
+    expected_SO = SmoothQuant(options["scale_I"]).prepare(w_OI, None).output(x_SI)
     torch.testing.assert_close(y_SO, expected_SO)
 
 
 @pytest.fixture
 def calibrated(
     make_model: MakeModel, make_sequences: MakeSequences
-) -> tuple[Prober, Calibration, Tensor]:
+) -> tuple[Prober, CalibrationStats, Tensor]:
     prober = Prober(make_model("llama"), make_sequences(2, 16))
     return prober, prober.calibrate(), torch.stack(prober.examples.ids)
 
@@ -150,7 +150,7 @@ def calibrated(
 def run_quantized(probed: Any, scheme: str, kept: Any = ()) -> Tensor:
     prober, calibration, ids_BN = probed
     handler = prober.swap(calibration, scheme, kept)
-    with torch.inference_mode(), intercepted(prober.model, prober.coverage.linears, handler):
+    with torch.inference_mode(), intercept_matmuls(prober.model, prober.coverage.linears, handler):
         values: Tensor = prober.forward({"input_ids": ids_BN}).values
     return values
 
@@ -160,7 +160,7 @@ def test_w8_handler_matches_model_with_quantized_weights(calibrated: Any) -> Non
     quantized = copy.deepcopy(prober.model)
     for name, module in quantized.named_modules():
         if name in prober.linears:
-            module.weight.data = round_trip_rows(module.weight.data)
+            module.weight.data = fake_quantize_rows(module.weight.data)
     with torch.inference_mode():
         torch.testing.assert_close(run_quantized(calibrated, "w8"), quantized(ids_BN).logits)
 
@@ -170,11 +170,11 @@ def test_w8a8_handler_also_quantizes_activations(calibrated: Any) -> None:
     quantized = copy.deepcopy(prober.model)
 
     def hook(module: nn.Module, inputs: tuple[Tensor]) -> tuple[Tensor]:
-        return (round_trip_rows(inputs[0].flatten(0, -2)).view_as(inputs[0]),)
+        return (fake_quantize_rows(inputs[0].flatten(0, -2)).view_as(inputs[0]),)
 
     for name, module in quantized.named_modules():
         if name in prober.linears:
-            module.weight.data = round_trip_rows(module.weight.data)
+            module.weight.data = fake_quantize_rows(module.weight.data)
             module.register_forward_pre_hook(hook)
     with torch.inference_mode():
         torch.testing.assert_close(run_quantized(calibrated, "w8a8"), quantized(ids_BN).logits)
@@ -211,7 +211,7 @@ def test_quantizing_handler_accepts_empty_input(calibrated: Any, scheme: str) ->
     prober, calibration, _ = calibrated
     handler = prober.swap(calibration, scheme)
     layer = prober.model.model.layers[0].mlp.up_proj
-    with torch.inference_mode(), intercepted(prober.model, prober.coverage.linears, handler):
+    with torch.inference_mode(), intercept_matmuls(prober.model, prober.coverage.linears, handler):
         assert layer(torch.empty(0, 32)).shape == (0, 48)
 
 
@@ -224,8 +224,8 @@ def test_integer_matmul_matches_simulated_quantization(
     torch.manual_seed(0)
     x_TI, w_OI = torch.randn(num_tokens, 96), torch.randn(33, 96)
     x_TI[:, 3] = largest
-    scale_I = smoothing_scale(x_TI.abs().amax(dim=0), [w_OI])
-    fake = Smoothquant(scale_I) if scheme == "smoothquant" else registry.SCHEMES[scheme]
+    scale_I = compute_smoothquant_scales(x_TI.abs().amax(dim=0), [w_OI])
+    fake = SmoothQuant(scale_I) if scheme == "smoothquant" else registry.SCHEMES[scheme]
     expected_TO = fake.prepare(w_OI, None).output(x_TI)
     y_TO = integer_matmul(scheme, x_TI, w_OI, scale_I)
     torch.testing.assert_close(y_TO, expected_TO, rtol=1e-4, atol=1e-4)

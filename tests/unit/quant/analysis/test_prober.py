@@ -25,11 +25,11 @@ from transformers import (
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.analysis.prober import Prober, pool_activation_heatmap
-from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.probe.results import build_layer_rows, ranked
+from mlscale.quant.calibration.examples import CalibrationData
+from mlscale.quant.probe.results import build_layer_rows, rank_layers
 
 MakeModel = Callable[[str], nn.Module]
-MakeSequences = Callable[..., Examples]
+MakeSequences = Callable[..., CalibrationData]
 OUTLIER_FEATURES = [3, 17, 30]
 END_TO_END_SCHEMES = ("w8a8", "llm-int8", "smoothquant")
 LLAMA_INJECTION_SITES = {
@@ -58,7 +58,7 @@ def inject_outliers(model: nn.Module, fed: dict[str, list[str]], factor: float) 
                 weight_OI[:, OUTLIER_FEATURES] /= factor
 
 
-def compute_logits(model: Any, sequences: Examples) -> Tensor:
+def compute_logits(model: Any, sequences: CalibrationData) -> Tensor:
     with torch.no_grad():
         values: Tensor = model(torch.stack(sequences.ids)).logits
     return values
@@ -75,7 +75,7 @@ def test_prober_locates_injected_outliers_that_break_only_w8a8(
         if parameter.dim() > 1:
             parameter.data.mul_(0.5)
     before = Prober(model, sequences)
-    baseline_error = before.damage(before.calibrate())
+    baseline_error = before.quantization_error(before.calibrate())
     reference = compute_logits(model, sequences)
     inject_outliers(model, fed, 100.0)
     torch.testing.assert_close(compute_logits(model, sequences), reference, rtol=1e-3, atol=1e-4)
@@ -83,15 +83,15 @@ def test_prober_locates_injected_outliers_that_break_only_w8a8(
     prober = Prober(model, sequences)
     calibration = prober.calibrate()
     outputs, whole = prober.measure(
-        calibration, schemes=END_TO_END_SCHEMES, whole=END_TO_END_SCHEMES
+        calibration, schemes=END_TO_END_SCHEMES, end_to_end=END_TO_END_SCHEMES
     )
-    assert whole["w8a8"].damage > 20 * baseline_error
-    assert whole["llm-int8"].damage < 2 * baseline_error
-    assert whole["smoothquant"].damage < 2 * baseline_error
+    assert whole["w8a8"].quantization_error > 20 * baseline_error
+    assert whole["llm-int8"].quantization_error < 2 * baseline_error
+    assert whole["smoothquant"].quantization_error < 2 * baseline_error
 
     injected = {matrix for matrices in fed.values() for matrix in matrices}
     scores = prober.predict()
-    assert set(ranked(scores)[: len(injected)]) == injected
+    assert set(rank_layers(scores)[: len(injected)]) == injected
     rows = build_layer_rows(prober, calibration, outputs, scores, floor_db=25.0)
     assert {row["name"] for row in rows if row["remedy"] != "none"} == injected
     for row in rows:
@@ -111,10 +111,10 @@ def test_prober_results_are_independent_of_batch_size(
     for batch_tokens in (32, 128):
         prober = Prober(model, sequences, batch_tokens=batch_tokens)
         calibration = prober.calibrate()
-        outputs, whole = prober.measure(calibration, schemes=("w8a8",), whole=("w8a8",))
+        outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=("w8a8",))
         ratios = {name: stats.db()["w8a8"] for name, stats in outputs.by_name.items()}
         crests = {n: stats.row()["crest"] for n, stats in calibration.inputs.by_name.items()}
-        measurements.append((ratios, crests, {"kl": whole["w8a8"].damage}))
+        measurements.append((ratios, crests, {"kl": whole["w8a8"].quantization_error}))
     for first, second in zip(*measurements, strict=True):
         assert first == pytest.approx(second, rel=1e-4)
 
@@ -124,8 +124,8 @@ def test_prober_reports_progress_per_batch(
 ) -> None:
     reported: list[str] = []
     sequences = make_sequences(4, 32)
-    prober = Prober(make_model("llama"), sequences, batch_tokens=64, tell=reported.append)
-    prober.measure(prober.calibrate(), schemes=("w8",), whole=("w8a8",))
+    prober = Prober(make_model("llama"), sequences, batch_tokens=64, on_progress=reported.append)
+    prober.measure(prober.calibrate(), schemes=("w8",), end_to_end=("w8a8",))
     prober.predict()
     assert prober.num_batches() == 2
     assert len(reported) == 2 + 2 * 2 + 4

@@ -9,21 +9,21 @@ import pytest
 from torch import Tensor, nn
 
 from mlscale.core.comparison import spearman
-from mlscale.core.config import Seeded
+from mlscale.core.config import SeededConfig
 from mlscale.core.runs import Run
-from mlscale.quant.analysis.damage import compare
+from mlscale.quant.analysis.output_error import make_output_comparison
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.analysis.sweep import Sweep, run_sensitivity_sweep
-from mlscale.quant.calibration.examples import Examples
+from mlscale.quant.analysis.sweep import SweepRunner, run_sensitivity_sweep
+from mlscale.quant.calibration.examples import CalibrationData
 
 MakeModel = Callable[[str], nn.Module]
-MakeSequences = Callable[..., Examples]
+MakeSequences = Callable[..., CalibrationData]
 
 
-def measure_layer_error(runner: Sweep, prober: Prober, name: str, handler: Any) -> float:
-    comparison = compare(prober.kind)
+def measure_layer_error(runner: SweepRunner, prober: Prober, name: str, handler: Any) -> float:
+    comparison = make_output_comparison(prober.kind)
     runner.accumulate_error(comparison, [prober.linears[name]], handler)
-    return comparison.damage
+    return comparison.quantization_error
 
 
 @pytest.mark.parametrize(
@@ -36,12 +36,12 @@ def test_sweep_error_equals_full_forward_pass(
     prober = Prober(make_model(name), make_sequences(2, 16))
     calibration = prober.calibrate()
     (batch,) = prober.examples.batches(1000)
-    runner = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
+    runner = SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
     assert runner.replays_blocks == reuses
     handler = prober.swap(calibration, "w8a8")
     for linear in list(prober.linears)[::3]:
         kept = set(prober.linears) - {linear}
-        expected = prober.damage(calibration, kept=kept)
+        expected = prober.quantization_error(calibration, kept=kept)
         assert measure_layer_error(runner, prober, linear, handler) == expected
 
 
@@ -51,7 +51,7 @@ def test_sweep_skips_blocks_before_quantized_layer(
     prober = Prober(make_model("llama"), make_sequences(2, 16))
     calibration = prober.calibrate()
     (batch,) = prober.examples.batches(1000)
-    runner = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
+    runner = SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
     runs: list[str] = []
     for name in ("model.layers.0", "model.layers.2"):
         norm = prober.model.get_submodule(f"{name}.input_layernorm")
@@ -81,7 +81,7 @@ class ReversedBlocksModel(nn.Module):
 def test_sweep_does_not_replay_out_of_order_blocks(make_sequences: MakeSequences) -> None:
     prober = Prober(ReversedBlocksModel(), make_sequences(2, 16))
     (batch,) = prober.examples.batches(1000)
-    assert not Sweep(prober.model, prober.wiring.blocks, prober.forward, batch).replays_blocks
+    assert not SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch).replays_blocks
 
 
 def make_layer_rows(prober: Prober) -> list[dict[str, Any]]:
@@ -97,7 +97,7 @@ def test_sweep_measures_each_layer_once_and_reports_additivity(
 ) -> None:
     prober = Prober(make_model("gpt2"), make_sequences(3, 16))
     calibration = prober.calibrate()
-    rows, run = make_layer_rows(prober), Run("quant.probe", Seeded())
+    rows, run = make_layer_rows(prober), Run("quant.probe", SeededConfig())
     additivity = run_sensitivity_sweep(prober, calibration, rows, run, 2)
     assert additivity["sequences"] == 2
     assert additivity["sum_alone"] == pytest.approx(sum(row["kl"] for row in rows))
@@ -105,14 +105,14 @@ def test_sweep_measures_each_layer_once_and_reports_additivity(
         [row["rank_score"] for row in rows], [row["kl"] for row in rows]
     )
     part = Prober(prober.model, prober.examples.split(2)[0])
-    assert additivity["together"] == pytest.approx(part.damage(calibration), rel=1e-6)
+    assert additivity["together"] == pytest.approx(part.quantization_error(calibration), rel=1e-6)
     assert [record["linear"] for record in run.records] == list(prober.linears)
 
-    again, measured = Run("quant.probe", Seeded()), []
+    again, measured = Run("quant.probe", SeededConfig()), []
     again.records = run.records[:-2]
-    accumulate_error = Sweep.accumulate_error
+    accumulate_error = SweepRunner.accumulate_error
     monkeypatch.setattr(
-        Sweep,
+        SweepRunner,
         "accumulate_error",
         lambda self, *args: (measured.append(args[1]), accumulate_error(self, *args)),
     )

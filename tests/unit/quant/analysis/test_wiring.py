@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from mlscale.quant.analysis.wiring import LayerConnectivity, find_wiring
+from mlscale.quant.analysis.wiring import LayerConnectivity, trace_connectivity
 from mlscale.quant.linears import find_linears
 
 MakeModel = Callable[[str], nn.Module]
@@ -16,7 +16,7 @@ IDS = torch.arange(40).view(2, 20)
 
 
 def trace_model(model: nn.Module) -> LayerConnectivity:
-    return find_wiring(model, find_linears(model).linears, lambda: model(IDS))
+    return trace_connectivity(model, find_linears(model).linears, lambda: model(IDS))
 
 
 def test_trace_finds_pre_norms_of_llama_block(make_model: MakeModel) -> None:

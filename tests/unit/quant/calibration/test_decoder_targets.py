@@ -16,8 +16,12 @@ from transformers import (
 )
 
 from mlscale.core.errors import UserError
-from mlscale.quant.calibration.answers import MAX_TARGET_TOKENS, MIN_TARGET_TOKENS, with_answers
-from mlscale.quant.calibration.load import examples_of
+from mlscale.quant.calibration.decoder_targets import (
+    MAX_TARGET_TOKENS,
+    MIN_TARGET_TOKENS,
+    add_generated_targets,
+)
+from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.probe.config import ProbeConfig
 
@@ -46,7 +50,7 @@ def tokenizer() -> Any:
 
 def test_generated_targets_match_transformers_greedy_search(model: Any) -> None:
     texts = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=3)
-    examples = with_answers(texts, model)
+    examples = add_generated_targets(texts, model)
     for inputs, answer_N in zip(examples.inputs, examples.targets, strict=True):
         expected = model.generate(
             inputs["input_ids"][None],
@@ -62,14 +66,14 @@ def test_generated_targets_match_transformers_greedy_search(model: Any) -> None:
 
 def test_generated_targets_are_skipped_without_lm_head() -> None:
     texts = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=1)
-    assert with_answers(texts, T5Model(T5Config(**SIZES)).eval()) is texts
+    assert add_generated_targets(texts, T5Model(T5Config(**SIZES)).eval()) is texts
 
 
 def load_examples(path: Path, model: Any, tokenizer: Any, **more: Any) -> Any:
     checkpoint = SimpleNamespace(
         model=model, tokenizer=tokenizer, folder=path, path=path, config=SIZES
     )
-    return examples_of(ProbeConfig(ckpt=path, **more), checkpoint)
+    return load_calibration_data(ProbeConfig(ckpt=path, **more), checkpoint)
 
 
 def test_calibration_data_reads_source_target_pairs_from_table(

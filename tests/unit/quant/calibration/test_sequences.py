@@ -15,8 +15,8 @@ from tokenizers import Tokenizer, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 
 from mlscale.core.errors import UserError
-from mlscale.quant.calibration.examples import IGNORE_INDEX, Examples
-from mlscale.quant.calibration.sequences import load_sequences, mask_tokens, of_ids
+from mlscale.quant.calibration.examples import IGNORE_INDEX, CalibrationData
+from mlscale.quant.calibration.sequences import ids_to_inputs, load_sequences, mask_tokens
 from mlscale.quant.calibration.text import read_calibration_text
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def text(tmp_path: Path) -> str:
     return str(path)
 
 
-def load_with_defaults(text: str, **changes: Any) -> Examples:
+def load_with_defaults(text: str, **changes: Any) -> CalibrationData:
     options: dict[str, Any] = {
         "tokenizer": make_tokenizer(adds_special_tokens=False),
         "vocabulary": 30,
@@ -59,7 +59,7 @@ def load_with_defaults(text: str, **changes: Any) -> Examples:
     return load_sequences(text, **(options | changes))
 
 
-def to_id_lists(sequences: Examples) -> list[list[int]]:
+def to_id_lists(sequences: CalibrationData) -> list[list[int]]:
     return [ids_N.tolist() for ids_N in sequences.ids]
 
 
@@ -161,7 +161,7 @@ def test_load_sequences_reads_hub_dataset(monkeypatch: pytest.MonkeyPatch) -> No
         asked.append(arguments)
         return [{"text": f"w{k} " * 15, "other": f"w{k + 2} " * 15} for k in (1, 2)]
 
-    monkeypatch.setattr("mlscale.quant.calibration.text.load_split", load_split)
+    monkeypatch.setattr("mlscale.quant.calibration.text.load_hub_split", load_split)
     assert to_id_lists(load_with_defaults("hf:one/set:part", num_sequences=1)) == [
         [5] * 15 + [6] * 5
     ]
@@ -177,7 +177,7 @@ def test_load_sequences_suggests_local_file_when_hub_fails(monkeypatch: pytest.M
     def load_split(*arguments: Any) -> Any:
         raise UserError("one/set is unavailable: offline")
 
-    monkeypatch.setattr("mlscale.quant.calibration.text.load_split", load_split)
+    monkeypatch.setattr("mlscale.quant.calibration.text.load_hub_split", load_split)
     with pytest.raises(UserError, match="one/set is unavailable") as caught:
         load_with_defaults("hf:one/set")
     assert "--text FILE" in str(caught.value.hint)
@@ -273,10 +273,10 @@ def test_load_sequences_needs_vocab_size_for_random_ids() -> None:
 # Batching, splitting and masking
 
 
-def make_examples(*lengths: int) -> Examples:
+def make_examples(*lengths: int) -> CalibrationData:
     base = load_with_defaults("", tokenizer=None)
     ids = tuple(torch.full((length,), index) for index, length in enumerate(lengths))
-    return Examples(inputs=of_ids(ids), source=base.source, kind="ids")
+    return CalibrationData(inputs=ids_to_inputs(ids), source=base.source, kind="ids")
 
 
 def test_calibration_batches_group_equal_lengths_within_token_limit() -> None:

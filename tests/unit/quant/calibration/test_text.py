@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.quant.calibration.text import extract_prose_paragraphs, prose
+from mlscale.quant.calibration.text import extract_prose_paragraphs, load_default_text
 
 SENTENCES = 'The *first* word of this "paragraph" is followed by many others. ' * 4
 
@@ -34,15 +34,15 @@ def test_extract_prose_skips_non_prose_paragraphs(text: str) -> None:
 
 
 def test_default_text_is_long_deterministic_prose() -> None:
-    text, source = prose()
+    text, source = load_default_text()
     assert len(text.split()) > 10_000
     assert sum(char.isalpha() or char.isspace() for char in text) / len(text) > 0.93
     assert source.sha256 == hashlib.sha256(text.encode()).hexdigest()
-    assert (text, source) == prose()
+    assert (text, source) == load_default_text()
 
 
 def test_default_text_has_no_duplicate_paragraphs() -> None:
-    text, _ = prose()
+    text, _ = load_default_text()
     paragraphs = text.split("\n\n")
     assert len(paragraphs) == len(set(paragraphs)) > 200
 
@@ -50,4 +50,4 @@ def test_default_text_has_no_duplicate_paragraphs() -> None:
 def test_default_text_fails_without_pydoc_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pydoc_data.topics", None)
     with pytest.raises(UserError, match="pydoc_data"):
-        prose()
+        load_default_text()

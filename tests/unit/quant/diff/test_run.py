@@ -17,7 +17,7 @@ from mlscale.quant.diff import run as diff
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.linears import find_linears
 from mlscale.quant.runtime.save import save_quantized
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -137,7 +137,7 @@ def test_diff_dequantizes_model_before_comparing_with_source(scheme: str, tmp_pa
     )
     if scheme == "w8a8":
         w_OI = weights["transformer.h.0.attn.c_proj"]
-        error = float((round_trip_rows(w_OI) - w_OI).norm() / w_OI.norm())
+        error = float((fake_quantize_rows(w_OI) - w_OI).norm() / w_OI.norm())
         assert square["relative_change"] == pytest.approx(error, rel=1e-4)
     assert 0.001 < square["relative_change"] < (0.2 if scheme == "w4-group" else 0.03)
 

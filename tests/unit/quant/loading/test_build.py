@@ -18,7 +18,7 @@ from mlscale.quant.loading.build import (
     make_config,
     strip_wrapper_prefix,
 )
-from mlscale.quant.loading.checkpoint import vocabulary_size
+from mlscale.quant.loading.checkpoint import get_vocab_size
 from mlscale.quant.loading.load import load_checkpoint
 
 BERT = transformers.BertConfig(
@@ -89,7 +89,7 @@ def test_load_checkpoint_reads_transformers_directory(
     assert type(checkpoint.model) is cls
     assert checkpoint.family == config.model_type
     assert outputs_equal(model, checkpoint.model)
-    assert vocabulary_size(checkpoint) == 67
+    assert get_vocab_size(checkpoint) == 67
     assert "architecture from config.json" in checkpoint.notes
 
 

@@ -9,7 +9,11 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.dequantize import dequantised, is_compressed_tensors, unpack_int32_words
+from mlscale.quant.loading.dequantize import (
+    dequantize_state_dict,
+    is_compressed_tensors,
+    unpack_int32_words,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -34,7 +38,7 @@ def random_codes(low: int, high: int, *shape: int) -> Tensor:
 
 
 def dequantize_single_weight(state: dict[str, Tensor]) -> tuple[Tensor, str]:
-    result, note = dequantised({**state, "norm.weight": torch.ones(3)}, PATH)
+    result, note = dequantize_state_dict({**state, "norm.weight": torch.ones(3)}, PATH)
     assert result.keys() == {"a.weight", "norm.weight"}
     return result["a.weight"], note
 
@@ -100,9 +104,9 @@ def test_dequantize_rejects_unsupported_compressed_tensors_schemes() -> None:
     }
     assert is_compressed_tensors(three)
     with pytest.raises(UserError, match="3 packed words for 32 features"):
-        dequantised(three, PATH)
+        dequantize_state_dict(three, PATH)
     with pytest.raises(UserError, match="4-bit floating point"):
-        dequantised({**three, "a.weight_global_scale": torch.ones(1)}, PATH)
+        dequantize_state_dict({**three, "a.weight_global_scale": torch.ones(1)}, PATH)
 
 
 @pytest.mark.parametrize("bits", [4, 8])

@@ -2,17 +2,17 @@
 
 import pytest
 
-from mlscale.quant.loading.words import amount, listed, printable
+from mlscale.quant.loading.formatting import format_bytes, format_name_list, sanitize_for_display
 
 
 def test_format_name_list_abbreviates_long_lists() -> None:
-    assert listed(["a", "b"]) == "a, b"
-    assert listed(str(index) for index in range(10_000)) == "0, 1, 2, 3, 4 and 9,995 more"
+    assert format_name_list(["a", "b"]) == "a, b"
+    assert format_name_list(str(index) for index in range(10_000)) == "0, 1, 2, 3, 4 and 9,995 more"
 
 
 def test_sanitize_for_display_escapes_control_characters_and_truncates() -> None:
-    assert printable("a\x1b[2J\nb") == "a\\x1b[2J\\nb"
-    assert len(printable("a" * 1000)) == 120
+    assert sanitize_for_display("a\x1b[2J\nb") == "a\\x1b[2J\\nb"
+    assert len(sanitize_for_display("a" * 1000)) == 120
 
 
 @pytest.mark.parametrize(
@@ -26,4 +26,4 @@ def test_sanitize_for_display_escapes_control_characters_and_truncates() -> None
     ],
 )
 def test_format_bytes_uses_decimal_units(num_bytes: int, text: str) -> None:
-    assert amount(num_bytes) == text
+    assert format_bytes(num_bytes) == text

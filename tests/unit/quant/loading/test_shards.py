@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import save_file
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.shards import read_index, read_safetensors
+from mlscale.quant.loading.shards import read_safetensors, read_sharded_checkpoint
 
 INDEX = "model.safetensors.index.json"
 
@@ -38,7 +38,7 @@ def test_read_safetensors_memory_maps_tensors(tmp_path: Path) -> None:
 
 
 def test_sharded_checkpoint_merges_all_shards(tmp_path: Path) -> None:
-    weights = read_index(write_two_shards(tmp_path), trust=False)
+    weights = read_sharded_checkpoint(write_two_shards(tmp_path), trust=False)
     assert weights.kind == "sharded safetensors"
     assert list(weights.state) == ["a", "b", "c"]
     assert torch.equal(weights.state["c"], torch.full((2, 2), 3.0))
@@ -51,7 +51,7 @@ def test_sharded_checkpoint_accepts_pickled_shards(
     save_checkpoint({"a": torch.ones(2)}, "1.bin")
     save_checkpoint({"b": torch.zeros(2)}, "2.bin")
     index = write_index(tmp_path, {"a": "1.bin", "b": "2.bin"}, "pytorch_model.bin.index.json")
-    weights = read_index(index, trust=False)
+    weights = read_sharded_checkpoint(index, trust=False)
     assert weights.kind == "state dict"
     assert torch.equal(weights.state["b"], torch.zeros(2))
 
@@ -61,7 +61,7 @@ def test_sharded_checkpoint_does_not_run_code_in_shard(
 ) -> None:
     save_checkpoint({"a": torch.ones(2), "x": payload}, "1.bin")
     with pytest.raises(UserError, match=r"1\.bin would run code.*posix\.system"):
-        read_index(write_index(tmp_path, {"a": "1.bin"}), trust=False)
+        read_sharded_checkpoint(write_index(tmp_path, {"a": "1.bin"}), trust=False)
     assert not payload.marker.exists()
 
 
@@ -86,7 +86,7 @@ def test_sharded_checkpoint_rejects_shard_outside_directory(name: str, tmp_path:
     save_file({"a": torch.ones(2)}, tmp_path / "secret.safetensors")
     save_file({"a": torch.ones(2)}, folder / "sub" / "1.safetensors")
     with pytest.raises(UserError, match="shard outside its directory"):
-        read_index(write_index(folder, {"a": name}), trust=False)
+        read_sharded_checkpoint(write_index(folder, {"a": name}), trust=False)
 
 
 def test_sharded_checkpoint_rejects_symlink_out_of_directory(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_sharded_checkpoint_rejects_symlink_out_of_directory(tmp_path: Path) -> 
     save_file({"a": torch.ones(2)}, tmp_path / "secret.safetensors")
     (folder / "1.safetensors").symlink_to(tmp_path / "secret.safetensors")
     with pytest.raises(UserError, match="outside its directory"):
-        read_index(write_index(folder, {"a": "1.safetensors"}), trust=False)
+        read_sharded_checkpoint(write_index(folder, {"a": "1.safetensors"}), trust=False)
 
 
 def test_sharded_checkpoint_follows_hub_cache_symlinks(tmp_path: Path) -> None:
@@ -104,7 +104,9 @@ def test_sharded_checkpoint_follows_hub_cache_symlinks(tmp_path: Path) -> None:
     blobs.mkdir()
     save_file({"a": torch.ones(2)}, blobs / "ffee")
     (snapshot / "1.safetensors").symlink_to("../../blobs/ffee")
-    state = read_index(write_index(snapshot, {"a": "1.safetensors"}), trust=False).state
+    state = read_sharded_checkpoint(
+        write_index(snapshot, {"a": "1.safetensors"}), trust=False
+    ).state
     assert torch.equal(state["a"], torch.ones(2))
 
 
@@ -112,19 +114,19 @@ def test_sharded_checkpoint_names_missing_shards(tmp_path: Path) -> None:
     index = write_two_shards(tmp_path)
     (tmp_path / "2.safetensors").unlink()
     with pytest.raises(UserError, match=r"1 shard of .* missing .*: 2\.safetensors"):
-        read_index(index, trust=False)
+        read_sharded_checkpoint(index, trust=False)
 
 
 def test_sharded_checkpoint_rejects_tensor_missing_from_its_shard(tmp_path: Path) -> None:
     write_two_shards(tmp_path)
     index = write_index(tmp_path, {"a": "2.safetensors"})
     with pytest.raises(UserError, match=r"a not found in 2\.safetensors"):
-        read_index(index, trust=False)
+        read_sharded_checkpoint(index, trust=False)
 
 
 def test_sharded_checkpoint_notes_tensors_missing_from_index(tmp_path: Path) -> None:
     write_two_shards(tmp_path)
-    weights = read_index(write_index(tmp_path, {"a": "1.safetensors"}), trust=False)
+    weights = read_sharded_checkpoint(write_index(tmp_path, {"a": "1.safetensors"}), trust=False)
     assert list(weights.state) == ["a"]
     assert weights.notes == (f"skipped 1 tensor in the shards that {INDEX} does not list",)
 
@@ -143,7 +145,7 @@ def test_sharded_checkpoint_notes_tensors_missing_from_index(tmp_path: Path) -> 
 def test_sharded_checkpoint_rejects_invalid_index(text: str, message: str, tmp_path: Path) -> None:
     (tmp_path / INDEX).write_text(text)
     with pytest.raises(UserError, match=message):
-        read_index(tmp_path / INDEX, trust=False)
+        read_sharded_checkpoint(tmp_path / INDEX, trust=False)
 
 
 def test_sharded_checkpoint_names_truncated_shard(tmp_path: Path) -> None:
@@ -151,4 +153,4 @@ def test_sharded_checkpoint_names_truncated_shard(tmp_path: Path) -> None:
     shard = tmp_path / "2.safetensors"
     shard.write_bytes(shard.read_bytes()[:-3])
     with pytest.raises(UserError, match=r"2\.safetensors is a truncated or corrupt"):
-        read_index(index, trust=False)
+        read_sharded_checkpoint(index, trust=False)

@@ -10,11 +10,11 @@ from scipy import stats
 
 from mlscale.quant.metrics import outputs
 from mlscale.quant.metrics.outputs import (
-    agreement_rows,
-    kl_rows,
+    kl_divergence_per_position,
     mean_interval,
-    nll_rows,
+    nll_per_position,
     perplexity_change,
+    top1_agreement_per_position,
 )
 
 
@@ -25,35 +25,39 @@ def seeded_randn(*shape: int, seed: int = 0) -> torch.Tensor:
 def test_kl_divergence_matches_closed_form() -> None:
     p, q = torch.tensor([[0.5, 0.5]]), torch.tensor([[0.25, 0.75]])
     expected = 0.5 * math.log(2) + 0.5 * math.log(0.5 / 0.75)
-    assert kl_rows(p.log(), q.log()).item() == pytest.approx(expected, rel=1e-5)
-    assert kl_rows((4 * p).log(), (9 * q).log()).item() == pytest.approx(expected, rel=1e-5)
+    assert kl_divergence_per_position(p.log(), q.log()).item() == pytest.approx(expected, rel=1e-5)
+    assert kl_divergence_per_position((4 * p).log(), (9 * q).log()).item() == pytest.approx(
+        expected, rel=1e-5
+    )
 
 
 def test_kl_divergence_is_zero_for_equal_logits_and_positive_otherwise() -> None:
     logits_TV = 5 * seeded_randn(20, 30)
-    assert torch.equal(kl_rows(logits_TV, logits_TV), torch.zeros(20))
-    assert (kl_rows(logits_TV, seeded_randn(20, 30, seed=1)) > 0).all()
+    assert torch.equal(kl_divergence_per_position(logits_TV, logits_TV), torch.zeros(20))
+    assert (kl_divergence_per_position(logits_TV, seeded_randn(20, 30, seed=1)) > 0).all()
 
 
 def test_kl_divergence_handles_zero_probability_tokens() -> None:
     logits_TV = torch.tensor([[0.0, -math.inf, 1.0]])
-    assert kl_rows(logits_TV, logits_TV + 0).item() == 0
+    assert kl_divergence_per_position(logits_TV, logits_TV + 0).item() == 0
 
 
 def test_kl_divergence_is_independent_of_chunk_size(monkeypatch: pytest.MonkeyPatch) -> None:
     reference_TV, logits_TV = seeded_randn(11, 7), seeded_randn(11, 7, seed=1)
-    whole_T = kl_rows(reference_TV, logits_TV)
+    whole_T = kl_divergence_per_position(reference_TV, logits_TV)
     monkeypatch.setattr(outputs, "MAX_LOGITS_PER_CHUNK", 20)
-    torch.testing.assert_close(kl_rows(reference_TV, logits_TV), whole_T)
+    torch.testing.assert_close(kl_divergence_per_position(reference_TV, logits_TV), whole_T)
 
 
 def test_top1_agreement_and_nll_match_known_values() -> None:
     reference_TV = torch.tensor([[1.0, 2.0], [3.0, 0.0]])
-    assert agreement_rows(reference_TV, torch.tensor([[0.0, 9.0], [0.0, 1.0]])).tolist() == [
+    assert top1_agreement_per_position(
+        reference_TV, torch.tensor([[0.0, 9.0], [0.0, 1.0]])
+    ).tolist() == [
         True,
         False,
     ]
-    nll_T = nll_rows(torch.tensor([[0.25, 0.75], [0.5, 0.5]]).log(), torch.tensor([0, 1]))
+    nll_T = nll_per_position(torch.tensor([[0.25, 0.75], [0.5, 0.5]]).log(), torch.tensor([0, 1]))
     assert nll_T.tolist() == pytest.approx([math.log(4), math.log(2)])
 
 

@@ -9,21 +9,21 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mlscale.quant.metrics.outputs import Sqnr, decibels, sqnr_db
+from mlscale.quant.metrics.outputs import SqnrAccumulator, power_ratio_db, sqnr_db
 from mlscale.quant.metrics.values import (
-    OutlierFeatures,
+    OutlierFeatureCounter,
     RoundTripError,
-    at_least,
-    beyond_deviations,
-    crest_rows,
+    crest_factor_per_token,
     find_massive_activations,
     gain_std,
-    kurtosis_rows,
+    kurtosis_per_token,
+    make_deviation_rule,
+    make_magnitude_rule,
     predicted_a8_db,
     spectral_norm,
     std_per_token,
 )
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 
 def seeded_randn(*shape: int, seed: int = 0) -> torch.Tensor:
@@ -37,7 +37,7 @@ class TestSqnr:
 
     def test_sqnr_accumulates_over_calls(self) -> None:
         y, y_hat = seeded_randn(50, 6), seeded_randn(50, 6) + 0.01 * seeded_randn(50, 6, seed=1)
-        sqnr = Sqnr()
+        sqnr = SqnrAccumulator()
         for part in (slice(0, 10), slice(10, 11), slice(11, 50)):
             sqnr.add(y[part], y_hat[part])
         assert sqnr.db == pytest.approx(sqnr_db(y, y_hat))
@@ -56,7 +56,7 @@ class TestSqnr:
         assert sqnr_db(torch.zeros(2), torch.ones(2)) == -math.inf
         assert math.isnan(sqnr_db(torch.ones(2), torch.tensor([1.0, math.nan])))
         assert math.isnan(sqnr_db(torch.ones(2), torch.tensor([1.0, math.inf])))
-        assert math.isnan(decibels(math.inf, 1.0))
+        assert math.isnan(power_ratio_db(math.inf, 1.0))
 
     def test_sqnr_is_accurate_for_large_tensors(self) -> None:
         y = torch.full((2000, 2000), 0.1)
@@ -66,11 +66,13 @@ class TestSqnr:
 class TestCrest:
     def test_crest_factor_matches_known_values(self) -> None:
         x_TI = torch.tensor([[3.0, 4.0, 0.0, 0.0], [1.0, -1.0, 1.0, 1.0], [0.0, 0.0, 0.0, -8.0]])
-        assert crest_rows(x_TI).tolist() == pytest.approx([1.6, 1, 2])
+        assert crest_factor_per_token(x_TI).tolist() == pytest.approx([1.6, 1, 2])
 
     def test_crest_factor_is_one_for_zeros_and_propagates_nan(self) -> None:
-        assert crest_rows(torch.zeros(2, 3)).tolist() == [1, 1]
-        assert crest_rows(torch.tensor([[1.0, math.nan], [1.0, 1.0]])).isnan().tolist() == [
+        assert crest_factor_per_token(torch.zeros(2, 3)).tolist() == [1, 1]
+        assert crest_factor_per_token(
+            torch.tensor([[1.0, math.nan], [1.0, 1.0]])
+        ).isnan().tolist() == [
             True,
             False,
         ]
@@ -82,8 +84,10 @@ class TestCrest:
     def test_predicted_a8_sqnr_matches_measurement_for_constant_crest(self) -> None:
         x_TI = seeded_randn(400, 1000)
         x_TI[:, 0] = 12 * x_TI.square().mean(dim=1).sqrt()
-        measured = sqnr_db(x_TI, round_trip_rows(x_TI))
-        assert measured == pytest.approx(predicted_a8_db(float(crest_rows(x_TI).mean())), abs=0.3)
+        measured = sqnr_db(x_TI, fake_quantize_rows(x_TI))
+        assert measured == pytest.approx(
+            predicted_a8_db(float(crest_factor_per_token(x_TI).mean())), abs=0.3
+        )
 
 
 class TestKurtosis:
@@ -93,32 +97,32 @@ class TestKurtosis:
 
     def test_kurtosis_matches_known_values(self) -> None:
         two = torch.cat((self.X_TI, torch.tensor([[1.0, -1.0, 1.0, -1.0]])))
-        assert kurtosis_rows(two).tolist() == pytest.approx([21 / 9, 1])
+        assert kurtosis_per_token(two).tolist() == pytest.approx([21 / 9, 1])
 
     def test_kurtosis_is_three_for_gaussian_values(self) -> None:
         x_TI = 7 + 5 * seeded_randn(500, 2000)
-        assert float(kurtosis_rows(x_TI).mean()) == pytest.approx(3, abs=0.02)
+        assert float(kurtosis_per_token(x_TI).mean()) == pytest.approx(3, abs=0.02)
 
     def test_mean_kurtosis_is_not_dominated_by_one_massive_token(self) -> None:
         x_TI = seeded_randn(100, 50)
         x_TI[0] *= 1000
-        assert float(kurtosis_rows(x_TI).mean()) == pytest.approx(3, abs=0.3)
+        assert float(kurtosis_per_token(x_TI).mean()) == pytest.approx(3, abs=0.3)
 
     def test_kurtosis_is_nan_for_constant_tokens(self) -> None:
         with_constant = torch.cat((self.X_TI, torch.full((1, 4), 0.1), torch.zeros(1, 4)))
-        assert kurtosis_rows(with_constant).isnan().tolist() == [False, True, True]
+        assert kurtosis_per_token(with_constant).isnan().tolist() == [False, True, True]
 
     @pytest.mark.parametrize("broken", [math.nan, math.inf])
     def test_kurtosis_is_nan_for_non_finite_tokens(self, broken: float) -> None:
         x_TI = torch.cat((self.X_TI, torch.tensor([[1.0, 2.0, broken, 0.0]])))
-        assert kurtosis_rows(x_TI).isnan().tolist() == [False, True]
+        assert kurtosis_per_token(x_TI).isnan().tolist() == [False, True]
 
     @given(st.integers(0, 1000), st.floats(0.1, 10))
     @settings(max_examples=30, deadline=None)
     def test_kurtosis_is_shift_and_scale_invariant(self, seed: int, size: float) -> None:
         x_TI = seeded_randn(3, 40, seed=seed)
-        expected = kurtosis_rows(x_TI).tolist()
-        assert kurtosis_rows(size * x_TI + 2).tolist() == pytest.approx(expected, rel=1e-3)
+        expected = kurtosis_per_token(x_TI).tolist()
+        assert kurtosis_per_token(size * x_TI + 2).tolist() == pytest.approx(expected, rel=1e-3)
 
 
 class TestSpread:
@@ -183,14 +187,14 @@ def make_site(large: dict[int, int], *, tokens: int = 100, value: float = 6.0) -
     return x_TI
 
 
-def count_outliers(*sites: torch.Tensor, threshold: float = 6.0) -> OutlierFeatures:
-    features = OutlierFeatures(at_least(threshold))
+def count_outliers(*sites: torch.Tensor, threshold: float = 6.0) -> OutlierFeatureCounter:
+    features = OutlierFeatureCounter(make_magnitude_rule(threshold))
     for index, x_TI in enumerate(sites):
         features.add(f"site {index}", x_TI)
     return features
 
 
-def list_features(features: OutlierFeatures, *, any_site: bool = False) -> list[int]:
+def list_features(features: OutlierFeatureCounter, *, any_site: bool = False) -> list[int]:
     return [entry.feature for entry in (features.any_site() if any_site else features.pooled())]
 
 
@@ -225,7 +229,7 @@ def test_outlier_pooling_weights_sites_equally() -> None:
 
 def test_outlier_counter_accumulates_over_batches() -> None:
     x_TI = make_site({0: 6, 1: 5})
-    features = OutlierFeatures()
+    features = OutlierFeatureCounter()
     for part in (x_TI[:3], x_TI[3:]):
         features.add("one", part)
     assert features.outlier_fractions()[0].tolist() == pytest.approx([0.06, 0.05, 0, 0, 0])
@@ -242,16 +246,16 @@ def test_outlier_magnitude_rule_applies_to_both_signs() -> None:
 def test_outlier_deviation_rule_flags_only_values_above_token_mean() -> None:
     x_TI = torch.zeros(2, 40)
     x_TI[0, 3], x_TI[1, 5] = 1.0, -1.0  # each the only one of 40: 6.2 deviations from the mean
-    marks_TI = beyond_deviations(4.0)(x_TI)
+    marks_TI = make_deviation_rule(4.0)(x_TI)
     assert marks_TI.nonzero().tolist() == [[0, 3]]
-    assert not beyond_deviations(6.3)(x_TI).any()
-    features = OutlierFeatures(beyond_deviations())
+    assert not make_deviation_rule(6.3)(x_TI).any()
+    features = OutlierFeatureCounter(make_deviation_rule())
     features.add("one", 1000 * x_TI + 7)
     assert list_features(features) == [3]
 
 
 def test_outlier_counter_is_empty_without_input() -> None:
-    assert OutlierFeatures().pooled() == []
+    assert OutlierFeatureCounter().pooled() == []
 
 
 def test_outlier_counter_rejects_sites_of_different_widths() -> None:

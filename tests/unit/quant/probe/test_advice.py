@@ -21,13 +21,13 @@ from transformers.quantizers.quantizers_utils import should_convert_module
 
 from mlscale.quant.linears import find_linears
 from mlscale.quant.probe.advice import (
-    TOOLS,
+    QUANTIZATION_TOOLS,
+    build_tool_settings,
     choose_remedy,
     describe_unsupported_layers,
     find_layers_below_sqnr,
     find_smallest_kept_set,
     get_skip_modules,
-    settings_of,
 )
 
 
@@ -90,7 +90,10 @@ def test_find_layers_below_sqnr_uses_each_tools_scheme() -> None:
         for name, (w8a8, mixed) in ratios.items()
     ]
     rows.append({"name": "never used", "sqnr_db": {}, "bitsandbytes_db": None})
-    skipped = {tool: find_layers_below_sqnr(rows, TOOLS[tool].scheme, 25.0) for tool in TOOLS}
+    skipped = {
+        tool: find_layers_below_sqnr(rows, QUANTIZATION_TOOLS[tool].scheme, 25.0)
+        for tool in QUANTIZATION_TOOLS
+    }
     assert skipped == {
         "bitsandbytes": ["worse"],
         "torchao": ["outliers", "worse"],
@@ -105,12 +108,12 @@ def test_describe_unsupported_layers_reports_conv1d() -> None:
     for tool, called in (("torchao", "torchao"), ("llm_compressor", "llm-compressor")):
         note = describe_unsupported_layers(tool, coverage)
         assert note.startswith(f"{called} does not support 4 of 4 layers (Conv1D)")
-        assert settings_of(tool, ["a"], note)["note"] == note
+        assert build_tool_settings(tool, ["a"], note)["note"] == note
 
 
 def test_bitsandbytes_settings_skip_only_listed_modules() -> None:
     skipped = ["model.layers.1.mlp.up_proj", "lm_head"]
-    config = BitsAndBytesConfig(**settings_of("bitsandbytes", skipped, "a note"))
+    config = BitsAndBytesConfig(**build_tool_settings("bitsandbytes", skipped, "a note"))
     assert config.load_in_8bit
     patterns = config.llm_int8_skip_modules
     for name, converts in {
@@ -123,8 +126,8 @@ def test_bitsandbytes_settings_skip_only_listed_modules() -> None:
 
 
 def test_tool_settings_for_torchao_and_llm_compressor() -> None:
-    assert settings_of("torchao", ["a.b"]) == {"modules_to_not_convert": ["a.b"]}
-    assert settings_of("llm_compressor", ["a.b"]) == {
+    assert build_tool_settings("torchao", ["a.b"]) == {"modules_to_not_convert": ["a.b"]}
+    assert build_tool_settings("llm_compressor", ["a.b"]) == {
         "QuantizationModifier": {"targets": ["Linear"], "scheme": "W8A8", "ignore": ["a.b"]}
     }
 

@@ -27,11 +27,11 @@ from transformers import (
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.quant.analysis.damage import GRADIENT_RANKING
+from mlscale.quant.analysis.output_error import GRADIENT_RANKING
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import PRESETS, ProbeConfig
-from mlscale.quant.quantize.keep import kept_names
+from mlscale.quant.quantize.keep import resolve_kept_layers
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 
 MODEL_SIZES: dict[str, Any] = {
@@ -197,7 +197,7 @@ def test_advice_files_all_list_the_task_head(save_model: SaveModel, tmp_path: Pa
     files = list((tmp_path / "run" / "advice").iterdir())
     assert len(files) == 4
     for file in files:
-        assert kept_names([str(file)], ["classifier"], []) == ["classifier"]
+        assert resolve_kept_layers([str(file)], ["classifier"], []) == ["classifier"]
 
 
 def test_probe_target_kl_keeps_a_subset_of_layers(save_model: SaveModel) -> None:

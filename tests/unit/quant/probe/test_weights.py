@@ -25,7 +25,7 @@ from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.weights import _iter_weight_matrices, build_gain_rows, build_weight_rows
-from mlscale.quant.schemes.quantizers import round_trip_rows
+from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 
 def test_weight_rows_report_sqnr_and_norms() -> None:
@@ -35,8 +35,8 @@ def test_weight_rows_report_sqnr_and_norms() -> None:
     (row,) = build_weight_rows({"layers.0.fc.weight": w_OI})
     assert (row["name"], row["features_out"], row["features_in"]) == ("layers.0.fc.weight", 24, 100)
     ratios = row["weight_sqnr_db"]
-    assert ratios["w8"] == pytest.approx(sqnr_db(w_OI, round_trip_rows(w_OI)))
-    assert ratios["w4-column"] == pytest.approx(sqnr_db(w_OI, round_trip_rows(w_OI, bits=4)))
+    assert ratios["w8"] == pytest.approx(sqnr_db(w_OI, fake_quantize_rows(w_OI)))
+    assert ratios["w4-column"] == pytest.approx(sqnr_db(w_OI, fake_quantize_rows(w_OI, bits=4)))
     assert ratios["w4-column"] < ratios["w4-group"] < ratios["w8"]
     assert row["spectral_norm"] == pytest.approx(float(torch.linalg.matrix_norm(w_OI, 2)), rel=1e-2)
     assert row["max_abs"] == float(w_OI.abs().max())

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 import torch
 
-from mlscale.quant.analysis.damage import MEASURES
-from mlscale.quant.analysis.forward import Output
+from mlscale.quant.analysis.forward import ForwardOutput
+from mlscale.quant.analysis.output_error import OUTPUT_METRIC_NAMES
 from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
 
 
@@ -28,7 +28,7 @@ def test_find_severe_degradation_separates_mild_from_severe(
 ) -> None:
     def find(values: dict[str, Any]) -> list[str]:
         task = values if "measured" in values else None
-        return find_severe_degradation(dict.fromkeys(MEASURES) | values, None, task)
+        return find_severe_degradation(dict.fromkeys(OUTPUT_METRIC_NAMES) | values, None, task)
 
     assert (len(find(mild)), len(find(severe))) == (0, 1)
 
@@ -36,4 +36,6 @@ def test_find_severe_degradation_separates_mild_from_severe(
 def test_compute_logit_error_ignores_offsets_and_masked_logits() -> None:
     expected = torch.tensor([[[-99.0, -101.0, -torch.inf]]])
     actual = torch.tensor([[[0.5, -0.5, -torch.inf]]])
-    assert compute_logit_error(Output("words", actual), Output("words", expected)) == 0.5
+    assert (
+        compute_logit_error(ForwardOutput("words", actual), ForwardOutput("words", expected)) == 0.5
+    )

@@ -21,14 +21,14 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
 from mlscale.quant.loading.load import load_checkpoint
-from mlscale.quant.metrics.outputs import kl_rows
-from mlscale.quant.probe.advice import TOOLS, settings_of
+from mlscale.quant.metrics.outputs import kl_divergence_per_position
+from mlscale.quant.probe.advice import QUANTIZATION_TOOLS, build_tool_settings
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import PRESETS, QuantizeConfig
-from mlscale.quant.quantize.keep import kept_names
+from mlscale.quant.quantize.keep import resolve_kept_layers
 from mlscale.quant.runtime.layers import Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.restore import load_quantized, read_quant_metadata
-from mlscale.quant.schemes.smoothquant import smoothing_scale
+from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,7 +64,9 @@ def test_exported_model_reproduces_reported_kl(
         compute_logits(make_model(name), ids_file, 2),
         compute_logits(restored, ids_file, 2),
     )
-    kl = float(kl_rows(reference_SNV.flatten(0, 1), actual_SNV.flatten(0, 1)).mean())
+    kl = float(
+        kl_divergence_per_position(reference_SNV.flatten(0, 1), actual_SNV.flatten(0, 1)).mean()
+    )
     assert result.metrics["kl"].value == pytest.approx(kl, rel=1e-4, abs=1e-9)
     assert 0 < kl < (1 if scheme in ("w4-group", "gptq") else 0.05)
     assert len(result.tables["layers"]) == {"llama": 14, "gpt2": 8}[name]
@@ -124,7 +126,7 @@ def test_smoothquant_shares_scales_among_layers_fed_by_one_norm(
     compute_logits(original, ids_file)
     weights = [getattr(attention, f"{letter}_proj").weight.detach() for letter in "qkv"]
     calibrated = captured["x"][2 * 24 :]  # the first two sequences are held out
-    expected_I = smoothing_scale(calibrated.abs().amax(dim=0), weights, 0.7)
+    expected_I = compute_smoothquant_scales(calibrated.abs().amax(dim=0), weights, 0.7)
     for letter in "qkv":
         layer = model.get_submodule(f"model.layers.0.self_attn.{letter}_proj")
         assert isinstance(layer, SmoothedInt8Linear)
@@ -234,7 +236,7 @@ LAYER_NAMES = ["layers.0.up", "layers.0.down", "layers.1.up", "layers.1.down", "
 
 
 def resolve_keep(*wanted: str) -> list[str]:
-    return kept_names(wanted, LAYER_NAMES, ["lm_head"])
+    return resolve_kept_layers(wanted, LAYER_NAMES, ["lm_head"])
 
 
 @pytest.mark.parametrize(
@@ -259,7 +261,10 @@ def test_keep_matches_names_prefixes_and_globs(wanted: list[str], expected: list
     [
         ["layers.0.down", "*.1.up"],
         {"keep": ["layers.0.down", "*.1.up"]},
-        *(settings_of(tool, ["layers.0.down", "layers.1.up", "lm_head"]) for tool in TOOLS),
+        *(
+            build_tool_settings(tool, ["layers.0.down", "layers.1.up", "lm_head"])
+            for tool in QUANTIZATION_TOOLS
+        ),
     ],
 )
 def test_keep_reads_json_lists_and_probe_advice_files(content: object, tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.calibration.answers import with_answers
+from mlscale.quant.calibration.decoder_targets import add_generated_targets
 from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.quantize import sequential
 from mlscale.quant.quantize.layers import make_gptq_linear
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def build_prober(model: Any) -> Prober:
     examples = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=4)
     if model.config.is_encoder_decoder:
-        examples = with_answers(examples, model)
+        examples = add_generated_targets(examples, model)
     return Prober(model, examples)
 
 
@@ -31,7 +31,7 @@ def collect_hessians(
 ) -> dict[str, torch.Tensor]:
     """Quantize a model with GPTQ and return each layer's Hessian."""
     if not use_cache:
-        monkeypatch.setattr(sequential, "can_be_skipped", lambda *_: False)
+        monkeypatch.setattr(sequential, "can_skip_blocks", lambda *_: False)
     hessians: dict[str, torch.Tensor] = {}
     prober = build_prober(model)
 
@@ -82,7 +82,7 @@ def test_sequential_does_not_rerun_finished_blocks(
         norm.register_forward_hook(lambda *_, number=number: runs.append(number))
     prober = build_prober(model)
     runs.clear()
-    monkeypatch.setattr(sequential, "can_be_skipped", lambda *_: True)
+    monkeypatch.setattr(sequential, "can_skip_blocks", lambda *_: True)
     sequential.quantize_sequentially(
         prober, prober.coverage.linears, list(prober.examples.batches(1000)), lambda *_: None
     )

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 
 from mlscale.quant.linears import find_linears
 from mlscale.quant.metrics.outputs import sqnr_db
-from mlscale.quant.metrics.values import crest_rows, kurtosis_rows, spectral_norm
+from mlscale.quant.metrics.values import crest_factor_per_token, kurtosis_per_token, spectral_norm
 from mlscale.quant.recipe import evaluate
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization
@@ -23,7 +23,7 @@ from mlscale.quant.recipe.quantities import (
     PAPER_METRICS,
     QUANTIZATION_ERROR_METRICS,
 )
-from mlscale.quant.schemes.quantizers import quantise_rows
+from mlscale.quant.schemes.quantizers import quantize_rows
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_w4_metrics_match_explicitly_quantized_model(
 ) -> None:
     quantized = copy.deepcopy(model)
     for linear in find_linears(quantized).linears:
-        weight_OI = quantise_rows(linear.weight, bits=4).dequantise()
+        weight_OI = quantize_rows(linear.weight, bits=4).dequantize()
         linear.tensor.copy_(weight_OI.T)  # Conv1D stores (I, O)
     loss, kl, agreed = compute_reference_metrics(model, quantized, windows)
     before, _, _ = compute_reference_metrics(model, model, windows)
@@ -79,10 +79,10 @@ class ReferenceInt8Conv1D(nn.Module):
 
     def __init__(self, conv: nn.Module) -> None:
         super().__init__()
-        self.weight, self.bias = quantise_rows(conv.weight.T), conv.bias
+        self.weight, self.bias = quantize_rows(conv.weight.T), conv.bias
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        tokens = quantise_rows(x.reshape(-1, x.shape[-1]))
+        tokens = quantize_rows(x.reshape(-1, x.shape[-1]))
         integers = tokens.codes.double() @ self.weight.codes.double().T
         y = integers * tokens.scale * self.weight.scale.T
         return y.float().view(*x.shape[:-1], -1) + self.bias
@@ -144,10 +144,10 @@ def test_model_statistics_match_hooked_layer_inputs(
     assert {*PAPER_METRICS, *DISTRIBUTION_METRICS, *OUTLIER_METRICS} <= stats.keys()
     inputs = {name: torch.cat(tensors) for name, tensors in seen.items()}
     assert stats["crest"] == pytest.approx(
-        np.mean([float(crest_rows(x).mean()) for x in inputs.values()]), rel=1e-5
+        np.mean([float(crest_factor_per_token(x).mean()) for x in inputs.values()]), rel=1e-5
     )
     assert stats["kurtosis"] == pytest.approx(
-        np.mean([float(kurtosis_rows(x).nanmean()) for x in inputs.values()]), rel=1e-5
+        np.mean([float(kurtosis_per_token(x).nanmean()) for x in inputs.values()]), rel=1e-5
     )
     assert stats["max_abs"] == pytest.approx(max(float(x.abs().max()) for x in inputs.values()))
     first = inputs["transformer.h.0.attn.c_attn"]
@@ -155,11 +155,11 @@ def test_model_statistics_match_hooked_layer_inputs(
         float(first.std(dim=1, correction=0).mean()), rel=1e-5
     )
     weight_OI = linears[0].weight
-    error = first - quantise_rows(first).dequantise()
+    error = first - quantize_rows(first).dequantize()
     assert stats["rmse/attention in"] == pytest.approx(
         float(error.square().mean().sqrt()), rel=1e-4
     )
-    rounded = quantise_rows(first).dequantise() @ quantise_rows(weight_OI).dequantise().T
+    rounded = quantize_rows(first).dequantize() @ quantize_rows(weight_OI).dequantize().T
     assert stats["sqnr_db/attention in"] == pytest.approx(
         sqnr_db(first @ weight_OI.T, rounded), abs=0.01
     )

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.engine.jobs import Progress
 from mlscale.quant.recipe import job
 from mlscale.quant.recipe.conditions import RecipeCondition
@@ -79,10 +79,10 @@ def test_train_job_resumes_to_identical_records(config: RecipeConfig, tmp_path: 
         if len(delivered) == 4:
             break
     interrupted.close()
-    assert checkpoint_steps(folder) == [3, 4]
+    assert list_checkpoint_steps(folder) == [3, 4]
     assert delivered + run_job(make_payload(config, folder), delivered) == uninterrupted
     # Records that were lost in transit are yielded again, but no others.
-    assert checkpoint_steps(folder) == [4, 5]
+    assert list_checkpoint_steps(folder) == [4, 5]
     assert run_job(make_payload(config, folder), delivered[:2]) == uninterrupted[2:]
 
 

@@ -8,7 +8,15 @@ from typing import Any
 
 import pytest
 
-from mlscale.core.engine.jobs import Event, Failed, Finished, Job, Progress, Record, Recorded
+from mlscale.core.engine.jobs import (
+    Job,
+    JobEvent,
+    JobFailed,
+    JobFinished,
+    JobRecorded,
+    Progress,
+    Record,
+)
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
 from mlscale.quant.recipe import plan
@@ -26,17 +34,17 @@ class InProcessEngine:
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
-    ) -> Generator[Event]:
+    ) -> Generator[JobEvent]:
         assert work == "mlscale.quant.recipe.job:train_job"
         for job in jobs:
             if self.failing and self.failing in job.key:
-                yield Failed(job, WorkFailed("its worker died"))
+                yield JobFailed(job, WorkFailed("its worker died"))
                 continue
             for item in train_job(job.payload, finished[job.key]):
                 if item is not None and not isinstance(item, Progress):
-                    yield Recorded(job, item)
+                    yield JobRecorded(job, item)
             self.done.append(job.key)
-            yield Finished(job)
+            yield JobFinished(job)
 
 
 @pytest.fixture
@@ -49,7 +57,7 @@ def small_config(config: RecipeConfig) -> RecipeConfig:
 @pytest.fixture
 def engine(monkeypatch: pytest.MonkeyPatch) -> InProcessEngine:
     in_process = InProcessEngine()
-    monkeypatch.setattr(recipe, "engine_for", lambda *_, **__: in_process)
+    monkeypatch.setattr(recipe, "make_engine_from_settings", lambda *_, **__: in_process)
     return in_process
 
 

@@ -19,7 +19,7 @@ from mlscale.quant.runtime.convert import (
 )
 from mlscale.quant.runtime.layers import Int8Linear
 from mlscale.quant.schemes.registry import SCHEMES
-from mlscale.quant.schemes.smoothquant import Smoothquant, smoothing_scale
+from mlscale.quant.schemes.smoothquant import SmoothQuant, compute_smoothquant_scales
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -65,7 +65,8 @@ def calibrate_and_quantize(model: nn.Module, scheme: str, ids: torch.Tensor) -> 
     linears = find_linears(model).linears
     maxima = collect_input_maxima(model, ids)
     divisors = {
-        linear.name: smoothing_scale(maxima[linear.name], [linear.weight]) for linear in linears
+        linear.name: compute_smoothquant_scales(maxima[linear.name], [linear.weight])
+        for linear in linears
     }
     return quantize_model(model, linears, scheme, maxima=maxima, divisors=divisors)
 
@@ -90,7 +91,7 @@ def test_quantized_model_layers_match_fake_quantization(
         w_OI = weights[layer_name]
         reference_scheme: Scheme = SCHEMES[scheme]
         if scheme == "smoothquant":
-            reference_scheme = Smoothquant(smoothing_scale(maxima[layer_name], [w_OI]))
+            reference_scheme = SmoothQuant(compute_smoothquant_scales(maxima[layer_name], [w_OI]))
         expected_TO = reference_scheme.prepare(w_OI, None).output(x_TI)
         bias_O = biases[layer_name]
         expected_TO = expected_TO if bias_O is None else expected_TO + bias_O

@@ -12,7 +12,7 @@ from quantized_models import quantize_model
 from safetensors.torch import load_file
 
 from mlscale.quant.linears import find_linears
-from mlscale.quant.loading.dequantize import dequantised
+from mlscale.quant.loading.dequantize import dequantize_state_dict
 from mlscale.quant.runtime.gpt2 import can_export_as_opt
 from mlscale.quant.runtime.restore import load_quantized
 from mlscale.quant.runtime.save import save_quantized
@@ -70,7 +70,7 @@ def test_gpt2_exported_as_opt_gives_same_outputs(
     opt_model = getattr(transformers, settings["architectures"][0])(
         transformers.OPTConfig.from_dict(settings)
     )
-    floats, _ = dequantised(load_file(tmp_path / "model.safetensors"), tmp_path)
+    floats, _ = dequantize_state_dict(load_file(tmp_path / "model.safetensors"), tmp_path)
     missing, unexpected = opt_model.load_state_dict(floats, strict=False)
     assert set(missing) <= {"lm_head.weight"}
     assert not unexpected

@@ -7,14 +7,14 @@ import torch
 
 from mlscale.quant.runtime import kernels
 from mlscale.quant.runtime.kernels import (
-    int_product,
+    dequantize_accumulators,
+    int8_matmul,
     is_int_mm_correct,
     is_kernel_fast,
     pad_row_stride,
-    quantise_tokens,
-    rescaled,
+    quantize_per_token,
 )
-from mlscale.quant.schemes.quantizers import quantise_rows
+from mlscale.quant.schemes.quantizers import quantize_rows
 
 
 @pytest.fixture(autouse=True)
@@ -45,14 +45,14 @@ def matmul_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 def test_int8_matmul_is_exact(shape: tuple[int, int, int], matmul_path: str) -> None:
     rows, features_in, features_out = shape
     x_TI, w_OI = random_codes(rows, features_in), random_codes(features_out, features_in, seed=1)
-    sums_TO = int_product(x_TI, w_OI)
+    sums_TO = int8_matmul(x_TI, w_OI)
     assert sums_TO.shape == (rows, features_out)
     assert torch.equal(sums_TO.long(), x_TI.long() @ w_OI.long().T)
 
 
 def test_int8_matmul_is_exact_beyond_float32_precision(matmul_path: str) -> None:
     x_TI = torch.full((2, 5000), 127, dtype=torch.int8)
-    sums_TO = int_product(x_TI, torch.cat((x_TI, -x_TI)))
+    sums_TO = int8_matmul(x_TI, torch.cat((x_TI, -x_TI)))
     assert sums_TO.tolist() == [[80_645_000] * 2 + [-80_645_000] * 2] * 2  # beyond float32's 2^24
 
 
@@ -74,12 +74,12 @@ def test_int8_matmul_avoids_slow_kernel(monkeypatch: pytest.MonkeyPatch) -> None
     # Alternating times of the kernel and of float32
     seconds = iter([0.4, 1.0, 9.0, 1.0, 0.4, 1.0, *([2.1, 1.0] * kernels.MAX_TIMING_TRIALS)])
     monkeypatch.setattr(kernels, "_measure_best_time", lambda work: next(seconds))
-    assert is_kernel_fast(int_product)
-    assert is_kernel_fast(int_product)  # the first trial was a timing outlier
-    assert not is_kernel_fast(int_product)
+    assert is_kernel_fast(int8_matmul)
+    assert is_kernel_fast(int8_matmul)  # the first trial was a timing outlier
+    assert not is_kernel_fast(int8_matmul)
     monkeypatch.setattr(kernels, "is_int_mm_fast", lambda device: False)
     monkeypatch.delattr(torch, "_int_mm")  # calling it would now raise
-    assert int_product(random_codes(2, 8), random_codes(3, 8)).shape == (2, 3)
+    assert int8_matmul(random_codes(2, 8), random_codes(3, 8)).shape == (2, 3)
 
 
 @pytest.mark.parametrize("chunk", [1, 100, 1 << 19])
@@ -88,8 +88,8 @@ def test_quantize_per_token_matches_quantize_rows(
 ) -> None:
     monkeypatch.setattr(kernels, "QUANTIZE_CHUNK_NUMEL", chunk)
     x_TI = torch.randn(9, 40, generator=torch.Generator().manual_seed(0)) ** 3
-    codes_TI, scale_T1 = quantise_tokens(x_TI)
-    expected = quantise_rows(x_TI)
+    codes_TI, scale_T1 = quantize_per_token(x_TI)
+    expected = quantize_rows(x_TI)
     assert torch.equal(codes_TI, expected.codes)
     assert torch.equal(scale_T1, expected.scale)
 
@@ -103,9 +103,11 @@ def test_dequantize_accumulators_applies_scales_and_bias(
     sums_TO = torch.tensor([[1, -2, 3], [40, 50, 60]], dtype=kind)
     scale_T1, scale_O = torch.tensor([[0.5], [2.0]]), torch.tensor([1.0, 10.0, 100.0])
     expected = torch.tensor([[0.5, -10, 150], [80, 1000, 12000]])
-    assert torch.equal(rescaled(sums_TO, scale_T1, scale_O, None), expected)
+    assert torch.equal(dequantize_accumulators(sums_TO, scale_T1, scale_O, None), expected)
     bias_O = torch.tensor([1.0, 2.0, 3.0])
-    assert torch.equal(rescaled(sums_TO, scale_T1, scale_O, bias_O), expected + bias_O)
+    assert torch.equal(
+        dequantize_accumulators(sums_TO, scale_T1, scale_O, bias_O), expected + bias_O
+    )
     assert sums_TO[0].tolist() == [1, -2, 3]  # the input is not modified
 
 
@@ -117,4 +119,4 @@ def test_pad_row_stride_preserves_values_and_matmul(
     padded_OI = pad_row_stride(w_OI)
     assert padded_OI.stride() == (stride, 1)
     assert torch.equal(padded_OI, w_OI)
-    assert torch.equal(int_product(x_TI, padded_OI).long(), x_TI.long() @ w_OI.long().T)
+    assert torch.equal(int8_matmul(x_TI, padded_OI).long(), x_TI.long() @ w_OI.long().T)

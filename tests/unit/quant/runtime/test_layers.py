@@ -21,7 +21,7 @@ from mlscale.quant.runtime.layers import (
     pack_int4,
     unpack_int4,
 )
-from mlscale.quant.schemes.quantizers import quantise_groups
+from mlscale.quant.schemes.quantizers import quantize_groups
 from mlscale.quant.schemes.registry import SCHEMES
 
 
@@ -198,7 +198,7 @@ def test_int4_linear_handles_odd_width_and_partial_group() -> None:
     w_OI, x_TI = randn(5, 67), randn(3, 67, seed=1)
     layer = Int4Linear.from_float(w_OI)
     assert layer.scale.shape == (5, 2)
-    torch.testing.assert_close(layer(x_TI), x_TI @ quantise_groups(w_OI, 64).dequantise().T)
+    torch.testing.assert_close(layer(x_TI), x_TI @ quantize_groups(w_OI, 64).dequantize().T)
 
 
 def test_make_quantized_linear_rejects_unknown_scheme_and_missing_maxima() -> None:

@@ -78,7 +78,7 @@ def test_to_row_major_preserves_values_and_copies_only_if_necessary(shape):
 def test_int8_matmul_passes_canonical_strides(int_mm_operands, num_tokens, num_in, num_out):
     layouts = make_layouts(num_tokens, num_in), make_layouts(num_out, num_in)
     for x_TI, w_OI in itertools.product(*layouts):
-        sums_TO = kernels.int_product(x_TI, w_OI)
+        sums_TO = kernels.int8_matmul(x_TI, w_OI)
         assert [operand.stride() for operand in int_mm_operands.pop()] == [(num_in, 1)] * 2
         assert torch.equal(sums_TO.long(), x_TI.long() @ w_OI.long().T)
 
@@ -87,7 +87,7 @@ def test_int8_matmul_passes_canonical_strides(int_mm_operands, num_tokens, num_i
 def test_int8_matmul_does_not_copy_padded_weight(int_mm_operands, num_out):
     w_OI = kernels.pad_row_stride(make_layouts(num_out, 512)[0])
     for x_TI in make_layouts(1, 512):
-        sums_TO = kernels.int_product(x_TI, w_OI)
+        sums_TO = kernels.int8_matmul(x_TI, w_OI)
         assert int_mm_operands.pop()[1].data_ptr() == w_OI.data_ptr()
         assert torch.equal(sums_TO.long(), x_TI.long() @ w_OI.long().T)
 

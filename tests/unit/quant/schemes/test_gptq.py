@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from mlscale.quant.schemes.gptq import HESSIAN_DAMPING, HessianError, quantize_gptq
-from mlscale.quant.schemes.quantizers import quantise_groups
+from mlscale.quant.schemes.quantizers import quantize_groups
 
 
 def make_inputs(num_tokens: int, num_in: int, seed: int = 0) -> torch.Tensor:
@@ -26,7 +26,7 @@ def reference_gptq(w: torch.Tensor, x: torch.Tensor, group: int) -> torch.Tensor
     hessian = (x.T @ x).double()
     damping = HESSIAN_DAMPING * hessian.diagonal().mean()
     hessian += damping * torch.eye(len(hessian))
-    scale = quantise_groups(w, group).scale.double().repeat_interleave(group, dim=1)
+    scale = quantize_groups(w, group).scale.double().repeat_interleave(group, dim=1)
     remaining, values = w.double().clone(), torch.zeros_like(w).double()
     order = (x.T @ x).diagonal().argsort(descending=True).tolist()
     for index, feature in enumerate(order):
@@ -46,7 +46,7 @@ def test_gptq_matches_reference_implementation(num_in: int, group: int) -> None:
         torch.randn(6, num_in, generator=torch.Generator().manual_seed(1)),
         make_inputs(500, num_in),
     )
-    actual = quantize_gptq(w, x.T @ x, group).dequantise().double()
+    actual = quantize_gptq(w, x.T @ x, group).dequantize().double()
     expected = reference_gptq(w, x, group)
     agree = torch.isclose(actual, expected, atol=1e-5).double().mean()
     assert agree > 0.99  # a tie may fall the other way in float32
@@ -55,8 +55,8 @@ def test_gptq_matches_reference_implementation(num_in: int, group: int) -> None:
 def test_gptq_beats_round_to_nearest_on_calibration_and_held_out_data() -> None:
     w = torch.randn(64, 128, generator=torch.Generator().manual_seed(1))
     x, unseen = make_inputs(2000, 128).split(1000)
-    nearest = quantise_groups(w, 32).dequantise() - w
-    error = quantize_gptq(w, x.T @ x, 32).dequantise() - w
+    nearest = quantize_groups(w, 32).dequantize() - w
+    error = quantize_gptq(w, x.T @ x, 32).dequantize() - w
     for tokens in (x, unseen):
         assert (tokens @ error.T).norm() < 0.8 * (tokens @ nearest.T).norm()
 
@@ -64,13 +64,13 @@ def test_gptq_beats_round_to_nearest_on_calibration_and_held_out_data() -> None:
 def test_gptq_with_zero_hessian_equals_round_to_nearest() -> None:
     w = torch.randn(5, 16, generator=torch.Generator().manual_seed(1))
     quantized = quantize_gptq(w, torch.zeros(16, 16), 8)
-    assert torch.equal(quantized.codes, quantise_groups(w, 8).codes)
+    assert torch.equal(quantized.codes, quantize_groups(w, 8).codes)
 
 
 def test_gptq_handles_rank_deficient_hessian() -> None:
     w = torch.randn(5, 16, generator=torch.Generator().manual_seed(1))
     x = torch.arange(1.0, 5)[:, None] * torch.ones(16)
-    assert quantize_gptq(w, x.T @ x, 16).dequantise().isfinite().all()
+    assert quantize_gptq(w, x.T @ x, 16).dequantize().isfinite().all()
 
 
 @pytest.mark.parametrize(

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 import torch
 
-from mlscale.quant.schemes.llm_int8 import LlmInt8, half, outlier_features
+from mlscale.quant.schemes.llm_int8 import LlmInt8, find_outlier_features, round_to_float16
 from mlscale.quant.schemes.registry import SCHEMES
 
 
 def test_find_outlier_features_flags_any_token_at_threshold() -> None:
     x_TI = torch.tensor([[5.9, 6.0, 0.0, 1.0], [0.0, 0.0, -7.0, 5.99]])
-    assert outlier_features(x_TI).tolist() == [1, 2]
-    assert outlier_features(x_TI, threshold=5.9).tolist() == [0, 1, 2, 3]
-    assert outlier_features(torch.zeros(0, 4)).tolist() == []
+    assert find_outlier_features(x_TI).tolist() == [1, 2]
+    assert find_outlier_features(x_TI, threshold=5.9).tolist() == [0, 1, 2, 3]
+    assert find_outlier_features(torch.zeros(0, 4)).tolist() == []
 
 
 def test_llm_int8_excludes_outliers_from_token_scales() -> None:
@@ -48,4 +48,4 @@ def test_llm_int8_does_not_modify_inputs() -> None:
 
 @pytest.mark.parametrize(("value", "kept"), [(1 + 2**-11, 1.0), (2048.5, 2048.0), (7e4, 7e4)])
 def test_round_to_float16_keeps_11_bits_and_overflowing_values(value: float, kept: float) -> None:
-    assert half(torch.tensor([value])).item() == pytest.approx(kept, rel=1e-7)
+    assert round_to_float16(torch.tensor([value])).item() == pytest.approx(kept, rel=1e-7)

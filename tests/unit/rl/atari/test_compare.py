@@ -12,7 +12,7 @@ from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.config import CompareConfig, EvalConfig, ScoreConfig
-from mlscale.rl.atari.measures.scoring import AgentRuns
+from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.published import (
     find_published_agent,
     get_published_scores,

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mlscale.core.engine.jobs import Failed, Finished, Job, Lost, Recorded
+from mlscale.core.engine.jobs import Job, JobFailed, JobFinished, JobRecorded, WorkerLost
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
@@ -61,12 +61,12 @@ class ScriptedEngine:
             wanted = [n for n in range(job.payload["episodes"]) if n not in done]
             for event in self.events.get(job.key, [make_record(game, seed, n) for n in wanted]):
                 if isinstance(event, MlscaleError):
-                    yield Failed(job, event, "traceback of the worker")
+                    yield JobFailed(job, event, "traceback of the worker")
                 elif isinstance(event, str):
-                    yield Lost(job, 1, event)
+                    yield WorkerLost(job, 1, event)
                 else:
-                    yield Recorded(job, event)
-            yield Finished(job)
+                    yield JobRecorded(job, event)
+            yield JobFinished(job)
 
 
 def run_evaluation(

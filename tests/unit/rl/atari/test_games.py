@@ -89,7 +89,7 @@ def test_canonicalize_name_is_idempotent(name: str) -> None:
 )
 def test_find_game_accepts_names_used_in_papers(name: str, rom_id: str) -> None:
     assert games.find_game(name).rom_id == rom_id
-    assert games.is_game(name)
+    assert games.is_benchmark_game(name)
 
 
 def test_game_rom_ids_match_ale() -> None:

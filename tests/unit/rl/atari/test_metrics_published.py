@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mlscale.rl.atari.measures import aggregates as metrics
+from mlscale.rl.atari.metrics import aggregates as metrics
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

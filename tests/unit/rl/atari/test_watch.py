@@ -10,10 +10,10 @@ import pytest
 from mlscale.core import video
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.core.video import Film
+from mlscale.core.video import VideoInfo
 from mlscale.rl.atari import watch
 from mlscale.rl.atari.config import WatchConfig
-from mlscale.rl.atari.play.lanes import Episode
+from mlscale.rl.atari.play.async_env import Episode
 from mlscale.rl.atari.watch import VideoFrame
 
 
@@ -22,13 +22,13 @@ def video_frames(monkeypatch: pytest.MonkeyPatch) -> list[np.ndarray]:
     """Capture the video frames without encoding them, which would dominate the test time."""
     frames: list[np.ndarray] = []
 
-    def capture(path: Path, source: Iterator[np.ndarray], kind: str, speed: float) -> Film:
+    def capture(path: Path, source: Iterator[np.ndarray], kind: str, speed: float) -> VideoInfo:
         assert speed == 15
         frames.extend(source)
         path.write_bytes(b"")
-        return Film(len(frames), 0)
+        return VideoInfo(len(frames), 0)
 
-    monkeypatch.setattr(video, "write_film", capture)
+    monkeypatch.setattr(video, "write_video", capture)
     return frames
 
 
@@ -58,8 +58,8 @@ def test_watch_records_one_frame_per_step_and_holds_last_for_one_second(
 
 
 def test_watch_frame_cap_keeps_lower_protocol_limit(video_frames: list[np.ndarray]) -> None:
-    assert watch._apply_frame_cap(watch.PROTOCOLS["nature"], 200_000).max_frames == 108_000
-    assert watch._apply_frame_cap(watch.PROTOCOLS["saber"], 200_000).max_frames == 200_000
+    assert watch._apply_frame_cap(watch.EVAL_PROTOCOLS["nature"], 200_000).max_frames == 108_000
+    assert watch._apply_frame_cap(watch.EVAL_PROTOCOLS["saber"], 200_000).max_frames == 200_000
 
 
 def test_video_caption_shows_score_and_game_time() -> None:
@@ -68,7 +68,7 @@ def test_video_caption_shows_score_and_game_time() -> None:
     screen = np.zeros((210, 160, 3), np.uint8)
     ended = Episode(episode=0, score=-21, frames=4_260, end="game over")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(watch, "with_caption", lambda picture, rows: written.append(rows))
+        patch.setattr(watch, "add_frame_caption", lambda picture, rows: written.append(rows))
         caption.render(VideoFrame(screen, 1_234, 3_599, None))
         caption.render(VideoFrame(screen, -21, 4_260, ended))
     assert written == [

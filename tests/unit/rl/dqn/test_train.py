@@ -9,7 +9,7 @@ import gymnasium
 import numpy as np
 import pytest
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.metrics_log import read_records
@@ -46,7 +46,7 @@ def run_training(configuration: TrainConfig, path: Path) -> Run:
 
 def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
     folder = path / "checkpoints"
-    tensors, state = load_checkpoint(folder, checkpoint_steps(folder)[-1])
+    tensors, state = load_checkpoint(folder, list_checkpoint_steps(folder)[-1])
     weights = {name: tensor.tolist() for name, tensor in tensors.items()}
     return read_records(path / "metrics.jsonl"), weights, state
 
@@ -89,7 +89,7 @@ def test_train_killed_run_resumes_to_same_final_state(
     with pytest.raises(KeyboardInterrupt):
         train(make_config("dqn_mbe", 420), run)
     run._close_log()
-    assert checkpoint_steps(killed / "checkpoints") == [100, 200]
+    assert list_checkpoint_steps(killed / "checkpoints") == [100, 200]
     run_training(make_config("dqn_mbe", 420), killed)
     run_training(make_config("dqn_mbe", 420), uninterrupted)
     assert read_final_state(killed) == read_final_state(uninterrupted)
@@ -111,7 +111,7 @@ def test_train_rejects_smaller_budget_and_leaves_run_unchanged(tmp_path: Path) -
 
 def test_train_rounds_budget_up_to_multiple_of_num_envs(tmp_path: Path) -> None:
     run_training(make_config(steps=100, lanes=3), tmp_path)
-    assert checkpoint_steps(tmp_path / "checkpoints") == [102]
+    assert list_checkpoint_steps(tmp_path / "checkpoints") == [102]
     before = read_final_state(tmp_path)
     run_training(make_config(steps=100, lanes=3), tmp_path)  # already complete
     assert read_final_state(tmp_path) == before
@@ -119,7 +119,7 @@ def test_train_rounds_budget_up_to_multiple_of_num_envs(tmp_path: Path) -> None:
     run_training(make_config(steps=100, lanes=3), resumed)
     run_training(make_config(steps=302, lanes=3), resumed)
     run_training(make_config(steps=302, lanes=3), uninterrupted)
-    assert checkpoint_steps(uninterrupted / "checkpoints")[-1] == 303
+    assert list_checkpoint_steps(uninterrupted / "checkpoints")[-1] == 303
     assert read_final_state(resumed) == read_final_state(uninterrupted)
 
 
@@ -201,7 +201,7 @@ def test_train_nan_loss_fails_and_keeps_last_good_checkpoint(
         train(make_config(), run)
     assert caught.value.partial is not None
     assert caught.value.partial.status == "failed"
-    (kept,) = checkpoint_steps(tmp_path / "run" / "checkpoints")
+    (kept,) = list_checkpoint_steps(tmp_path / "run" / "checkpoints")
     tensors, _ = load_checkpoint(tmp_path / "run" / "checkpoints", kept)
     assert kept == 100
     assert all(tensor.isfinite().all() for tensor in tensors.values())

@@ -13,7 +13,7 @@ from mlscale.core import video
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.core.video import Film
+from mlscale.core.video import VideoInfo
 from mlscale.rl.dqn import watch
 from mlscale.rl.dqn.config import EvalConfig, ExploreConfig, LearnConfig, TrainConfig, WatchConfig
 from mlscale.rl.dqn.evaluate import run as evaluate
@@ -42,13 +42,13 @@ def video_frames(monkeypatch: pytest.MonkeyPatch) -> list[np.ndarray]:
     """Capture the video frames instead of encoding them, which would take most of the time."""
     frames: list[np.ndarray] = []
 
-    def keep(path: Path, source: Iterator[np.ndarray], kind: str, fps: float) -> Film:
+    def keep(path: Path, source: Iterator[np.ndarray], kind: str, fps: float) -> VideoInfo:
         assert fps == FPS
         frames.extend(source)
         path.write_bytes(b"")
-        return Film(len(frames), 0)
+        return VideoInfo(len(frames), 0)
 
-    monkeypatch.setattr(video, "write_film", keep)
+    monkeypatch.setattr(video, "write_video", keep)
     return frames
 
 

@@ -147,7 +147,7 @@ def test_start_point_initializes_population_near_center() -> None:
 def test_check_memory_hint_suggests_size_that_fits(
     cells: int, batch: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(memory, "machine_bytes", lambda _: 10**9)
+    monkeypatch.setattr(memory, "get_memory_bytes", lambda _: 10**9)
     while cells + batch > 10**8:
         with pytest.raises(UserError) as caught:
             memory.check_memory(ArmTask(), cells, batch, "cpu")

@@ -1,8 +1,8 @@
 import pytest
 
-from mlscale.rl.robots.robot import own_robot
+from mlscale.rl.robots.robot import load_default_robot
 
 
 @pytest.fixture(scope="session")
 def robot():
-    return own_robot()
+    return load_default_robot()

@@ -7,7 +7,7 @@ import torch
 
 from mlscale.core.errors import UserError
 from mlscale.rl.robots.physics import CpuPhysics
-from mlscale.rl.robots.robot import own_robot, parse_robot
+from mlscale.rl.robots.robot import load_default_robot, parse_robot
 from mlscale.rl.robots.warp_physics import WarpPhysics, compute_contact_capacity
 
 ALL_IDS = np.arange(4)
@@ -38,7 +38,7 @@ def test_contact_capacity_is_small_when_only_feet_collide(robot):
 @pytest.fixture(scope="module")
 def converged_robot():
     """Return the robot with enough solver iterations to converge, so both backends agree."""
-    robot = parse_robot(own_robot().xml)
+    robot = parse_robot(load_default_robot().xml)
     robot.model.opt.iterations = robot.model.opt.ls_iterations = 20
     return robot
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from mlscale.rl.robots.robot import own_robot
+from mlscale.rl.robots.robot import load_default_robot
 
 
 @pytest.fixture(autouse=True)
@@ -18,4 +18,4 @@ def one_thread() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def robot():
-    return own_robot()
+    return load_default_robot()

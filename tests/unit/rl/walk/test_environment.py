@@ -3,7 +3,7 @@ import pytest
 import torch
 
 from mlscale.core.errors import WorkFailed
-from mlscale.rl.walk.config import RobotsConfig
+from mlscale.rl.walk.config import LocomotionConfig
 from mlscale.rl.walk.environment import (
     COMMAND_INTERVAL_STEPS,
     SLOPE_PER_LEVEL_RAD,
@@ -21,7 +21,7 @@ ZERO_ACTIONS = torch.zeros(4, 12)
 
 
 def make_env(robot, **settings):
-    return LocomotionEnv(RobotsConfig(**{"robots": 4, **settings}), robot, threads=1)
+    return LocomotionEnv(LocomotionConfig(**{"robots": 4, **settings}), robot, threads=1)
 
 
 def test_observation_terms_have_expected_order_and_scale(robot):

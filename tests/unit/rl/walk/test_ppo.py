@@ -5,7 +5,7 @@ import torch
 from torch.distributions import Independent, Normal, kl_divergence
 
 from mlscale.rl.walk import ppo
-from mlscale.rl.walk.config import LearnConfig
+from mlscale.rl.walk.config import PpoConfig
 
 
 def test_gae_stops_at_episode_boundary():
@@ -78,6 +78,6 @@ def test_ppo_loss_matches_reference_values():
     # The first value changed by 0.5 but is clipped to a change of 0.2, so its error is 0.8.
     errors = (0.8**2 + 0.1**2) / 2
     loss = ppo.compute_ppo_loss(
-        batch, means, log_std, torch.tensor([1.5, 1.1]), LearnConfig(entropy=0.0, clip=0.2)
+        batch, means, log_std, torch.tensor([1.5, 1.1]), PpoConfig(entropy=0.0, clip=0.2)
     )
     assert loss.item() == pytest.approx(errors - gains)

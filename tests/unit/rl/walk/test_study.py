@@ -1,5 +1,5 @@
 from mlscale.core.runs import Run
-from mlscale.rl.walk.config import LearnConfig, StudyConfig
+from mlscale.rl.walk.config import PpoConfig, StudyConfig
 from mlscale.rl.walk.study.results import compare_splits
 from mlscale.rl.walk.study.run import make_jobs, train_job
 
@@ -34,7 +34,7 @@ def test_compare_splits_pairs_each_split_with_best_by_seed():
 
 def test_walk_train_job_yields_only_missing_records_on_resume(monkeypatch):
     monkeypatch.setattr("mlscale.rl.walk.study.run.NUM_EVAL_ENVS", 2)
-    config = StudyConfig(batch=32, split=(8,), samples=64, seeds=1, learn=LearnConfig(hidden=(4,)))
+    config = StudyConfig(batch=32, split=(8,), samples=64, seeds=1, learn=PpoConfig(hidden=(4,)))
     (job,) = make_jobs(config)
     uninterrupted = [record for record in train_job(job.payload, ()) if isinstance(record, dict)]
     resumed = [

@@ -10,23 +10,23 @@ from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
-from mlscale.rl.robots.robot import own_robot, parse_robot
-from mlscale.rl.walk.config import LearnConfig, StudyConfig, TrainConfig
+from mlscale.rl.robots.robot import load_default_robot, parse_robot
+from mlscale.rl.walk.config import PpoConfig, StudyConfig, TrainConfig
 from mlscale.rl.walk.evaluate import find_steepest_slope
 from mlscale.rl.walk.train import resolve_sim_device
 from mlscale.rl.walk.trained import load_trained_policy
-from mlscale.rl.walk.trainer import Trainer
+from mlscale.rl.walk.trainer import PpoTrainer
 
 ALL_RANDOMIZATIONS = ("friction", "mass", "pushes", "noise")
 
 
 def make_config(**changes):
-    settings = {"robots": 8, "steps": 6, "samples": 8 * 6 * 4, "learn": LearnConfig(hidden=(8,))}
+    settings = {"robots": 8, "steps": 6, "samples": 8 * 6 * 4, "learn": PpoConfig(hidden=(8,))}
     return TrainConfig(**{**settings, **changes})
 
 
 def train_for_updates(robot, num_updates, **changes):
-    trainer = Trainer(make_config(**changes), robot, lambda _: None, threads=1)
+    trainer = PpoTrainer(make_config(**changes), robot, lambda _: None, threads=1)
     for _ in range(num_updates):
         trainer.advance()
     return trainer
@@ -46,9 +46,9 @@ def test_walk_policy_is_determined_by_seed(robot):
 def test_ppo_trainer_increases_reward(robot):
     # Less exploration noise and a short horizon show progress early; see tests/nightly for a
     # full run with the default settings.
-    learn = LearnConfig(first_noise=0.5, discount=0.9, kl=0.03)
+    learn = PpoConfig(first_noise=0.5, discount=0.9, kl=0.03)
     records = []
-    trainer = Trainer(
+    trainer = PpoTrainer(
         make_config(robots=64, steps=12, learn=learn), robot, records.append, threads=1
     )
     for _ in range(36):
@@ -62,7 +62,7 @@ def test_resumed_ppo_training_matches_uninterrupted_bitwise(robot, changes, tmp_
 
     records = [], []
     uninterrupted, interrupted = (
-        Trainer(make_config(**changes), robot, log.append, threads=1) for log in records
+        PpoTrainer(make_config(**changes), robot, log.append, threads=1) for log in records
     )
     for trainer in (uninterrupted, interrupted):
         # Start near the interval boundaries, so that commands, pushes and resets all occur.
@@ -70,9 +70,9 @@ def test_resumed_ppo_training_matches_uninterrupted_bitwise(robot, changes, tmp_
     for _ in range(2):
         uninterrupted.advance()
         interrupted.advance()
-    save_checkpoint(tmp_path, interrupted.step, *interrupted.saved())
-    resumed = Trainer(make_config(**changes), robot, records[1].append, threads=1)
-    resumed.load(*load_checkpoint(tmp_path, interrupted.step))
+    save_checkpoint(tmp_path, interrupted.step, *interrupted.state_dict())
+    resumed = PpoTrainer(make_config(**changes), robot, records[1].append, threads=1)
+    resumed.load_state_dict(*load_checkpoint(tmp_path, interrupted.step))
     for _ in range(2):
         uninterrupted.advance()
         resumed.advance()
@@ -85,29 +85,29 @@ def test_ppo_trainer_on_warp_backend_matches_cpu_and_resumes(monkeypatch, tmp_pa
     pytest.importorskip("mujoco_warp")
     from mlscale.rl.robots.warp_physics import WarpPhysics
 
-    robot = parse_robot(own_robot().xml)
+    robot = parse_robot(load_default_robot().xml)
     robot.model.opt.iterations = robot.model.opt.ls_iterations = 20  # let the solver converge
     changes = {"slopes": True, "randomise": ALL_RANDOMIZATIONS, "samples": 8 * 6 * 2}
     records = {"cpu": [], "warp": [], "resumed": []}
-    cpu_trainer = Trainer(make_config(**changes), robot, records["cpu"].append, threads=1)
+    cpu_trainer = PpoTrainer(make_config(**changes), robot, records["cpu"].append, threads=1)
     monkeypatch.setattr(
         "mlscale.rl.walk.robot_batch.make_physics",
         lambda robot, num, device, threads: WarpPhysics(robot, num, device),
     )
-    warp_trainer = Trainer(make_config(**changes), robot, records["warp"].append)
+    warp_trainer = PpoTrainer(make_config(**changes), robot, records["warp"].append)
     for trainer in (cpu_trainer, warp_trainer):
         trainer.environment._episode_steps_N[:] = [990, 995, 240, 245, 488, 490, 740, 0]
         trainer.advance()
     assert_records_close(records["warp"][0], records["cpu"][0])
 
-    save_checkpoint(tmp_path, warp_trainer.step, *warp_trainer.saved())
-    resumed = Trainer(make_config(**changes), robot, records["resumed"].append)
-    resumed.load(*load_checkpoint(tmp_path, warp_trainer.step))
+    save_checkpoint(tmp_path, warp_trainer.step, *warp_trainer.state_dict())
+    resumed = PpoTrainer(make_config(**changes), robot, records["resumed"].append)
+    resumed.load_state_dict(*load_checkpoint(tmp_path, warp_trainer.step))
     warp_trainer.advance()
     resumed.advance()
     assert torch.equal(flatten_weights(warp_trainer), flatten_weights(resumed))
     assert records["warp"][1:] == records["resumed"]
-    cpu_trainer.load(
+    cpu_trainer.load_state_dict(
         *load_checkpoint(tmp_path, cpu_trainer.step)
     )  # the CPU backend can resume it too
     cpu_trainer.advance()

@@ -17,10 +17,10 @@ from mlscale.tokenize.compare.training import (
     get_tokenizer_directory,
     plan_multi_size_jobs,
 )
-from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.train.run import make_variants, name_of
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
+from mlscale.tokenize.train.run import get_variant_name, make_variants
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words, alphabet_of_corpus
+from mlscale.tokenize.train.words import WordCounts, compute_character_coverage
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,8 +32,8 @@ CONFIG = CompareConfig(models=("bpe", "wordpiece"), vocab_size=(45, 60, 45))
 
 
 @pytest.fixture
-def words() -> Words:
-    counts = Words()
+def words() -> WordCounts:
+    counts = WordCounts()
     counts.add("the theatre there thence banana bandana cabana believable unbelieving\n" * 3)
     return counts
 
@@ -41,7 +41,7 @@ def words() -> Words:
 def test_plan_multi_size_jobs_retrains_only_unigram_per_size() -> None:
     variants = make_variants(CompareConfig(), CompareConfig().models, COMPARED_SPACE_TREATMENTS)
     jobs = plan_multi_size_jobs(variants, (60, 45))
-    assert [(name_of(job.training.source), job.sizes) for job in jobs] == [
+    assert [(get_variant_name(job.training.source), job.sizes) for job in jobs] == [
         ("bpe-default", (60, 45)),
         ("bpe-prime", (60, 45)),
         ("wordpiece-default", (60, 45)),
@@ -52,7 +52,7 @@ def test_plan_multi_size_jobs_retrains_only_unigram_per_size() -> None:
     ]
 
 
-def test_pair_trainer_matches_training_each_size_separately(words: Words) -> None:
+def test_pair_trainer_matches_training_each_size_separately(words: WordCounts) -> None:
     pairs = PairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).train_pairs(words, None)
     assert [(pair.model, pair.size) for pair in pairs] == [
         ("bpe", 60),
@@ -62,13 +62,13 @@ def test_pair_trainer_matches_training_each_size_separately(words: Words) -> Non
     ]
     for pair in pairs:
         for member, spaces in ((pair.default, "default"), (pair.prime, "prime")):
-            variant = Variant(model=pair.model, spaces=spaces)  # type: ignore[arg-type]
+            variant = TokenizerVariant(model=pair.model, spaces=spaces)  # type: ignore[arg-type]
             alone = train_vocabulary(variant, words, pair.size)
             assert member.tokenizer.vocabulary == alone.ids()
 
 
 def test_pair_trainer_retrains_only_incomplete_tokenizers_on_resume(
-    words: Words, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    words: WordCounts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def train(sha256: str) -> list[dict[str, int]]:
         run = open_run("tokenize.compare", CONFIG, out=tmp_path / "run")
@@ -82,13 +82,15 @@ def test_pair_trainer_retrains_only_incomplete_tokenizers_on_resume(
 
     first = train("abc")
     lost = (
-        tmp_path / "run" / get_tokenizer_directory(Variant(model="wordpiece", spaces="default"), 45)
+        tmp_path
+        / "run"
+        / get_tokenizer_directory(TokenizerVariant(model="wordpiece", spaces="default"), 45)
     )
     (lost / "mlscale_tokenizer.json").unlink()
     trained_names, train_one = [], trained.run_training_job
 
     def train_again(training: TrainingJob, *rest: Any) -> Any:
-        trained_names.append(name_of(training.source))
+        trained_names.append(get_variant_name(training.source))
         return train_one(training, *rest)
 
     monkeypatch.setattr(trained, "run_training_job", train_again)
@@ -107,11 +109,11 @@ def test_pair_trainer_rejects_too_small_vocab_size_before_training(
     size: int,
     coverage: float | None,
     byte_level: bool,
-    words: Words,
+    words: WordCounts,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(trained, "run_training_job", None)
     config = CompareConfig(models=("bpe",), vocab_size=(size, 400), byte_level=byte_level)
-    alphabet = None if coverage is None else alphabet_of_corpus(words, coverage)
+    alphabet = None if coverage is None else compute_character_coverage(words, coverage)
     with pytest.raises(UserError, match=f"--vocab-size {size} is too small"):
         PairTrainer(config, Run("tokenize.compare", config), SOURCE).train_pairs(words, alphabet)

@@ -52,7 +52,9 @@ def test_docstring_corpus_is_deduplicated_ordered_and_cached(package: PackageSel
 
 
 def test_find_packages_reports_missing_packages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(docstrings, "version_of", lambda name: None if name == "torch" else "1.0")
+    monkeypatch.setattr(
+        docstrings, "get_package_version", lambda name: None if name == "torch" else "1.0"
+    )
     packages = find_packages("docstrings")
     assert packages.missing == ("torch",)
     assert list(packages.versions) == [

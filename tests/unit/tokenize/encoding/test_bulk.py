@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.tokenize.encoding.choose import WholeTextEncoder, coder_for
-from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.variants import UnicodeNormalization, Variant
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant, UnicodeNormalization
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 MODELS = ("bpe", "wordpiece", "unigram")
 SPACES = ("default", "prime", "removed")
@@ -40,21 +40,21 @@ TEXTS = st.lists(
 def train_tokenizer(
     model: str, spaces: str, *, byte_level: bool = False, normalise: UnicodeNormalization = "none"
 ) -> Tokenizer:
-    words = Words()
+    words = WordCounts()
     words.add(TEXT)
-    variant = Variant(
+    variant = TokenizerVariant(
         model=model,  # type: ignore[arg-type]
         spaces=spaces,  # type: ignore[arg-type]
         byte_level=byte_level,
         normalise=normalise,
     )
-    return tokenizer_from(variant, train_vocabulary(variant, words, 560 if byte_level else 70))
+    return build_tokenizer(variant, train_vocabulary(variant, words, 560 if byte_level else 70))
 
 
 def assert_matches_whole_text_encoding(tokenizer: Tokenizer, texts: list[str]) -> None:
-    data = b"".join(START + text.encode() for text in texts)
+    data = b"".join(TEXT_START_BYTE + text.encode() for text in texts)
     for stream in STREAMS:
-        coded = coder_for(tokenizer, stream).code(data)
+        coded = make_bulk_encoder(tokenizer, stream).code(data)
         whole = tokenizer.encode_batch(texts, stream=stream)
         assert coded.ids().tolist() == [value for text in whole for value in text.ids_T]
         assert coded.word_starts().tolist() == [value for text in whole for value in text.start_T]
@@ -91,7 +91,7 @@ def test_bulk_encoder_handles_table_growth_and_long_units() -> None:
     """Use more units than the initial table capacity, with lengths around the key size."""
     text = " ".join(f"{number:x}" * (1 + number % 7) for number in range(17_000))
     tokenizer = train_tokenizer("wordpiece", "prime")
-    coded = coder_for(tokenizer, "kept").code(START + text.encode())
+    coded = make_bulk_encoder(tokenizer, "kept").code(TEXT_START_BYTE + text.encode())
     assert coded.ids().tolist() == tokenizer.backend.encode(text).ids
 
 
@@ -103,26 +103,29 @@ def test_bulk_encoder_matches_on_vectorized_viterbi_path(spaces: str) -> None:
 
 
 def test_bulk_encoder_continues_text_across_calls() -> None:
-    coder = coder_for(train_tokenizer("bpe", "default"), "kept")
-    whole = coder.code(START + b"the rein\nthere" + START + b"dune")
-    parts = [coder.code(START + b"the rein"), coder.code(b"\nthere" + START + b"dune")]
+    coder = make_bulk_encoder(train_tokenizer("bpe", "default"), "kept")
+    whole = coder.code(TEXT_START_BYTE + b"the rein\nthere" + TEXT_START_BYTE + b"dune")
+    parts = [
+        coder.code(TEXT_START_BYTE + b"the rein"),
+        coder.code(b"\nthere" + TEXT_START_BYTE + b"dune"),
+    ]
     assert whole.ids().tolist() == [token_id for part in parts for token_id in part.ids().tolist()]
     assert whole.starts_S.tolist() == [0, len(parts[0].codes_T) + parts[1].starts_S[0]]
 
 
 def test_bulk_encoder_is_unchanged_after_cache_reset(monkeypatch: pytest.MonkeyPatch) -> None:
-    coder = coder_for(train_tokenizer("unigram", "prime"), "kept")
-    first = coder.code(START + b"the bandit in the rein").ids().tolist()
+    coder = make_bulk_encoder(train_tokenizer("unigram", "prime"), "kept")
+    first = coder.code(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist()
     monkeypatch.setattr("mlscale.tokenize.encoding.bulk.MAX_CACHED_UNITS", 10)
-    coder.code(START + b"another")
-    assert coder.code(START + b"the bandit in the rein").ids().tolist() == first
+    coder.code(TEXT_START_BYTE + b"another")
+    assert coder.code(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist() == first
 
 
 def test_whole_text_encoder_matches_cached_encoder() -> None:
     tokenizer = train_tokenizer("unigram", "default")
-    data = START + b"the rein, there" + START + b"dune"
+    data = TEXT_START_BYTE + b"the rein, there" + TEXT_START_BYTE + b"dune"
     by_units, by_texts = (
-        kind(tokenizer, "kept").code(data) for kind in (coder_for, WholeTextEncoder)
+        kind(tokenizer, "kept").code(data) for kind in (make_bulk_encoder, WholeTextEncoder)
     )
     assert by_texts.codes_T.tolist() == by_units.codes_T.tolist()
     assert by_texts.starts_S.tolist() == by_units.starts_S.tolist()

@@ -21,8 +21,8 @@ from tokenizers import (
 from tokenizers import Tokenizer as Backend
 
 from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
-from mlscale.tokenize.encoding.choose import WholeTextEncoder, coder_for
-from mlscale.tokenize.encoding.cutting import START
+from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.tokenizer.third_party import wrap_third_party_backend
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
@@ -81,7 +81,7 @@ def train_tokenizer(name: str) -> Tokenizer:
 @cache
 def get_fresh_encoder(name: str, stream: str) -> CachedBulkEncoder | WholeTextEncoder:
     """Return an encoder to copy, because its self-check is too slow to repeat for every example."""
-    return coder_for(train_tokenizer(name), stream)
+    return make_bulk_encoder(train_tokenizer(name), stream)
 
 
 @pytest.mark.parametrize("stream", ["kept", "removed"])
@@ -93,7 +93,7 @@ def test_chunk_encoder_matches_whole_text_encoding(
     tokenizer = train_tokenizer(name)
     coder = copy.deepcopy(get_fresh_encoder(name, stream), {id(tokenizer): tokenizer})
     assert isinstance(coder, CachedBulkEncoder)
-    data = b"".join(START + text.encode() for text in texts)
+    data = b"".join(TEXT_START_BYTE + text.encode() for text in texts)
     cached, whole = coder.code(data), WholeTextEncoder(tokenizer, stream).code(data)
     assert cached.codes_T.tolist() == whole.codes_T.tolist()
     assert cached.starts_S.tolist() == whole.starts_S.tolist()
@@ -102,7 +102,7 @@ def test_chunk_encoder_matches_whole_text_encoding(
 def test_tokens_spanning_spaces_select_whole_text_encoder() -> None:
     tokenizer = train_tokenizer("across spaces")
     assert any("e\u0120t" in piece for piece in tokenizer.vocabulary)
-    assert isinstance(coder_for(tokenizer, "kept"), WholeTextEncoder)
+    assert isinstance(make_bulk_encoder(tokenizer, "kept"), WholeTextEncoder)
 
 
 def test_rstrip_special_token_selects_whole_text_encoder() -> None:
@@ -110,13 +110,13 @@ def test_rstrip_special_token_selects_whole_text_encoder() -> None:
     backend = Backend.from_str(tokenizer.backend.to_str())
     backend.add_special_tokens([AddedToken("<mask>", rstrip=True)])
     assert isinstance(
-        coder_for(wrap_third_party_backend(backend, path=None), "kept"), WholeTextEncoder
+        make_bulk_encoder(wrap_third_party_backend(backend, path=None), "kept"), WholeTextEncoder
     )
 
 
 def test_chunk_encoder_encodes_each_distinct_chunk_once(monkeypatch: pytest.MonkeyPatch) -> None:
     tokenizer = train_tokenizer("gpt2")
-    coder = coder_for(tokenizer, "kept")
+    coder = make_bulk_encoder(tokenizer, "kept")
     text = "the end, the end of the trend, " * 50 + "the end"
     inputs: list[str] = []
     encode_batch = Tokenizer.encode_batch
@@ -126,6 +126,6 @@ def test_chunk_encoder_encodes_each_distinct_chunk_once(monkeypatch: pytest.Monk
         return encode_batch(self, texts, **options)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Tokenizer, "encode_batch", spy)
-    codes = coder.code(START + text.encode())
+    codes = coder.code(TEXT_START_BYTE + text.encode())
     assert 0 < sum(map(len, inputs)) < 60
     assert np.array_equal(codes.ids(), tokenizer.backend.encode(text).ids)

@@ -11,8 +11,8 @@ from mlscale.core.errors import UserError
 from mlscale.tokenize.corpus.config import TextReadOptions
 from mlscale.tokenize.corpus.read import open_corpus
 from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
-from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.shards import Shard, assign_shards_to_workers, split_into_shards
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.worker import iter_record_documents, iter_text_documents, read_shard
 
 LINES = st.lists(st.sampled_from(["a b", "  cd", "e  ", "", " \t", "f"]))
@@ -32,8 +32,8 @@ def reference_documents(text: str, documents: str, line_ends: str) -> list[str]:
 
 
 def split_documents(data: bytes) -> list[str]:
-    assert data.startswith(START) or not data
-    return [raw.decode() for raw in data.split(START)[1:]]
+    assert data.startswith(TEXT_START_BYTE) or not data
+    return [raw.decode() for raw in data.split(TEXT_START_BYTE)[1:]]
 
 
 @pytest.mark.parametrize("line_ends", ["space", "keep"])

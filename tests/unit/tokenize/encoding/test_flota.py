@@ -7,18 +7,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.encoding.choose import coder_for
-from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.flota import Flota
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.encoding.selection import make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 
 def make_tokenizer(*pieces: str, spaces: str = "prime") -> Tokenizer:
     vocabulary = Vocabulary(model="wordpiece", pieces=(*SPECIAL_TOKENS, " ", *pieces))
-    return tokenizer_from(Variant(model="wordpiece", spaces=spaces), vocabulary)  # type: ignore[arg-type]
+    return build_tokenizer(TokenizerVariant(model="wordpiece", spaces=spaces), vocabulary)  # type: ignore[arg-type]
 
 
 def flota_tokens(
@@ -86,7 +86,9 @@ def test_flota_matches_reference_for_any_vocabulary(
 
 def test_flota_bulk_encoder_keeps_space_tokens() -> None:
     tokenizer = make_tokenizer("un", "desir", "able", ",")
-    coded = coder_for(tokenizer, "kept", max_pieces=2).code(START + "undesirable,  é un".encode())
+    coded = make_bulk_encoder(tokenizer, "kept", max_pieces=2).code(
+        TEXT_START_BYTE + "undesirable,  é un".encode()
+    )
     by_id = {number: piece for piece, number in tokenizer.vocabulary.items()}
     tokens = [by_id[number] for number in coded.ids().tolist()]
     assert tokens == ["desir", "able", ",", " ", " ", "[UNK]", " ", "un"]
@@ -97,4 +99,4 @@ def test_flota_bulk_encoder_keeps_space_tokens() -> None:
 def test_flota_bulk_encoder_rejects_third_party_tokenizer() -> None:
     other = dataclasses.replace(make_tokenizer("a"), name="other", spaces="unknown")
     with pytest.raises(UserError, match="FLOTA does not support other"):
-        coder_for(other, "kept", max_pieces=2)
+        make_bulk_encoder(other, "kept", max_pieces=2)

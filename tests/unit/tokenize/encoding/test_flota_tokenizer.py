@@ -6,24 +6,24 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.tokenize.encoding.choose import coder_for
-from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.flota import make_flota_tokenizer, make_flota_tokenizers
+from mlscale.tokenize.encoding.selection import make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.evaluation.metrics import compute_tokenizer_metrics
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
-from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 TEXT = "unkind, the kindest; an unkindness\tof the kin\n  e\u0301t\u00e9 x\u2581y\n" * 3
 
 
 def train_tokenizer(model: str, spaces: str, *, byte_level: bool = False) -> Tokenizer:
-    words = Words("nfc")
+    words = WordCounts("nfc")
     words.add(TEXT)
-    variant = Variant(model=model, spaces=spaces, byte_level=byte_level, normalise="nfc")  # type: ignore[arg-type]
-    return tokenizer_from(variant, train_vocabulary(variant, words, 560 if byte_level else 75))
+    variant = TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level, normalise="nfc")  # type: ignore[arg-type]
+    return build_tokenizer(variant, train_vocabulary(variant, words, 560 if byte_level else 75))
 
 
 TOKENIZERS = [
@@ -41,9 +41,11 @@ TOKENIZERS = [
     max_pieces=st.integers(1, 3),
 )
 def test_flota_tokenizer_matches_bulk_encoder(
-    tokenizer: Tokenizer, stream: Stream, text: str, max_pieces: int
+    tokenizer: Tokenizer, stream: TokenStream, text: str, max_pieces: int
 ) -> None:
-    coded = coder_for(tokenizer, stream, max_pieces=max_pieces).code(START + text.encode())
+    coded = make_bulk_encoder(tokenizer, stream, max_pieces=max_pieces).code(
+        TEXT_START_BYTE + text.encode()
+    )
     encoded = make_flota_tokenizer(tokenizer, max_pieces).encode(text, stream=stream)
     assert encoded.ids_T.tolist() == coded.ids().tolist()
     assert encoded.start_T.tolist() == coded.word_starts().tolist()

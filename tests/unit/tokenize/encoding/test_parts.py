@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mlscale.tokenize.encoding.coded import Coded
+from mlscale.tokenize.encoding.token_codes import TokenCodes
 from mlscale.tokenize.encoding.writing import ShardWriter, has_all_shard_parts, read_shard_parts
 
 
@@ -24,7 +24,7 @@ def test_shard_writer_splits_part_files_at_document_boundaries(
         for begin in range(0, max(len(codes), 1), step):
             is_last = begin + step >= len(codes)
             in_block = (starts >= begin) & ((starts < begin + step) | is_last)
-            writer.add(Coded(codes[begin : begin + step], starts[in_block] - begin))
+            writer.add(TokenCodes(codes[begin : begin + step], starts[in_block] - begin))
         writer.close()
     assert has_all_shard_parts(folder, 3, writer.num_files)
     assert not has_all_shard_parts(folder, 3, writer.num_files + 1)
@@ -44,7 +44,7 @@ def test_shard_writer_keeps_long_document_in_one_file(
     writer = ShardWriter(tmp_path, 0)
     for number in range(20):
         starts = np.array([0] if number == 0 else [], np.int64)
-        writer.add(Coded(np.full(3, number, np.uint32), starts))
+        writer.add(TokenCodes(np.full(3, number, np.uint32), starts))
     writer.close()
     assert writer.num_files == 1
     (part,) = read_shard_parts(tmp_path, 0, 1)

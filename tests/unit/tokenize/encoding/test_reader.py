@@ -9,16 +9,25 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.encoding.coded import NON_WORD_BIT, TOKEN_ID_SHIFT, WORD_START_BIT, Coded
 from mlscale.tokenize.encoding.reader import open_ids
-from mlscale.tokenize.encoding.writing import number_in_documents, write_ids, write_parquet
+from mlscale.tokenize.encoding.token_codes import (
+    NON_WORD_BIT,
+    TOKEN_ID_SHIFT,
+    WORD_START_BIT,
+    TokenCodes,
+)
+from mlscale.tokenize.encoding.writing import (
+    compute_document_word_indices,
+    write_ids,
+    write_parquet,
+)
 
 FIRST, MORE, SPACE = WORD_START_BIT, 0, NON_WORD_BIT
 
 
-def make_codes(bits: list[int], starts: list[int], first_id: int = 0) -> Coded:
+def make_codes(bits: list[int], starts: list[int], first_id: int = 0) -> TokenCodes:
     codes = [first_id + number << TOKEN_ID_SHIFT | flags for number, flags in enumerate(bits)]
-    return Coded(np.array(codes, np.uint32), np.array(starts, np.int64))
+    return TokenCodes(np.array(codes, np.uint32), np.array(starts, np.int64))
 
 
 PARTS = [
@@ -77,7 +86,7 @@ def test_word_indices_restart_in_each_document(words: list[list[int]]) -> None:
             word_indices += [count] * length or [-1]
             positions += list(range(length)) or [-1]
             count += length > 0
-    actual = number_in_documents(np.array(start), np.array(of_word), np.array(begin))
+    actual = compute_document_word_indices(np.array(start), np.array(of_word), np.array(begin))
     assert [array.tolist() for array in actual] == [word_indices, positions]
 
 

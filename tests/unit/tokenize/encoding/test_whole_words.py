@@ -8,12 +8,12 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
-from mlscale.tokenize.encoding.choose import coder_for
-from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.reader import open_ids
+from mlscale.tokenize.encoding.selection import make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.writing import write_ids
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 TEXT = "the unkind cat, there"
@@ -24,8 +24,8 @@ WORDS = [[0], [2, 3], [5], [6], [8, 9]]
 def test_word_ids_separate_words_when_spaces_are_tokens(tmp_path: Path) -> None:
     pieces = (*SPECIAL_TOKENS, " ", "the", "un", "kind", "cat", ",", "re")
     vocabulary = Vocabulary(model="wordpiece", pieces=pieces)
-    tokenizer = tokenizer_from(Variant(model="wordpiece", spaces="prime"), vocabulary)
-    coded = coder_for(tokenizer, "kept").code(START + TEXT.encode())
+    tokenizer = build_tokenizer(TokenizerVariant(model="wordpiece", spaces="prime"), vocabulary)
+    coded = make_bulk_encoder(tokenizer, "kept").code(TEXT_START_BYTE + TEXT.encode())
     write_ids(tmp_path / "ids", [coded], {"num_tokens": 10, "tokenizer": {"vocabulary_size": 12}})
     word_W = open_ids(tmp_path).document(0).word_W
     assert [np.flatnonzero(word_W == number).tolist() for number in range(5)] == WORDS

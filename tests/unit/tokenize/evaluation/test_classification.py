@@ -14,8 +14,8 @@ from mlscale.tokenize.evaluation.classification import (
     macro_f1,
     read_labeled_texts,
 )
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
@@ -35,8 +35,8 @@ def test_macro_f1_matches_scikit_learn() -> None:
 
 def make_tokenizer(*pieces: str) -> Tokenizer:
     known = (*SPECIAL_TOKENS, " ", *pieces, *"abcdefghijklmnopqrstuvwxyz")
-    variant = Variant(model="wordpiece", spaces="prime")
-    return tokenizer_from(variant, Vocabulary(model="wordpiece", pieces=known))
+    variant = TokenizerVariant(model="wordpiece", spaces="prime")
+    return build_tokenizer(variant, Vocabulary(model="wordpiece", pieces=known))
 
 
 def test_classification_f1_is_higher_with_informative_tokens(tmp_path: Path) -> None:

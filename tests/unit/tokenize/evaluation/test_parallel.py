@@ -8,8 +8,8 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.tokenize.evaluation.parallel import compute_language_costs, read_parallel_text
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ def make_char_tokenizer() -> Tokenizer:
     """Build a tokenizer whose tokens are single letters and the space."""
     pieces = (*SPECIAL_TOKENS, " ", *"abcdefghijklmnopqrstuvwxyz")
     vocabulary = Vocabulary(model="bpe", pieces=pieces)
-    return tokenizer_from(Variant(model="bpe", spaces="prime"), vocabulary)
+    return build_tokenizer(TokenizerVariant(model="bpe", spaces="prime"), vocabulary)
 
 
 def write(folder: Path, **texts: str) -> list[str]:

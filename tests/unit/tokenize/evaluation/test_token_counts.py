@@ -12,16 +12,16 @@ from tokenizers import Tokenizer as Backend
 from tokenizers import models
 
 from mlscale.tokenize.evaluation.token_counts import TextCounts, count_tokens, split_nonempty_lines
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
 from mlscale.tokenize.tokenizer.third_party import wrap_third_party_backend
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 CORPUS = (
     "the cat that sat; the hat, thatch and cats.\n  an indented line\twith tabs  \né où là\n" * 3
@@ -29,10 +29,10 @@ CORPUS = (
 
 
 def train_tokenizer(**kind: Any) -> Tokenizer:
-    words = Words()
+    words = WordCounts()
     words.add(CORPUS)
-    variant = Variant(**kind)
-    return tokenizer_from(
+    variant = TokenizerVariant(**kind)
+    return build_tokenizer(
         variant, train_vocabulary(variant, words, 330 if variant.byte_level else 70)
     )
 
@@ -50,7 +50,7 @@ TOKENIZERS = {
 }
 
 
-def count_line_by_line(tokenizer: Tokenizer, text: str, stream: Stream) -> Counter[int]:
+def count_line_by_line(tokenizer: Tokenizer, text: str, stream: TokenStream) -> Counter[int]:
     return Counter(
         int(number)
         for encoded in tokenizer.encode_batch(split_nonempty_lines(text), stream=stream)

@@ -16,8 +16,8 @@ from mlscale.tokenize.evaluation.boundaries import (
 )
 from mlscale.tokenize.evaluation.metrics import compute_tokenizer_metrics
 from mlscale.tokenize.gold.base import GoldWord, make_gold_set
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
@@ -38,8 +38,8 @@ GOLD = make_gold_set(
 def make_tokenizer(*pieces: str) -> Tokenizer:
     """Build a marker-free WordPiece tokenizer (greedy longest match from the left)."""
     known = dict.fromkeys((*SPECIAL_TOKENS, " ", *pieces, *"abcdefghijklmnopqrstuvwxyz"))
-    variant = Variant(model="wordpiece", spaces="prime")
-    return tokenizer_from(variant, Vocabulary(model="wordpiece", pieces=tuple(known)))
+    variant = TokenizerVariant(model="wordpiece", spaces="prime")
+    return build_tokenizer(variant, Vocabulary(model="wordpiece", pieces=tuple(known)))
 
 
 def test_corpus_metrics_with_and_without_space_tokens() -> None:

@@ -9,9 +9,9 @@ from itertools import accumulate
 from typing import Any
 
 from mlscale.tokenize.explorer.pack import build_explorer_widget, serialize_tokenizers
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 EMOJI = "\U0001f600"  # two UTF-16 code units
@@ -28,14 +28,16 @@ UNIGRAM_VOCAB = Vocabulary(
 )
 
 
-def serialize(*variants: tuple[Variant, Vocabulary]) -> dict[str, Any]:
+def serialize(*variants: tuple[TokenizerVariant, Vocabulary]) -> dict[str, Any]:
     return serialize_tokenizers(
-        [tokenizer_from(variant, vocabulary) for variant, vocabulary in variants]
+        [build_tokenizer(variant, vocabulary) for variant, vocabulary in variants]
     )
 
 
 def test_bpe_merges_are_serialized_as_tokens_and_split_offsets() -> None:
-    (vocabulary,) = serialize((Variant(model="bpe", spaces="prime"), BPE_VOCAB))["vocabularies"]
+    (vocabulary,) = serialize((TokenizerVariant(model="bpe", spaces="prime"), BPE_VOCAB))[
+        "vocabularies"
+    ]
     utf16 = [piece.encode("utf-16-le") for piece in vocabulary["pieces"]]
     pairs = [
         (piece[: 2 * split].decode("utf-16-le"), piece[2 * split :].decode("utf-16-le"))
@@ -49,17 +51,17 @@ def test_bpe_merges_are_serialized_as_tokens_and_split_offsets() -> None:
 
 def test_marker_free_wordpiece_reuses_serialized_bpe_vocabulary() -> None:
     document = serialize(
-        (Variant(model="bpe", spaces="prime"), BPE_VOCAB),
-        (Variant(model="wordpiece", spaces="prime"), WORDPIECE_VOCAB),
-        (Variant(model="unigram", spaces="prime"), UNIGRAM_VOCAB),
-        (Variant(model="bpe", spaces="removed"), BPE_VOCAB),
+        (TokenizerVariant(model="bpe", spaces="prime"), BPE_VOCAB),
+        (TokenizerVariant(model="wordpiece", spaces="prime"), WORDPIECE_VOCAB),
+        (TokenizerVariant(model="unigram", spaces="prime"), UNIGRAM_VOCAB),
+        (TokenizerVariant(model="bpe", spaces="removed"), BPE_VOCAB),
     )
     assert [entry["vocabulary"] for entry in document["tokenizers"]] == [0, 0, 1, 0]
     assert len(document["vocabularies"]) == 2
 
 
 def test_unigram_scores_are_delta_encoded_in_millionths() -> None:
-    (vocabulary,) = serialize((Variant(model="unigram", spaces="prime"), UNIGRAM_VOCAB))[
+    (vocabulary,) = serialize((TokenizerVariant(model="unigram", spaces="prime"), UNIGRAM_VOCAB))[
         "vocabularies"
     ]
     assert vocabulary["pieces"] == ["a", "ab", "b", "c"]
@@ -68,22 +70,25 @@ def test_unigram_scores_are_delta_encoded_in_millionths() -> None:
 
 
 def test_each_space_treatment_selects_its_browser_pre_tokenizer() -> None:
-    marked = Vocabulary(model="wordpiece", pieces=(*SPECIAL_TOKENS, "a", f"{CONTINUATION}b"))
+    marked = Vocabulary(model="wordpiece", pieces=(*SPECIAL_TOKENS, "a", f"{CONTINUATION_PREFIX}b"))
     starts = Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, WORD_START_MARKER, "a"))
     document = serialize(
-        (Variant(model="wordpiece", spaces="default"), marked),
-        (Variant(model="bpe", spaces="default"), starts),
-        (Variant(model="bpe", spaces="default", byte_level=True), starts),
-        (Variant(model="bpe", spaces="prime", byte_level=True, normalise="nfkc"), BPE_VOCAB),
+        (TokenizerVariant(model="wordpiece", spaces="default"), marked),
+        (TokenizerVariant(model="bpe", spaces="default"), starts),
+        (TokenizerVariant(model="bpe", spaces="default", byte_level=True), starts),
+        (
+            TokenizerVariant(model="bpe", spaces="prime", byte_level=True, normalise="nfkc"),
+            BPE_VOCAB,
+        ),
     )["tokenizers"]
     assert [entry["splitter"] for entry in document] == ["removed", "marked", "spaced", "kept"]
-    assert [entry["prefix"] for entry in document] == [CONTINUATION, "", "", ""]
+    assert [entry["prefix"] for entry in document] == [CONTINUATION_PREFIX, "", "", ""]
     assert [entry["form"] for entry in document] == ["", "", "", "NFKC"]
     assert [entry["isOnBytes"] for entry in document] == [False, False, True, True]
 
 
 def test_explorer_widget_embeds_compressed_tokenizers() -> None:
-    tokenizer = tokenizer_from(Variant(model="bpe", spaces="prime"), BPE_VOCAB)
+    tokenizer = build_tokenizer(TokenizerVariant(model="bpe", spaces="prime"), BPE_VOCAB)
     widget = build_explorer_widget([tokenizer], ["abc"])
     unpacked = zlib.decompress(base64.b64decode(widget.data["packed"]))
     assert json.loads(unpacked) == serialize_tokenizers([tokenizer])

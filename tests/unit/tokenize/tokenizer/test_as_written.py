@@ -12,8 +12,8 @@ from mlscale.tokenize.encoding import run as encoding
 from mlscale.tokenize.encoding.config import EncodeConfig
 from mlscale.tokenize.encoding.worker import encode_shards
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
-from mlscale.tokenize.tokenizer.saving import files_of
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 
@@ -32,7 +32,9 @@ def test_load_tokenizer_follows_file(name, split_digits, num_notes, tmp_path):
 @pytest.mark.parametrize("edit", ["add_token", "lowercase"])
 def test_load_tokenizer_follows_edits_to_mlscale_tokenizer(edit, tmp_path):
     vocabulary = Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, "a", "b"))
-    for name, content in files_of(Variant(model="bpe", spaces="prime"), vocabulary).items():
+    for name, content in serialize_tokenizer(
+        TokenizerVariant(model="bpe", spaces="prime"), vocabulary
+    ).items():
         (tmp_path / name).write_text(content, encoding="utf-8")
     assert load_tokenizer(tmp_path).facts
     edited = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
@@ -49,7 +51,7 @@ class InlineEngine:
         for job in jobs:
             for item in encode_shards(job.payload, []):
                 if isinstance(item, dict):
-                    yield encoding.Recorded(job, item)
+                    yield encoding.JobRecorded(job, item)
 
 
 @pytest.mark.parametrize("is_finished", [False, True])

@@ -16,30 +16,30 @@ from tokenizers import (
 from mlscale.core.errors import UserError
 from mlscale.tokenize.evaluation.metrics import compute_marker_redundancy
 from mlscale.tokenize.tokenizer.export import to_sentencepiece_model
-from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.tokenizer.saving import files_of
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
+from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 TEXT = "the bandit in the rein,\tthe tenth dune - the other hound; a theatre, a reunion. " * 3
 LINE = " the theatre,  then\tthe hound "
 ALL_VARIANTS = [
-    Variant(model=model, spaces=spaces)  # type: ignore[arg-type]
+    TokenizerVariant(model=model, spaces=spaces)  # type: ignore[arg-type]
     for model in ("bpe", "wordpiece", "unigram")
     for spaces in ("default", "prime", "removed")
 ]
 
 
-def write(variant: Variant, folder: Path) -> Path:
-    words = Words()
+def write(variant: TokenizerVariant, folder: Path) -> Path:
+    words = WordCounts()
     words.add(TEXT)
     vocabulary = train_vocabulary(variant, words, 70)
     folder.mkdir(exist_ok=True)
-    for name, content in files_of(variant, vocabulary).items():
+    for name, content in serialize_tokenizer(variant, vocabulary).items():
         (folder / name).write_text(content)
-    expected = tokenizer_from(variant, vocabulary)
+    expected = build_tokenizer(variant, vocabulary)
     loaded = load_tokenizer(folder)
     assert loaded.vocabulary == expected.vocabulary == vocabulary.ids()
     assert loaded.encode(LINE).ids_T.tolist() == expected.encode(LINE).ids_T.tolist()
@@ -51,7 +51,7 @@ def write(variant: Variant, folder: Path) -> Path:
     "variant", ALL_VARIANTS, ids=lambda variant: f"{variant.model}-{variant.spaces}"
 )
 def test_saved_tokenizer_loads_in_transformers_with_same_ids(
-    variant: Variant, tmp_path: Path
+    variant: TokenizerVariant, tmp_path: Path
 ) -> None:
     from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
@@ -72,7 +72,7 @@ def test_saved_tokenizer_loads_in_transformers_with_same_ids(
 def test_loaded_tokenizer_has_standard_tokenizers_methods(
     to_argument: type, tmp_path: Path
 ) -> None:
-    folder = write(Variant(model="bpe", spaces="prime"), tmp_path / "bpe")
+    folder = write(TokenizerVariant(model="bpe", spaces="prime"), tmp_path / "bpe")
     tokenizer = load_tokenizer(to_argument(folder))
     reference = Backend.from_file(str(folder / "tokenizer.json"))
     encoded, expected = tokenizer.encode("the theatre"), reference.encode("the theatre")
@@ -90,10 +90,12 @@ def test_loaded_tokenizer_has_standard_tokenizers_methods(
 def test_byte_level_tokenizer_round_trips_in_transformers(tmp_path: Path) -> None:
     from transformers import PreTrainedTokenizerFast
 
-    words = Words()
+    words = WordCounts()
     words.add(TEXT)
-    variant = Variant(model="unigram", spaces="prime", byte_level=True)
-    for name, content in files_of(variant, train_vocabulary(variant, words, 300)).items():
+    variant = TokenizerVariant(model="unigram", spaces="prime", byte_level=True)
+    for name, content in serialize_tokenizer(
+        variant, train_vocabulary(variant, words, 300)
+    ).items():
         (tmp_path / name).write_text(content)
     reference = PreTrainedTokenizerFast.from_pretrained(tmp_path)
     text = "caf\u00e9 \U0001f642\n\n \u4e2d\u6587\u0301 [MASK] ' s"
@@ -190,9 +192,9 @@ def test_load_tokenizer_rejects_invalid_tokenizer_json(
 def test_tokenizer_is_named_after_file_or_directory(tmp_path: Path) -> None:
     pytest.importorskip("sentencepiece")
     pytest.importorskip("google.protobuf")
-    words = Words()
+    words = WordCounts()
     words.add(TEXT)
-    variant = Variant(model="unigram", spaces="prime")
+    variant = TokenizerVariant(model="unigram", spaces="prime")
     model = to_sentencepiece_model(variant, train_vocabulary(variant, words, 70))
     (tmp_path / "llama").mkdir()
     for file in (tmp_path / "llama" / "tokenizer.model", tmp_path / "own.model"):

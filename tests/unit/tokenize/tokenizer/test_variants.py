@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.loading import build_tokenizer
 from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words, alphabet_of_corpus
+from mlscale.tokenize.train.words import WordCounts, compute_character_coverage
 
 LETTERS = "abcdehinortu\u00e9\u4e2d"
 KNOWN = LETTERS + " \n\t.,-"
@@ -32,10 +32,10 @@ LOSSLESS = [
 
 @cache
 def train_tokenizer(model: str, spaces: str, *, byte_level: bool = False) -> Tokenizer:
-    words = Words()
+    words = WordCounts()
     words.add(TEXT)
-    variant = Variant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
-    return tokenizer_from(variant, train_vocabulary(variant, words, 560 if byte_level else 70))
+    variant = TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
+    return build_tokenizer(variant, train_vocabulary(variant, words, 560 if byte_level else 70))
 
 
 def round_trip(tokenizer: Tokenizer, text: str) -> str:
@@ -101,9 +101,9 @@ def test_byte_level_wordpiece_decodes_whole_characters_after_space() -> None:
 @pytest.mark.parametrize("spaces", ["default", "prime"])
 @pytest.mark.parametrize("model", MODELS)
 def test_vocabulary_includes_ascii_missing_from_corpus(model: str, spaces: str) -> None:
-    words = Words()
+    words = WordCounts()
     words.add("words and words")
-    variant = Variant(model=model, spaces=spaces)  # type: ignore[arg-type]
-    vocabulary = train_vocabulary(variant, words, 300, alphabet_of_corpus(words, 0.9))
-    tokenizer = tokenizer_from(variant, vocabulary)
+    variant = TokenizerVariant(model=model, spaces=spaces)  # type: ignore[arg-type]
+    vocabulary = train_vocabulary(variant, words, 300, compute_character_coverage(words, 0.9))
+    tokenizer = build_tokenizer(variant, vocabulary)
     assert tokenizer.unk_id not in tokenizer.encode("Zebra_x {Q} #").ids_T

@@ -10,7 +10,7 @@ from mlscale.tokenize.train.training import run_concurrently
 
 
 def test_run_concurrently_runs_two_tasks_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "usable_cpus", lambda: 8)
+    monkeypatch.setattr(module, "count_usable_cpus", lambda: 8)
     both = threading.Barrier(2, timeout=20)
 
     def task(number: int) -> int:
@@ -24,7 +24,7 @@ def test_run_concurrently_runs_two_tasks_at_a_time(monkeypatch: pytest.MonkeyPat
 def test_run_concurrently_raises_error_and_cancels_pending_tasks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "usable_cpus", lambda: 1)
+    monkeypatch.setattr(module, "count_usable_cpus", lambda: 1)
     started, release, before = [], threading.Event(), set(threading.enumerate())
 
     def task(number: int) -> int:

@@ -6,7 +6,7 @@ from tokenizers import models, trainers
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.tokenize.tokenizer.splitting import make_keep_spaces_pre_tokenizer
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 from mlscale.tokenize.train import vocabularies
 from mlscale.tokenize.train.training import (
@@ -15,7 +15,7 @@ from mlscale.tokenize.train.training import (
     run_training_jobs,
 )
 from mlscale.tokenize.train.vocabularies import REQUIRED_WHITESPACE, train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 NOUNS = [
     "bandit", "banana", "cabana", "theatre", "weather", "hammer", "reunion", "rein", "bread",
@@ -29,15 +29,15 @@ LINES = [
 ]
 SIZE = 120
 ALL_VARIANTS = [
-    Variant(model=model, spaces=spaces)  # type: ignore[arg-type]
+    TokenizerVariant(model=model, spaces=spaces)  # type: ignore[arg-type]
     for model in ("bpe", "wordpiece", "unigram")
     for spaces in ("default", "prime", "removed")
 ]
 
 
 @pytest.fixture(scope="module")
-def words() -> Words:
-    counts = Words()
+def words() -> WordCounts:
+    counts = WordCounts()
     counts.add("\n".join(LINES))
     return counts
 
@@ -51,20 +51,20 @@ def train_reference_vocab(model: object, trainer: object) -> dict[str, int]:
     return vocab
 
 
-def test_bpe_from_word_counts_matches_training_on_text(words: Words) -> None:
+def test_bpe_from_word_counts_matches_training_on_text(words: WordCounts) -> None:
     trainer = trainers.BpeTrainer(
         vocab_size=SIZE, special_tokens=list(SPECIAL_TOKENS), show_progress=False
     )
-    vocabulary = train_vocabulary(Variant(model="bpe", spaces="prime"), words, SIZE)
+    vocabulary = train_vocabulary(TokenizerVariant(model="bpe", spaces="prime"), words, SIZE)
     assert vocabulary.ids() == train_reference_vocab(models.BPE(), trainer)
     assert len(vocabulary.pieces) == SIZE
 
 
-def test_unigram_from_word_counts_matches_training_on_text(words: Words) -> None:
+def test_unigram_from_word_counts_matches_training_on_text(words: WordCounts) -> None:
     trainer = trainers.UnigramTrainer(
         vocab_size=SIZE, special_tokens=list(SPECIAL_TOKENS), unk_token="[UNK]", show_progress=False
     )
-    vocabulary = train_vocabulary(Variant(model="unigram", spaces="prime"), words, SIZE)
+    vocabulary = train_vocabulary(TokenizerVariant(model="unigram", spaces="prime"), words, SIZE)
     assert set(vocabulary.pieces) == set(train_reference_vocab(models.Unigram(), trainer))
     scores = vocabulary.scores[len(SPECIAL_TOKENS) :]
     assert list(scores) == sorted(scores, reverse=True)
@@ -73,13 +73,13 @@ def test_unigram_from_word_counts_matches_training_on_text(words: Words) -> None
 @pytest.mark.parametrize(
     "variant", ALL_VARIANTS, ids=lambda variant: f"{variant.model}-{variant.spaces}"
 )
-def test_train_vocabulary_is_deterministic(variant: Variant, words: Words) -> None:
+def test_train_vocabulary_is_deterministic(variant: TokenizerVariant, words: WordCounts) -> None:
     hashes = {train_vocabulary(variant, words, SIZE).sha256() for _ in range(3)}
     assert len(hashes) == 1
 
 
 def test_nine_variants_need_five_jobs_and_match_separate_training(
-    words: Words,
+    words: WordCounts,
 ) -> None:
     jobs = plan_training_jobs(ALL_VARIANTS)
     assert len(jobs) == 5
@@ -101,17 +101,17 @@ def test_iter_repeated_words_repeats_each_word_by_its_count() -> None:
     assert max(map(len, texts)) == 3 * vocabularies.MAX_REPEATS_PER_TEXT
 
 
-def test_train_vocabulary_rejects_size_below_alphabet(words: Words) -> None:
-    variant = Variant(model="bpe", spaces="prime")
+def test_train_vocabulary_rejects_size_below_alphabet(words: WordCounts) -> None:
+    variant = TokenizerVariant(model="bpe", spaces="prime")
     with pytest.raises(UserError, match="--vocab-size 20 is too small for the 5 special") as caught:
         train_vocabulary(variant, words, 20)
     min_size = int(str(caught.value.hint).split()[3].rstrip(","))
     assert len(train_vocabulary(variant, words, min_size).pieces) == min_size
     with pytest.raises(UserError, match="256 bytes"):
-        train_vocabulary(Variant(model="bpe", spaces="prime", byte_level=True), words, 260)
+        train_vocabulary(TokenizerVariant(model="bpe", spaces="prime", byte_level=True), words, 260)
 
 
-def test_run_training_jobs_propagates_worker_errors(words: Words) -> None:
+def test_run_training_jobs_propagates_worker_errors(words: WordCounts) -> None:
     with pytest.raises(UserError, match="too small"):
         list(run_training_jobs(plan_training_jobs(ALL_VARIANTS), words, 20))
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from mlscale.tokenize.compare.training import truncate_vocabulary
-from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import Words
+from mlscale.tokenize.train.words import WordCounts
 
 TEXT = """the theatre there thence aaaa aaaaaa aaa banana bandana cabana
 unbelievably believable unbelieving relieve relieving the the theme anathema
@@ -18,9 +18,9 @@ unbelievably believable unbelieving relieve relieving the the theme anathema
 @pytest.mark.parametrize("model", ["bpe", "wordpiece"])
 @pytest.mark.parametrize("spaces", ["default", "prime"])
 def test_truncate_vocabulary_matches_training_at_smaller_size(model: str, spaces: str) -> None:
-    words = Words()
+    words = WordCounts()
     words.add(TEXT * 3)
-    variant = Variant(model=model, spaces=spaces)  # type: ignore[arg-type]
+    variant = TokenizerVariant(model=model, spaces=spaces)  # type: ignore[arg-type]
     large = train_vocabulary(variant, words, 90)
     for size in range(55, 92):
         trained, truncated = (

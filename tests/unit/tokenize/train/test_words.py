@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER, split_chunk, split_chunks
-from mlscale.tokenize.tokenizer.variants import Variant, build_backend
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant, build_backend
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary, to_byte_level
 from mlscale.tokenize.train.vocabularies import REQUIRED_WHITESPACE, count_pre_tokens
-from mlscale.tokenize.train.words import Words, alphabet_of_corpus
+from mlscale.tokenize.train.words import WordCounts, compute_character_coverage
 
 EDGE_CASE_CHARS = (
     "ab_9\u00e9e\u0301\u4e2d\u0e33\U0001f642\u200d\u00aa\u2160\u00b2\u00bd'-.,!#\u0120"
@@ -21,13 +21,13 @@ TEXTS = st.text(st.sampled_from(EDGE_CASE_CHARS + WHITESPACE_CHARS + "   \n\n"),
 ANY = st.text(st.characters(exclude_characters="\0\u2581", exclude_categories=["Cs"]), max_size=60)
 
 
-def count(text: str) -> Words:
-    words = Words()
+def count(text: str) -> WordCounts:
+    words = WordCounts()
     words.add(text)
     return words
 
 
-def reference_pre_token_counts(variant: Variant, text: str) -> Counter[str]:
+def reference_pre_token_counts(variant: TokenizerVariant, text: str) -> Counter[str]:
     """Count the pre-tokens of every line with the variant's own pipeline."""
     model = variant.model
     scores = (0.0,) * len(SPECIAL_TOKENS) if model == "unigram" else ()
@@ -50,7 +50,7 @@ def reference_pre_token_counts(variant: Variant, text: str) -> Counter[str]:
 def test_count_pre_tokens_matches_variant_pre_tokenizer(
     model: str, spaces: str, byte_level: bool, text: str
 ) -> None:
-    variant = Variant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
+    variant = TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
     counted, expected = (
         Counter(count_pre_tokens(variant, count(text))),
         reference_pre_token_counts(variant, text),
@@ -85,7 +85,7 @@ def test_word_counts_match_reference_values() -> None:
 
 @given(st.lists(TEXTS, max_size=5))
 def test_word_counts_are_independent_of_block_boundaries(blocks: list[str]) -> None:
-    parts = Words()
+    parts = WordCounts()
     for block in blocks:
         parts.add(block + "\n")
     whole = count("".join(f"{block}\n" for block in blocks))
@@ -111,11 +111,11 @@ def test_drop_long_words_keeps_long_chunks_of_short_words() -> None:
 
 def test_character_coverage_excludes_rarest_non_ascii_characters() -> None:
     words = count("\u00e4\u00e4\u00e4\u00e4 \u00f6\u00f6\u00f6\t\u00fc d")
-    alphabet = alphabet_of_corpus(words, coverage=0.7)
-    assert alphabet.left_out == {"\u00fc"}
+    alphabet = compute_character_coverage(words, coverage=0.7)
+    assert alphabet.excluded == {"\u00fc"}
     assert alphabet.excluded_fraction == pytest.approx(1 / 9)
-    assert alphabet_of_corpus(words, coverage=1).left_out == frozenset()
-    variant = Variant(model="unigram", spaces="prime")
+    assert compute_character_coverage(words, coverage=1).excluded == frozenset()
+    variant = TokenizerVariant(model="unigram", spaces="prime")
     counts = count_pre_tokens(variant, count("d\u00fc\u00fcd d\u00f6"), alphabet)
     assert counts == {"d": 2, "d\u00f6": 1, **dict.fromkeys(REQUIRED_WHITESPACE, 1)}
     assert WORD_START_MARKER not in counts

@@ -12,7 +12,7 @@ from mlscale.core.config import opt
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
 from mlscale.rl.dqn.atari.config import ATARI_LEARNER_CONFIG, AtariAgentConfig, AtariTrainConfig
-from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
+from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
 from mlscale.rl.dqn.config import AgentName, LearnerConfig
 
 if TYPE_CHECKING:
@@ -96,9 +96,9 @@ STUDY_PRESETS: dict[str, Callable[[], AtariStudyConfig]] = {
 } | {"tiny": make_tiny_study_preset}
 
 
-def usual_study_preset(given: Mapping[str, Any]) -> str:
+def choose_default_study_preset(given: Mapping[str, Any]) -> str:
     """Return the name of the default preset, given the settings from flags and the config file."""
     needs_replay = "dqn_rnd" in given.get(
         "agents", ()
     )  # works for a list and for a comma-separated string
-    return usual_preset({**given, "agent": "dqn_rnd"} if needs_replay else given)
+    return choose_default_preset({**given, "agent": "dqn_rnd"} if needs_replay else given)

@@ -17,7 +17,7 @@ import numpy as np
 from mlscale.core.config import from_dict
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import MlscaleError, UserError
-from mlscale.core.files import writing
+from mlscale.core.files import translate_write_errors
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
 from mlscale.rl.dqn.atari.config import FRAME_SKIP, AtariTrainConfig
@@ -123,7 +123,7 @@ def _train(config: AtariTrainConfig, training_run: Run) -> None:
             f"study directory not found: {training_run.path.parent}",
             "in a multi-node study, --out must be on a file system that all nodes share",
         )
-    with writing(training_run.path):
+    with translate_write_errors(training_run.path):
         training_run.path.mkdir(exist_ok=True)
     training_run.begin()
     try:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.measures.curves import read_off, shared_frames
+from mlscale.rl.atari.metrics.curves import find_shared_frames, interpolate_scores
 from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.dqn.atari.study.results import summarize_curves
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.runs import Run
-    from mlscale.rl.atari.measures.curves import Curve
+    from mlscale.rl.atari.metrics.curves import LearningCurve
     from mlscale.rl.dqn.atari.study.results import ReferenceCurveRow
 
 
@@ -56,7 +56,7 @@ def read_reference_curves(
     return rows
 
 
-def _average_curve(curve: Curve, frames: int) -> ReferenceCurveRow | None:
+def _average_curve(curve: LearningCurve, frames: int) -> ReferenceCurveRow | None:
     """Average a curve over seeds up to `frames`; None if a seed has no point in that range."""
     early_P = curve.frames <= frames
     scores_SP = curve.scores[:, early_P]
@@ -64,7 +64,7 @@ def _average_curve(curve: Curve, frames: int) -> ReferenceCurveRow | None:
         return None
     # Truncate first: long curves are subsampled, which would leave few early points.
     early = dataclasses.replace(curve, frames=curve.frames[early_P], scores=scores_SP)
-    frames_P = shared_frames([early])
+    frames_P = find_shared_frames([early])
     if not len(frames_P):
         return None
     return {
@@ -72,5 +72,5 @@ def _average_curve(curve: Curve, frames: int) -> ReferenceCurveRow | None:
         "agent": curve.agent,
         "num_seeds": len(scores_SP),
         "frames": frames_P.tolist(),
-        **summarize_curves(read_off(early, frames_P)),
+        **summarize_curves(interpolate_scores(early, frames_P)),
     }

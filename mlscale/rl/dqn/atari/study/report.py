@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, draw, look, short
-from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import in_words
+from mlscale.core.figures import add_legend, get_series_style, render_figure, truncate_label
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import format_json_value
 from mlscale.core.sweep_report import (
     CI_BAND_CAPTION,
     make_estimate_cells,
@@ -44,7 +44,7 @@ def write_report(run: Run, result: Result) -> None:
         return
     rows, references = tables["games"], tables["beside"]
     games = list(dict.fromkeys(row["game"] for row in rows))
-    svg = draw(
+    svg = render_figure(
         run,
         "learning_curves",
         lambda figure: plot_learning_curves(figure, rows, tables["curve_frames"], references),
@@ -53,7 +53,9 @@ def write_report(run: Run, result: Result) -> None:
     caption = "Mean return of the last 20 training episodes, averaged over seeds."
     if any(row["curve"]["ci95"] for row in rows):
         caption += CI_BAND_CAPTION
-    comparison_tables = [differences_table(tables["differences"])] if tables["differences"] else []
+    comparison_tables = (
+        [build_differences_table(tables["differences"])] if tables["differences"] else []
+    )
     if references:
         caption += " Thin lines with markers are reference agents, whose protocols may differ."
         comparison_tables.append(build_reference_table(references))
@@ -62,12 +64,12 @@ def write_report(run: Run, result: Result) -> None:
             "Learning curves",
             (FigureBlock(svg=svg, caption=caption, alt=f"Learning curves on {', '.join(games)}"),),
         ),
-        Section("Final returns", (games_table(rows), *comparison_tables)),
-        Section("Protocol", (Facts.of(protocol),)),
+        Section("Final returns", (build_games_table(rows), *comparison_tables)),
+        Section("Protocol", (KeyValueList.from_values(protocol),)),
     )
     subject = f"{len(games)} games" if len(games) > 1 else find_game(games[0]).display_name
-    title = f"{in_words(protocol['agents'])} on {subject}"
-    write_page(run, report_on(run, result, title=title, sections=sections))
+    title = f"{format_json_value(protocol['agents'])} on {subject}"
+    write_html_report(run, build_report(run, result, title=title, sections=sections))
 
 
 def _count_panel_rows(games: Sequence[str]) -> int:
@@ -114,7 +116,7 @@ def plot_learning_curves(
 
 def _plot_reference_curve(axes: Axes, row: ReferenceCurveRow, series: int) -> Line2D:
     """Plot a reference agent's curve with markers, because it may have only one point."""
-    style = look(series)
+    style = get_series_style(series)
     (line,) = axes.plot(
         row["frames"],
         row["mean"],
@@ -123,12 +125,12 @@ def _plot_reference_curve(axes: Axes, row: ReferenceCurveRow, series: int) -> Li
         marker=style.marker,
         markersize=3.5,
         clip_on=False,
-        label=short(row["agent"]),
+        label=truncate_label(row["agent"]),
     )
     return line
 
 
-def games_table(rows: Sequence[GameRow]) -> SortableTable:
+def build_games_table(rows: Sequence[GameRow]) -> SortableTable:
     """Build the table of final training returns, with one row per game and agent."""
     return SortableTable(
         caption="Mean return of the last 100 training episodes, averaged over seeds.",
@@ -150,7 +152,7 @@ def games_table(rows: Sequence[GameRow]) -> SortableTable:
     )
 
 
-def differences_table(rows: Sequence[DifferenceRow]) -> SortableTable:
+def build_differences_table(rows: Sequence[DifferenceRow]) -> SortableTable:
     """Build the table of paired differences in final return between agents on each game."""
     return SortableTable(
         caption="Final return of agent A minus agent B, paired by seed.",

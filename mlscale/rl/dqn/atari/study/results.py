@@ -5,7 +5,12 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from mlscale.core.comparison import INTERVAL_METHOD, Difference, curve_over_seeds, summarize_values
+from mlscale.core.comparison import (
+    INTERVAL_METHOD,
+    MeanDifference,
+    summarize_seed_curves,
+    summarize_values,
+)
 from mlscale.core.results import Result
 from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
@@ -19,7 +24,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.comparison import SeedSummary, Verdict
     from mlscale.core.intervals import Interval
-    from mlscale.core.results import Status
+    from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
@@ -42,7 +47,7 @@ class GameRow(TypedDict):
     curve: CurveWithIntervals
 
 
-class DifferenceRow(Difference):
+class DifferenceRow(MeanDifference):
     """A row of the `differences` table: final return of agent `first` minus agent `second`."""
 
     game: str
@@ -80,7 +85,7 @@ def compare_agents(
     games: Sequence[str],
     run: Run,
     *,
-    status: Status,
+    status: RunStatus,
     references: Sequence[ReferenceCurveRow] = (),
 ) -> Result:
     """Compare the agents on each game over the completed training runs in `run.records`."""
@@ -156,7 +161,7 @@ def _build_row(game: str, agent: str, runs: RecordsBySeed, steps: Sequence[int])
 
 def summarize_curves(curves_RK: ArrayLike) -> CurveWithIntervals:
     """Average R learning curves, with a 95% CI at each of K points ([] for one seed)."""
-    curve = curve_over_seeds(curves_RK)
+    curve = summarize_seed_curves(curves_RK)
     band = zip(curve["low"] or (), curve["high"] or (), strict=True)
     return {"mean": curve["mean"], "ci95": list(band)}
 

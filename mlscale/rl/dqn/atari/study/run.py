@@ -10,9 +10,9 @@ import dataclasses
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import devices_for_jobs, resolve_device
-from mlscale.core.engine.jobs import Job, Progressed
-from mlscale.core.engine.make import make_engine
+from mlscale.core.devices import list_job_devices, resolve_device
+from mlscale.core.engine.factory import make_engine
+from mlscale.core.engine.jobs import Job, JobProgressed
 from mlscale.core.errors import UserError
 from mlscale.core.grid import GridProgress
 from mlscale.core.sweep import run_sweep
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.engine.jobs import Event
+    from mlscale.core.engine.jobs import JobEvent
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
@@ -50,13 +50,13 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
         read_reference_curves(config.beside, games, config.frames, run) if config.beside else []
     )
     run.device = resolve_device(config.device)
-    devices = devices_for_jobs(run.device)
+    devices = list_job_devices(run.device)
 
     jobs = make_jobs(config, games, run.path.absolute(), devices)
     grid = make_sweep(config, games).make_grid(WORK_FUNCTION, jobs)
-    grid = dataclasses.replace(grid, tidy=lambda _: None)  # the checkpoints are the output
+    grid = dataclasses.replace(grid, cleanup=lambda _: None)  # the checkpoints are the output
     _check_frame_budget(
-        config, max(map(get_trained_frames, grid.finished(run).values()), default=0), run
+        config, max(map(get_trained_frames, grid.group_records(run).values()), default=0), run
     )
     engine = make_engine(
         config.engine,
@@ -71,7 +71,7 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
     )
     result = compare_agents(config, games, run, status=outcome.status, references=references)
     write_report(run, result)
-    return outcome.checked(result)
+    return outcome.raise_on_failure(result)
 
 
 class StudyProgress(GridProgress):
@@ -82,10 +82,10 @@ class StudyProgress(GridProgress):
         self._run = run
         self._noted: set[object] = set()
 
-    def take(self, event: Event) -> None:
+    def take(self, event: JobEvent) -> None:
         """Update the progress from an engine event and forward any new note."""
         super().take(event)
-        text = event.values.get("note") if isinstance(event, Progressed) else None
+        text = event.values.get("note") if isinstance(event, JobProgressed) else None
         if text and text not in self._noted:
             self._noted.add(text)
             self._run.note(f"{event.job.key}: {text}")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 STUDY_NAME = "atari.study"
 
 
-def runs_by_game(path: Path) -> dict[str, Path] | None:
+def find_runs_by_game(path: Path) -> dict[str, Path] | None:
     """Map each game to a study's first-seed run directory; None if `path` is not a study.
 
     Raises:

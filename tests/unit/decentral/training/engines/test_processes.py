@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mlscale.core.distributed import LostRankError
-from mlscale.core.engine.jobs import Failed, Finished, Job, Progressed, Recorded
+from mlscale.core.engine.jobs import Job, JobFailed, JobFinished, JobProgressed, JobRecorded
 from mlscale.core.errors import DivergenceError, MlscaleError, UserError, WorkFailed
 from mlscale.core.runs import Run
 from mlscale.decentral.training.config import TrainConfig
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from mlscale.core.engine.jobs import Event
+    from mlscale.core.engine.jobs import JobEvent
     from mlscale.decentral.training.observer import ReplicaEpochReport
 
 KILLED_ERROR = WorkFailed("its worker died: it was killed by SIGKILL")
@@ -61,15 +61,15 @@ class CollectorHarness:
             start_epoch,
         )
 
-    def collect(self, *events: Event) -> None:
+    def collect(self, *events: JobEvent) -> None:
         self.collector.collect(iter(events))
 
-    def collect_until_failure(self, *events: Event) -> WorkFailed:
+    def collect_until_failure(self, *events: JobEvent) -> WorkFailed:
         with pytest.raises(WorkFailed) as raised:
             self.collect(*events)
         return raised.value
 
-    def report(self, rank: int, epoch: int) -> Recorded:
+    def report(self, rank: int, epoch: int) -> JobRecorded:
         self.shared.write(rank, np.full(2, 10 * epoch + rank, np.float32), np.ones(1, np.float32))
         numbers: dict[str, Any] = {
             "rank": rank,
@@ -79,19 +79,19 @@ class CollectorHarness:
             "waited_s": 0.0,
             "seconds": 1.0,
         }
-        return Recorded(make_job(rank), {"epoch": epoch, **numbers})
+        return JobRecorded(make_job(rank), {"epoch": epoch, **numbers})
 
 
 def make_job(rank: int) -> Job:
     return Job(f"rank {rank}", {"rank": rank})
 
 
-def make_failure(rank: int, error: MlscaleError = KILLED_ERROR) -> Failed:
-    return Failed(make_job(rank), error, f"traceback of {rank}")
+def make_failure(rank: int, error: MlscaleError = KILLED_ERROR) -> JobFailed:
+    return JobFailed(make_job(rank), error, f"traceback of {rank}")
 
 
-def make_heartbeats(*ranks: int) -> list[Event]:
-    return [Progressed(make_job(rank), {"step": 0}) for rank in ranks]
+def make_heartbeats(*ranks: int) -> list[JobEvent]:
+    return [JobProgressed(make_job(rank), {"step": 0}) for rank in ranks]
 
 
 def test_collector_logs_epoch_once_all_ranks_report(tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_collector_logs_epoch_once_all_ranks_report(tmp_path: Path) -> None:
     group.collect(group.report(1, 0))
     assert group.evaluator.epochs == [(0, [0, 1, 2], [0, 1, 2])]
     assert group.collector.logged_epochs.count == 1
-    group.collect(*(group.report(rank, 1) for rank in (0, 1, 2)), Finished(make_job(0)))
+    group.collect(*(group.report(rank, 1) for rank in (0, 1, 2)), JobFinished(make_job(0)))
     assert group.evaluator.epochs[1] == (1, [0, 1, 2], [10, 11, 12])
 
 
@@ -128,7 +128,7 @@ def test_collector_logs_no_incomplete_epoch_after_missing_rank(tmp_path: Path) -
 
 def test_collector_reports_missing_rank_if_no_root_cause_arrives(tmp_path: Path) -> None:
     error = CollectorHarness(tmp_path).collect_until_failure(
-        make_failure(1, LostRankError(2)), Finished(make_job(0))
+        make_failure(1, LostRankError(2)), JobFinished(make_job(0))
     )
     assert (error.message, error.hint) == ("rank 2 has exited; no epoch was finished", None)
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 import transformers
 
-from mlscale.quant.loading.checkpoint import vocabulary_size
+from mlscale.quant.loading.checkpoint import get_vocab_size
 from mlscale.quant.loading.load import load_checkpoint
 
 LLAMA = {
@@ -152,7 +152,7 @@ def test_inferred_config_reproduces_saved_model(
     assert checkpoint.why_no_model == ""
     assert outputs_equal(model, checkpoint.model)
     assert not checkpoint.model.training
-    assert vocabulary_size(checkpoint) == 67
+    assert get_vocab_size(checkpoint) == 67
     tied = {id(tensor) for tensor in model.parameters()}
     assert len(checkpoint.state) == len(tied)
 
@@ -182,7 +182,7 @@ def test_config_inference_returns_only_weights_without_num_heads(
     assert checkpoint.model is None
     assert checkpoint.family == "llama"
     assert "--num-heads N or --model-config FILE" in checkpoint.why_no_model
-    assert vocabulary_size(checkpoint) == 67
+    assert get_vocab_size(checkpoint) == 67
     assert set(checkpoint.state) == set(model.state_dict())
 
 
@@ -350,4 +350,4 @@ def test_config_inference_suggests_model_factory_for_unknown_architecture(
     assert checkpoint.model is None
     assert checkpoint.family is None
     assert "--model-factory" in checkpoint.why_no_model
-    assert vocabulary_size(checkpoint) is None
+    assert get_vocab_size(checkpoint) is None

@@ -32,7 +32,7 @@ from tokenizers import (
 from transformers import AutoTokenizer
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.gguf_vocabulary import TokenType, Vocabulary, build_backend
+from mlscale.quant.loading.gguf_vocabulary import TokenType, Vocabulary, build_tokenizer_backend
 from mlscale.quant.quantize.gguf.vocabulary import check_tokenizer, convert_tokenizer
 
 
@@ -69,7 +69,7 @@ def test_convert_tokenizer_preserves_token_ids(style: str, expected: tuple, tmp_
     source = make_backend(style)
     vocab = convert(source, tmp_path)
     assert (vocab.model, vocab.pre_tokenizer, vocab.add_bos, vocab.add_space_prefix) == expected
-    rebuilt = build_backend(vocab)
+    rebuilt = build_tokenizer_backend(vocab)
     for text in TEXTS:
         assert rebuilt.encode(text).ids == source.encode(text).ids
     assert rebuilt.decode(rebuilt.encode(CORPUS[3]).ids) == CORPUS[3]
@@ -134,7 +134,7 @@ def test_convert_tokenizer_respects_ignore_merges(
         source = edit_model(source, lambda model: model["vocab"].update(zqzq=700))
     vocab = convert(source, tmp_path)
     assert vocab.pre_tokenizer == expected
-    assert build_backend(vocab).encode("zqzq").ids == source.encode("zqzq").ids
+    assert build_tokenizer_backend(vocab).encode("zqzq").ids == source.encode("zqzq").ids
 
 
 def test_find_difference_detects_each_corrupted_field(tmp_path: Path) -> None:
@@ -274,7 +274,7 @@ def test_check_tokenizer_compares_metaspace_with_sentencepiece_model(
         return
     (note,) = check_tokenizer(tokenizer, make_model())
     assert "like tokenizer.model" in note
-    rebuilt = build_backend(convert_tokenizer(tokenizer, make_model()).vocabulary)
+    rebuilt = build_tokenizer_backend(convert_tokenizer(tokenizer, make_model()).vocabulary)
     processor = sentencepiece.SentencePieceProcessor(model_file=str(tmp_path / "tokenizer.model"))
     for text in TEXTS[:5]:
         assert rebuilt.encode(text, add_special_tokens=False).ids == processor.encode(text)

@@ -5,12 +5,12 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.actions import (
     get_action_sets,
+    get_protocol_actions,
     infer_policy_actions,
     map_policy_outputs,
-    offered_actions,
 )
 from mlscale.rl.atari.agents.base import Task
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 
 ALL_ACTIONS = tuple(range(18))
 PONG_ACTIONS = (0, 1, 3, 4, 11, 12)  # no-op, fire, right, left, right and fire, left and fire
@@ -31,10 +31,10 @@ def test_protocol_actions_use_minimal_or_legal_action_set(
 ) -> None:
     sets = get_action_sets(game)
     assert (sets.minimal, sets.legal) == (minimal, legal)
-    assert offered_actions(game, PROTOCOLS["saber"]) == legal
-    assert offered_actions(game, PROTOCOLS["machado"]) == legal
-    assert offered_actions(game, PROTOCOLS["nature"]) == minimal
-    assert offered_actions(game, PROTOCOLS["v5"]) == minimal
+    assert get_protocol_actions(game, EVAL_PROTOCOLS["saber"]) == legal
+    assert get_protocol_actions(game, EVAL_PROTOCOLS["machado"]) == legal
+    assert get_protocol_actions(game, EVAL_PROTOCOLS["nature"]) == minimal
+    assert get_protocol_actions(game, EVAL_PROTOCOLS["v5"]) == minimal
 
 
 @pytest.mark.parametrize(

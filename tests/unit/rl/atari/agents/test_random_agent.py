@@ -6,7 +6,7 @@ from numpy.typing import NDArray
 
 from mlscale.rl.atari.agents.base import EpisodicAgent, Task
 from mlscale.rl.atari.agents.baselines import RandomAgent
-from mlscale.rl.atari.agents.network_agent import BLOCK_STEPS
+from mlscale.rl.atari.agents.network_agent import RNG_BLOCK_STEPS
 
 
 def make_random_agent(num_lanes: int, num_actions: int = 18) -> RandomAgent:
@@ -56,7 +56,7 @@ def test_random_agent_env_depends_only_on_its_seed() -> None:
     assert not np.array_equal(actions_TN[:, 0], actions_TN[:, 1])
 
 
-@pytest.mark.parametrize("played_before", [0, 1, 700, BLOCK_STEPS, BLOCK_STEPS + 1])
+@pytest.mark.parametrize("played_before", [0, 1, 700, RNG_BLOCK_STEPS, RNG_BLOCK_STEPS + 1])
 def test_random_agent_episode_is_independent_of_earlier_episodes(played_before: int) -> None:
     agent = make_random_agent(2)
     agent.begin(0, 1)
@@ -79,12 +79,14 @@ def test_random_agent_repeats_actions_for_same_seed() -> None:
 
 def test_random_agent_stream_continues_across_rng_blocks() -> None:
     """A long action stream is the concatenation of the generator's consecutive blocks."""
-    num_steps = 3 * BLOCK_STEPS + 5
+    num_steps = 3 * RNG_BLOCK_STEPS + 5
     generator = np.random.default_rng(3)
-    expected = [generator.integers(18, size=BLOCK_STEPS) for _ in range(4)]
+    expected = [generator.integers(18, size=RNG_BLOCK_STEPS) for _ in range(4)]
     actions = sample_action_stream(3, num_steps)
     assert np.array_equal(actions, np.concatenate(expected)[:num_steps])
-    assert not np.array_equal(actions[:BLOCK_STEPS], actions[BLOCK_STEPS : 2 * BLOCK_STEPS])
+    assert not np.array_equal(
+        actions[:RNG_BLOCK_STEPS], actions[RNG_BLOCK_STEPS : 2 * RNG_BLOCK_STEPS]
+    )
 
 
 def test_random_agent_is_episodic() -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from mlscale.core import stats
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.measures import aggregates
+from mlscale.rl.atari.metrics import aggregates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -138,7 +138,7 @@ def test_score_agent_intervals_match_bootstrap_of_normalized_scores() -> None:
         mean_B = (x_BN[:, :4].mean(axis=-1) + x_BN[:, 4:].mean(axis=-1)) / 2
         return np.stack([stats.iqm_rows(x_BN), mean_B], axis=-1)
 
-    intervals = stats.bootstrap(hwrns, iqm_and_mean)
+    intervals = stats.stratified_bootstrap(hwrns, iqm_and_mean)
     assert intervals is not None
     assert result.num_resamples == stats.NUM_RESAMPLES
     assert result.aggregates["hwrns_iqm"].ci95 == pytest.approx(intervals.at(0))

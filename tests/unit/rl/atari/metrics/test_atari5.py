@@ -8,13 +8,13 @@ import pytest
 
 from mlscale.rl.atari.config import ScoreConfig
 from mlscale.rl.atari.games import ATARI_5_GAMES, find_game
-from mlscale.rl.atari.measures.atari5 import (
+from mlscale.rl.atari.metrics.atari5 import (
     ATARI5_PREDICTION_NOTE,
     ATARI5_REGRESSION_WEIGHTS,
     predict_atari57_median,
     predict_median_hns,
 )
-from mlscale.rl.atari.measures.scoring import AgentRuns, collect_aggregate_metrics, score_agents
+from mlscale.rl.atari.metrics.scoring import AgentRuns, collect_aggregate_metrics, score_agents
 from mlscale.rl.atari.published import find_published_agent, get_published_scores
 from mlscale.rl.atari.records import load_builtin_reference
 from mlscale.rl.atari.report.tables import build_aggregates_table

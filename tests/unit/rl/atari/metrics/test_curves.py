@@ -4,15 +4,15 @@ import numpy as np
 import pytest
 
 from mlscale.core import stats
-from mlscale.rl.atari.measures import curves
-from mlscale.rl.atari.measures.curves import (
-    Curve,
+from mlscale.rl.atari.metrics import curves
+from mlscale.rl.atari.metrics.curves import (
+    LearningCurve,
     compute_game_band,
     compute_iqm_band,
     compute_learning_curves,
     get_final_scores,
 )
-from mlscale.rl.atari.measures.scales import HNS_SCALE, HWRNS_SCALE, SABER_SCALE
+from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE, SABER_SCALE
 from mlscale.rl.atari.records import ReferenceScores
 
 NAN = float("nan")
@@ -26,8 +26,8 @@ REFERENCE = ReferenceScores(
 BOOTSTRAP_KWARGS = {"num_resamples": 200, "seed": 0}
 
 
-def make_curve(game: str, frames: list[int], *rows: list[float], agent: str = "a") -> Curve:
-    return Curve(agent, game, np.array(frames), np.array(rows, float))
+def make_curve(game: str, frames: list[int], *rows: list[float], agent: str = "a") -> LearningCurve:
+    return LearningCurve(agent, game, np.array(frames), np.array(rows, float))
 
 
 def test_game_band_covers_only_range_shared_by_all_seeds() -> None:
@@ -50,7 +50,7 @@ def test_iqm_band_matches_stats_iqm_and_bootstrap() -> None:
     assert band.frames.tolist() == [10, 15, 20]
     ends = [np.array([alien.scores[:, p], pong.scores[:, p]]) / 10 for p in (0, -1)]
     assert band.value[[0, 2]] == pytest.approx([stats.iqm(list(end)) for end in ends])
-    expected = stats.bootstrap(
+    expected = stats.stratified_bootstrap(
         list(ends[1]), lambda x_BN: stats.iqm_rows(x_BN)[:, None], **BOOTSTRAP_KWARGS
     )
     assert expected is not None
@@ -82,7 +82,7 @@ def test_learning_curves_omit_runs_without_shared_frames() -> None:
 
 
 def test_shared_frames_subsample_long_curves_and_keep_endpoints() -> None:
-    frames = curves.shared_frames([make_curve("pong", list(range(1000)), list(range(1000)))])
+    frames = curves.find_shared_frames([make_curve("pong", list(range(1000)), list(range(1000)))])
     assert (frames.size, frames[0], frames[-1]) == (curves.MAX_CURVE_POINTS, 0, 999)
     assert np.ptp(np.diff(frames)) <= 1
 

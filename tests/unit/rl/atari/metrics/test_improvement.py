@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from mlscale.core import stats
-from mlscale.rl.atari.measures import improvement
-from mlscale.rl.atari.measures.improvement import (
+from mlscale.rl.atari.metrics import improvement
+from mlscale.rl.atari.metrics.improvement import (
     compute_improvement_probabilities,
     select_comparison_pairs,
 )

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, clean
+from mlscale.core.results import Metric, to_jsonable
 from mlscale.rl.atari.config import ScoreConfig
-from mlscale.rl.atari.measures.curves import Curve
-from mlscale.rl.atari.measures.scales import HNS_SCALE, HWRNS_SCALE
-from mlscale.rl.atari.measures.scoring import (
+from mlscale.rl.atari.metrics.curves import LearningCurve
+from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE
+from mlscale.rl.atari.metrics.scoring import (
     FIXED_WEIGHTS_ORIGIN_SUFFIX,
     AgentRuns,
     collect_aggregate_metrics,
@@ -235,7 +235,7 @@ def test_result_tables_are_json_serializable() -> None:
         make_runs("x", alien=[1, 2, 3], pong=[1, 1, 1]), make_runs("y", alien=[2, 3, 4])
     )
     read = json.loads(json.dumps(document, allow_nan=False))
-    assert read == clean(document)
+    assert read == to_jsonable(document)
 
 
 def test_bootstrap_seed_changes_only_intervals() -> None:
@@ -354,7 +354,7 @@ def test_video_pinball_note_applies_only_to_evaluations() -> None:
 
 
 def test_score_notes_report_reduced_bootstrap_resamples(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mlscale.core.stats.MAX_DRAWS", 1500)
+    monkeypatch.setattr("mlscale.core.stats.MAX_RESAMPLED_SCORES", 1500)
     assert build_score_notes(compute_tables(make_runs(alien=[1, 2] * 5)), REFERENCE) == [
         "bootstrap resamples reduced because of the large number of runs: a (150)"
     ]
@@ -421,7 +421,8 @@ def test_filter_games_selects_named_or_common_games() -> None:
 
 def test_learning_curves_follow_agent_label_and_game_filter() -> None:
     steps = [
-        Curve("a", game, np.array([1, 2]), np.array([[0.0, 5.0]])) for game in ("pong", "alien")
+        LearningCurve("a", game, np.array([1, 2]), np.array([[0.0, 5.0]]))
+        for game in ("pong", "alien")
     ]
     agent = dataclasses.replace(make_runs("b", alien=[5], pong=[5]), curves=tuple(steps))
     document = compute_tables(*filter_games([agent, make_runs("c", pong=[1])], "pong"))

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.rl.atari.play.lanes import EpisodeSeeds, split_into_chunks
+from mlscale.rl.atari.play.async_env import EpisodeSeeds, split_into_chunks
 
 
 def make_seeds(numbers) -> list[EpisodeSeeds]:

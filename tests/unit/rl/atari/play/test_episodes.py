@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import WorkFailed
-from mlscale.rl.atari.agents.actions import get_action_sets, offered_actions
+from mlscale.rl.atari.agents.actions import get_action_sets, get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.baselines import NoopAgent, RandomAgent
+from mlscale.rl.atari.play.async_env import Episode, EpisodeSeeds, make_emulator
 from mlscale.rl.atari.play.episodes import check_actions, play_episodes
-from mlscale.rl.atari.play.lanes import Episode, EpisodeSeeds, make_emulator
-from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 
-SABER = PROTOCOLS["saber"]
+SABER = EVAL_PROTOCOLS["saber"]
 
 
 def make_seeds(*numbers: int) -> list[EpisodeSeeds]:
@@ -25,13 +25,13 @@ def make_seeds(*numbers: int) -> list[EpisodeSeeds]:
 
 def run_episodes(
     game: str,
-    protocol: Protocol,
+    protocol: EvalProtocol,
     episodes: list[EpisodeSeeds],
     agent=RandomAgent,
     max_envs: int = 2,
     chunks=None,
 ) -> dict[int, Episode]:
-    task = Task(game=game, action_ids=offered_actions(game, protocol))
+    task = Task(game=game, action_ids=get_protocol_actions(game, protocol))
     played = play_episodes(
         game,
         protocol,
@@ -64,17 +64,17 @@ def test_episode_chunk_shares_one_seed_and_ignores_scheduling():
 
 def test_episode_chunk_is_reseeded_at_frame_limit(monkeypatch):
     alone = run_episodes("breakout", SABER, make_seeds(0, 1, 2))
-    monkeypatch.setattr("mlscale.rl.atari.play.lanes.MAX_CHUNK_FRAMES", alone[0].frames)
+    monkeypatch.setattr("mlscale.rl.atari.play.async_env.MAX_CHUNK_FRAMES", alone[0].frames)
     chunk = run_episodes("breakout", SABER, [], chunks=[make_seeds(0, 1, 2)], max_envs=1)
     assert (chunk[0], chunk[1]) == (alone[0], alone[1])  # episode 1 is reseeded at the limit
-    monkeypatch.setattr("mlscale.rl.atari.play.lanes.MAX_CHUNK_FRAMES", alone[0].frames + 1)
+    monkeypatch.setattr("mlscale.rl.atari.play.async_env.MAX_CHUNK_FRAMES", alone[0].frames + 1)
     chunk = run_episodes("breakout", SABER, [], chunks=[make_seeds(0, 1, 2)], max_envs=1)
     assert chunk[1] != alone[1]
     assert chunk[2] == alone[2]  # two episodes exceed the limit
 
 
 def test_episodes_of_one_chunk_are_yielded_together():
-    task = Task(game="breakout", action_ids=offered_actions("breakout", SABER))
+    task = Task(game="breakout", action_ids=get_protocol_actions("breakout", SABER))
     capped = dataclasses.replace(SABER, max_frames=200)
     played = play_episodes(
         "breakout",
@@ -125,7 +125,7 @@ def test_make_emulator_does_not_clip_rewards():
 
 @pytest.mark.parametrize(("protocol", "num_actions"), [("saber", 18), ("v5", 6), ("nature", 6)])
 def test_make_emulator_uses_protocol_action_set(protocol, num_actions):
-    assert make_emulator("pong", PROTOCOLS[protocol]).single_action_space.n == num_actions
+    assert make_emulator("pong", EVAL_PROTOCOLS[protocol]).single_action_space.n == num_actions
 
 
 def test_skiing_episode_runs_with_nine_legal_actions():
@@ -144,7 +144,7 @@ def test_make_emulator_does_not_press_fire_on_reset():
 
 @pytest.mark.parametrize(("protocol", "expected"), [("saber", {0}), ("nature", set(range(30)))])
 def test_make_emulator_applies_protocol_noop_starts(protocol, expected):
-    emulator = make_emulator("pong", PROTOCOLS[protocol])
+    emulator = make_emulator("pong", EVAL_PROTOCOLS[protocol])
     counts = {int(emulator.reset(seed=seed)[1]["episode_frame_number"][0]) for seed in range(6)}
     assert counts <= expected
     assert protocol == "saber" or len(counts) > 2
@@ -152,7 +152,7 @@ def test_make_emulator_applies_protocol_noop_starts(protocol, expected):
 
 def test_sticky_actions_are_enabled_in_saber_but_not_nature():
     def frames(protocol: str) -> list[int]:
-        without_noops = dataclasses.replace(PROTOCOLS[protocol], noop_max=0)
+        without_noops = dataclasses.replace(EVAL_PROTOCOLS[protocol], noop_max=0)
         played = run_episodes("breakout", without_noops, make_seeds(0, 1, 2), agent=PatternAgent)
         return [episode.frames for episode in played.values()]
 

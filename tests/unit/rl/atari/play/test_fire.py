@@ -9,7 +9,7 @@ from mlscale.core.runs import Run
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.fire import FireResetOverride, get_fire_reset_actions, resolve_fire_reset
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 
 AGENT_ACTION = 99  # placeholder for the agent's own action
 
@@ -25,7 +25,9 @@ def collect_actions(presses: FireResetOverride, num_steps: int) -> list[int]:
 def test_fire_override_queues_sequence_after_reset_and_lost_life(
     protocol: str, after_reset: list[int], after_life: list[int]
 ) -> None:
-    presses = FireResetOverride("breakout", dataclasses.replace(PROTOCOLS[protocol], fire=True))
+    presses = FireResetOverride(
+        "breakout", dataclasses.replace(EVAL_PROTOCOLS[protocol], fire=True)
+    )
     presses.begin(lives=5)
     assert collect_actions(presses, 3) == [*after_reset, AGENT_ACTION]
     for lives, expected in ((5, []), (4, after_life), (5, []), (3, after_life), (0, [])):
@@ -37,7 +39,7 @@ def test_fire_override_is_inactive_without_fire_action_or_protocol_flag() -> Non
     assert get_fire_reset_actions("breakout") == (1, 3)
     assert get_fire_reset_actions("ms_pacman") == get_fire_reset_actions("freeway") == ()
     for game, fire in (("ms_pacman", True), ("breakout", False)):
-        presses = FireResetOverride(game, dataclasses.replace(PROTOCOLS["saber"], fire=fire))
+        presses = FireResetOverride(game, dataclasses.replace(EVAL_PROTOCOLS["saber"], fire=fire))
         presses.begin(lives=3)
         presses.update(lives=2)
         assert collect_actions(presses, 2) == [AGENT_ACTION, AGENT_ACTION]

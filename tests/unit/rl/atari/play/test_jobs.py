@@ -9,9 +9,9 @@ import pytest
 from mlscale.core.engine.jobs import Progress
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play import jobs
+from mlscale.rl.atari.play.async_env import Episode
 from mlscale.rl.atari.play.episodes import RolloutHeartbeat
-from mlscale.rl.atari.play.jobs import make_jobs, play_job
-from mlscale.rl.atari.play.lanes import Episode
+from mlscale.rl.atari.play.jobs import make_eval_jobs, run_eval_job
 
 
 def make_config(**changes: Any) -> EvalConfig:
@@ -19,7 +19,7 @@ def make_config(**changes: Any) -> EvalConfig:
 
 
 def test_make_jobs_creates_json_payload_per_game_and_seed() -> None:
-    eval_jobs = make_jobs(
+    eval_jobs = make_eval_jobs(
         make_config(seed=3, seeds=2, max_frames=400, lanes=4, trust=True),
         ["pong", "alien"],
         ["cuda:0", "cuda:1"],
@@ -44,7 +44,7 @@ def test_make_jobs_creates_json_payload_per_game_and_seed() -> None:
 
 def make_payload(**changes: Any) -> dict[str, Any]:
     settings = make_config(games="pong", max_frames=80, **changes)
-    return dict(make_jobs(settings, ["pong"])[0].payload)
+    return dict(make_eval_jobs(settings, ["pong"])[0].payload)
 
 
 def collect_records(
@@ -52,7 +52,7 @@ def collect_records(
 ) -> list[dict[str, Any]]:
     return [
         event
-        for event in play_job(payload, finished)
+        for event in run_eval_job(payload, finished)
         if event is not None and not isinstance(event, Progress)
     ]
 
@@ -102,7 +102,7 @@ def inspect_job(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
 
         with monkeypatch.context() as patch:
             patch.setattr(jobs, "play_episodes", play)
-            seen["events"] = list(play_job(payload, []))
+            seen["events"] = list(run_eval_job(payload, []))
         return seen
 
     return starts

@@ -6,7 +6,7 @@ import pytest
 
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.jobs import resolve_protocol
-from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ def test_protocol_parameters_match_published_definitions(
     noop_max: int,
     reported: int | None,
 ) -> None:
-    protocol = PROTOCOLS[name]
+    protocol = EVAL_PROTOCOLS[name]
     assert dataclasses.asdict(protocol) | {"source": ""} == {
         "name": name,
         "sticky_prob": sticky_prob,
@@ -45,19 +45,21 @@ def test_protocol_parameters_match_published_definitions(
 
 
 def test_protocol_frame_limits_match_durations_at_60_fps() -> None:
-    assert PROTOCOLS["saber"].max_frames == 100 * 3600 * 60  # 100 hours
-    assert PROTOCOLS["saber"].stuck_frames == 5 * 60 * 60  # 5 minutes
-    assert PROTOCOLS["machado"].max_frames == 30 * 60 * 60  # half an hour
+    assert EVAL_PROTOCOLS["saber"].max_frames == 100 * 3600 * 60  # 100 hours
+    assert EVAL_PROTOCOLS["saber"].stuck_frames == 5 * 60 * 60  # 5 minutes
+    assert EVAL_PROTOCOLS["machado"].max_frames == 30 * 60 * 60  # half an hour
 
 
 def test_protocol_list_is_complete_and_defaults_to_saber() -> None:
-    assert list(PROTOCOLS) == ["saber", "machado", "nature", "atari100k", "v5"]
+    assert list(EVAL_PROTOCOLS) == ["saber", "machado", "nature", "atari100k", "v5"]
     assert EvalConfig(agent="random").protocol == "saber"
 
 
-@pytest.mark.parametrize("name", PROTOCOLS)
+@pytest.mark.parametrize("name", EVAL_PROTOCOLS)
 def test_resolve_protocol_applies_max_frames_and_renames_protocol(name: str) -> None:
     capped = resolve_protocol(EvalConfig(agent="random", protocol=name, max_frames=400))
-    assert capped == dataclasses.replace(PROTOCOLS[name], name=f"{name}, cap 400", max_frames=400)
-    assert resolve_protocol(EvalConfig(agent="random", protocol=name)) == PROTOCOLS[name]
-    assert isinstance(capped, Protocol)
+    assert capped == dataclasses.replace(
+        EVAL_PROTOCOLS[name], name=f"{name}, cap 400", max_frames=400
+    )
+    assert resolve_protocol(EvalConfig(agent="random", protocol=name)) == EVAL_PROTOCOLS[name]
+    assert isinstance(capped, EvalProtocol)

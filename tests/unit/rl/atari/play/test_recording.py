@@ -9,12 +9,12 @@ from PIL import Image
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.atari import watch
-from mlscale.rl.atari.agents.actions import offered_actions
+from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.baselines import RandomAgent
+from mlscale.rl.atari.play.async_env import AsyncAtariEnv, Episode, EpisodeSeeds
 from mlscale.rl.atari.play.episodes import play_episodes
-from mlscale.rl.atari.play.lanes import AsyncAtariEnv, Episode, EpisodeSeeds
-from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 from mlscale.rl.atari.watch import VideoFrame, record_episode
 
 BOX = Image.Resampling.BOX
@@ -34,16 +34,16 @@ class ObservationRecordingAgent(RandomAgent):
         return super().act(observations_NFHW)
 
 
-def make_capped_protocol(name: str, max_frames: int) -> Protocol:
-    return dataclasses.replace(PROTOCOLS[name], max_frames=max_frames)
+def make_capped_protocol(name: str, max_frames: int) -> EvalProtocol:
+    return dataclasses.replace(EVAL_PROTOCOLS[name], max_frames=max_frames)
 
 
-def make_task(game: str, protocol: Protocol) -> Task:
-    return Task(game=game, action_ids=offered_actions(game, protocol))
+def make_task(game: str, protocol: EvalProtocol) -> Task:
+    return Task(game=game, action_ids=get_protocol_actions(game, protocol))
 
 
-def record_frames(game: str, protocol: Protocol, agent: Any) -> list[VideoFrame]:
-    num_actions = len(offered_actions(game, protocol))
+def record_frames(game: str, protocol: EvalProtocol, agent: Any) -> list[VideoFrame]:
+    num_actions = len(get_protocol_actions(game, protocol))
     video_frames = record_episode(game, protocol, START, agent, num_actions)
     return [
         video_frame._replace(screen_HWC=video_frame.screen_HWC.copy())
@@ -57,10 +57,10 @@ def record_frames(game: str, protocol: Protocol, agent: Any) -> list[VideoFrame]
         ("pong", make_capped_protocol("saber", 1_200)),
         ("breakout", make_capped_protocol("nature", 1_200)),  # no-op starts, minimal action set
         ("boxing", make_capped_protocol("v5", 402)),  # a cap within a step
-        ("breakout", dataclasses.replace(PROTOCOLS["saber"], stuck_frames=200)),
+        ("breakout", dataclasses.replace(EVAL_PROTOCOLS["saber"], stuck_frames=200)),
     ],
 )
-def test_recorded_episode_matches_evaluated_episode(game: str, protocol: Protocol) -> None:
+def test_recorded_episode_matches_evaluated_episode(game: str, protocol: EvalProtocol) -> None:
     task = make_task(game, protocol)
     played = play_episodes(
         game,

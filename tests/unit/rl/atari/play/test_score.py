@@ -12,8 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.play.protocols import PROTOCOLS
-from mlscale.rl.atari.play.score import (
+from mlscale.rl.atari.play.episode_score import (
     MAX_STEP_REWARD_FRACTION,
     OVERFLOW_SYMBOL_SCORES,
     SCORE_COUNTER_MODULUS,
@@ -21,26 +20,27 @@ from mlscale.rl.atari.play.score import (
     correct_counter_rollover,
     remove_overflow_reward,
 )
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 
-SABER = PROTOCOLS["saber"]
+SABER = EVAL_PROTOCOLS["saber"]
 
 
 def test_episode_score_accumulates_rewards_and_corrects_rollover() -> None:
     tracker = EpisodeScore("alien", SABER)  # its counter wraps at one million
-    assert [tracker.take(reward, 4) for reward in (10, 0, -999_950, -20)] == [10, 0, 50, -20]
+    assert [tracker.update(reward, 4) for reward in (10, 0, -999_950, -20)] == [10, 0, 50, -20]
     assert tracker.score == 40
 
 
 def test_episode_score_keeps_negative_reward_in_game_without_modulus() -> None:
     tracker = EpisodeScore("pong", SABER)
-    assert tracker.take(-999_950, 4) == tracker.score == -999_950
+    assert tracker.update(-999_950, 4) == tracker.score == -999_950
 
 
 def test_episode_score_caps_overflow_symbols_at_999_999() -> None:
     tracker = EpisodeScore("hero", SABER)  # its overflow symbols read as 1,222,221
-    tracker.take(999_900, 4)
-    assert tracker.take(222_321, 8) == 99
-    assert tracker.take(0, 12) == 0
+    tracker.update(999_900, 4)
+    assert tracker.update(222_321, 8) == 99
+    assert tracker.update(0, 12) == 0
     assert tracker.score == 999_999
 
 
@@ -48,7 +48,7 @@ def test_episode_score_is_stuck_after_limit_without_reward() -> None:
     tracker = EpisodeScore("pong", dataclasses.replace(SABER, stuck_frames=8))
     stuck = []
     for number, reward in enumerate((0, -1, 0, 0, 1, 0, 0)):
-        tracker.take(reward, 4 * (number + 1))
+        tracker.update(reward, 4 * (number + 1))
         stuck.append(tracker.is_stuck)
     assert stuck == [False, False, False, True, False, False, True]
     tracker.begin()
@@ -57,7 +57,7 @@ def test_episode_score_is_stuck_after_limit_without_reward() -> None:
 
 def test_episode_score_is_never_stuck_without_limit() -> None:
     tracker = EpisodeScore("pong", dataclasses.replace(SABER, stuck_frames=None))
-    tracker.take(0, 10**9)
+    tracker.update(0, 10**9)
     assert not tracker.is_stuck
 
 

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 
-from mlscale.core.figures import styled
-from mlscale.core.report.numbers import percent
+from mlscale.core.figures import use_figure_style
+from mlscale.core.report.numbers import format_percent
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
 from mlscale.rl.atari.config import CompareConfig
-from mlscale.rl.atari.measures.curves import Curve
-from mlscale.rl.atari.measures.scales import HWRNS_SCALE
-from mlscale.rl.atari.measures.scoring import (
+from mlscale.rl.atari.metrics.curves import LearningCurve
+from mlscale.rl.atari.metrics.scales import HWRNS_SCALE
+from mlscale.rl.atari.metrics.scoring import (
     AgentRuns,
     collect_aggregate_metrics,
     describe_scoring_options,
@@ -52,7 +52,9 @@ MULTI_SEED_SCORES = {
     "alien": np.array([3e5, 2.9e5, 3.1e5]),  # above the record
     "surround": np.array([1.0, 2.0, 3.0]),  # no record
 }
-CURVE = Curve("a", "pong", np.array([1_000, 2_000]), np.array([[-21.0, 10], [-9, 12], [0, 14]]))
+CURVE = LearningCurve(
+    "a", "pong", np.array([1_000, 2_000]), np.array([[-21.0, 10], [-9, 12], [0, 14]])
+)
 SINGLE_SEED_SCORES = {
     "pong": np.array([21.0]),
     "breakout": np.array([1.7]),
@@ -104,7 +106,7 @@ def read_artifact(run: Run, name: str) -> str:
 def plot_figure(paint: Any, *arguments: Any) -> Figure:
     from matplotlib.figure import Figure
 
-    with styled():
+    with use_figure_style():
         figure = Figure()
         paint(figure, *arguments)
     return figure
@@ -130,7 +132,7 @@ def test_report_writes_all_figures_and_exports(run: Run) -> None:
 def test_report_is_skipped_for_run_without_directory(
     result: Result, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", None)
+    monkeypatch.setattr("mlscale.rl.atari.report.html_report.render_figure", None)
     run = Run("atari.compare", CONFIG)
     write_scoring_report(run, result, title="t")
     assert run.artifacts == []
@@ -188,8 +190,8 @@ def test_report_figures_use_selected_metric(
         figures[name] = " ".join(text.get_text() for text in texts)
         return "<svg/>"
 
-    monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", capture_text)
-    monkeypatch.setattr("mlscale.rl.atari.report.curves.draw", capture_text)
+    monkeypatch.setattr("mlscale.rl.atari.report.html_report.render_figure", capture_text)
+    monkeypatch.setattr("mlscale.rl.atari.report.curves.render_figure", capture_text)
     config = dataclasses.replace(CONFIG, metric=metric)
     run = Run("atari.compare", config, tmp_path)
     agents = (dataclasses.replace(make_agent_runs("a"), curves=(CURVE,)), make_agent_runs("b"))
@@ -215,7 +217,9 @@ def test_report_figures_use_selected_metric(
 def test_report_caption_mentions_off_scale_strip_only_if_present(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", lambda *_, **__: "<svg/>")
+    monkeypatch.setattr(
+        "mlscale.rl.atari.report.html_report.render_figure", lambda *_, **__: "<svg/>"
+    )
     above = Run("atari.score", CONFIG, tmp_path)
     scores = {game: MULTI_SEED_SCORES[game] for game in ("pong", "alien")}
     write_scoring_report(
@@ -231,7 +235,9 @@ def test_report_caption_mentions_off_scale_strip_only_if_present(
 def test_report_formats_protocol_values_as_text(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", lambda *_, **__: "<svg/>")
+    monkeypatch.setattr(
+        "mlscale.rl.atari.report.html_report.render_figure", lambda *_, **__: "<svg/>"
+    )
     run = Run("atari.eval", CONFIG, tmp_path)
     protocol = {"full_actions": True, "reported": False, "stuck_frames": None, "max_frames": 5_000}
     write_scoring_report(
@@ -354,7 +360,9 @@ def test_game_bars_end_at_scores_and_off_scale_values_use_strip(result: Result) 
     assert axes.get_xlim()[0] == strip.get_x()
     (record,) = [line for line in axes.lines if line.get_gid() == "full"]
     assert list(record.get_xdata()) == [1, 1]
-    assert [text.get_text() for text in axes.texts] == [percent(value) for _, (value,) in games]
+    assert [text.get_text() for text in axes.texts] == [
+        format_percent(value) for _, (value,) in games
+    ]
 
 
 def test_game_dot_plot_shows_every_score_of_every_agent(result: Result) -> None:
@@ -414,7 +422,7 @@ def test_improvement_heatmap_has_x_in_rows_and_y_in_columns(result: Result) -> N
 def test_improvement_heatmap_shows_only_reference_columns_for_many_agents(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("mlscale.rl.atari.measures.improvement.MAX_AGENTS_FOR_ALL_PAIRS", 3)
+    monkeypatch.setattr("mlscale.rl.atari.metrics.improvement.MAX_AGENTS_FOR_ALL_PAIRS", 3)
     agents = [
         AgentRuns(agent=name, scores={"pong": np.array([points])}, origin="test")
         for name, points in (("a", 1.0), ("b", 2.0), ("c", 9.0), ("d", 3.0))

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
-from mlscale.core.figures import styled
+from mlscale.core.figures import use_figure_style
 from mlscale.core.runs import Run
 from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.config import CompareConfig, EvalConfig
-from mlscale.rl.atari.measures.published_baselines import score_published_baselines
-from mlscale.rl.atari.measures.scales import HNS_SCALE, HWRNS_SCALE
-from mlscale.rl.atari.measures.scoring import AgentRuns, build_agent_row
+from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
+from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE
+from mlscale.rl.atari.metrics.scoring import AgentRuns, build_agent_row
 from mlscale.rl.atari.published import load_published_agents
 from mlscale.rl.atari.records import load_builtin_reference
 from mlscale.rl.atari.report import published_comparison
@@ -70,7 +70,7 @@ def test_published_ranking_plot_shows_scores_budgets_and_off_scale_values() -> N
     baselines = score_published_baselines(evaluated["hns_games"], CONFIG, REFERENCE)
     published = {info.id: row for info, row in baselines.scored}
     ranked = [published["go_explore"], published["dqn_200m"], evaluated]
-    with styled():
+    with use_figure_style():
         figure = Figure()
         published_comparison.plot_published_ranking(figure, ranked, evaluated, HWRNS_SCALE)
     assert [label.get_text() for label in figure.axes[0].get_yticklabels()] == [
@@ -89,7 +89,7 @@ def test_published_ranking_plot_shows_scores_budgets_and_off_scale_values() -> N
 def test_published_section_falls_back_to_hns_without_world_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(published_comparison, "draw", lambda *_, **__: "<svg/>")
+    monkeypatch.setattr(published_comparison, "render_figure", lambda *_, **__: "<svg/>")
     baselines = score_published_baselines(["surround"], CONFIG, REFERENCE)
     sections = [
         published_comparison.build_published_section(

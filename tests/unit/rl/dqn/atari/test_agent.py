@@ -7,7 +7,7 @@ from torch import Tensor
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import EpisodicAgent, Task
-from mlscale.rl.atari.agents.network_agent import BLOCK_STEPS, SamplingAgent
+from mlscale.rl.atari.agents.network_agent import RNG_BLOCK_STEPS, SamplingAgent
 from mlscale.rl.dqn.atari.agent import (
     EVALUATION_EPSILON,
     make_agent_from_weights,
@@ -44,7 +44,7 @@ def test_agent_takes_uniform_random_action_with_probability_epsilon() -> None:
     agent = make_agent(num_envs=3)
     for env_index in range(3):
         agent.begin(env_index, seed=env_index)
-    actions = np.concatenate([agent.act(FRAMES) for _ in range(4 * BLOCK_STEPS)])
+    actions = np.concatenate([agent.act(FRAMES) for _ in range(4 * RNG_BLOCK_STEPS)])
     random_fraction = (actions != 5).mean()
     assert random_fraction == pytest.approx(0.01 * 17 / 18, rel=0.3)
     assert EVALUATION_EPSILON == 0.01

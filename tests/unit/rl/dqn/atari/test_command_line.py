@@ -7,21 +7,21 @@ from typing import Any
 
 import pytest
 
-from mlscale.core.config import Seeded, opt
+from mlscale.core.config import SeededConfig, opt
 from mlscale.rl.atari.config import EVAL_PRESETS, EvalConfig
-from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
+from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
 from mlscale.rl.dqn.atari.ship import command_line
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class InnerConfig(Seeded):
+class InnerConfig(SeededConfig):
     rate: float = opt(0.5, help="A rate.")
     on: bool = opt(True, help="A switch.")
     hidden: int = opt(3, help="Has no flag.", flag=False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class OuterConfig(Seeded):
+class OuterConfig(SeededConfig):
     name: str = opt(help="Needed.")
     some_steps: tuple[int, ...] = opt((1, 2), help="Several.")
     inner: InnerConfig = opt(InnerConfig(), help="Nested.")
@@ -91,7 +91,7 @@ def test_train_command_line_round_trips_through_cli(monkeypatch: pytest.MonkeyPa
         dataclasses.replace(TRAIN_PRESETS["parallel"](), frames=10_000_000, seed=2),
         dataclasses.replace(TRAIN_PRESETS["atari100k"](), agent="dqn", game="qbert"),
     ):
-        line = command_line("mlscale atari train", config, TRAIN_PRESETS, usual_preset({}))
+        line = command_line("mlscale atari train", config, TRAIN_PRESETS, choose_default_preset({}))
         assert line is not None
         assert main.run_command(shlex.split(line)[1:]) == 0
         assert parsed.pop() == config

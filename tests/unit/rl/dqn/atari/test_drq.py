@@ -9,7 +9,7 @@ import pytest
 
 from mlscale.core.checkpoints import load_checkpoint
 from mlscale.core.runs import Run, open_run
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.emulators import AtariVectorEnv, FrameCollector
 from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
@@ -21,7 +21,7 @@ from mlscale.rl.dqn.atari.presets import (
 )
 from mlscale.rl.dqn.atari.train import run as train
 
-PROTOCOL = PROTOCOLS["atari100k"]
+PROTOCOL = EVAL_PROTOCOLS["atari100k"]
 
 
 def test_lost_life_ends_return_but_not_frame_stack() -> None:

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError
 from mlscale.core.runs import open_run
 from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
 from mlscale.rl.dqn.atari.networks import make_atari_q_network
-from mlscale.rl.dqn.atari.presets import make_parallel_preset, usual_preset
+from mlscale.rl.dqn.atari.presets import choose_default_preset, make_parallel_preset
 from mlscale.rl.dqn.atari.train import run as train
 
 
@@ -55,7 +55,7 @@ def assert_runs_equal(
 @pytest.mark.parametrize("agent", [pytest.param("dqn", marks=pytest.mark.slow), "dqn_mbe"])
 def test_pqn_resumed_run_equals_uninterrupted_run(agent: str, tmp_path: Path) -> None:
     unbroken = train_and_load_checkpoint(tmp_path / "unbroken", make_config(agent))
-    assert checkpoint_steps(tmp_path / "unbroken" / "checkpoints") == [512, 1_024]
+    assert list_checkpoint_steps(tmp_path / "unbroken" / "checkpoints") == [512, 1_024]
     shutil.copytree(tmp_path / "unbroken", tmp_path / "killed")
     shutil.rmtree(tmp_path / "killed" / "checkpoints" / "1024")
     assert_runs_equal(train_and_load_checkpoint(tmp_path / "killed", make_config(agent)), unbroken)
@@ -111,4 +111,4 @@ def test_pqn_rejects_rnd_agent_and_suggests_replay_learner(tmp_path: Path) -> No
     ],
 )
 def test_default_preset_matches_implied_learner(given: dict[str, Any], preset: str) -> None:
-    assert usual_preset(given) == preset
+    assert choose_default_preset(given) == preset

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.networks import make_atari_q_network
 from mlscale.rl.dqn.atari.patches import DeduplicatedQFunction, find_distinct_patches
 from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
@@ -30,7 +30,7 @@ def test_deduplicated_q_values_and_gradients_match_network(head):
     import torch
 
     rng = np.random.default_rng(0)
-    envs = SyncAtariVectorEnv("freeway", PROTOCOLS["saber"], 2, seed=0)
+    envs = SyncAtariVectorEnv("freeway", EVAL_PROTOCOLS["saber"], 2, seed=0)
     network = make_atari_q_network("compact", 18, head=head)
     network.background.copy_(torch.from_numpy(envs.estimate_background(rng)))
     states = []

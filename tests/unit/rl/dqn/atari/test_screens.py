@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import WorkFailed
-from mlscale.rl.atari.play.lanes import make_emulator
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.async_env import make_emulator
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
 
-SABER = PROTOCOLS["saber"]
+SABER = EVAL_PROTOCOLS["saber"]
 NO_STICKY_PROTOCOL = dataclasses.replace(SABER, sticky_prob=0.0)
 
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.agents.actions import offered_actions
+from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import AgentEntry, Task
 from mlscale.rl.atari.agents.network_agent import SamplingAgent
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari import shipped
 from mlscale.rl.dqn.atari.agent import compute_sha256, serialize_weights
 from mlscale.rl.dqn.atari.networks import make_atari_q_network
@@ -149,7 +149,7 @@ def test_bundled_weights_match_checksum_and_load(
     data = (BUNDLED_WEIGHTS_DIR / info["file"]).read_bytes()
     assert compute_sha256(data) == info["sha256"]
     assert info["file"] == f"{agent}-{game}.safetensors"
-    action_ids = offered_actions(game, PROTOCOLS[info["protocol"]])
+    action_ids = get_protocol_actions(game, EVAL_PROTOCOLS[info["protocol"]])
     assert tuple(info["action_ids"]) == action_ids
     entry = make_bundled_agent_entry(agent)
     loaded_agent = entry.factory(Task(game=game, action_ids=action_ids))  # the keys fit the network

@@ -11,7 +11,7 @@ from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.network_agent import SamplingAgent
 from mlscale.rl.atari.agents.registry import find_agent
 from mlscale.rl.atari.config import EvalConfig
-from mlscale.rl.atari.play.jobs import make_jobs, play_job
+from mlscale.rl.atari.play.jobs import make_eval_jobs, run_eval_job
 from mlscale.rl.dqn.atari.trained import agent_of_runs, read_trained_checkpoint
 
 MakeRun = Callable[..., Path]
@@ -103,11 +103,11 @@ def test_eval_job_uses_checkpoint_fixed_at_job_creation(train_run: MakeRun) -> N
     path = train_run(scale=30.0)
     config = EvalConfig(ckpt=(path,), episodes=2, max_frames=200, games="pong")
     entry = find_agent("", checkpoints=config.ckpt)
-    (job,) = make_jobs(config, ["pong"], ["cpu"], entry.checkpoints)
+    (job,) = make_eval_jobs(config, ["pong"], ["cpu"], entry.checkpoints)
     assert json.loads(json.dumps(job.payload))["checkpoints"] == [str(path / "checkpoints" / "100")]
     (path / "checkpoints" / "100").rename(path / "checkpoints" / "101")
     with pytest.raises(UserError, match="checkpoints/100"):
-        list(play_job(job.payload, []))
+        list(run_eval_job(job.payload, []))
     (path / "checkpoints" / "101").rename(path / "checkpoints" / "100")
-    records = [event for event in play_job(job.payload, []) if isinstance(event, dict)]
+    records = [event for event in run_eval_job(job.payload, []) if isinstance(event, dict)]
     assert [(record["game"], record["frames"]) for record in records] == [("pong", 200)] * 2

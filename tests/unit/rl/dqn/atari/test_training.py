@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
-from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari import emulators
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.emulators import AtariVectorEnv, FrameCollector
@@ -18,7 +18,7 @@ from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
 from mlscale.rl.dqn.atari.presets import make_tiny_preset
 from mlscale.rl.dqn.atari.train import run as train
 
-SABER = PROTOCOLS["saber"]
+SABER = EVAL_PROTOCOLS["saber"]
 
 
 def make_config(agent: str = "dqn", **changes: Any) -> AtariTrainConfig:
@@ -77,7 +77,7 @@ def test_atari_resumed_run_equals_uninterrupted_run(
     unbroken = train_and_load_checkpoint(tmp_path / "unbroken", whole)
     halves = dataclasses.replace(whole, frames=800)
     tensors, _, _ = train_and_load_checkpoint(tmp_path / "halves", halves)
-    assert checkpoint_steps(tmp_path / "halves" / "checkpoints") == [200]
+    assert list_checkpoint_steps(tmp_path / "halves" / "checkpoints") == [200]
     ring = FrameReplayBuffer(learn.replay_steps, whole.lanes, n_step=learn.n_step)
     assert len(tensors["actions"]) > ring.num_rows  # the ring has wrapped
     assert_runs_equal(train_and_load_checkpoint(tmp_path / "halves", whole), unbroken)

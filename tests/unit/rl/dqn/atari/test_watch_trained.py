@@ -9,7 +9,7 @@ import pytest
 from mlscale.core import video
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.core.video import Film
+from mlscale.core.video import VideoInfo
 from mlscale.rl.atari import watch
 from mlscale.rl.atari.config import WatchConfig
 
@@ -18,11 +18,11 @@ MakeRun = Callable[..., Path]
 
 @pytest.fixture(autouse=True)
 def skip_video_encoding(monkeypatch: pytest.MonkeyPatch) -> None:
-    def drop(path: Path, source: Iterator[Any], kind: str, speed: float) -> Film:
+    def drop(path: Path, source: Iterator[Any], kind: str, speed: float) -> VideoInfo:
         path.write_bytes(b"")
-        return Film(sum(1 for _ in source), 0)
+        return VideoInfo(sum(1 for _ in source), 0)
 
-    monkeypatch.setattr(video, "write_film", drop)
+    monkeypatch.setattr(video, "write_video", drop)
 
 
 @pytest.mark.parametrize("named", ["ckpt", "agent"])

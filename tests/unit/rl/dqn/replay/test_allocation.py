@@ -87,7 +87,7 @@ def test_rl_train_and_atari_train_reject_oversized_replay_buffer() -> None:
 def test_warn_if_buffer_exceeds_ram_notes_only_when_exceeded(
     monkeypatch: pytest.MonkeyPatch, steps: int, ram_bytes: int | None, warns: bool
 ) -> None:
-    monkeypatch.setattr(buffer_module, "machine_bytes", lambda: ram_bytes)
+    monkeypatch.setattr(buffer_module, "get_memory_bytes", lambda: ram_bytes)
     run = Run("rl.train", TrainConfig())
     warn_if_buffer_exceeds_ram(ReplayBuffer(100, 2, 3), steps, run)
     assert bool(run.notes) == warns
@@ -95,12 +95,12 @@ def test_warn_if_buffer_exceeds_ram_notes_only_when_exceeded(
 
 
 def test_machine_memory_size_is_plausible() -> None:
-    number = buffer_module.machine_bytes()
+    number = buffer_module.get_memory_bytes()
     assert number is None or number > np.zeros(1_000).nbytes
 
 
 def test_train_warns_if_replay_buffer_exceeds_ram(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(buffer_module, "machine_bytes", lambda: 1)
+    monkeypatch.setattr(buffer_module, "get_memory_bytes", lambda: 1)
     config = TrainConfig(steps=2, agent="dqn", learn=LearnConfig(hidden=(2,)))
     run = Run("rl.train", config)
     train(config, run)

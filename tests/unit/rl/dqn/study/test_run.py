@@ -21,7 +21,7 @@ from mlscale.rl.dqn.config import (
 )
 from mlscale.rl.dqn.explore import StateCoverage
 from mlscale.rl.dqn.study import run as study
-from mlscale.rl.dqn.study.report import agents_table, differences_table, write_report
+from mlscale.rl.dqn.study.report import build_agents_table, build_differences_table, write_report
 from mlscale.rl.dqn.study.results import compare_agents
 from mlscale.rl.dqn.train import run as train
 from mlscale.rl.dqn.training.episodes import compute_learning_curve, make_step_grid
@@ -73,11 +73,11 @@ def test_compare_agents_matches_known_values() -> None:
     ]
     assert (first["difference"], first["ci95"]) == (600, None)
     title = "steps to first success"
-    assert agents_table([dqn, mbe]).rows[:2] == (
+    assert build_agents_table([dqn, mbe]).rows[:2] == (
         (title, "dqn", 3, 1000, None, None, 1),
         (title, "dqn_mbe", 3, 400, None, None, 0),
     )
-    differences = differences_table(result["tables"]["differences"]).rows
+    differences = build_differences_table(result["tables"]["differences"]).rows
     assert differences[0] == (title, "dqn", "dqn_mbe", 600, None, None)
     assert len(differences) == 4
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mlscale.core import interrupts
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.metrics_log import read_records
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.dqn.config import ExploreConfig, LearnConfig, MbeConfig, TrainConfig
@@ -67,7 +67,7 @@ def open_training_run(path: Path, configuration: TrainConfig) -> tuple[Run, Reco
 
 def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
     folder = path / "checkpoints"
-    tensors, state = load_checkpoint(folder, checkpoint_steps(folder)[-1])
+    tensors, state = load_checkpoint(folder, list_checkpoint_steps(folder)[-1])
     weights = {name: tensor.tolist() for name, tensor in tensors.items()}
     return read_records(path / "metrics.jsonl"), weights, state
 
@@ -80,7 +80,7 @@ def test_interrupt_saves_current_step_and_resumes_exactly(
     with pytest.raises(KeyboardInterrupt):
         train(make_config(), run)
     run._close_log()
-    assert checkpoint_steps(stopped / "checkpoints") == [200, 238]  # both environments stepped
+    assert list_checkpoint_steps(stopped / "checkpoints") == [200, 238]  # both environments stepped
     assert "float32" in reporter.notes[0]
     assert "CPU" in reporter.notes[0]
     assert ["step 238" in note and "Ctrl-C" in note for note in reporter.notes[1:]] == [True]
@@ -112,7 +112,7 @@ def test_second_interrupt_exits_without_saving(
         train(make_config(checkpoint_every_steps=STEPS), run)
     run._close_log()
     assert learned_steps[-1] == 238
-    assert checkpoint_steps(tmp_path / "run" / "checkpoints") == []
+    assert list_checkpoint_steps(tmp_path / "run" / "checkpoints") == []
 
 
 def test_interrupt_before_first_step_leaves_run_unchanged(

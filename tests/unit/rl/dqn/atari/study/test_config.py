@@ -6,7 +6,11 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS
-from mlscale.rl.dqn.atari.study.config import STUDY_PRESETS, AtariStudyConfig, usual_study_preset
+from mlscale.rl.dqn.atari.study.config import (
+    STUDY_PRESETS,
+    AtariStudyConfig,
+    choose_default_study_preset,
+)
 
 
 @pytest.mark.parametrize("name", sorted(set(TRAIN_PRESETS) - {"tiny"}))
@@ -48,4 +52,4 @@ def test_study_config_rejects_empty_or_duplicate_agents(agents: tuple[str, ...])
 def test_default_study_preset_uses_learner_that_all_agents_support(
     given: dict, preset: str
 ) -> None:
-    assert usual_study_preset(given) == preset
+    assert choose_default_study_preset(given) == preset

@@ -8,7 +8,7 @@ from rich.console import Console
 
 from mlscale.cli.summary import print_summary
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result, to_document
+from mlscale.core.results import Result, build_result_document
 from mlscale.core.runs import Run
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 from mlscale.rl.dqn.atari.study.job import compute_curve_steps
@@ -113,7 +113,7 @@ def test_study_renders_html_report_and_80_column_summary(
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "<h1>dqn, dqn_mbe on 4 games</h1>" in page
     assert "pointwise 95% t-intervals" in page
-    document = to_document(
+    document = build_result_document(
         result, seed=0, config={}, artifacts=run.artifacts, elapsed_s=0, environment={}
     )
     print_summary(summarize_atari_study(document), Console(width=80))

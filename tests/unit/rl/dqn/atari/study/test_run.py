@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from mlscale.core.config import from_dict
-from mlscale.core.engine.jobs import Progressed
+from mlscale.core.engine.jobs import JobProgressed
 from mlscale.core.errors import UserError
 from mlscale.core.metrics_log import read_records
 from mlscale.core.results import Result
@@ -18,7 +18,7 @@ from mlscale.rl.dqn.atari.study.config import AtariStudyConfig, make_tiny_study_
 from mlscale.rl.dqn.atari.study.job import BufferedReporter, train_job
 from mlscale.rl.dqn.atari.study.run import StudyProgress, make_jobs
 from mlscale.rl.dqn.atari.study.run import run as study
-from mlscale.rl.dqn.atari.study.stored import runs_by_game
+from mlscale.rl.dqn.atari.study.stored import find_runs_by_game
 from mlscale.rl.dqn.atari.train import run as train
 
 
@@ -74,7 +74,7 @@ def test_study_progress_forwards_each_note_once(tmp_path: Path) -> None:
     assert list(reporter.drain()) == []
     for job in jobs:
         for update in updates:
-            progress.take(Progressed(job, update.values))
+            progress.take(JobProgressed(job, update.values))
     assert run.notes == ["breakout-s0: trains for 2,048 frames, not 2,000"]
 
 
@@ -108,15 +108,15 @@ def write_study(path: Path, **settings: Any) -> Path:
 
 def test_find_runs_by_game_returns_first_seed_runs(tmp_path: Path) -> None:
     path = write_study(tmp_path / "study", games="atari5", seed=3)
-    runs = runs_by_game(path)
+    runs = find_runs_by_game(path)
     assert runs is not None
     assert runs["qbert"] == path / "qbert-s3"
     assert len(runs) == 5
-    assert runs_by_game(tmp_path) is None
+    assert find_runs_by_game(tmp_path) is None
 
 
 def test_find_runs_by_game_rejects_study_with_several_agents(tmp_path: Path) -> None:
     path = write_study(tmp_path / "study", agents=("dqn", "dqn_mbe"))
     with pytest.raises(UserError, match="has runs of several agents: dqn, dqn_mbe") as error:
-        runs_by_game(path)
+        find_runs_by_game(path)
     assert str(error.value.hint).endswith(f"--ckpt {path}/breakout-dqn-s0,{path}/berzerk-dqn-s0")

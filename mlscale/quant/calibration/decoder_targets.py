@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from mlscale.quant.calibration.examples import Batch, Examples
+    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
 
 MIN_TARGET_TOKENS, MAX_TARGET_TOKENS = 16, 48
 """Length limits of a generated target. Very short targets would give noisy metrics."""
@@ -31,12 +31,12 @@ GENERATION_BATCH_TOKENS = 4096
 GENERATED_TARGETS_NOTE = "the decoder targets are the model's own greedy outputs"
 
 
-def gives_answers(model: nn.Module) -> bool:
+def is_encoder_decoder(model: nn.Module) -> bool:
     """Return whether a model's forward pass accepts `decoder_input_ids`."""
     return DECODER_INPUT_IDS_KEY in inspect.signature(model.forward).parameters
 
 
-def with_answers(examples: Examples, model: nn.Module) -> Examples:
+def add_generated_targets(examples: CalibrationData, model: nn.Module) -> CalibrationData:
     """Add greedily generated decoder targets to the examples, if the model has an LM head.
 
     Raises:
@@ -53,7 +53,9 @@ def with_answers(examples: Examples, model: nn.Module) -> Examples:
     return replace(with_targets, notes=(*examples.notes, GENERATED_TARGETS_NOTE))
 
 
-def attach_decoder_targets(examples: Examples, targets: Sequence[Tensor], model: Any) -> Examples:
+def attach_decoder_targets(
+    examples: CalibrationData, targets: Sequence[Tensor], model: Any
+) -> CalibrationData:
     """Add decoder targets (N,) and their teacher-forcing inputs to the examples."""
     start = torch.tensor([get_decoder_start_token_id(model)])
     inputs = tuple(
@@ -72,7 +74,7 @@ def get_decoder_start_token_id(model: Any) -> int:
     return 0
 
 
-def _generate_greedy(model: Any, batch: Batch) -> Iterator[Tensor]:
+def _generate_greedy(model: Any, batch: CalibrationBatch) -> Iterator[Tensor]:
     """Yield the greedily decoded tokens (N,) for each example in a batch."""
     eos_ids = getattr(model.generation_config, "eos_token_id", None)
     eos_ids = torch.tensor(
@@ -101,7 +103,7 @@ def _generate_greedy(model: Any, batch: Batch) -> Iterator[Tensor]:
                 has_ended_B |= torch.isin(next_B1[:, 0], eos_ids)
     except (AttributeError, IndexError, RuntimeError, TypeError, ValueError) as error:
         raise UserError(
-            f"{type(model).__name__} failed to generate decoder targets: {one_line(error)}"
+            f"{type(model).__name__} failed to generate decoder targets: {summarize_error(error)}"
         ) from error
     for target_N in torch.cat(tokens, dim=1).clone():
         (ended,) = torch.isin(target_N, eos_ids).nonzero(as_tuple=True)

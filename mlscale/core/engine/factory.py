@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.environment import default_workers
-from mlscale.core.errors import unknown_name
+from mlscale.core.environment import get_default_num_workers
+from mlscale.core.errors import make_unknown_name_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 ENGINE_NAMES = ("local", "ray")
 
 
-def engine_for(
+def make_engine_from_settings(
     settings: JobSettings, devices: Sequence[str], preload: tuple[str, ...] = ()
 ) -> Engine:
     """Create the engine that a command's settings request, with one thread per job.
@@ -63,7 +63,7 @@ def make_engine(
         from mlscale.core.engine.local import LocalEngine
 
         return LocalEngine(
-            num_workers=num_workers or default_workers(threads_per_worker),
+            num_workers=num_workers or get_default_num_workers(threads_per_worker),
             threads_per_worker=threads_per_worker,
             max_attempts=max_attempts,
             silence_limit_s=silence_limit_s,
@@ -79,6 +79,6 @@ def make_engine(
             max_attempts=max_attempts,
             silence_limit_s=silence_limit_s,
         )
-    raise unknown_name(
+    raise make_unknown_name_error(
         "engine", name, ENGINE_NAMES, listing=f"available engines: {', '.join(ENGINE_NAMES)}"
     )

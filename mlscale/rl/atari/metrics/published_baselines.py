@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.rl.atari.measures.rows import AgentRow
-from mlscale.rl.atari.measures.scoring import AgentRuns, build_agent_row
+from mlscale.rl.atari.metrics.rows import AgentRow
+from mlscale.rl.atari.metrics.scoring import AgentRuns, build_agent_row
 from mlscale.rl.atari.published import PublishedAgent, get_published_scores, load_published_agents
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import ArrayLike, NDArray
 
-    from mlscale.rl.atari.play.protocols import Protocol
+    from mlscale.rl.atari.play.protocols import EvalProtocol
 
 MAX_STEP_REWARD_FRACTION = 0.1
 """Largest true step reward that rollover detection can recover, as a fraction of the modulus."""
@@ -89,7 +89,7 @@ class EpisodeScore:
         frames: Emulator frames so far, including no-op starts.
     """
 
-    def __init__(self, game: str, protocol: Protocol) -> None:
+    def __init__(self, game: str, protocol: EvalProtocol) -> None:
         self._modulus, self._overflow_score = (
             SCORE_COUNTER_MODULUS.get(game),
             OVERFLOW_SYMBOL_SCORES.get(game),
@@ -101,7 +101,7 @@ class EpisodeScore:
         """Reset the score and frame count for a new episode."""
         self.score, self.frames, self._last_reward_frame = 0, 0, 0
 
-    def take(self, reward: int, frames: int) -> int:
+    def update(self, reward: int, frames: int) -> int:
         """Add a step's raw emulator reward and return it corrected for counter rollover.
 
         `frames` is the episode's emulator frame count including this step.
@@ -116,11 +116,11 @@ class EpisodeScore:
             self._last_reward_frame = frames
         return reward
 
-    def saved(self) -> list[int]:
+    def state_dict(self) -> list[int]:
         """Return the episode's score state for a checkpoint."""
         return [self.score, self.frames, self._last_reward_frame]
 
-    def load(self, state: Sequence[int]) -> None:
+    def load_state_dict(self, state: Sequence[int]) -> None:
         """Restore the episode's score state from a checkpoint."""
         self.score, self.frames, self._last_reward_frame = state
 

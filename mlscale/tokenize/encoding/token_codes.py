@@ -12,14 +12,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
-    from mlscale.tokenize.tokenizer.tokenizer import Encoded
+    from mlscale.tokenize.tokenizer.tokenizer import EncodedText
 
 WORD_START_BIT, NON_WORD_BIT, TOKEN_ID_SHIFT = 1, 2, 2
 """A token code is the ID shifted left by two flag bits: starts a word, and is not in a word."""
 
 
 @dataclass(frozen=True, slots=True)
-class Coded:
+class TokenCodes:
     """Concatenated token codes of several texts.
 
     Attributes:
@@ -43,7 +43,7 @@ class Coded:
         return ~(self.codes_T & NON_WORD_BIT).astype(bool)
 
 
-def to_token_codes(text: Encoded) -> NDArray[np.uint32]:
+def to_token_codes(text: EncodedText) -> NDArray[np.uint32]:
     """Pack an encoded text's token IDs and word flags into (T,) token codes."""
     bits_T = np.where(text.word_T < 0, NON_WORD_BIT, 0) | np.where(text.start_T, WORD_START_BIT, 0)
     return (text.ids_T << TOKEN_ID_SHIFT | bits_T).astype(np.uint32)
@@ -52,5 +52,5 @@ def to_token_codes(text: Encoded) -> NDArray[np.uint32]:
 class BulkEncoder(Protocol):
     """Encoder of batches of texts to token codes."""
 
-    def code(self, data: bytes) -> Coded:
+    def code(self, data: bytes) -> TokenCodes:
         """Encode a batch of non-empty UTF-8 texts, each prefixed with the text start byte."""

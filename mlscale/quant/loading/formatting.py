@@ -11,15 +11,15 @@ MAX_LISTED_NAMES = 5
 """Number of names that a message lists before it abbreviates the rest as a count."""
 
 
-def listed(names: Iterable[str], max_names: int = MAX_LISTED_NAMES) -> str:
+def format_name_list(names: Iterable[str], max_names: int = MAX_LISTED_NAMES) -> str:
     """Join the first `max_names` names with commas and append the count of the rest."""
     ordered = list(names)
     num_omitted = len(ordered) - max_names
-    text = ", ".join(printable(name) for name in ordered[:max_names])
+    text = ", ".join(sanitize_for_display(name) for name in ordered[:max_names])
     return f"{text} and {num_omitted:,} more" if num_omitted > 0 else text
 
 
-def printable(name: str, max_length: int = 120) -> str:
+def sanitize_for_display(name: str, max_length: int = 120) -> str:
     """Escape control characters in untrusted text and truncate it to `max_length` characters."""
     clean = "".join(
         char if char.isprintable() else char.encode("unicode_escape", "surrogatepass").decode()
@@ -28,7 +28,7 @@ def printable(name: str, max_length: int = 120) -> str:
     return clean if len(clean) <= max_length else f"{clean[: max_length - 3]}..."
 
 
-def amount(num_bytes: int) -> str:
+def format_bytes(num_bytes: int) -> str:
     """Format a byte count with a decimal unit, e.g. "1.5 GB"."""
     value = float(num_bytes)
     for unit in ("bytes", "kB", "MB", "GB"):

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.engine.jobs import (
-    Failed,
-    Finished,
-    Lost,
+    JobFailed,
+    JobFinished,
+    JobProgressed,
+    JobRecorded,
     Progress,
-    Progressed,
-    Recorded,
+    WorkerLost,
 )
 from mlscale.core.engine.work import DoneMessage, FailureMessage
 from mlscale.core.errors import MlscaleError, WorkFailed
@@ -19,7 +19,7 @@ from mlscale.core.inputs.recorder import InputReport, get_active_recorder
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.engine.jobs import Event, Job, Record
+    from mlscale.core.engine.jobs import Job, JobEvent, Record
     from mlscale.core.engine.work import WorkerMessage
 
 
@@ -59,7 +59,7 @@ class JobAttempts:
         self.has_started = False
         self.silent_s = 0.0
 
-    def handle_message(self, message: WorkerMessage) -> Event | None:
+    def handle_message(self, message: WorkerMessage) -> JobEvent | None:
         """Process a worker's message and return the corresponding event, if any."""
         self.has_started = True
         self.silent_s = 0.0
@@ -68,40 +68,40 @@ class JobAttempts:
         if isinstance(message, InputReport):
             return self._check_inputs(message)
         if isinstance(message, Progress):
-            return Progressed(self.job, message.values)
+            return JobProgressed(self.job, message.values)
         if isinstance(message, DoneMessage):
             self.is_done = True
-            return Finished(self.job)
+            return JobFinished(self.job)
         if isinstance(message, FailureMessage):
             self.is_done = True
-            return Failed(self.job, message.error, message.traceback)
+            return JobFailed(self.job, message.error, message.traceback)
         self.records.append(message)
-        return Recorded(self.job, message)
+        return JobRecorded(self.job, message)
 
-    def _check_inputs(self, report: InputReport) -> Failed | None:
+    def _check_inputs(self, report: InputReport) -> JobFailed | None:
         """Record a worker's inputs, and fail the job if they differ from the run's."""
         try:
             if self._inputs is not None:
                 self._inputs.merge(report)
         except MlscaleError as error:
             self.is_done = True
-            return Failed(self.job, error)
+            return JobFailed(self.job, error)
         return None
 
-    def handle_worker_loss(self, reason: str) -> Lost | Failed:
+    def handle_worker_loss(self, reason: str) -> WorkerLost | JobFailed:
         """Handle a worker's death: retry the job, or fail it once its attempts are exhausted."""
         if self._attempt < self._max_attempts:
-            return Lost(self.job, self._attempt, reason)
+            return WorkerLost(self.job, self._attempt, reason)
         self.is_done = True
         if self._attempt == 1:
-            return Failed(self.job, WorkFailed(f"the job's worker {reason}"))
+            return JobFailed(self.job, WorkFailed(f"the job's worker {reason}"))
         message = f"the job's worker died {self._attempt} times; the last one {reason}"
-        return Failed(self.job, WorkFailed(message))
+        return JobFailed(self.job, WorkFailed(message))
 
-    def fail_on_timeout(self, limit_s: float) -> Failed:
+    def fail_on_timeout(self, limit_s: float) -> JobFailed:
         """Fail the job because its worker sent no heartbeat within `limit_s` seconds."""
         self.is_done = True
-        return Failed(
+        return JobFailed(
             self.job,
             WorkFailed(
                 f"the job sent no heartbeat for {limit_s:g} s",
@@ -110,7 +110,7 @@ class JobAttempts:
         )
 
 
-def tries_of(
+def create_job_attempts(
     jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]], max_attempts: int
 ) -> list[JobAttempts]:
     """Create a `JobAttempts` tracker for each job.

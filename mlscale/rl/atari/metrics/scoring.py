@@ -27,28 +27,28 @@ from mlscale.core import stats
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric
 from mlscale.rl.atari.games import find_game, parse_games
-from mlscale.rl.atari.measures import atari5
-from mlscale.rl.atari.measures.aggregates import (
+from mlscale.rl.atari.metrics import atari5
+from mlscale.rl.atari.metrics.aggregates import (
     GameMetrics,
     compute_learning_efficiency,
     frames_to_game_days,
     score_agent,
 )
-from mlscale.rl.atari.measures.curves import Curve, compute_learning_curves
-from mlscale.rl.atari.measures.improvement import (
+from mlscale.rl.atari.metrics.curves import LearningCurve, compute_learning_curves
+from mlscale.rl.atari.metrics.improvement import (
     compute_improvement_probabilities,
     select_comparison_pairs,
 )
-from mlscale.rl.atari.measures.scales import SABER_SCALE, get_metric_scales
+from mlscale.rl.atari.metrics.scales import SABER_SCALE, get_metric_scales
 
 if TYPE_CHECKING:
     from mlscale.rl.atari.config import ScoringOptions
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         AgentRow,
         AggregateRow,
         GameRow,
     )
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.scales import ScoreScale
     from mlscale.rl.atari.records import ReferenceScores
 
 LEARNING_EFFICIENCY_AGGREGATES = (
@@ -97,7 +97,7 @@ class AgentRuns:
     frames: int | None = None
     origin: str
     caveats: tuple[str, ...] = ()
-    curves: tuple[Curve, ...] = ()
+    curves: tuple[LearningCurve, ...] = ()
 
 
 def filter_games(agents: Sequence[AgentRuns], games: str) -> list[AgentRuns]:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @contextlib.contextmanager
-def returning(outputs: Mapping[nn.Module, Any]) -> Iterator[None]:
+def replay_outputs(outputs: Mapping[nn.Module, Any]) -> Iterator[None]:
     """Make each module return its given output without computing anything, in this context."""
     for module, output in outputs.items():
         module.forward = lambda *args, output=output, **kwargs: output
@@ -31,7 +31,7 @@ def returning(outputs: Mapping[nn.Module, Any]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def remembering(modules: Sequence[nn.Module], outputs: dict[nn.Module, Any]) -> Iterator[None]:
+def capture_outputs(modules: Sequence[nn.Module], outputs: dict[nn.Module, Any]) -> Iterator[None]:
     """Store each module's most recent output in `outputs`, in this context."""
 
     def store_output(module: nn.Module, inputs: Any, output: Any) -> None:
@@ -45,7 +45,7 @@ def remembering(modules: Sequence[nn.Module], outputs: dict[nn.Module, Any]) -> 
             handle.remove()
 
 
-def can_be_skipped(stacks: Sequence[Sequence[nn.Module]], run: Callable[[], Any]) -> bool:
+def can_skip_blocks(stacks: Sequence[Sequence[nn.Module]], run: Callable[[], Any]) -> bool:
     """Return whether replaying each stack's last output leaves the model's output unchanged.
 
     Args:
@@ -54,13 +54,13 @@ def can_be_skipped(stacks: Sequence[Sequence[nn.Module]], run: Callable[[], Any]
     """
     last_blocks = [stack[-1] for stack in stacks]
     outputs: dict[nn.Module, Any] = {}
-    with remembering(last_blocks, outputs):
+    with capture_outputs(last_blocks, outputs):
         reference = run()
     if len(outputs) < len(last_blocks):
         return False
     replayed = {block: outputs[stack[-1]] for stack in stacks for block in stack}
     try:
-        with returning(replayed):
+        with replay_outputs(replayed):
             return torch.equal(run(), reference)
     except Exception:  # noqa: BLE001 - the model may use a block's output in any way
         return False

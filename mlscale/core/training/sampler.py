@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.seeding import generator
+from mlscale.core.seeding import make_rng
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-class Order:
+class EpochSampler:
     """An endless stream of example indices that is reshuffled every epoch."""
 
     def __init__(self, num_examples: int, seed: int) -> None:
@@ -25,7 +25,7 @@ class Order:
         while size:
             epoch, offset = divmod(begin, self._num_examples)
             if self._shuffled[0] != epoch:
-                order = generator(self._seed, "order", epoch).permutation(self._num_examples)
+                order = make_rng(self._seed, "order", epoch).permutation(self._num_examples)
                 self._shuffled = epoch, order
             chunks.append(self._shuffled[1][offset : offset + size])
             begin, size = begin + len(chunks[-1]), size - len(chunks[-1])

@@ -24,15 +24,15 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
+from mlscale.rl.atari.play.episode_score import EpisodeScore
 from mlscale.rl.atari.play.fire import FireResetOverride
-from mlscale.rl.atari.play.score import EpisodeScore
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor, Future
 
     from numpy.typing import NDArray
 
-    from mlscale.rl.atari.play.protocols import Protocol
+    from mlscale.rl.atari.play.protocols import EvalProtocol
 
 MAX_CHUNK_FRAMES = 20_000
 MAX_CHUNK_EPISODES = 8
@@ -103,7 +103,7 @@ class AsyncAtariEnv:
     """
 
     def __init__(
-        self, game: str, protocol: Protocol, resetter: Executor, *, rgb: bool = False
+        self, game: str, protocol: EvalProtocol, resetter: Executor, *, rgb: bool = False
     ) -> None:
         self._env = make_emulator(game, protocol, rgb=rgb)
         self._score = EpisodeScore(game, protocol)
@@ -184,7 +184,7 @@ class AsyncAtariEnv:
     def receive(self) -> tuple[NDArray[np.uint8], Episode | None]:
         """Wait for the step and return the (F, H, W) observation, and the episode if it ended."""
         observation_1FHW, reward_1, terminated_1, truncated_1, info = self._env.recv()
-        self._score.take(int(reward_1[0]), int(info["episode_frame_number"][0]))
+        self._score.update(int(reward_1[0]), int(info["episode_frame_number"][0]))
         self._fire.update(int(info["lives"][0]))
         end: EpisodeEndReason | None = None
         if terminated_1[0]:
@@ -204,7 +204,7 @@ class AsyncAtariEnv:
 
 def make_emulator(
     game: str,
-    protocol: Protocol,
+    protocol: EvalProtocol,
     num_envs: int = 1,
     num_threads: int = 1,
     *,

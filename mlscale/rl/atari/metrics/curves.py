@@ -20,8 +20,8 @@ from mlscale.core.stats import FloatArray
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from mlscale.rl.atari.measures.aggregates import SaberClipMode
-    from mlscale.rl.atari.measures.scales import ScoreScale
+    from mlscale.rl.atari.metrics.aggregates import SaberClipMode
+    from mlscale.rl.atari.metrics.scales import ScoreScale
     from mlscale.rl.atari.records import ReferenceScores
 
 FramesArray: TypeAlias = NDArray[np.int64]
@@ -32,7 +32,7 @@ MAX_CURVE_RESAMPLES = 1_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Curve:
+class LearningCurve:
     """An agent's raw scores on one game over the course of training.
 
     Attributes:
@@ -85,7 +85,7 @@ class ConfidenceBand:
 
 
 def compute_learning_curves(
-    curves: Sequence[Curve],
+    curves: Sequence[LearningCurve],
     scales: Sequence[ScoreScale],
     reference: ReferenceScores,
     clip: SaberClipMode,
@@ -101,7 +101,7 @@ def compute_learning_curves(
         `high`. Curves whose runs share fewer than two points are omitted.
     """
     bootstrap_kwargs = {"num_resamples": min(num_resamples, MAX_CURVE_RESAMPLES), "seed": seed}
-    by_agent: dict[str, list[Curve]] = {}
+    by_agent: dict[str, list[LearningCurve]] = {}
     for curve in curves:
         by_agent.setdefault(curve.agent, []).append(curve)
     aggregates = [
@@ -118,7 +118,7 @@ def compute_learning_curves(
     return {"aggregates": aggregates, "games": games}
 
 
-def get_final_scores(curve: Curve, frames: int | None = None) -> FloatArray:
+def get_final_scores(curve: LearningCurve, frames: int | None = None) -> FloatArray:
     """Return each seed's last raw score, optionally within a budget of `frames` training frames.
 
     Seeds with no score within the budget are omitted.
@@ -129,20 +129,22 @@ def get_final_scores(curve: Curve, frames: int | None = None) -> FloatArray:
     )
 
 
-def compute_game_band(curve: Curve, *, num_resamples: int, seed: int) -> ConfidenceBand | None:
+def compute_game_band(
+    curve: LearningCurve, *, num_resamples: int, seed: int
+) -> ConfidenceBand | None:
     """Compute a game's mean raw score over seeds at each training step, with bootstrap CIs.
 
     Returns None if the seeds share fewer than two points.
     """
-    frames_P = shared_frames([curve])
+    frames_P = find_shared_frames([curve])
     if frames_P.size < 2:
         return None
-    scores = [read_off(curve, frames_P)]
+    scores = [interpolate_scores(curve, frames_P)]
     return _bootstrap_band(frames_P, scores, lambda x_BN: x_BN.mean(axis=-1), num_resamples, seed)
 
 
 def compute_iqm_band(
-    curves: Sequence[Curve],
+    curves: Sequence[LearningCurve],
     scale: ScoreScale,
     reference: ReferenceScores,
     clip: SaberClipMode,
@@ -158,14 +160,16 @@ def compute_iqm_band(
     Source: Agarwal et al. 2021, section 4.3, applied pointwise.
     """
     covered = [curve for curve in curves if scale.covers(curve.game, reference)]
-    frames_P = shared_frames(covered)
+    frames_P = find_shared_frames(covered)
     if frames_P.size < 2:
         return None
-    ratios = [scale.normalize(c.game, read_off(c, frames_P), reference, clip) for c in covered]
+    ratios = [
+        scale.normalize(c.game, interpolate_scores(c, frames_P), reference, clip) for c in covered
+    ]
     return _bootstrap_band(frames_P, ratios, stats.iqm_rows, num_resamples, seed)
 
 
-def shared_frames(curves: Sequence[Curve]) -> FramesArray:
+def find_shared_frames(curves: Sequence[LearningCurve]) -> FramesArray:
     """Return the (P,) training frames that lie within the range of every run of the curves."""
     runs = [curve.frames[~np.isnan(row_P)] for curve in curves for row_P in curve.scores]
     if not runs:
@@ -178,7 +182,7 @@ def shared_frames(curves: Sequence[Curve]) -> FramesArray:
     return shared_P
 
 
-def read_off(curve: Curve, frames_P: FramesArray) -> FloatArray:
+def interpolate_scores(curve: LearningCurve, frames_P: FramesArray) -> FloatArray:
     """Linearly interpolate each seed's score at the given training frames. Returns (S, P)."""
     known_SP = ~np.isnan(curve.scores)
     return np.stack(
@@ -206,6 +210,6 @@ def _bootstrap_band(
 
     run_N = np.arange(x_PN.shape[1], dtype=np.float64)
     games = np.split(run_N, np.cumsum([len(x_SP) for x_SP in scores])[:-1])
-    intervals = stats.bootstrap(games, by_frames, num_resamples=num_resamples, seed=seed)
+    intervals = stats.stratified_bootstrap(games, by_frames, num_resamples=num_resamples, seed=seed)
     low, high = (intervals.low, intervals.high) if intervals else (None, None)
     return ConfidenceBand(frames_P, by_frames(run_N[None])[0], low, high)

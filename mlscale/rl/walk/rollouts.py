@@ -33,7 +33,7 @@ SETTLING_TIME_S = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Command:
+class VelocityCommand:
     """Velocity command that is held for a fixed duration.
 
     Attributes:
@@ -52,23 +52,23 @@ class Command:
         return round(self.length_s / CONTROL_STEP_S)
 
 
-DEMO_COMMANDS: dict[CommandMode, tuple[Command, ...]] = {
+DEMO_COMMANDS: dict[CommandMode, tuple[VelocityCommand, ...]] = {
     "forward": (
-        Command(text="forward at 0.4 m/s", velocity_3=(0.4, 0, 0)),
-        Command(text="forward at 0.7 m/s", velocity_3=(0.7, 0, 0)),
-        Command(text="forward at 1 m/s", velocity_3=(1.0, 0, 0)),
+        VelocityCommand(text="forward at 0.4 m/s", velocity_3=(0.4, 0, 0)),
+        VelocityCommand(text="forward at 0.7 m/s", velocity_3=(0.7, 0, 0)),
+        VelocityCommand(text="forward at 1 m/s", velocity_3=(1.0, 0, 0)),
     ),
     "any": (
-        Command(text="forward at 0.8 m/s", velocity_3=(0.8, 0, 0)),
-        Command(text="to the left at 0.5 m/s", velocity_3=(0, 0.5, 0)),
-        Command(text="turn at 1 rad/s, forward at 0.4 m/s", velocity_3=(0.4, 0, 1.0)),
+        VelocityCommand(text="forward at 0.8 m/s", velocity_3=(0.8, 0, 0)),
+        VelocityCommand(text="to the left at 0.5 m/s", velocity_3=(0, 0.5, 0)),
+        VelocityCommand(text="turn at 1 rad/s, forward at 0.4 m/s", velocity_3=(0.4, 0, 1.0)),
     ),
 }
 
 
 def follow_commands(
-    robots: RobotBatch, policy: Policy, commands: Sequence[Command]
-) -> Iterator[Command]:
+    robots: RobotBatch, policy: Policy, commands: Sequence[VelocityCommand]
+) -> Iterator[VelocityCommand]:
     """Step the policy through the commands, yielding the active one; falls are not reset."""
     import torch
 
@@ -81,13 +81,13 @@ def follow_commands(
 
 
 def record_motion(
-    robot: Robot, policy: Policy, commands: Sequence[Command], slope: float = 0.0
+    robot: Robot, policy: Policy, commands: Sequence[VelocityCommand], slope: float = 0.0
 ) -> dict[str, Any]:
     """Record one robot following a sequence of commands, serialized with `pack_motion`.
 
     `slope` is in radians, uphill along x.
     """
-    robots = standing(robot, 1, [slope])
+    robots = spawn_robots(robot, 1, [slope])
     positions: list[NDArray[np.float64]] = []
     contacts: list[NDArray[np.bool_]] = []
     captions: dict[int, str] = {}
@@ -109,7 +109,9 @@ def record_motion(
     )
 
 
-def standing(robot: Robot, num_robots: int, slopes: Sequence[float], seed: int = 0) -> RobotBatch:
+def spawn_robots(
+    robot: Robot, num_robots: int, slopes: Sequence[float], seed: int = 0
+) -> RobotBatch:
     """Create standing robots with perturbed initial poses, divided evenly among the slopes."""
     robots = RobotBatch(robot, num_robots)
     all_ids = np.arange(num_robots)
@@ -134,7 +136,9 @@ class TrackingStats:
     fell_N: NDArray[np.bool_]
 
 
-def measure(robots: RobotBatch, policy: Policy, command: Command) -> TrackingStats:
+def evaluate_tracking(
+    robots: RobotBatch, policy: Policy, command: VelocityCommand
+) -> TrackingStats:
     """Roll out the policy on a forward command and measure speed, tracking reward and falls."""
     from mlscale.rl.walk.rewards import tracking_reward
 

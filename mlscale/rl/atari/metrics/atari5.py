@@ -19,7 +19,7 @@ import numpy as np
 
 from mlscale.core import stats
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.measures.aggregates import AggregateScore, normalize_scores
+from mlscale.rl.atari.metrics.aggregates import AggregateScore, normalize_scores
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -84,5 +84,5 @@ def predict_atari57_median(
         return predict_median_hns(normalize_scores(means_BG, random_G, human_G))[:, None]
 
     value = float(statistic(np.concatenate(runs)[None])[0, 0])
-    intervals = stats.bootstrap(runs, statistic, num_resamples=num_resamples, seed=seed)
+    intervals = stats.stratified_bootstrap(runs, statistic, num_resamples=num_resamples, seed=seed)
     return AggregateScore(value, intervals.at(0) if intervals else None)

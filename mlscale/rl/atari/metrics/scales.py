@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.rl.atari.measures import aggregates
-from mlscale.rl.atari.measures.rows import (
+from mlscale.rl.atari.metrics import aggregates
+from mlscale.rl.atari.metrics.rows import (
     ScaleName,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.rl.atari.measures.aggregates import FloatArray, SaberClipMode
+    from mlscale.rl.atari.metrics.aggregates import FloatArray, SaberClipMode
     from mlscale.rl.atari.records import ReferenceScores
 
 

@@ -21,7 +21,7 @@ from mlscale.tokenize.tokenizer.splitting import WHITESPACE, WORD_PATTERN
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-START = b"\xff"
+TEXT_START_BYTE = b"\xff"
 """Byte that precedes every text in place of a leading space; it never occurs in UTF-8."""
 
 WORD_CLASS, PUNCTUATION_CLASS, WHITESPACE_CLASS, LEADING_SPACE_CLASS = 1, 2, 3, 4
@@ -38,7 +38,7 @@ def _get_byte_classes() -> bytes:
             kinds[code] = WHITESPACE_CLASS
         elif not (char.isalnum() or char == "_"):
             kinds[code] = PUNCTUATION_CLASS
-    kinds[ord(" ")] = kinds[START[0]] = LEADING_SPACE_CLASS
+    kinds[ord(" ")] = kinds[TEXT_START_BYTE[0]] = LEADING_SPACE_CLASS
     return bytes(kinds)
 
 
@@ -91,7 +91,7 @@ def find_chunk_boundaries(data: bytes, classifier: CharClassifier) -> NDArray[np
     """Return the (U + 1,) offsets of text starts, single spaces between words, and the end."""
     kind_N, _ = _classify_bytes(data, classifier)
     text_N = np.frombuffer(data, np.uint8)
-    begins_N = text_N == START[0]
+    begins_N = text_N == TEXT_START_BYTE[0]
     in_word_N = kind_N < WHITESPACE_CLASS
     begins_N[1:-1] |= (text_N[1:-1] == ord(" ")) & in_word_N[:-2] & in_word_N[2:]
     return np.append(np.flatnonzero(begins_N), len(data))
@@ -112,7 +112,7 @@ def _classify_multibyte_chars(
 ) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
     """Fill in the classes of multibyte characters, and return them with the continuation mask."""
     inside_N = (text_N & 0xC0) == 0x80
-    at_M = np.flatnonzero((text_N >= 0xC0) & (text_N != START[0]))
+    at_M = np.flatnonzero((text_N >= 0xC0) & (text_N != TEXT_START_BYTE[0]))
     first_M = text_N[at_M].astype(np.uint32)
     length_M = 2 + (first_M >= 0xE0) + (first_M >= 0xF0)
     codes_M = first_M & (0x7F >> length_M)

@@ -224,10 +224,12 @@ class _Resampling(NamedTuple):
     seed: int
 
     def intervals(
-        self, runs: Sequence[FloatArray], statistic: stats.Statistic
-    ) -> stats.Intervals | None:
+        self, runs: Sequence[FloatArray], statistic: stats.BootstrapStatistic
+    ) -> stats.BootstrapIntervals | None:
         """Bootstrap a statistic of per-game runs. Returns None if there are too few runs."""
-        return stats.bootstrap(runs, statistic, num_resamples=self.num_resamples, seed=self.seed)
+        return stats.stratified_bootstrap(
+            runs, statistic, num_resamples=self.num_resamples, seed=self.seed
+        )
 
 
 class _MetricFamily(NamedTuple):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.stats import FloatArray, IntArray
-    from mlscale.rl.atari.measures.rows import (
+    from mlscale.rl.atari.metrics.rows import (
         ImprovementRow,
     )
 
@@ -137,7 +137,7 @@ def _compare_pairs(
         return result
 
     run_indices = np.split(np.arange(float(num_all)), np.cumsum(num_runs)[:-1])
-    intervals = stats.bootstrap(run_indices, statistic, **bootstrap_kwargs)
+    intervals = stats.stratified_bootstrap(run_indices, statistic, **bootstrap_kwargs)
     return [
         (float(probability), intervals.at(k) if intervals else None)
         for k, probability in enumerate(wins_QK.sum(axis=0))

@@ -29,15 +29,15 @@ from typing import TYPE_CHECKING, Protocol, cast
 import torch
 from torch.nn import functional as F
 
-from mlscale.quant.analysis.intercept import intercepted
+from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
-    Sqnr,
-    agreement_rows,
-    kl_rows,
+    SqnrAccumulator,
+    kl_divergence_per_position,
     mean_interval,
-    nll_rows,
+    nll_per_position,
     perplexity_change,
+    top1_agreement_per_position,
 )
 from mlscale.quant.schemes.registry import SCHEMES
 
@@ -46,47 +46,49 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.quant.analysis.forward import Output, OutputKind
-    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
+    from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.rows import OutputMetrics
-    from mlscale.quant.calibration.examples import Batch, Examples, Inputs
+    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData, ModelInputs
     from mlscale.quant.linears import Linear
 
 
-MEASURES = (
+OUTPUT_METRIC_NAMES = (
     "kl", "kl_ci95", "top1", "perplexity", "exact_perplexity", "perplexity_change",
     "hidden_sqnr_db", "hidden_cosine", "score_error", "score_spread", "box_error", "damage",
 )  # fmt: skip
 
 
 def _make_empty_metrics() -> OutputMetrics:
-    return cast("OutputMetrics", dict.fromkeys(MEASURES))
+    return cast("OutputMetrics", dict.fromkeys(OUTPUT_METRIC_NAMES))
 
 
-class Judge(Protocol):
+class ErrorAccumulator(Protocol):
     """Accumulates a scalar error between a quantized model and the unquantized model."""
 
-    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+    def add(
+        self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
+    ) -> None:
         """Accumulate the unquantized and quantized outputs of one batch."""
 
     @property
-    def damage(self) -> float:
+    def quantization_error(self) -> float:
         """The scalar quantization error; 0 means identical outputs."""
 
 
-class OutputComparison(Judge, Protocol):
+class OutputComparison(ErrorAccumulator, Protocol):
     """An error accumulator that also reports every output metric."""
 
     def row(self) -> OutputMetrics:
         """Return all of `OUTPUT_METRIC_NAMES`, with None for metrics that do not apply."""
 
 
-def compare(kind: OutputKind) -> OutputComparison:
+def make_output_comparison(kind: OutputKind) -> OutputComparison:
     """Create an accumulator of all error metrics for the given kind of model output."""
     return NON_LOGIT_COMPARISONS[kind]() if kind in NON_LOGIT_COMPARISONS else LogitsComparison()
 
 
-def judge(kind: OutputKind) -> Judge:
+def make_error_accumulator(kind: OutputKind) -> ErrorAccumulator:
     """Create an accumulator of only the scalar error for the given kind of model output."""
     return (
         NON_LOGIT_COMPARISONS[kind]()
@@ -101,13 +103,19 @@ class KLDivergenceAccumulator:
     def __init__(self) -> None:
         self._kl: list[Tensor] = []
 
-    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+    def add(
+        self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
+    ) -> None:
         """Accumulate the KL divergence of one batch."""
         for index in range(len(reference.values)):
-            self._kl.append(kl_rows(reference.of_example(index), quantized.of_example(index)))
+            self._kl.append(
+                kl_divergence_per_position(
+                    reference.get_example(index), quantized.get_example(index)
+                )
+            )
 
     @property
-    def damage(self) -> float:
+    def quantization_error(self) -> float:
         """Mean KL divergence in nats per position."""
         return float(torch.cat(self._kl).double().mean())
 
@@ -122,15 +130,17 @@ class LogitsComparison(KLDivergenceAccumulator):
         self._nll: list[Tensor] = []
         self._box_errors: list[Tensor] = []
 
-    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+    def add(
+        self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
+    ) -> None:
         """Accumulate the logit metrics of one batch."""
         for index in range(len(reference.values)):
-            p_NV, q_NV = reference.of_example(index), quantized.of_example(index)
-            self._kl.append(kl_rows(p_NV, q_NV))
-            self._agrees.append(agreement_rows(p_NV, q_NV))
+            p_NV, q_NV = reference.get_example(index), quantized.get_example(index)
+            self._kl.append(kl_divergence_per_position(p_NV, q_NV))
+            self._agrees.append(top1_agreement_per_position(p_NV, q_NV))
             if reference.kind == "words":
-                self._reference_nll.append(nll_of(p_NV, batch, index))
-                self._nll.append(nll_of(q_NV, batch, index))
+                self._reference_nll.append(compute_example_nll(p_NV, batch, index))
+                self._nll.append(compute_example_nll(q_NV, batch, index))
             del q_NV  # free it before the next example's logits are computed
         if reference.boxes_BQ4 is not None and quantized.boxes_BQ4 is not None:
             # The last class is "no object".
@@ -142,10 +152,10 @@ class LogitsComparison(KLDivergenceAccumulator):
         """Return the logit metrics as a row of the `model` table."""
         metrics = _make_empty_metrics()
         metrics |= {
-            "kl": self.damage,
+            "kl": self.quantization_error,
             "kl_ci95": mean_interval(self._kl, log_scale=True),
             "top1": float(torch.cat(self._agrees).double().mean()),
-            "damage": self.damage,
+            "damage": self.quantization_error,
         }
         if sum(map(len, self._nll)):
             change = perplexity_change(self._reference_nll, self._nll)
@@ -163,16 +173,18 @@ class HiddenStateComparison:
     """Compares the hidden states of headless models by relative squared error."""
 
     def __init__(self) -> None:
-        self._sqnr = Sqnr()
+        self._sqnr = SqnrAccumulator()
         self._cosines: list[Tensor] = []
 
-    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+    def add(
+        self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
+    ) -> None:
         """Accumulate the SQNR and cosine similarity of one batch."""
         self._sqnr.add(reference.values, quantized.values)
         self._cosines.append(F.cosine_similarity(reference.rows, quantized.rows, dim=1))
 
     @property
-    def damage(self) -> float:
+    def quantization_error(self) -> float:
         """Squared error of the hidden states divided by their squared norm."""
         return self._sqnr.noise / self._sqnr.signal
 
@@ -181,7 +193,7 @@ class HiddenStateComparison:
         return _make_empty_metrics() | {
             "hidden_sqnr_db": self._sqnr.db,
             "hidden_cosine": float(torch.cat(self._cosines).double().mean()),
-            "damage": self.damage,
+            "damage": self.quantization_error,
         }
 
 
@@ -192,13 +204,15 @@ class ScoreComparison:
         self._reference: list[Tensor] = []
         self._errors: list[Tensor] = []
 
-    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+    def add(
+        self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
+    ) -> None:
         """Accumulate the score errors of one batch."""
         self._reference.append(reference.rows.double())
         self._errors.append(quantized.rows.double() - reference.rows.double())
 
     @property
-    def damage(self) -> float:
+    def quantization_error(self) -> float:
         """Mean squared error of the scores."""
         return float(torch.cat(self._errors).square().mean())
 
@@ -207,9 +221,9 @@ class ScoreComparison:
         reference_RV = torch.cat(self._reference)
         spread = reference_RV.std(dim=0).mean() if len(reference_RV) > 1 else None
         return _make_empty_metrics() | {
-            "score_error": float(self.damage**0.5),
+            "score_error": float(self.quantization_error**0.5),
             "score_spread": None if spread is None else float(spread),
-            "damage": self.damage,
+            "damage": self.quantization_error,
         }
 
 
@@ -220,7 +234,7 @@ NON_LOGIT_COMPARISONS: dict[OutputKind, type[HiddenStateComparison | ScoreCompar
 """Comparison class for each kind of output that is not a distribution's logits."""
 
 
-def nll_of(logits_NV: Tensor, batch: Batch, index: int) -> Tensor:
+def compute_example_nll(logits_NV: Tensor, batch: CalibrationBatch, index: int) -> Tensor:
     """Compute one example's per-token negative log-likelihood, in nats.
 
     Uses the batch's targets if it has any, and next-token prediction otherwise.
@@ -231,10 +245,10 @@ def nll_of(logits_NV: Tensor, batch: Batch, index: int) -> Tensor:
         index: Index of the example in the batch.
     """
     if batch.targets_BN is None:
-        return nll_rows(logits_NV[:-1], batch.inputs[INPUT_IDS_KEY][index, 1:])
+        return nll_per_position(logits_NV[:-1], batch.inputs[INPUT_IDS_KEY][index, 1:])
     targets_N = batch.targets_BN[index]
     has_target_N = targets_N != IGNORE_INDEX
-    return nll_rows(logits_NV[has_target_N], targets_N[has_target_N])
+    return nll_per_position(logits_NV[has_target_N], targets_N[has_target_N])
 
 
 GRADIENT_RANKING = "quantization error predicted from one backward pass"
@@ -244,7 +258,7 @@ GRADIENT_TOKEN_BUDGET = 512
 """Examples are added to the backward pass until they total this many positions."""
 
 
-def parts_of(examples: Examples) -> list[Inputs]:
+def select_gradient_inputs(examples: CalibrationData) -> list[ModelInputs]:
     """Return the truncated single-example batches (1, ...) used for the backward pass."""
     return examples.select_single_batches(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
 
@@ -264,7 +278,7 @@ class SensitivityEstimator:
         self,
         model: nn.Module,
         linears: Sequence[Linear],
-        forward: Callable[[Inputs], Output],
+        forward: Callable[[ModelInputs], ForwardOutput],
         *,
         scheme: str = "w8a8",
         seed: int = 0,
@@ -276,7 +290,7 @@ class SensitivityEstimator:
         self._changes: dict[tuple[str, int], Tensor] = {}
         self._scale = 0.0
 
-    def add(self, inputs: Inputs) -> None:
+    def add(self, inputs: ModelInputs) -> None:
         """Run the forward and backward pass on one example (1, ...)."""
         self._changes = {}
         trainable = [param for param in self._model.parameters() if param.requires_grad]
@@ -285,7 +299,7 @@ class SensitivityEstimator:
         try:
             with (
                 torch.enable_grad(),
-                intercepted(self._model, self._linears, self._register_error_hook),
+                intercept_matmuls(self._model, self._linears, self._register_error_hook),
             ):
                 output = self._forward(inputs)
                 self._project(output).backward()  # type: ignore[no-untyped-call]
@@ -304,7 +318,7 @@ class SensitivityEstimator:
         """
         return {name: total / self._scale for name, total in self._sums.items()}
 
-    def _project(self, output: Output) -> Tensor:
+    def _project(self, output: ForwardOutput) -> Tensor:
         """Project the output onto a random vector and return the scalar result."""
         values_RV = output.rows
         reference_RV = values_RV.detach()
@@ -315,10 +329,10 @@ class SensitivityEstimator:
             self._scale += reference_RV.numel()
         else:
             self._scale += 2 * len(reference_RV)
-            random_RV = fisher_draw(reference_RV, random_RV)
+            random_RV = sample_fisher_noise(reference_RV, random_RV)
         return (values_RV * random_RV).sum()
 
-    def _register_error_hook(self, product: Product) -> Tensor:
+    def _register_error_hook(self, product: MatmulCall) -> Tensor:
         y = product.exact()
         if not len(product.rows):
             return y
@@ -339,7 +353,7 @@ class SensitivityEstimator:
         return y
 
 
-def fisher_draw(logits_RV: Tensor, random_RV: Tensor) -> Tensor:
+def sample_fisher_noise(logits_RV: Tensor, random_RV: Tensor) -> Tensor:
     """Transform white noise (R, V) to have covariance diag(p) - p p^T in each row.
 
     Args:

@@ -13,33 +13,33 @@ import numpy as np
 from mlscale.core.errors import UserError
 from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
 from mlscale.tokenize.encoding.chunk_encoder import ChunkEncoder, iter_probe_texts
-from mlscale.tokenize.encoding.coded import Coded, to_token_codes
-from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.flota import FlotaEncoder
+from mlscale.tokenize.encoding.token_codes import TokenCodes, to_token_codes
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import WordEncoder, has_known_pre_tokenization
 
 if TYPE_CHECKING:
-    from mlscale.tokenize.encoding.coded import BulkEncoder
-    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.encoding.token_codes import BulkEncoder
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 
 class WholeTextEncoder:
     """Fallback bulk encoder that works with any tokenizer by encoding each text whole."""
 
-    def __init__(self, tokenizer: Tokenizer, stream: Stream) -> None:
+    def __init__(self, tokenizer: Tokenizer, stream: TokenStream) -> None:
         self._tokenizer, self._stream = tokenizer, stream
 
-    def code(self, data: bytes) -> Coded:
+    def code(self, data: bytes) -> TokenCodes:
         """Encode a batch of complete, non-empty UTF-8 texts, each after the text start byte."""
-        texts = [raw.decode() for raw in data.split(START)[1:]]
+        texts = [raw.decode() for raw in data.split(TEXT_START_BYTE)[1:]]
         encodings = self._tokenizer.encode_batch(texts, stream=self._stream)
         ends_S = np.cumsum([0, *(len(encoding.ids_T) for encoding in encodings)])
         codes = [np.zeros(0, np.uint32), *map(to_token_codes, encodings)]
-        return Coded(np.concatenate(codes), ends_S[:-1])
+        return TokenCodes(np.concatenate(codes), ends_S[:-1])
 
 
-def coder_for(
-    tokenizer: Tokenizer, stream: Stream, *, max_pieces: int | None = None
+def make_bulk_encoder(
+    tokenizer: Tokenizer, stream: TokenStream, *, max_pieces: int | None = None
 ) -> BulkEncoder:
     """Build the fastest exact bulk encoder: cached units if possible, otherwise whole texts.
 
@@ -61,9 +61,9 @@ def coder_for(
     return CachedBulkEncoder(FlotaEncoder(tokenizer, stream, max_pieces))
 
 
-def _make_third_party_encoder(tokenizer: Tokenizer, stream: Stream) -> BulkEncoder:
+def _make_third_party_encoder(tokenizer: Tokenizer, stream: TokenStream) -> BulkEncoder:
     """Use chunk caching if it matches whole-text encoding on probe texts; else fall back."""
-    data = b"".join(START + text.encode() for text in iter_probe_texts(tokenizer))
+    data = b"".join(TEXT_START_BYTE + text.encode() for text in iter_probe_texts(tokenizer))
     whole_text_encoder = WholeTextEncoder(tokenizer, stream)
     expected = whole_text_encoder.code(data)
     for marks_starts in (False, True):
