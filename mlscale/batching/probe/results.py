@@ -78,7 +78,7 @@ class BranchRow(TypedDict):
 
 
 def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
-    """Summarize the probe's log records and write the HTML report."""
+    """Summarize the probe's log records as a result."""
     measured = [record for record in run.records if record.get("trace") is not None]
     noise = estimate_noise_by_segment(measured)
     overall = estimate_noise_scale(measured)
@@ -90,7 +90,7 @@ def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
     )
     low, high = overall["low"], overall["high"]
     ci95 = None if low is None or high is None else (low, high)
-    result = Result(
+    return Result(
         study=run.study,
         metrics={"noise_scale": Metric(scale, "samples", len(measured), ci95)},
         protocol={
@@ -111,11 +111,6 @@ def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
             "found": describe_findings(scale, branches),
         },
     )
-    if run.path is not None:
-        from mlscale.batching.probe.report import write_report
-
-        write_report(run, result)
-    return result
 
 
 def estimate_noise_by_segment(records: Records) -> list[NoiseRow]:
@@ -209,8 +204,7 @@ def describe_findings(noise: float | None, branches: Sequence[BranchRow]) -> dic
     findings = {
         "noise": (
             f"The gradient noise scale is {format_significant(noise, 2)} samples. Much smaller "
-            "batches "
-            "need more steps, and much larger batches need more samples."
+            "batches need more steps, and much larger batches need more samples."
         ),
         "caveat": FORECAST_CAVEAT,
     }

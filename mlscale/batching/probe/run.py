@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import TrainConfig
 from mlscale.batching.controllers.schedules import FixedBatchSize
+from mlscale.batching.probe.report import write_report
 from mlscale.batching.probe.results import build_probe_result
 from mlscale.batching.training.trainer import AdaptiveBatchTrainer
 from mlscale.core.config import to_dict
@@ -63,7 +64,10 @@ def run(config: ProbeConfig, run: Run) -> Result:
     if config.branches:
         for record in run_branches(config, task, device, run):
             run.log(record)
-    return build_probe_result(config, run, task.source.name)
+    result = build_probe_result(config, run, task.source.name)
+    if run.path is not None:
+        write_report(run, result)
+    return result
 
 
 def make_train_config(config: ProbeConfig) -> TrainConfig:

@@ -65,21 +65,20 @@ def run(config: StudyConfig, run: Run) -> Result:
     return outcome.raise_on_failure(result)
 
 
-def _make_payload(
-    config: StudyConfig, *, contender: str, lr: float, seed: int, device: str
-) -> dict[str, Any]:
+def _make_payload(config: StudyConfig, *, device: str, **point: Any) -> dict[str, Any]:
     """Build the payload of one training job. Controllers start at the smallest fixed batch size."""
+    method = point["contender"]
     fixed_sizes = {f"{FIXED_BATCH_NAME_PREFIX}{size}": size for size in config.fixed}
-    batch_size = fixed_sizes.get(contender, min(config.fixed))
+    batch_size = fixed_sizes.get(method, min(config.fixed))
     settings = TrainConfig(
         **_get_shared_settings(config),
-        controller="fixed" if contender in fixed_sizes else contender,
+        controller="fixed" if method in fixed_sizes else method,
         batch=batch_size,
-        lr=lr,
-        seed=seed,
+        lr=point["lr"],
+        seed=point["seed"],
         max_batch=max(config.max_batch, batch_size),
     )
-    return {"name": contender, "settings": to_dict(settings), "device": device}
+    return {"name": method, "settings": to_dict(settings), "device": device}
 
 
 def _get_shared_settings(config: StudyConfig) -> dict[str, Any]:

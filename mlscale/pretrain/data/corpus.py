@@ -26,9 +26,7 @@ from numpy.typing import NDArray
 from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
-from mlscale.pretrain.boundaries import WordAlignment, check_tokenizer_compatibility
-from mlscale.pretrain.data.distributed import load_on_all_ranks
-from mlscale.pretrain.data.tokenizer import find_special_token_ids, load_or_train_tokenizer
+from mlscale.pretrain.boundaries import WordAlignment
 from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.encoding.reader import TokenIdFile, open_ids
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
@@ -43,9 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.training.config import RunConfig
-    from mlscale.pretrain.training.distributed import TrainingGroup
     from mlscale.tokenize.encoding.token_codes import TokenCodes
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
@@ -245,7 +241,7 @@ def write_tokenized_documents(
     size = max(tokenizer.vocabulary.values()) + 1
     metadata: dict[str, Any] = {"tokenizer": {"vocabulary_size": size}, "num_tokens": 0}
 
-    def coded() -> Iterator[TokenCodes]:
+    def encode_chunks() -> Iterator[TokenCodes]:
         remaining = iter(texts)
         while group := list(itertools.islice(remaining, DOCUMENTS_PER_CHUNK)):
             chars.extend(map(len, group))
@@ -255,36 +251,8 @@ def write_tokenized_documents(
 
     with translate_write_errors(directory):
         directory.mkdir(parents=True, exist_ok=True)
-    write_ids(directory / TOKEN_IDS_STEM, coded(), metadata)
+    write_ids(directory / TOKEN_IDS_STEM, encode_chunks(), metadata)
     file = io.BytesIO()
     np.save(file, np.array(chars, np.int64), allow_pickle=False)
     write_atomic(directory / CHAR_COUNTS_FILE, file.getvalue())
     return chars
-
-
-def load_tokenizer_and_corpus(
-    config: RunConfig, boundary: BoundaryMethod, run: Run, group: TrainingGroup, directory: Path
-) -> tuple[Tokenizer, TokenizedCorpus]:
-    """Load the tokenizer and tokenized corpus. Rank 0 writes them, and the other ranks open them.
-
-    Args:
-        config: Names the corpus and the tokenizer.
-        boundary: The word-boundary method that the tokenizer must support.
-        run: Receives progress updates.
-        group: The process group.
-        directory: Directory for this rank's copy if it cannot access the files of rank 0.
-
-    Raises:
-        UserError: The inputs cannot be read, are incompatible, or differ between machines.
-        WorkFailed: The disk is full, or another rank has exited.
-    """
-
-    def load(directory: Path) -> tuple[Tokenizer, TokenizedCorpus]:
-        tokenizer = load_or_train_tokenizer(
-            config, boundary, run, directory, legacy=has_legacy_corpus(directory)
-        )
-        find_special_token_ids(tokenizer)  # both checks fail before the corpus is read
-        check_tokenizer_compatibility(boundary, tokenizer)
-        return tokenizer, load_tokenized_corpus(config, tokenizer, boundary.stream, run, directory)
-
-    return load_on_all_ranks(load, config, run, group, directory)

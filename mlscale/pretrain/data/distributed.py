@@ -9,19 +9,51 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.pretrain.boundaries import check_tokenizer_compatibility
+from mlscale.pretrain.data.corpus import has_legacy_corpus, load_tokenized_corpus
+from mlscale.pretrain.data.tokenizer import find_special_token_ids, load_or_train_tokenizer
+from mlscale.tokenize.corpus.read import open_configured_corpus
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.core.runs import Run
+    from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.data.corpus import TokenizedCorpus
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.distributed import TrainingGroup
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-from mlscale.tokenize.corpus.read import open_configured_corpus
+
+def load_tokenizer_and_corpus(
+    config: RunConfig, boundary: BoundaryMethod, run: Run, group: TrainingGroup, directory: Path
+) -> tuple[Tokenizer, TokenizedCorpus]:
+    """Load the tokenizer and tokenized corpus. Rank 0 writes them, and the other ranks open them.
+
+    Args:
+        config: Names the corpus and the tokenizer.
+        boundary: The word-boundary method that the tokenizer must support.
+        run: Receives progress updates.
+        group: The process group.
+        directory: Directory for this rank's copy if it cannot access the files of rank 0.
+
+    Raises:
+        UserError: The inputs cannot be read, are incompatible, or differ between machines.
+        WorkFailed: The disk is full, or another rank has exited.
+    """
+
+    def load(directory: Path) -> tuple[Tokenizer, TokenizedCorpus]:
+        tokenizer = load_or_train_tokenizer(
+            config, boundary, run, directory, legacy=has_legacy_corpus(directory)
+        )
+        find_special_token_ids(tokenizer)  # both checks fail before the corpus is read
+        check_tokenizer_compatibility(boundary, tokenizer)
+        return tokenizer, load_tokenized_corpus(config, tokenizer, boundary.stream, run, directory)
+
+    return _load_on_all_ranks(load, config, run, group, directory)
 
 
-def load_on_all_ranks(
+def _load_on_all_ranks(
     load: Callable[[Path], tuple[Tokenizer, TokenizedCorpus]],
     config: RunConfig,
     run: Run,
@@ -49,15 +81,15 @@ def load_on_all_ranks(
         )
     shared, excluded = group.share_directory(directory)
     with group.heartbeat():
-        tokenizer, text = loaded or load(
+        tokenizer, corpus = loaded or load(
             directory if group.rank in excluded else shared or directory
         )
         vocabulary = json.dumps(sorted(tokenizer.vocabulary.items())).encode()
-        ids_digest = _hash_ids(text) if excluded else ""
-    corpus_name = f"corpus {', '.join(config.corpus) or text.source.name}"
+        ids_digest = _hash_ids(corpus) if excluded else ""
+    corpus_name = f"corpus {', '.join(config.corpus) or corpus.source.name}"
     group.check_inputs(
         [
-            (corpus_name, local_digest or text.source.sha256),
+            (corpus_name, local_digest or corpus.source.sha256),
             (
                 f"tokenizer {config.tokenizer or 'vocabulary'}",
                 hashlib.sha256(vocabulary).hexdigest(),
@@ -65,7 +97,7 @@ def load_on_all_ranks(
             ("token IDs", ids_digest),
         ]
     )
-    return tokenizer, text
+    return tokenizer, corpus
 
 
 def _hash_local_corpus(config: RunConfig, run: Run) -> str:
@@ -78,8 +110,8 @@ def _hash_local_corpus(config: RunConfig, run: Run) -> str:
     return corpus.source().sha256
 
 
-def _hash_ids(text: TokenizedCorpus) -> str:
+def _hash_ids(corpus: TokenizedCorpus) -> str:
     digest = hashlib.sha256()
-    for array in (text.ids.ids_T, text.ids.begin_D, text.ids.word_bits):
+    for array in (corpus.ids.ids_T, corpus.ids.begin_D, corpus.ids.word_bits):
         digest.update(np.ascontiguousarray(array).data)
     return digest.hexdigest()

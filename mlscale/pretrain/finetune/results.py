@@ -76,7 +76,7 @@ class ClassTables(TypedDict):
 def build_finetune_result(
     run: Run, config: FinetuneConfig, task: Task, trained: LoadedEncoder, *, status: RunStatus
 ) -> Result:
-    """Summarize the fine-tuning records and write the HTML report."""
+    """Summarize the fine-tuning log records as a result."""
     rows = build_model_rows(run.records, (PRETRAINED_MODEL, *config.floors))
     predicted = collect_predictions(run.records)
     differences = compare_with_baselines(task, run.records, config.floors)
@@ -111,7 +111,7 @@ def build_finetune_result(
         for row in rows
         for name, summary in row["scores"].items()
     }
-    result = Result(
+    return Result(
         study=run.study,
         metrics=metrics,
         protocol=protocol,
@@ -126,11 +126,6 @@ def build_finetune_result(
         },
         status=status,
     )
-    if config.report and run.path is not None and any(row["seeds"] for row in rows):
-        from mlscale.pretrain.finetune.report import write_report
-
-        write_report(run, result)
-    return result
 
 
 def note_diverged_runs(run: Run, num_diverged: int) -> None:

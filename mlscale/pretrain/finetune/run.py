@@ -23,6 +23,7 @@ from mlscale.pretrain.finetune.job import (
     select_train_examples,
 )
 from mlscale.pretrain.finetune.model import get_candidate_dir, select_best_model
+from mlscale.pretrain.finetune.report import write_report
 from mlscale.pretrain.finetune.results import build_finetune_result
 from mlscale.pretrain.runs import (
     has_legacy_tokenization,
@@ -98,11 +99,14 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         remove_if_only_run_files(checkpoint_dir)
     # Compare the models and save the best one.
     result = build_finetune_result(run, config, task, trained, status=grid_result.status)
-    kept = select_best_model(
+    has_scores = any(row["seeds"] for row in result.tables["models"])
+    if config.report and run.path is not None and has_scores:
+        write_report(run, result)
+    best_model = select_best_model(
         run, [record for record in run.records if is_best_model_candidate(record)]
     )
-    result = replace(result, protocol={**result.protocol, "model": kept})
-    if kept and trained.for_tuning().boundary.table:
+    result = replace(result, protocol={**result.protocol, "model": best_model})
+    if best_model and trained.for_tuning().boundary.table:
         run.note("the model takes boundary_ids in addition to input_ids; see model/README.md")
     return grid_result.raise_on_failure(result)
 
@@ -122,15 +126,16 @@ def retrain_legacy_heads(run: Run, grid: Grid) -> Grid:
         if record.get("outcome") == "trained"
         and record.get("model") not in (None, BAG_OF_WORDS_BASELINE)
     }
-    older = {names for names, has in has_head.items() if not has}
-    if older:
+    legacy_models = {model for model in has_head if not has_head[model]}
+    if legacy_models:
         run.note(
-            f"retraining {len(older)} models that an earlier version fine-tuned with another head"
+            f"retraining {len(legacy_models)} models that an earlier version fine-tuned with "
+            "another head"
         )
     return replace(
         grid,
         get_job_key=lambda record: (
-            "" if _identify_model(record) in older else grid.get_job_key(record)
+            "" if _identify_model(record) in legacy_models else grid.get_job_key(record)
         ),
     )
 

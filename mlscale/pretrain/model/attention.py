@@ -5,7 +5,7 @@ The function is registered with Transformers, so any model that looks up attenti
 it. On supported GPUs, one variable-length kernel handles all sequences.
 
 On CPUs, attention runs in float32 regardless of the model's dtype: nearly every group has a new
-shape, and in bfloat16 kernel setup would dominate the time.
+shape, and oneDNN's setup for each new bfloat16 shape costs more than a small matmul.
 
 Shape letters: P packed tokens; H heads; D head dimension; S sequences; n sequences of l tokens.
 """

@@ -31,7 +31,8 @@ LOSS_ROW_MULTIPLE = 64
 PACKED_TOKEN_MULTIPLE = 256
 """Micro-batches are padded to a multiple of this many tokens.
 
-On CPUs, the bfloat16 kernel setup for a new shape costs more than the matmul itself.
+This limits the number of distinct shapes. On CPUs, oneDNN's setup for each new bfloat16 shape costs
+more than a small matmul.
 """
 
 

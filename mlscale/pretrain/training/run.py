@@ -15,7 +15,8 @@ from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.boundaries import get_boundary_method
-from mlscale.pretrain.data.corpus import corpus_directory, load_tokenizer_and_corpus
+from mlscale.pretrain.data.corpus import corpus_directory
+from mlscale.pretrain.data.distributed import load_tokenizer_and_corpus
 from mlscale.pretrain.data.steps import StepLoader
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
 from mlscale.pretrain.export import MODEL_DIR_NAME, export_model
