@@ -268,7 +268,7 @@ def _print_table(throughputs: dict[str, list[float]]) -> None:
     print("| --- | ---: | ---: |")
     mlscale_fps = throughputs["mlscale"]
     for name, values in throughputs.items():
-        ratios = [ours / other for ours, other in zip(mlscale_fps, values, strict=True)]
+        ratios = [fps / method_fps for fps, method_fps in zip(mlscale_fps, values, strict=True)]
         print(
             f"| {name} | {_format_median_and_range(values, '.0f')} | "
             f"{_format_median_and_range(ratios, '.2f')} |",

@@ -268,7 +268,9 @@ def test_compare_and_eval_reproduce_published_aggregates(
         assert actual == pytest.approx(float(shown), abs=half * 10**-digits)
 
 
-def test_compare_strict_ties_remove_four_gdi_h3_records(run: Callable[..., dict[str, Any]]) -> None:
+def test_compare_with_strict_ties_does_not_count_tied_world_records(
+    run: Callable[..., dict[str, Any]],
+) -> None:
     strict = run_scoring(run, "compare", "gdi_h3", "--ties", "strict")
     assert get_metric_values(strict)["records_broken"] == 18
     assert strict["protocol"]["ties"] == "strict"

@@ -83,15 +83,15 @@ def test_eval_runs_example_agent_from_docs(workdir: Path) -> None:
         "atari eval --agent my_module:make_agent --protocol saber --games pong --episodes 2"
         " --max-frames 400 --no-report --json --out run"
     )
-    done = subprocess.run(
+    completed = subprocess.run(
         [Path(sys.executable).with_name("mlscale"), *arguments.split()],
         capture_output=True,
         text=True,
         check=False,
         cwd=workdir,
     )
-    assert done.returncode == 0, done.stderr
-    document = json.loads(done.stdout)
+    assert completed.returncode == 0, completed.stderr
+    document = json.loads(completed.stdout)
     jsonschema.validate(document, SCHEMA)
     (row,) = document["tables"]["agents"][0]["games"]
     assert (row["game"], row["episodes"], row["frames"]) == ("pong", 2, 800)

@@ -99,15 +99,15 @@ def test_piped_atari_output_has_no_control_codes_or_wrapped_rows(workdir: Path) 
     (workdir / "s.csv").write_text(MULTI_SEED_CSV)
     for arguments in ("games", "agents", "score s.csv --no-report --resamples 100 --metric all"):
         env = {**os.environ, "COLUMNS": "40", "TERM": "xterm-256color"}
-        done = subprocess.run(
+        completed = subprocess.run(
             [*MLSCALE, "atari", *arguments.split()],
             capture_output=True,
             text=True,
             env=env,
             check=True,
         )
-        assert "\x1b" not in done.stdout + done.stderr
-        assert "\r" not in done.stdout + done.stderr
-        first = done.stdout.splitlines()[0]
+        assert "\x1b" not in completed.stdout + completed.stderr
+        assert "\r" not in completed.stdout + completed.stderr
+        first = completed.stdout.splitlines()[0]
         assert len(first.split()) >= 2 or arguments == "agents"
-    assert len(re.findall(r"^mean HNS  .*( +[\d.]+){3}$", done.stdout, re.MULTILINE)) == 4
+    assert len(re.findall(r"^mean HNS  .*( +[\d.]+){3}$", completed.stdout, re.MULTILINE)) == 4

@@ -53,8 +53,10 @@ def start_and_wait_for_episodes(path: Path, cwd: Path, count: int) -> subprocess
 @pytest.fixture(scope="module")
 def uninterrupted_run(tmp_path_factory) -> Path:
     workdir = tmp_path_factory.mktemp("uninterrupted")
-    done = run_eval("--agent", "random", *QUICK_EVAL_ARGS, "--out", "run", cwd=workdir, fresh=True)
-    assert done.returncode == 0, done.stderr
+    completed = run_eval(
+        "--agent", "random", *QUICK_EVAL_ARGS, "--out", "run", cwd=workdir, fresh=True
+    )
+    assert completed.returncode == 0, completed.stderr
     return workdir / "run"
 
 
@@ -85,9 +87,9 @@ def test_eval_resumes_after_signal_to_identical_result(kill, uninterrupted_run, 
         assert process.returncode == 130
         assert f"mlscale runs resume {path}" in stderr
         assert json.loads((path / "result.json").read_text())["status"] == "interrupted"
-    done = resume(path)
-    assert done.returncode == 0, done.stderr
-    assert f"{len(before)} episodes that are already complete" in done.stderr
+    completed = resume(path)
+    assert completed.returncode == 0, completed.stderr
+    assert f"{len(before)} episodes that are already complete" in completed.stderr
     assert read_episodes(path) == read_episodes(uninterrupted_run)
     assert read_tables(path) == read_tables(uninterrupted_run)
 
@@ -99,9 +101,9 @@ def test_eval_resume_reruns_only_episode_with_truncated_record(uninterrupted_run
     process.communicate(timeout=TIMEOUT_S)
     metrics = path / "metrics.jsonl"
     metrics.write_bytes(metrics.read_bytes()[:-10])
-    done = resume(path)
-    assert done.returncode == 0
-    assert "metrics.jsonl" in done.stderr
+    completed = resume(path)
+    assert completed.returncode == 0
+    assert "metrics.jsonl" in completed.stderr
     assert read_episodes(path) == read_episodes(uninterrupted_run)
 
 
@@ -112,10 +114,10 @@ def test_eval_resume_rejects_corrupt_log_without_modifying_it(uninterrupted_run,
         (path / name).write_bytes((uninterrupted_run / name).read_bytes())
     corrupt = b'{"game": "pong", "seed": 0\n' + (uninterrupted_run / "metrics.jsonl").read_bytes()
     (path / "metrics.jsonl").write_bytes(corrupt)
-    done = resume(path)
-    assert done.returncode == 2
-    assert "line 1" in done.stderr
-    assert "Traceback" not in done.stderr
+    completed = resume(path)
+    assert completed.returncode == 2
+    assert "line 1" in completed.stderr
+    assert "Traceback" not in completed.stderr
     assert (path / "metrics.jsonl").read_bytes() == corrupt
 
 
@@ -139,7 +141,7 @@ FAILING_AGENTS_SOURCE = """
 import os, time
 import numpy as np
 
-class Noop:
+class NoopAgent:
     def __init__(self, task): self.task = task; self.steps = 0
     def reset(self, num_lanes): self.num_lanes = num_lanes
     def act(self, observations):
@@ -147,16 +149,16 @@ class Noop:
         if self.task.game == "breakout" and self.steps > 100: self.fail()
         return np.zeros(self.num_lanes, dtype=int)
 
-class Raises(Noop):
+class RaisingAgent(NoopAgent):
     def fail(self): raise KeyError("left")
 
-class Hangs(Noop):
+class HangingAgent(NoopAgent):
     def fail(self): time.sleep(3600)
 
-class Dies(Noop):
+class ExitingAgent(NoopAgent):
     def fail(self): os._exit(7)
 
-class OutOfRange(Noop):
+class OutOfRangeAgent(NoopAgent):
     def act(self, observations):
         if self.task.game == "breakout": return np.full(self.num_lanes, 18)
         return super().act(observations)
@@ -166,13 +168,13 @@ class OutOfRange(Noop):
 @pytest.mark.parametrize(
     ("agent", "message"),
     [
-        ("Raises", "breakout/0: the agent raised KeyError: 'left'"),
-        ("Hangs", "5 s"),
-        ("Dies", "breakout/0"),
-        ("OutOfRange", "the agent returned action 18; expected 0 to 17"),
+        ("RaisingAgent", "breakout/0: the agent raised KeyError: 'left'"),
+        ("HangingAgent", "5 s"),
+        ("ExitingAgent", "breakout/0"),
+        ("OutOfRangeAgent", "the agent returned action 18; expected 0 to 17"),
     ],
 )
-def test_eval_keeps_other_games_when_agent_fails(agent, message, tmp_path):
+def test_eval_completes_other_games_when_agent_fails_on_one(agent, message, tmp_path):
     (tmp_path / "bad.py").write_text(FAILING_AGENTS_SOURCE)
     (tmp_path / "brief.json").write_text('{"silence_limit_s": 5}')
     arguments = [
@@ -184,10 +186,10 @@ def test_eval_keeps_other_games_when_agent_fails(agent, message, tmp_path):
         "--out",
         "run",
     ]
-    done = run_eval(*arguments, cwd=tmp_path)
-    assert done.returncode == 1, done.stderr
-    assert message in done.stderr
-    assert "Traceback" not in done.stderr
+    completed = run_eval(*arguments, cwd=tmp_path)
+    assert completed.returncode == 1, completed.stderr
+    assert message in completed.stderr
+    assert "Traceback" not in completed.stderr
     assert [episode[0] for episode in read_episodes(tmp_path / "run")] == ["pong"] * 4
     result = json.loads((tmp_path / "run" / "result.json").read_text())
     assert result["status"] == "failed"
@@ -196,12 +198,12 @@ def test_eval_keeps_other_games_when_agent_fails(agent, message, tmp_path):
 
 def test_eval_debug_flag_prints_agent_traceback(tmp_path):
     (tmp_path / "bad.py").write_text(FAILING_AGENTS_SOURCE)
-    done = run_eval(
-        "--agent", "bad:Raises", *SHORT_EVAL_ARGS, "--debug", "--out", "run", cwd=tmp_path
+    completed = run_eval(
+        "--agent", "bad:RaisingAgent", *SHORT_EVAL_ARGS, "--debug", "--out", "run", cwd=tmp_path
     )
-    assert done.returncode == 1
-    assert "bad.py" in done.stderr
-    assert 'raise KeyError("left")' in done.stderr
+    assert completed.returncode == 1
+    assert "bad.py" in completed.stderr
+    assert 'raise KeyError("left")' in completed.stderr
 
 
 @pytest.fixture
@@ -234,30 +236,32 @@ def test_eval_keeps_episodes_and_resumes_after_full_disk(full_disk, uninterrupte
     assert f"error: cannot write {path}" in stderr
     assert "No space left on device" in stderr
     assert "Traceback" not in stderr
-    kept = read_episodes(path)
-    assert kept
-    assert set(kept) <= set(read_episodes(uninterrupted_run))
+    recorded = read_episodes(path)
+    assert recorded
+    assert set(recorded) <= set(read_episodes(uninterrupted_run))
     (full_disk / "filler").unlink()
-    done = resume(path)
-    assert done.returncode == 0, done.stderr
+    completed = resume(path)
+    assert completed.returncode == 0, completed.stderr
     assert read_episodes(path) == read_episodes(uninterrupted_run)
 
 
 def test_eval_scores_published_agent_without_running_episodes(tmp_path):
-    done = run_eval("--agent", "agent57", "--no-report", "--json", cwd=tmp_path)
-    assert done.returncode == 0
-    document = json.loads(done.stdout)
-    assert "no episodes were run" in done.stderr
+    completed = run_eval("--agent", "agent57", "--no-report", "--json", cwd=tmp_path)
+    assert completed.returncode == 0
+    document = json.loads(completed.stdout)
+    assert "no episodes were run" in completed.stderr
     assert document["metrics"]["records_broken"]["value"] == 18
     assert document["protocol"]["name"] == "published"
 
 
 def test_eval_suggests_training_command_for_game_without_weights(tmp_path):
-    done = run_eval("--agent", "dqn_mbe", "--games", "tutankham", "--metric", "hwr", cwd=tmp_path)
-    if done.returncode == 0:
+    completed = run_eval(
+        "--agent", "dqn_mbe", "--games", "tutankham", "--metric", "hwr", cwd=tmp_path
+    )
+    if completed.returncode == 0:
         pytest.skip("built-in weights exist for this game")
-    assert done.returncode == 2
-    assert "mlscale atari train --agent dqn_mbe --game GAME" in done.stderr
+    assert completed.returncode == 2
+    assert "mlscale atari train --agent dqn_mbe --game GAME" in completed.stderr
     assert not (tmp_path / "runs").exists() or not list((tmp_path / "runs").glob("*/*"))
 
 
@@ -270,7 +274,7 @@ def test_eval_on_ray_matches_local_scores(uninterrupted_run, tmp_path):
         "RAY_ADDRESS": "local",
     }
     arguments = ["--agent", "random", *QUICK_EVAL_ARGS, "--engine", "ray", "--out", "run"]
-    done = run_eval(*arguments, cwd=tmp_path, env=env, fresh=True)
-    assert done.returncode == 0, done.stderr
+    completed = run_eval(*arguments, cwd=tmp_path, env=env, fresh=True)
+    assert completed.returncode == 0, completed.stderr
     assert read_episodes(tmp_path / "run") == read_episodes(uninterrupted_run)
     assert {json.loads(line)["event"] for line in log.read_text().splitlines()} == {"start"}

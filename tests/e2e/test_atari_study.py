@@ -39,10 +39,10 @@ def read_result(path: Path) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted study."""
-    folder = tmp_path_factory.mktemp("study")
-    done = run_mlscale(*STUDY_ARGS, "--out", "whole", cwd=folder)
-    assert done.returncode == 0, done.stderr
-    return folder / "whole"
+    directory = tmp_path_factory.mktemp("study")
+    completed = run_mlscale(*STUDY_ARGS, "--out", "uninterrupted", cwd=directory)
+    assert completed.returncode == 0, completed.stderr
+    return directory / "uninterrupted"
 
 
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGINT])
@@ -75,8 +75,8 @@ def test_study_resumes_to_uninterrupted_result(
 def test_study_can_be_extended_and_evaluated(tmp_path: Path) -> None:
     arguments = [*STUDY_ARGS, "--seeds", "1", "--games", "breakout,berzerk", "--out", "study"]
     for frames in ("2k", "4k"):
-        done = run_mlscale(*arguments, "--frames", frames, cwd=tmp_path)
-        assert done.returncode == 0, done.stderr
+        completed = run_mlscale(*arguments, "--frames", frames, cwd=tmp_path)
+        assert completed.returncode == 0, completed.stderr
     assert read_result(tmp_path / "study")["protocol"]["frames"] == 4_000
     play = ["--ckpt", "study", "--episodes", "1", "--max-frames", "200", "--no-report"]
     played = run_mlscale("atari", "eval", *play, "--json", cwd=tmp_path)

@@ -30,11 +30,13 @@ def assert_equal_runs(first: Path, second: Path, step: int) -> None:
 @pytest.fixture(scope="module")
 def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
-    folder = tmp_path_factory.mktemp("train")
-    done = run_mlscale(*TRAIN_ARGS, "--out", "whole", "--json", cwd=folder, fresh=True)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["status"] == "complete"
-    return folder / "whole"
+    directory = tmp_path_factory.mktemp("train")
+    completed = run_mlscale(
+        *TRAIN_ARGS, "--out", "uninterrupted", "--json", cwd=directory, fresh=True
+    )
+    assert completed.returncode == 0, completed.stderr
+    assert json.loads(completed.stdout)["status"] == "complete"
+    return directory / "uninterrupted"
 
 
 def test_killed_run_resumes_to_same_weights(uninterrupted_dir: Path, tmp_path: Path) -> None:
@@ -50,20 +52,20 @@ def test_killed_run_resumes_to_same_weights(uninterrupted_dir: Path, tmp_path: P
 
 def test_extended_run_equals_uninterrupted_run(uninterrupted_dir: Path, tmp_path: Path) -> None:
     for frames in ("2k", "4k"):
-        done = run_mlscale(*TRAIN_ARGS, "--frames", frames, "--out", "longer", cwd=tmp_path)
-        assert done.returncode == 0, done.stderr
+        completed = run_mlscale(*TRAIN_ARGS, "--frames", frames, "--out", "longer", cwd=tmp_path)
+        assert completed.returncode == 0, completed.stderr
     assert_equal_runs(tmp_path / "longer", uninterrupted_dir, 1_000)
 
 
 def test_atari_train_unknown_game_exits_with_suggestion(tmp_path: Path) -> None:
-    done = run_mlscale("atari", "train", "--game", "pongg", "--out", "run", cwd=tmp_path)
-    assert done.returncode == 2
-    assert done.stderr.startswith("error: unknown game 'pongg'\nhint: did you mean")
+    completed = run_mlscale("atari", "train", "--game", "pongg", "--out", "run", cwd=tmp_path)
+    assert completed.returncode == 2
+    assert completed.stderr.startswith("error: unknown game 'pongg'\nhint: did you mean")
     assert not (tmp_path / "run").exists()
 
 
 def test_atari_train_accepts_gymnasium_id_and_many_envs(tmp_path: Path) -> None:
     arguments = ["--game", "ALE/Breakout-v5", "--num-envs", "48", "--frames", "2k"]
-    done = run_mlscale("atari", "train", *arguments, "--out", "run", "--json", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["protocol"]["game"] == "breakout"
+    completed = run_mlscale("atari", "train", *arguments, "--out", "run", "--json", cwd=tmp_path)
+    assert completed.returncode == 0, completed.stderr
+    assert json.loads(completed.stdout)["protocol"]["game"] == "breakout"

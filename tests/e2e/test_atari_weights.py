@@ -27,13 +27,13 @@ def run_atari_eval(*arguments: str, cwd: Path) -> CompletedProcess[str]:
 @pytest.fixture(scope="module")
 def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a directory with a training run T and its evaluation E."""
-    folder = tmp_path_factory.mktemp("weights")
+    directory = tmp_path_factory.mktemp("weights")
     train = ("mlscale", "atari", "train", "--preset", "tiny", "--agent", "dqn", "--out", "T")
-    done = run_module(*train, cwd=folder)
-    assert done.returncode == 0, done.stderr
-    done = run_atari_eval("--ckpt", "T", "--episodes", "2", "--out", "E", cwd=folder)
-    assert done.returncode == 0, done.stderr
-    return folder
+    completed = run_module(*train, cwd=directory)
+    assert completed.returncode == 0, completed.stderr
+    completed = run_atari_eval("--ckpt", "T", "--episodes", "2", "--out", "E", cwd=directory)
+    assert completed.returncode == 0, completed.stderr
+    return directory
 
 
 def get_sorted_scores(records: list) -> list[tuple]:
@@ -44,9 +44,9 @@ def test_bundled_weights_reproduce_their_evaluation_episodes(
     workspace: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = ("mlscale.rl.dqn.atari.ship", "T", "--evaluations", "E", "--folder", "W")
-    done = run_module(*command, "--allow-dirty", cwd=workspace)
-    assert done.returncode == 0, done.stderr
-    assert "| dqn | Pong | " in done.stdout
+    completed = run_module(*command, "--allow-dirty", cwd=workspace)
+    assert completed.returncode == 0, completed.stderr
+    assert "| dqn | Pong | " in completed.stdout
     entry = shipped.read_manifest(workspace / "W")["dqn"]["pong"]
     assert entry["frames"] == 4_000
     assert entry["evaluation"]["command"] == (
@@ -67,23 +67,25 @@ def test_eval_resume_is_rejected_after_further_training(workspace: Path, tmp_pat
     assert run_module(*more, "--out", "T", cwd=tmp_path).returncode == 0
     before = (tmp_path / "E" / "metrics.jsonl").read_text()
     again = ("--ckpt", "T", "--episodes", "3", "--out", "E")
-    done = run_atari_eval(*again, cwd=tmp_path)
-    assert done.returncode == 2
-    assert "weights for pong" in done.stderr
+    completed = run_atari_eval(*again, cwd=tmp_path)
+    assert completed.returncode == 2
+    assert "weights for pong" in completed.stderr
     assert json.loads((tmp_path / "E" / "result.json").read_text())["status"] == "complete"
     earlier = ("--ckpt", "T/checkpoints/1000", *again[2:])
-    done = run_atari_eval(*earlier, cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    completed = run_atari_eval(*earlier, cwd=tmp_path)
+    assert completed.returncode == 0, completed.stderr
     assert (tmp_path / "E" / "metrics.jsonl").read_text().startswith(before)
 
 
 def test_eval_accepts_run_as_agent_and_checks_action_set(workspace: Path, tmp_path: Path) -> None:
     where = str(workspace / "T")
     quick = ("--episodes", "1", "--max-frames", "400", "--out", str(tmp_path / "run"))
-    done = run_atari_eval("--agent", where, *quick, cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert "pong after 4,000 frames" in done.stderr
-    done = run_atari_eval("--agent", where, *quick[:-1], "v5", "--protocol", "v5", cwd=tmp_path)
-    assert done.returncode == 2
-    assert "--protocol saber or machado" in done.stderr
+    completed = run_atari_eval("--agent", where, *quick, cwd=tmp_path)
+    assert completed.returncode == 0, completed.stderr
+    assert "pong after 4,000 frames" in completed.stderr
+    completed = run_atari_eval(
+        "--agent", where, *quick[:-1], "v5", "--protocol", "v5", cwd=tmp_path
+    )
+    assert completed.returncode == 2
+    assert "--protocol saber or machado" in completed.stderr
     assert not (tmp_path / "v5").exists()

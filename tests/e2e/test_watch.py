@@ -12,9 +12,9 @@ from runner import run_mlscale, run_python
 pytestmark = pytest.mark.slow
 
 
-def parse_result(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
-    assert done.returncode == 0, done.stderr
-    document: dict[str, Any] = json.loads(done.stdout)
+def parse_result(completed: subprocess.CompletedProcess[str]) -> dict[str, Any]:
+    assert completed.returncode == 0, completed.stderr
+    document: dict[str, Any] = json.loads(completed.stdout)
     assert document["status"] == "complete"
     return document
 
@@ -22,8 +22,8 @@ def parse_result(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def training_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     workdir = tmp_path_factory.mktemp("trained")
-    done = run_mlscale("rl", "train", "--preset", "tiny", "--out", "run", "-q", cwd=workdir)
-    assert done.returncode == 0, done.stderr
+    completed = run_mlscale("rl", "train", "--preset", "tiny", "--out", "run", "-q", cwd=workdir)
+    assert completed.returncode == 0, completed.stderr
     return workdir / "run"
 
 
@@ -63,10 +63,10 @@ def test_rl_watch_gif_stops_at_max_steps(training_run: Path, tmp_path: Path) -> 
         "--out",
         "w",
     ]
-    done = run_mlscale(*command, cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert "20 steps (--max-steps)" in done.stderr
-    assert "video: w/episode.gif" in done.stderr
+    completed = run_mlscale(*command, cwd=tmp_path)
+    assert completed.returncode == 0, completed.stderr
+    assert "20 steps (--max-steps)" in completed.stderr
+    assert "video: w/episode.gif" in completed.stderr
     with Image.open(tmp_path / "w" / "episode.gif") as gif:
         assert gif.size[0] == 600
         durations_ms = []
@@ -103,9 +103,9 @@ def test_atari_watch_mp4_fails_early_without_video_extra(tmp_path: Path) -> None
     hide = "import sys; sys.modules['imageio_ffmpeg'] = None; sys.argv[0] = 'mlscale'\n"
     call = "from mlscale.cli.main import main; main()"
     command = ["atari", "watch", "--agent", "random", "--game", "pong"]
-    done = run_python("-c", hide + call, *command, cwd=tmp_path)
-    assert done.returncode == 2
-    error, hint = done.stderr.splitlines()
+    completed = run_python("-c", hide + call, *command, cwd=tmp_path)
+    assert completed.returncode == 2
+    error, hint = completed.stderr.splitlines()
     assert error.startswith("error: ")
     assert "'video'" in error
     assert "pip install 'mlscale[video]'" in hint

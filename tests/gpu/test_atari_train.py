@@ -16,14 +16,14 @@ pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a C
 
 @pytest.mark.parametrize("agent", ["dqn", "dqn_mbe", "dqn_rnd"])
 def test_atari_train_runs_and_resumes_on_cuda(agent: str, tmp_path: Path) -> None:
-    whole = dataclasses.replace(make_tiny_preset(), agent=agent, device="cuda")
-    for frames in (whole.frames // 2, whole.frames):
-        config = dataclasses.replace(whole, frames=frames)
+    full_config = dataclasses.replace(make_tiny_preset(), agent=agent, device="cuda")
+    for frames in (full_config.frames // 2, full_config.frames):
+        config = dataclasses.replace(full_config, frames=frames)
         run = open_run("atari.train", config, out=tmp_path / "run")
         result = train(config, run)
         run.finish(result)
         assert result.status == "complete"
         assert run.device == "cuda"
-    tensors, state = load_checkpoint(tmp_path / "run" / "checkpoints", whole.steps)
-    assert state["step"] == whole.steps
+    tensors, state = load_checkpoint(tmp_path / "run" / "checkpoints", full_config.steps)
+    assert state["step"] == full_config.steps
     assert all(tensor.isfinite().all() for name, tensor in tensors.items() if "/" in name)

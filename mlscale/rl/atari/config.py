@@ -27,11 +27,11 @@ AGENT_HELP = (
     "or .cleanrl_model file."
 )
 PROTOCOL_HELP = "Evaluation protocol, which sets sticky actions, the action set and episode limits."
-FIRE_HELP = (
+FIRE_OPTION_HELP = (
     "Press FIRE for the agent after each reset and lost life. Default: match the agent's training."
 )
 DETERMINISTIC_HELP = "Use greedy actions for a Stable-Baselines3 or CleanRL policy."
-TRUST_HELP = "Allow loading agent files that can execute arbitrary code."
+TRUST_OPTION_HELP = "Allow loading agent files that can execute arbitrary code."
 FIVE_MINUTES_FRAMES = 18_000
 
 
@@ -165,7 +165,7 @@ class EvalConfig(ScoringOptions):
         section="Episodes",
     )
     protocol: ProtocolName = opt("saber", help=PROTOCOL_HELP, section="Episodes")
-    fire: bool | None = opt(None, help=FIRE_HELP, section="Episodes")
+    fire: bool | None = opt(None, help=FIRE_OPTION_HELP, section="Episodes")
     deterministic: bool = opt(False, help=DETERMINISTIC_HELP, flag=False)
     episodes: int = opt(
         5, help="Number of episodes per game and seed.", ge=1, may_change=True, section="Episodes"
@@ -218,7 +218,7 @@ class EvalConfig(ScoringOptions):
         may_change=True,
         section="Execution",
     )
-    trust: bool = opt(False, help=TRUST_HELP, may_change=True, section="Agent")
+    trust: bool = opt(False, help=TRUST_OPTION_HELP, may_change=True, section="Agent")
 
     def __post_init__(self) -> None:
         """Validate the fields and require an agent or a checkpoint."""
@@ -246,13 +246,13 @@ class WatchConfig(SeededConfig):
     )
     game: str = opt("", help="Game to play. Optional if the agent supports only one game.")
     protocol: ProtocolName = opt("saber", help=PROTOCOL_HELP)
-    fire: bool | None = opt(None, help=FIRE_HELP)
+    fire: bool | None = opt(None, help=FIRE_OPTION_HELP)
     deterministic: bool = opt(False, help=DETERMINISTIC_HELP, flag=False)
     max_frames: int = opt(
         FIVE_MINUTES_FRAMES, help="Maximum episode length in emulator frames (60 per second).", ge=4
     )
     format: Literal["mp4", "gif"] = opt("mp4", help="Video format. mp4 requires the 'video' extra.")
-    trust: bool = opt(False, help=TRUST_HELP)
+    trust: bool = opt(False, help=TRUST_OPTION_HELP)
 
     def __post_init__(self) -> None:
         """Validate the fields and require an agent or a checkpoint."""

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 EMULATOR_BUILDS_FILE = "emulator.json"
-BuildKind = Literal["official", "modified", "unknown"]
+EmulatorBuildKind = Literal["official", "modified", "unknown"]
 
 
 class EmulatorBuild(TypedDict):
@@ -39,7 +39,7 @@ class EmulatorBuild(TypedDict):
     """
 
     ale_py: str | None
-    build: BuildKind
+    build: EmulatorBuildKind
     sha256: str | None
 
 
@@ -70,7 +70,7 @@ def identify_build(package_dir: Path, installed: importlib.metadata.Distribution
         for file in installed.files or ()
         if file.name.startswith("_ale_py.") and file.hash and file.hash.mode == "sha256"
     }
-    kind: BuildKind = "unknown"
+    kind: EmulatorBuildKind = "unknown"
     if recorded and base64.urlsafe_b64encode(digest.digest()).decode().rstrip("=") not in recorded:
         kind = "modified"
     elif recorded and _is_index_wheel(installed):

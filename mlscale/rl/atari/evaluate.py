@@ -313,9 +313,9 @@ def _score_published(config: EvalConfig, run: Run, reference: ReferenceScores) -
 class EvaluationProgress:
     """Reports completed episodes and emulator frames per second during an evaluation."""
 
-    def __init__(self, run: Run, done: int, total: int) -> None:
+    def __init__(self, run: Run, completed: int, total: int) -> None:
         self._reporter = run.reporter
-        self._done, self._total = done, total
+        self._completed, self._total = completed, total
         self._recorded_frames: Counter[str] = Counter()  # per job, in completed episodes
         self._seen_frames: Counter[str] = Counter()  # per job, from its last heartbeat
         self._start_s = time.monotonic()
@@ -324,7 +324,7 @@ class EvaluationProgress:
         """Update the progress display from a job event."""
         key = event.job.key
         if isinstance(event, JobRecorded):
-            self._done += 1
+            self._completed += 1
             self._recorded_frames[key] += int(event.record["frames"] or 0)
         elif isinstance(event, JobProgressed):
             self._seen_frames[key] = int(event.values["frames"] or 0)
@@ -332,7 +332,7 @@ class EvaluationProgress:
         frames_per_s = frames / max(time.monotonic() - self._start_s, 1e-3)
         game = find_game(key.partition("/")[0]).display_name
         text = f"{game}, {frames:,} frames, {frames_per_s:,.0f}/s"
-        self._reporter.progress(self._done, self._total, text)
+        self._reporter.progress(self._completed, self._total, text)
 
 
 def save_weights_metadata(run: Run, weights: Weights) -> None:

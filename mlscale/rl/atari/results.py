@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.metrics.rows import (
         AgentRow,
         EpisodeStats,
-        GameRow,
+        GameScoreRow,
     )
     from mlscale.rl.atari.records import ReferenceScores
 
@@ -129,7 +129,7 @@ def _note_normalized_input(agents: Sequence[AgentRow]) -> Iterator[str]:
         )
 
 
-def detect_normalized_scores(rows: Sequence[GameRow]) -> GameRow | None:
+def detect_normalized_scores(rows: Sequence[GameScoreRow]) -> GameScoreRow | None:
     """Return an example game row if an agent's raw scores look already normalized, else None.
 
     Only games whose random score is in the hundreds, and Skiing (-17,098), are informative. Among

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 @runtime_checkable
 class Agent(Protocol):
-    """An Atari agent that acts in `num_lanes` parallel environments, one per batch row."""
+    """An Atari agent that acts in a batch of parallel environments, one per row."""
 
     def reset(self, num_lanes: int) -> None:
-        """Prepare to act in `num_lanes` environments. Called once, before other methods."""
+        """Prepare to act in `num_lanes` parallel environments. Called first, and only once."""
 
     def act(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[np.integer[Any]]:
         """Return one action per environment.
@@ -46,7 +46,7 @@ class EpisodicAgent(Agent, Protocol):
     """
 
     def begin(self, lane: int, seed: int) -> None:
-        """Start a new episode in environment `lane`, using `seed` for any randomness."""
+        """Start a new episode in the environment with index `lane`, seeding its randomness."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -181,7 +181,7 @@ def score_agent(
     """
     games = tuple(scores)
     runs = [_validate_runs(game, scores[game]) for game in games]
-    refs = _References(*(_lookup(games, table) for table in (random, human, record)))
+    refs = _References(*(_get_reference_scores(games, table) for table in (random, human, record)))
     has_human_G = _find_normalizable_games(games, refs.random, refs.human, "human average")
     has_record_G = _find_normalizable_games(games, refs.random, refs.record, "world record")
     resampling = _Resampling(num_resamples, seed)
@@ -403,7 +403,7 @@ def _validate_runs(game: str, scores: ArrayLike) -> FloatArray:
     return runs_R
 
 
-def _lookup(games: Sequence[str], table: Mapping[str, float]) -> FloatArray:
+def _get_reference_scores(games: Sequence[str], table: Mapping[str, float]) -> FloatArray:
     """Look up the (G,) reference scores of `games`, with NaN for missing ones."""
     return np.array([table.get(game, np.nan) for game in games], dtype=np.float64)
 

@@ -93,7 +93,7 @@ def compute_learning_curves(
     num_resamples: int,
     seed: int,
 ) -> dict[str, Any]:
-    """Compute the `compute_learning_curves` result table from one curve per agent and game.
+    """Compute the `learning_curves` result table from one curve per agent and game.
 
     Returns:
         `aggregates` holds the normalized `iqm` over games for each scale and agent. `games` holds

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from typing import Literal, NotRequired, TypeAlias, TypedDict
 
 ScaleName: TypeAlias = Literal["hwrns", "hns", "saber"]
-"""Key of a normalized score in a `GameRow`."""
+"""Key of a normalized score in a `GameScoreRow`."""
 ScoreKey: TypeAlias = Literal["score", "random", "human", "record", "hns", "chns", "hwrns", "saber"]
-"""Key of a raw, reference or normalized score in a `GameRow`."""
+"""Key of a raw, reference or normalized score in a `GameScoreRow`."""
 ConfidenceInterval: TypeAlias = Sequence[float] | None
 """Lower and upper bound of a 95% confidence interval, or None with too few seeds."""
 
 
-class AggregateRow(TypedDict):
+class AggregateScoreRow(TypedDict):
     """A score aggregated over games, with its 95% confidence interval."""
 
     value: float
@@ -36,7 +36,7 @@ class EpisodeStats(TypedDict, total=False):
     scores: list[float]
 
 
-class GameRow(EpisodeStats):
+class GameScoreRow(EpisodeStats):
     """An agent's mean score on one game. Normalized scores are ratios, and None if undefined."""
 
     game: str
@@ -63,8 +63,8 @@ class AgentRow(TypedDict):
     origin: str
     caveats: list[str]
     frames: int | None
-    aggregates: dict[str, AggregateRow]
-    games: list[GameRow]
+    aggregates: dict[str, AggregateScoreRow]
+    games: list[GameScoreRow]
     hns_games: list[str]
     record_games: list[str]
     without_record: list[str]

@@ -9,7 +9,7 @@ The tables are plain data, so the terminal, the report and user scripts read the
   `thresholds`, for the selected `metric`. With "all", `more_profiles` holds the other metrics.
 - `improvement`: P(X > Y) for ordered agent pairs over their shared games. With many agents, only
   pairs with the first and best agents (`improvement_against`) are included.
-- `compute_learning_curves`: present if several training steps were scored. See `curves`.
+- `learning_curves`: present if several training steps were scored. See `curves`.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.config import ScoringOptions
     from mlscale.rl.atari.metrics.rows import (
         AgentRow,
-        AggregateRow,
-        GameRow,
+        AggregateScoreRow,
+        GameScoreRow,
     )
     from mlscale.rl.atari.metrics.scales import ScoreScale
     from mlscale.rl.atari.records import ReferenceScores
@@ -226,7 +226,7 @@ def build_agent_row(
         **({atari5.PREDICTED_MEDIAN_KEY: predicted} if predicted else {}),
     }
 
-    aggregates: dict[str, AggregateRow] = {
+    aggregates: dict[str, AggregateScoreRow] = {
         name: {"value": aggregate.value, "ci95": aggregate.ci95}
         for name, aggregate in all_aggregates.items()
     }
@@ -247,7 +247,7 @@ def build_agent_row(
     }
 
 
-def _build_game_row(game: GameMetrics, reference: ReferenceScores) -> GameRow:
+def _build_game_row(game: GameMetrics, reference: ReferenceScores) -> GameScoreRow:
     return {
         "game": game.game,
         "name": find_game(game.game).display_name,
@@ -268,7 +268,7 @@ def _build_game_row(game: GameMetrics, reference: ReferenceScores) -> GameRow:
 
 
 def _compute_efficiencies(
-    aggregates: Mapping[str, AggregateRow], frames: int | None
+    aggregates: Mapping[str, AggregateScoreRow], frames: int | None
 ) -> dict[str, float] | None:
     """Return each aggregate per training frame, or None if the training budget is unknown."""
     if not frames:

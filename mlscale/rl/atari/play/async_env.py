@@ -4,10 +4,12 @@ Each environment is a single-instance `AtariVectorEnv`, so it has its own C++ th
 reset independently: none waits for another or runs without an episode. Eight of them measured as
 fast as one vector environment of size eight. Seeded resets are slow and run on a helper thread.
 
-A chunk is a sequence of episodes that one environment runs from a single emulator seed. Seeding
-reloads the ROM, which takes about 90 ms of CPU time in ale-py 0.12.1, as long as a short episode.
-Large evaluations therefore continue the emulator's random stream within a chunk until it reaches
-`MAX_CHUNK_FRAMES`. The rest of the chunk is then reseeded and runs in any free environment.
+A chunk is a sequence of up to `MAX_CHUNK_EPISODES` (eight) episodes that one environment runs from
+a single emulator seed. Seeding reloads the ROM, which takes about 90 ms of CPU time in ale-py
+0.12.1, as long as a short episode. Restoring saved states cannot replace seeding: ale-py's vector
+environment does not expose its emulators, and a saved state includes the RNG. Large evaluations
+therefore continue the emulator's random stream within a chunk until it reaches `MAX_CHUNK_FRAMES`.
+The rest of the chunk is then reseeded and runs in any free environment.
 
 Chunk boundaries depend only on episode indices and lengths, never on timing, so results are
 reproducible. A chunk's episodes are reported together when it ends. Recorded episodes are never
@@ -139,7 +141,7 @@ class AsyncAtariEnv:
         return completed
 
     def release_remaining(self) -> EpisodeChunk:
-        """Give up the chunk's remaining episodes once it reaches its frame limit.
+        """Return the chunk's unplayed episodes for requeueing once it reaches its frame limit.
 
         Call this after every step, so that no episode starts beyond the limit. The returned
         episodes form a new chunk with a new seed.

@@ -108,10 +108,10 @@ class EnvGroup:
     """A batch of parallel environments controlled by one agent.
 
     Args:
-        lanes: The environments, one per batch row.
+        envs: The environments, one per batch row.
         agent: The agent, which is reset here.
         num_actions: Number of available actions.
-        num_rows: Batch size, at least the number of environments. Extra rows are zero-padded.
+        batch_size: Rows per batch, at least the number of environments. Extra rows are zero-padded.
     """
 
     def __init__(
@@ -146,7 +146,7 @@ class EnvGroup:
 
     def collect(self, queue: deque[EpisodeChunk]) -> list[Episode]:
         """Collect each environment's step or finished reset, and return the completed episodes."""
-        done = []
+        completed = []
         for row, env in enumerate(self._envs):
             if env.playing:
                 self._observations_NFHW[row], episode = env.receive()
@@ -154,13 +154,13 @@ class EnvGroup:
                     queue.append(remaining)
                 if episode is not None:
                     self._finished_frames += episode.frames
-                    done += env.end_episode(episode)
+                    completed += env.end_episode(episode)
             elif env.resetting is not None and env.resetting.done():
                 self._observations_NFHW[row] = env.first_observation()
                 self._start_agent_episode(row, env)
             if queue and not env.playing and env.resetting is None:
                 env.start_chunk(queue.popleft())
-        return done
+        return completed
 
     def _start_agent_episode(self, row: int, env: AsyncAtariEnv) -> None:
         agent = self._agent

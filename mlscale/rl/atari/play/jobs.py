@@ -96,7 +96,7 @@ def derive_episode_seeds(game: str, seed: int, episode: int) -> EpisodeSeeds:
 def run_eval_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Run the unfinished episodes of one game and seed. Implements the engine's `Work` protocol."""
+    """Run the unfinished episodes of one game and seed. Implements the engine's `WorkFunction`."""
     game, seed = payload["game"], payload["seed"]
     protocol = EvalProtocol(**payload["protocol"])
     checkpoints = [Path(path) for path in payload["checkpoints"]]
@@ -122,8 +122,8 @@ def run_eval_job(
 
     # Episode seeds depend only on the episode index, so completed episodes can be skipped.
     extra_fields = {"fire": protocol.fire} if entry.choice else {}
-    done = {record["episode"] for record in finished}
-    remaining = [episode for episode in range(payload["episodes"]) if episode not in done]
+    recorded = {record["episode"] for record in finished}
+    remaining = [episode for episode in range(payload["episodes"]) if episode not in recorded]
     starts = [derive_episode_seeds(game, seed, episode) for episode in remaining]
     events = play_episodes(
         game,

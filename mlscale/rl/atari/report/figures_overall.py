@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from mlscale.rl.atari.metrics.rows import (
         AgentRow,
-        AggregateRow,
+        AggregateScoreRow,
         ImprovementRow,
     )
     from mlscale.rl.atari.metrics.scales import ScoreScale
@@ -184,7 +184,7 @@ def plot_aggregate_intervals(figure: Figure, agents: Sequence[AgentRow], scale: 
         axes.xaxis.set_major_formatter(lambda value, _: format_percent_tick(value))
 
 
-def _plot_intervals(axes: Axes, rows: Sequence[tuple[int, AggregateRow]]) -> None:
+def _plot_intervals(axes: Axes, rows: Sequence[tuple[int, AggregateScoreRow]]) -> None:
     """Plot values and confidence intervals, batching artists so that many agents stay fast."""
     intervals = [(y, *aggregate["ci95"]) for y, aggregate in rows if aggregate["ci95"]]
     if intervals:

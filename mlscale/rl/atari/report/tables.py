@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from mlscale.core.report.blocks import Cell
     from mlscale.rl.atari.metrics.rows import (
         AgentRow,
-        GameRow,
+        GameScoreRow,
         ImprovementRow,
         ScoreKey,
     )
@@ -57,7 +57,7 @@ COMPARISON_AGGREGATES = {
     },
 }
 """The aggregates used to compare agents on each scale, with their column titles."""
-FRAMES_PER_MILLION = 1_000_000
+MILLION_FRAMES = 1_000_000
 _TITLES: dict[ScoreKey, str] = {
     "score": "score",
     "hns": "HNS %",
@@ -154,11 +154,13 @@ def _build_table(
     caption: str, columns: Sequence[Column], rows: Sequence[tuple[Cell, ...]]
 ) -> SortableTable:
     """Build a sortable table, dropping columns that are empty in every row."""
-    kept = [k for k in range(len(columns)) if not rows or any(row[k] is not None for row in rows)]
+    nonempty = [
+        k for k in range(len(columns)) if not rows or any(row[k] is not None for row in rows)
+    ]
     return SortableTable(
         caption=caption,
-        columns=tuple(columns[k] for k in kept),
-        rows=tuple(tuple(row[k] for k in kept) for row in rows),
+        columns=tuple(columns[k] for k in nonempty),
+        rows=tuple(tuple(row[k] for k in nonempty) for row in rows),
     )
 
 
@@ -166,7 +168,7 @@ def _format_interval(ends: Sequence[float] | None, digits: int, factor: int = 1)
     return format_interval(ends, lambda end: format_fixed(factor * end, digits)) or None
 
 
-def _format_end_reasons(row: GameRow) -> str | None:
+def _format_end_reasons(row: GameScoreRow) -> str | None:
     ends = row.get("ends")
     return ", ".join(f"{end} {count}" for end, count in ends.items()) if ends else None
 
@@ -183,7 +185,7 @@ def build_agents_table(agents: Sequence[AgentRow], scale: ScoreScale) -> Sortabl
             broken["value"],
             _format_interval(broken["ci95"], 0),
             len(agent["record_games"]),
-            frames / FRAMES_PER_MILLION if frames else None,
+            frames / MILLION_FRAMES if frames else None,
             agent["game_days"],
             *(
                 _per_million_frames(efficiency.get(f"{scale.name}_{name}"))
@@ -213,7 +215,7 @@ def build_agents_table(agents: Sequence[AgentRow], scale: ScoreScale) -> Sortabl
 
 
 def _per_million_frames(per_frame: float | None) -> float | None:
-    return None if per_frame is None else per_frame * FRAMES_PER_MILLION
+    return None if per_frame is None else per_frame * MILLION_FRAMES
 
 
 def build_comparison_table(agents: Sequence[AgentRow], scale: ScoreScale) -> SortableTable:

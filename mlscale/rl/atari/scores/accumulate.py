@@ -29,16 +29,16 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
 
 MAX_TABLE_AGENTS = 10_000
-MAX_DISTINCT_CODES = 1 << 22
+MAX_DISTINCT_SEEDS_OR_STEPS = 1 << 22
 """Maximum number of distinct seeds or training steps. Each gets 22 bits of a 64-bit key."""
-MIN_ROWS_TO_MERGE = 1 << 20
+MIN_PENDING_ROWS_TO_MERGE = 1 << 20
 
 Int64Array = NDArray[np.int64]
-MIN_COLUMNAR_BYTES = 4_000_000  # smaller files parse faster than pyarrow imports
+MIN_COLUMNAR_READ_BYTES = 4_000_000  # smaller files parse faster than pyarrow imports
 ROWS_PER_CHUNK = 65_536
 
 
-class RowBatch(NamedTuple):
+class ScoreRowBatch(NamedTuple):
     """A batch of validated score table rows, as (R,) arrays.
 
     Attributes:
@@ -58,7 +58,7 @@ class RowBatch(NamedTuple):
     scores: NDArray[np.float64]
 
 
-class RunStepMean(NamedTuple):
+class MeanScoreAtStep(NamedTuple):
     """The mean score and episode count of one run at one training step."""
 
     agent: int
@@ -83,7 +83,7 @@ class _IntegerEncoder:
         return np.array(codes, np.int64)[inverse_R]
 
 
-class TooManyValuesError(ValueError):
+class TooManySeedsOrStepsError(ValueError):
     """A score table has more distinct seeds or training steps than the key encoding allows."""
 
 
@@ -97,42 +97,43 @@ class ScoreAccumulator:
         self._row_keys = array.array("Q")
         self.has_episodes = False
 
-    def keys(self, rows: RowBatch) -> NDArray[np.uint64]:
+    def encode_keys(self, rows: ScoreRowBatch) -> NDArray[np.uint64]:
         """Encode each row's agent, game, seed and frames as a unique (R,) integer key.
 
         Raises:
-            TooMany: There are more than `MAX_DISTINCT_CODES` distinct seeds or frames.
+            TooManySeedsOrStepsError: More than `MAX_DISTINCT_SEEDS_OR_STEPS` distinct seeds or
+                frames.
         """
         seed_R, frames_R = self._seeds.encode(rows.seeds), self._frames.encode(rows.frames)
         for quantity, codes in (("seeds", self._seeds), ("training steps", self._frames)):
-            if len(codes.code_by_value) > MAX_DISTINCT_CODES:
-                raise TooManyValuesError(
-                    f"the table has more than {MAX_DISTINCT_CODES:,} distinct {quantity}"
+            if len(codes.code_by_value) > MAX_DISTINCT_SEEDS_OR_STEPS:
+                raise TooManySeedsOrStepsError(
+                    f"the table has more than {MAX_DISTINCT_SEEDS_OR_STEPS:,} distinct {quantity}"
                 )
         pair_R = rows.agents * len(get_benchmark_games()) + rows.games
         return (pair_R << 44 | seed_R << 22 | frames_R).astype(np.uint64)
 
-    def row_keys(self, rows: RowBatch) -> NDArray[np.uint64]:
+    def encode_row_keys(self, rows: ScoreRowBatch) -> NDArray[np.uint64]:
         """Return (R,) row keys that also include the episode index.
 
         With an episode column these are hashes, so equal keys indicate only a possible duplicate.
         """
-        key_R = self.keys(rows)
+        key_R = self.encode_keys(rows)
         if rows.episodes is None:
             return key_R
         return _splitmix64(_splitmix64(key_R) + rows.episodes.astype(np.uint64))
 
-    def add(self, rows: RowBatch) -> None:
+    def add(self, rows: ScoreRowBatch) -> None:
         """Add a non-empty batch of rows to the running sums."""
         ones_R = np.ones(len(rows.scores), np.int64)
-        self._parts.append(_sum_by_key(self.keys(rows), rows.scores, ones_R))
+        self._parts.append(_sum_by_key(self.encode_keys(rows), rows.scores, ones_R))
         self._num_pending += len(self._parts[-1][0])
         if rows.episodes is not None:
             self.has_episodes = True
-            self._row_keys.frombytes(self.row_keys(rows).tobytes())
+            self._row_keys.frombytes(self.encode_row_keys(rows).tobytes())
         # Merging only once the pending rows are a fraction of the merged ones keeps this O(n log
         # n).
-        if self._num_pending >= max(MIN_ROWS_TO_MERGE, self._num_merged // 4):
+        if self._num_pending >= max(MIN_PENDING_ROWS_TO_MERGE, self._num_merged // 4):
             self._merge()
 
     def _merge(self) -> None:
@@ -152,7 +153,7 @@ class ScoreAccumulator:
         key_R.sort()  # in place: a copy would double the memory
         return np.unique(key_R[1:][key_R[1:] == key_R[:-1]])
 
-    def iter_means(self) -> Iterator[RunStepMean]:
+    def iter_means(self) -> Iterator[MeanScoreAtStep]:
         """Yield each run's mean score at each step, sorted by agent, game, seed and frames."""
         self._merge()
         if not self._parts:
@@ -160,14 +161,14 @@ class ScoreAccumulator:
         (keys, sums, counts), num_games = self._parts[0], len(get_benchmark_games())
         seeds = np.array(list(self._seeds.code_by_value), np.int64)
         frames = np.array(list(self._frames.code_by_value), np.int64)
-        bits = MAX_DISTINCT_CODES - 1
+        bits = MAX_DISTINCT_SEEDS_OR_STEPS - 1
         pair_K = (keys >> np.uint64(44)).astype(np.int64)
         seed_K = seeds[(keys.astype(np.int64) >> 22) & bits]
         frames_K = frames[keys.astype(np.int64) & bits]
         for k in np.lexsort((frames_K, seed_K, pair_K)):
             agent, game = divmod(int(pair_K[k]), num_games)
             mean, count = float(sums[k] / counts[k]), int(counts[k])
-            yield RunStepMean(agent, game, int(seed_K[k]), int(frames_K[k]), mean, count)
+            yield MeanScoreAtStep(agent, game, int(seed_K[k]), int(frames_K[k]), mean, count)
 
 
 def _sum_by_key(
@@ -195,14 +196,14 @@ def _splitmix64(key_R: NDArray[np.uint64]) -> NDArray[np.uint64]:
     return key_R ^ (key_R >> np.uint64(31))
 
 
-class AgentEncoder:
+class AgentNameEncoder:
     """Assigns integer codes to a table's agent names in order of first appearance."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
         self._codes: dict[str, int] = {}
 
-    def code(self, name: str) -> int:
+    def encode(self, name: str) -> int:
         """Return an agent's integer code, assigning a new one to a new name.
 
         Raises:
@@ -213,7 +214,7 @@ class AgentEncoder:
             raise self._table.error(f"more than {MAX_TABLE_AGENTS:,} agents", hint)
         return self._codes.setdefault(name, len(self._codes))
 
-    def names(self) -> list[str]:
+    def get_names(self) -> list[str]:
         """Return the agent names, ordered by code."""
         return list(self._codes)
 
@@ -225,11 +226,11 @@ def accumulate_table_scores(
 
     Raises:
         UserError: A row is malformed.
-        TooMany: The table has too many distinct seeds or training steps.
+        TooManySeedsOrStepsError: The table has too many distinct seeds or training steps.
     """
     num_bytes = table.text.path.stat().st_size if table.text else 0
-    if layout.long is not None and num_bytes >= MIN_COLUMNAR_BYTES:
-        agents, totals = AgentEncoder(table), ScoreAccumulator()
+    if layout.long is not None and num_bytes >= MIN_COLUMNAR_READ_BYTES:
+        agents, totals = AgentNameEncoder(table), ScoreAccumulator()
         try:
             for rows in _read_columnar_batches(table, layout.long, agents, cells):
                 cells.rollovers.add(rows.games, rows.scores)
@@ -237,25 +238,25 @@ def accumulate_table_scores(
         except IrregularTableError:
             pass  # the row-by-row reader handles irregular rows and reports errors
         else:
-            return agents.names(), totals
-    agents, totals = AgentEncoder(table), ScoreAccumulator()
+            return agents.get_names(), totals
+    agents, totals = AgentNameEncoder(table), ScoreAccumulator()
     for _, rows in iter_row_batches(layout, agents):
         cells.rollovers.add(rows.games, rows.scores)
         totals.add(rows)
-    return agents.names(), totals
+    return agents.get_names(), totals
 
 
 def iter_row_batches(
-    layout: TableLayout, agents: AgentEncoder
-) -> Iterator[tuple[list[ScoreEntry], RowBatch]]:
+    layout: TableLayout, agents: AgentNameEncoder
+) -> Iterator[tuple[list[ScoreEntry], ScoreRowBatch]]:
     """Yield a table's entries in chunks, each with the equivalent batch of arrays."""
     entries = layout.entries()
     while chunk := list(itertools.islice(entries, ROWS_PER_CHUNK)):
         _, agent, game, seed, frames, episode, score, *_ = zip(*chunk, strict=True)
         yield (
             chunk,
-            RowBatch(
-                agents=np.array([agents.code(name) for name in agent], np.int64),
+            ScoreRowBatch(
+                agents=np.array([agents.encode(name) for name in agent], np.int64),
                 games=np.array(game, np.int64),
                 seeds=np.array(seed, np.int64),
                 frames=np.array(frames, np.int64),
@@ -266,12 +267,12 @@ def iter_row_batches(
 
 
 def _read_columnar_batches(
-    table: Table, roles: dict[str, int], agents: AgentEncoder, cells: CellParser
-) -> Iterator[RowBatch]:
+    table: Table, roles: dict[str, int], agents: AgentNameEncoder, cells: CellParser
+) -> Iterator[ScoreRowBatch]:
     """Read a long-format table by column and yield batches of rows.
 
     Raises:
-        NotPlain: A row is irregular and requires the row-by-row reader.
+        IrregularTableError: A row is irregular and requires the row-by-row reader.
     """
 
     def encode_game(name: str) -> int:
@@ -289,10 +290,10 @@ def _read_columnar_batches(
         column = {role: block[index] for role, index in roles.items()}
         score_R = _to_bounded_floats(column["score"], MAX_ABS_SCORE)
         zero_R = np.zeros(len(score_R), np.int64)
-        yield RowBatch(
-            agents=_encode_text_column(column["agent"], agents.code)
+        yield ScoreRowBatch(
+            agents=_encode_text_column(column["agent"], agents.encode)
             if "agent" in roles
-            else zero_R + agents.code(""),
+            else zero_R + agents.encode(""),
             games=_encode_text_column(column["game"], encode_game),
             seeds=_to_integers(column["seed"]) if "seed" in roles else zero_R,
             frames=_to_integers(column["frames"]) if "frames" in roles else zero_R + UNKNOWN_FRAMES,

@@ -15,7 +15,7 @@ from mlscale.rl.atari.games import (
     is_benchmark_game,
     is_non_benchmark_game,
 )
-from mlscale.rl.atari.scores.rollover import RolloverCheck
+from mlscale.rl.atari.scores.rollover import ScoreRolloverDetector
 from mlscale.rl.atari.scores.vocabulary import clean_name
 
 UNKNOWN_FRAMES = -1
@@ -46,7 +46,7 @@ class CellParser:
     table: Table
     skipped: Counter[str] = field(default_factory=Counter)
     num_missing: int = 0
-    rollovers: RolloverCheck = field(default_factory=RolloverCheck)
+    rollovers: ScoreRolloverDetector = field(default_factory=ScoreRolloverDetector)
     _games: dict[str, int | None] = field(default_factory=dict)
 
     def parse_game(self, cell: Any, line: int) -> int | None:

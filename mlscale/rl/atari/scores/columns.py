@@ -56,7 +56,7 @@ KNOWN_COLUMN_NAMES = (
     "l",
     "t",
 )
-NUM_SAMPLE_ROWS = 100
+TYPE_INFERENCE_SAMPLE_ROWS = 100
 
 
 class NoScoresError(UserError):
@@ -84,14 +84,14 @@ def is_auxiliary_column(name: str) -> bool:
 
 
 def get_score_kind(name: str) -> str | None:
-    """Return whether a score column holds evaluation or training returns, if its name says so."""
+    """Classify a score column as evaluation or training returns by its name, or return None."""
     words = split_words(name)
     if words & {"eval", "evaluation", "test"}:
         return "evaluation returns"
     return "training returns" if words & {"train", "training", "rollout", "charts"} else None
 
 
-def choose_metric(source: str, names: Sequence[str], score_column: str) -> str:
+def choose_score_metric(source: str, names: Sequence[str], score_column: str) -> str:
     """Choose the logged metric that holds the scores.
 
     Args:
@@ -120,8 +120,8 @@ def choose_metric(source: str, names: Sequence[str], score_column: str) -> str:
 
 
 def find_numeric_columns(table: Table, indices: Sequence[int]) -> list[int]:
-    """Return those of the given columns that are named and can hold scores."""
-    rows = [row for _, row in itertools.islice(table.rows(), NUM_SAMPLE_ROWS)]
+    """Filter column indices to the columns that have a header and numeric values."""
+    rows = [row for _, row in itertools.islice(table.rows(), TYPE_INFERENCE_SAMPLE_ROWS)]
     return [
         index
         for index in indices
@@ -133,11 +133,13 @@ def find_column_roles(table: Table, score_column: str) -> dict[str, int]:
     """Return the column index of each role in `COLUMN_NAMES_BY_ROLE`. Wide tables have no "score".
 
     Raises:
-        UserError: `score_column` is missing, or the score column is ambiguous.
+        UserError: `score_column` is not in the table, or the score column is ambiguous.
     """
     roles = table.find_columns(COLUMN_NAMES_BY_ROLE)
     if "game" not in roles and not table.names[0]:
-        first_cells = (str(row[0]) for _, row in itertools.islice(table.rows(), NUM_SAMPLE_ROWS))
+        first_cells = (
+            str(row[0]) for _, row in itertools.islice(table.rows(), TYPE_INFERENCE_SAMPLE_ROWS)
+        )
         if any(map(is_benchmark_game, first_cells)):
             roles["game"] = 0
     if score_column:

@@ -18,7 +18,7 @@ class ScoreEntry(NamedTuple):
         agent: Agent name; empty if the path has to supply it.
         game: Index into `all_games()`.
         seed: Seed, or a running number if the file has no seeds.
-        frames: Training frames, or `UNKNOWN`.
+        frames: Training frames, or `UNKNOWN_FRAMES`.
         episode: Episode number; 0 if the file has none.
         score: Raw game score.
         env_id: The game as the file spells it.

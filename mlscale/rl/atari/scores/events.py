@@ -23,8 +23,8 @@ _HYPERPARAMETER = re.compile(r"^\|([^|\n]+)\|(.*)\|$", re.MULTILINE)
 
 
 @dataclass(slots=True)
-class EventLog:
-    """The contents of one run's event files.
+class TensorBoardLog:
+    """The scalars and hyperparameters in one run's TensorBoard event files.
 
     Attributes:
         scalars: (step, value) pairs by tag, in the order in which they were written.
@@ -37,8 +37,8 @@ class EventLog:
     notes: list[str] = field(default_factory=list)
 
 
-def read_events(files: Sequence[Path]) -> EventLog:
-    """Read the event files of one run, oldest first.
+def read_tensorboard_events(files: Sequence[Path]) -> TensorBoardLog:
+    """Read the TensorBoard event files of one run, oldest first.
 
     Raises:
         NoScoresError: The `tensorboard` extra is not installed.
@@ -51,7 +51,7 @@ def read_events(files: Sequence[Path]) -> EventLog:
         )
     from tensorboard.compat.proto import event_pb2
 
-    log = EventLog()
+    log = TensorBoardLog()
     for file in files:
         for event in _parse_events(file, event_pb2.Event, log.notes):
             if event.session_log.status == event_pb2.SessionLog.START:  # written by `purge_step`
@@ -79,7 +79,7 @@ def _get_scalar(value: Any) -> float | None:
     return float(make_ndarray(value.tensor))
 
 
-def _add_settings(log: EventLog, file: Path, table: bytes) -> None:
+def _add_settings(log: TensorBoardLog, file: Path, table: bytes) -> None:
     for key, value in _HYPERPARAMETER.findall(table.decode(errors="replace"))[2:]:
         earlier = log.settings.get(key, value)
         if earlier != value and key in _RUN_KEYS:
@@ -91,7 +91,7 @@ def _add_settings(log: EventLog, file: Path, table: bytes) -> None:
 
 
 def _parse_events(file: Path, event_type: Any, notes: list[str]) -> Iterator[Any]:
-    """Yield the events of a file.
+    """Yield the event records of a TensorBoard event file.
 
     TensorBoard's own loader stops silently at a corrupt record, which would turn an early score
     into the final one. It also checksums every record in pure Python, images and videos included.

@@ -16,7 +16,7 @@ from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_
 from mlscale.rl.atari.scores.cells import FRAMES_PER_UNIT, UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columns import (
     COLUMN_NAMES_BY_ROLE,
-    choose_metric,
+    choose_score_metric,
     find_column_roles,
     find_numeric_columns,
     is_auxiliary_column,
@@ -65,10 +65,10 @@ def detect_table_layout(
         return read_scalar_log_layout(table, cells, source, 1, (unit, 0))
     runs = _find_run_columns(table, score_column)
     if runs:
-        return _run_columns_layout(table, cells, runs, source)
+        return _read_run_columns_layout(table, cells, runs, source)
     if tag := source.name.tag:  # a TensorBoard export calls every metric "Value"
         if normalize_column_name(score_column) != "value":
-            choose_metric(table.name, [tag], score_column)
+            choose_score_metric(table.name, [tag], score_column)
         score_column = ""
     roles = find_column_roles(table, score_column)
     if is_scalar_log(table, roles) and (steps := _find_step_column(roles)):
@@ -80,18 +80,18 @@ def _detect_long_or_wide_layout(
     table: Table, cells: CellParser, roles: dict[str, int], source: ScoreSource
 ) -> TableLayout:
     if "score" in roles and ("game" in roles or source.game):
-        return _long_layout(table, cells, roles, source)
+        return _read_long_layout(table, cells, roles, source)
     games = {
         index: name for index, name in enumerate(table.names) if is_benchmark_game(clean_name(name))
     }
     if games and "score" not in roles:
-        return _game_columns_layout(table, cells, roles, games)
+        return _read_game_columns_layout(table, cells, roles, games)
     others = [index for index in range(len(table.names)) if index not in roles.values()]
     missing = "score" if "score" not in roles else "game"
     unknown = [name for index in others if not is_score_name(name := table.names[index])]
     table.reject_misspelled_columns(unknown, (missing,))
     if missing == "score" and "agent" not in roles and ("game" in roles or not table.names[0]):
-        return _agent_columns_layout(table, cells, roles, others)
+        return _read_agent_columns_layout(table, cells, roles, others)
     available = ", ".join(filter(None, table.names[:10]))
     hint = f"{TABLE_LAYOUT_HINT}; or choose one of these with --score-column: {available}"
     if missing == "game":
@@ -104,7 +104,7 @@ def _find_step_column(roles: dict[str, int]) -> tuple[str, int] | None:
     return next(((unit, roles[unit]) for unit in FRAMES_PER_UNIT if unit in roles), None)
 
 
-def _long_layout(
+def _read_long_layout(
     table: Table, cells: CellParser, roles: dict[str, int], source: ScoreSource
 ) -> TableLayout:
     """Read a long-format table. Without a seed column, rows at one step are different seeds."""
@@ -160,7 +160,7 @@ def _long_layout(
     )
 
 
-def _game_columns_layout(
+def _read_game_columns_layout(
     table: Table, cells: CellParser, roles: dict[str, int], games: dict[int, str]
 ) -> TableLayout:
     """Read a wide table with one column per game and one row per agent or seed."""
@@ -191,7 +191,7 @@ def _game_columns_layout(
     return TableLayout(entries, unused=unused, has_seeds=seed_index is not None)
 
 
-def _agent_columns_layout(
+def _read_agent_columns_layout(
     table: Table, cells: CellParser, roles: dict[str, int], others: list[int]
 ) -> TableLayout:
     """Read a wide table with one column per agent and one row per game or seed."""
@@ -253,11 +253,11 @@ def _find_run_columns(table: Table, score_column: str) -> dict[int, re.Match[str
         None, table.names
     ):
         return {}
-    metric = choose_metric(table.name, metrics, score_column)
+    metric = choose_score_metric(table.name, metrics, score_column)
     return {index: match for index, match in matches.items() if match["metric"] == metric}
 
 
-def _run_columns_layout(
+def _read_run_columns_layout(
     table: Table, cells: CellParser, columns: dict[int, re.Match[str]], source: ScoreSource
 ) -> TableLayout:
     """Read a Weights & Biases chart export, with one row per step and one column per run."""

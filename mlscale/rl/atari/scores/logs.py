@@ -16,9 +16,9 @@ from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import Table
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.scores.cells import CellParser
-from mlscale.rl.atari.scores.columns import NoScoresError, choose_metric, is_score_name
+from mlscale.rl.atari.scores.columns import NoScoresError, choose_score_metric, is_score_name
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
-from mlscale.rl.atari.scores.events import read_events
+from mlscale.rl.atari.scores.events import read_tensorboard_events
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,7 +32,7 @@ MAX_MONITOR_GAP_S = 600.0
 """A monitor that starts this long after another one has ended belongs to a different run."""
 GAME_IN_PATH_HINT = "put the game in the file or directory name, e.g. dqn_pong.csv or pong/PPO_1/"
 SEPARATE_RUNS_HINT = "give each training run its own directory"
-METRIC_NOTES = {
+NOTES_BY_LOGGED_METRIC = {
     normalize_column_name("rollout/ep_rew_mean"): (
         "rollout/ep_rew_mean averages training episodes; it is the game score only if Monitor "
         "wraps the environment before reward clipping and EpisodicLifeEnv, as in make_atari_env"
@@ -72,11 +72,11 @@ def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -
     Raises:
         UserError: A file cannot be read, or the tag of the scores cannot be determined.
     """
-    log = read_events(source.files)
+    log = read_tensorboard_events(source.files)
     name = str(source.files[0] if len(source.files) == 1 else source.files[0].parent)
     source.settings |= log.settings
     notes += [f"{name}: {note}" for note in log.notes]
-    tag = choose_metric(name, list(log.scalars), score_column)
+    tag = choose_score_metric(name, list(log.scalars), score_column)
     if not score_column and sum(map(is_score_name, log.scalars)) > 1:
         notes.append(f"scores in event files are from {tag}; --score-column chooses another tag")
     unit = "iteration" if tag.endswith("/AverageReturns") else "step"  # Dopamine's tags
@@ -84,7 +84,7 @@ def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -
 
 
 def is_scalar_log(table: Table, roles: dict[str, int]) -> bool:
-    """Return whether a table is one run's metric by training step."""
+    """Return whether a table is a single run's log of a scalar metric by training step."""
     if "score" not in roles or roles.keys() & {"agent", "game", "seed", "episode"}:
         return False
     is_export = tuple(map(normalize_column_name, table.names)) == ("walltime", "step", "value")
@@ -94,7 +94,7 @@ def is_scalar_log(table: Table, roles: dict[str, int]) -> bool:
 def read_scalar_log_layout(
     table: Table, cells: CellParser, source: ScoreSource, score_index: int, steps: tuple[str, int]
 ) -> TableLayout:
-    """Read one training run's scalar log. Values at the same step are episodes that ended together.
+    """Read one training run's scalar log. Values at one step are episodes that ended together.
 
     Raises:
         UserError: The game is unknown, or the log holds several runs.
@@ -114,8 +114,8 @@ def read_scalar_log_layout(
                 yield ScoreEntry(line, "", game, 0, frames, 0, fmean(scores), env_id)
 
     notes = (
-        [METRIC_NOTES[normalize_column_name(name)]]
-        if normalize_column_name(name) in METRIC_NOTES
+        [NOTES_BY_LOGGED_METRIC[normalize_column_name(name)]]
+        if normalize_column_name(name) in NOTES_BY_LOGGED_METRIC
         else []
     )
     if sum(map(is_score_name, table.names)) > 1:
@@ -152,7 +152,7 @@ def _read_points(
 def read_monitor_layout(
     tables: Sequence[Table], cells: CellParser, source: ScoreSource
 ) -> TableLayout:
-    """Read the monitor files of one run, one per parallel environment.
+    """Read a run's Stable-Baselines3 monitor files, one per parallel environment.
 
     A row is a training episode: its return, length in frames, and end time. A score is the mean
     of `MONITOR_WINDOW_EPISODES` consecutive episodes, aligned so that the last window ends with the
@@ -222,7 +222,7 @@ def _read_episodes(
 
 
 def _read_monitor_header(monitor: Table) -> dict[str, Any]:
-    """Return the JSON object above a monitor's column names."""
+    """Parse the JSON header line of a Stable-Baselines3 monitor file."""
     for line in monitor.preamble:
         if match := re.search(r"\{.*\}", line):
             with contextlib.suppress(ValueError):

@@ -61,7 +61,7 @@ GENERIC_PATH_NAMES = frozenset(
     )
 )
 """File and directory names that do not identify an agent."""
-MAX_PARENT_DIRS = 3
+MAX_RUN_PATH_PARENT_DIRS = 3
 """Directories above the given path that are searched for a game or an agent."""
 
 _SUFFIXES = sorted({".monitor", ".npz"} | TABLE_SUFFIXES | COMPRESSED_SUFFIXES, reverse=True)
@@ -85,8 +85,8 @@ _SHARD = re.compile(r"(?:part|shard|job|node|gpu|seeds)[_-]?\d+(?:-\d+)?", re.IG
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunName:
-    """The parts of a score file's path.
+class ParsedRunPath:
+    """The agent, game, seed and other run identifiers parsed from a score file's path.
 
     Attributes:
         agent: Agent name for scores that do not carry one.
@@ -110,7 +110,7 @@ class RunName:
 
 
 @functools.lru_cache(maxsize=4096)
-def _find_game(text: str) -> tuple[int, int] | None:
+def _find_game_span(text: str) -> tuple[int, int] | None:
     """Return the span of the Atari game in a name, including its environment version."""
     words = [match.span() for match in re.finditer(r"[A-Za-z0-9]+", text)]
     spans = [
@@ -128,7 +128,7 @@ def _find_game(text: str) -> tuple[int, int] | None:
 
 def find_game_in_name(text: str) -> str | None:
     """Return the game in a name such as `dqn_space_invaders.csv`."""
-    span = _find_game(text)
+    span = _find_game_span(text)
     return text[span[0] : span[1]] if span else None
 
 
@@ -153,20 +153,22 @@ def get_env_variant(env_id: str) -> str | None:
     return match[0].lower().lstrip("-_") if match else None
 
 
-def is_algorithm(word: str) -> bool:
+def is_rl_algorithm_name(word: str) -> bool:
     """Return whether a word of a file name is a well-known RL algorithm."""
     return word.lower() in ALGORITHM_WORDS
 
 
-def is_setting_word(word: str) -> bool:
+def is_hyperparameter_word(word: str) -> bool:
     """Return whether a word of a file name gives a setting, e.g. `lr0.1`, `bs_32` or `10M`."""
     names = HYPERPARAMETER_WORDS | TRAINING_PROGRESS_WORDS | {"step", "steps", "frames"}
     has_value = any(char.isdigit() for char in word)
     return bool(_SETTING.fullmatch(word) or (has_value and split_words(word) & names))
 
 
-def parse_score_path(path: Path, root: Path | None = None, *, is_log: bool = False) -> RunName:
-    """Parse the path of a score file.
+def parse_score_path(
+    path: Path, root: Path | None = None, *, is_log: bool = False
+) -> ParsedRunPath:
+    """Infer the agent, game and seed of a run from its score file's path.
 
     Args:
         path: The file, or the directory of a training run.
@@ -178,7 +180,7 @@ def parse_score_path(path: Path, root: Path | None = None, *, is_log: bool = Fal
     absolute = Path(os.path.abspath(path))  # noqa: PTH100 (symlinks keep their own names)
     depth = len(path.relative_to(root).parts) if root else 1
     parts = [clean_name(_ENDINGS.sub("", part)) for part in absolute.parts[1:]] or [""]
-    parts = parts[-(depth + MAX_PARENT_DIRS + 1) :]
+    parts = parts[-(depth + MAX_RUN_PATH_PARENT_DIRS + 1) :]
     parts = ["" if part == "ALE" else part for part in parts]  # ALE/Pong-v5 in a run name
     export = _TENSORBOARD_EXPORT.fullmatch(_COPY.sub("", parts[-1]))
     tag = export["tag"] if export else None
@@ -191,30 +193,38 @@ def parse_score_path(path: Path, root: Path | None = None, *, is_log: bool = Fal
         if not is_log:
             given = parts[-len(path.parts) :]
             game = next(filter(None, map(find_game_in_name, given[::-1])), None)
-            parts = given[-MAX_PARENT_DIRS - 1 :]
-        return RunName(agent=_find_agent(parts) or parts[-1], game=game, tag=tag)
+            parts = given[-MAX_RUN_PATH_PARENT_DIRS - 1 :]
+        return ParsedRunPath(agent=_infer_agent_name(parts) or parts[-1], game=game, tag=tag)
 
-    name = RunName(agent="", game=game, tag=tag)
+    name = ParsedRunPath(agent="", game=game, tag=tag)
     stripped = parts[:-depth]
     for index, part in enumerate(parts[-depth:], 1):
         is_last = index == depth
-        name, rest = _add_component(name, part, is_run=is_last and (is_log or export is not None))
+        name, rest = _add_path_component(
+            name, part, is_run=is_last and (is_log or export is not None)
+        )
         stripped.append(rest)
         if is_log or not is_last:
             name = replace(name, directory_words=name.words)
     if name.seed is not None:
         stripped = [
-            part if match_cleanrl_name(part) else _remove(TIMESTAMP_PATTERN, part)
+            part if match_cleanrl_name(part) else _remove_matches(TIMESTAMP_PATTERN, part)
             for part in stripped
         ]
-    agent = _find_agent(stripped) or parts[-1]
+    agent = _infer_agent_name(stripped) or parts[-1]
     if name.seed is None and agent.lower() in GENERIC_PATH_NAMES:
-        agent = _find_agent(parts) or agent  # results/run1.csv and run2.csv may be anything
+        agent = _infer_agent_name(parts) or agent  # results/run1.csv and run2.csv may be anything
     return replace(name, agent=agent)
 
 
-def _add_component(name: RunName, text: str, *, is_run: bool) -> tuple[RunName, str]:
-    """Add one path component to `name`. Also return the component without seed and run number."""
+def _add_path_component(
+    name: ParsedRunPath, text: str, *, is_run: bool
+) -> tuple[ParsedRunPath, str]:
+    """Merge one path component into a parsed run name.
+
+    Returns:
+        The updated name, and the component's text without its seed and run number.
+    """
     text = _COPY.sub("", text)
     if cleanrl := match_cleanrl_name(text):
         words, _ = _split_name(cleanrl["agent"], None, keep_numbers=True)
@@ -228,14 +238,16 @@ def _add_component(name: RunName, text: str, *, is_run: bool) -> tuple[RunName, 
     if is_run and (counter := re.fullmatch(r"(.*?([^\W_]+))_(\d{1,3})", text)):
         label = f"{counter[2]}_0"
         is_labeled = (
-            is_setting_word(label) or SEED_PATTERN.search(label) or RUN_NUMBER_PATTERN.search(label)
+            is_hyperparameter_word(label)
+            or SEED_PATTERN.search(label)
+            or RUN_NUMBER_PATTERN.search(label)
         )
         if not is_labeled or not counter[2].isalpha():
             text = counter[1]
             run_numbers.append(int(counter[3]))
     seeds = [int(short or long) for short, long in SEED_PATTERN.findall(text)]
     seeds = list(dict.fromkeys(seeds if name.seed is None else [name.seed, *seeds]))
-    rest = _remove(RUN_NUMBER_PATTERN, _remove(SEED_PATTERN, text))
+    rest = _remove_matches(RUN_NUMBER_PATTERN, _remove_matches(SEED_PATTERN, text))
     for regex in (SEED_PATTERN, RUN_NUMBER_PATTERN, TIMESTAMP_PATTERN, _SHARD):
         text = regex.sub("\0", text)
     words, numbers = _split_name(text, name.game)
@@ -250,7 +262,7 @@ def _add_component(name: RunName, text: str, *, is_run: bool) -> tuple[RunName, 
     return name, rest
 
 
-def _remove(regex: re.Pattern[str], text: str) -> str:
+def _remove_matches(regex: re.Pattern[str], text: str) -> str:
     """Remove the matches of a pattern, and the separators that this leaves behind."""
     return re.sub(r"[\W_]*\0", "", regex.sub("\0", text)).strip("_-., ")
 
@@ -258,8 +270,8 @@ def _remove(regex: re.Pattern[str], text: str) -> str:
 def _split_name(
     text: str, game: str | None, *, keep_numbers: bool = False
 ) -> tuple[list[str], list[int]]:
-    """Split a name into its words, without the game, and its unlabeled integers."""
-    span = _find_game(text)
+    """Split a file name into words (excluding the game) and unlabeled integers."""
+    span = _find_game_span(text)
     if span and game and canonicalize_name(text[span[0] : span[1]]) == canonicalize_name(game):
         before = re.sub(r"(?<![A-Za-z])ALE[\W_]*$", "", text[: span[0]])
         text = f"{before}\0{text[span[1] :]}"
@@ -278,12 +290,12 @@ def _split_name(
     return words, numbers
 
 
-def _find_agent(parts: list[str]) -> str | None:
-    """Return the innermost path component that can name an agent: its text before the game."""
+def _infer_agent_name(parts: list[str]) -> str | None:
+    """Infer the agent name from the innermost path component with usable text before the game."""
     for part in parts[::-1]:
         if cleanrl := match_cleanrl_name(_COPY.sub("", part)):
             return cleanrl["agent"]
-        span = _find_game(part)
+        span = _find_game_span(part)
         before = _BEFORE_GAME.fullmatch(part[: span[0]]) if span else None
         name = before[1] if before else part
         if not _NO_AGENT.fullmatch(name):

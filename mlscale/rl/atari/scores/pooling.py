@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import get_benchmark_games
-from mlscale.rl.atari.scores.accumulate import RunStepMean
+from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.names import (
     GENERIC_PATH_NAMES,
     get_env_variant,
-    is_algorithm,
-    is_setting_word,
+    is_hyperparameter_word,
+    is_rl_algorithm_name,
 )
 from mlscale.rl.atari.scores.settings import (
     ColumnValues,
@@ -47,7 +47,7 @@ RENAME_AGENTS_HINT = "give them different agent names, or score them separately"
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class ScoredRun:
-    """The scores of one agent, game and seed in one source.
+    """The scores of one (agent, game, seed) run, read from one score table or training log.
 
     Attributes:
         source: The files that the scores were read from.
@@ -66,7 +66,7 @@ class ScoredRun:
     agent: str
     game: int
     seed: int | None
-    totals: list[RunStepMean]
+    totals: list[MeanScoreAtStep]
     env_ids: Collection[str] = ()
     score_kind: str | None = None
     columns: dict[str, ColumnValues] = field(default_factory=dict)
@@ -111,7 +111,7 @@ def group_runs(
 
 
 def _split_agent(name: str, runs: Sequence[ScoredRun]) -> list[str]:
-    """Return the agent of each run, extending `name` if the paths show several configurations."""
+    """Return each run's agent name, adding a suffix if the paths show several configurations."""
     paths = {run.source.name for run in runs}
     common = set.intersection(*({word.lower() for word in path.words} for path in paths))
     extra = {path: [word for word in path.words if word.lower() not in common] for path in paths}
@@ -129,8 +129,8 @@ def _split_agent(name: str, runs: Sequence[ScoredRun]) -> list[str]:
         for word in path.directory_words
     )
     if not (
-        (would_pool and any(map(is_setting_word, words)))
-        or (is_named_loosely and any(map(is_algorithm, words)))
+        (would_pool and any(map(is_hyperparameter_word, words)))
+        or (is_named_loosely and any(map(is_rl_algorithm_name, words)))
         or (is_generic and directories_differ)
     ):
         return [name] * len(runs)
@@ -238,7 +238,10 @@ def _find_conflict(
 
 
 def _find_number_conflict(first: ScoredRun, second: ScoredRun) -> str | None:
-    """Compare the numbers in two paths. Without explicit seeds, exactly one must differ."""
+    """Check whether the numbers in two run paths can be seeds, and return the conflict if not.
+
+    Without explicit seeds, exactly one number must differ.
+    """
     names = first.source.name, second.source.name
     seeds = _get_seed(first), _get_seed(second)
     pairs = itertools.zip_longest(names[0].numbers, names[1].numbers, fillvalue=-1)
@@ -260,7 +263,7 @@ def _find_number_conflict(first: ScoredRun, second: ScoredRun) -> str | None:
 
 
 def _check_budgets(subject: str, runs: Sequence[ScoredRun]) -> None:
-    """Reject final scores after different training budgets. Learning curves only get a note."""
+    """Reject pooling final scores from different training budgets. Curves only get a note."""
     if any(len(run.totals) > 1 for run in runs):
         return
     short, *_, long = sorted([runs[0], *runs], key=lambda run: run.totals[0].frames)
@@ -275,7 +278,7 @@ def _check_budgets(subject: str, runs: Sequence[ScoredRun]) -> None:
 
 
 def _get_notes(subject: str, runs: Sequence[ScoredRun]) -> Iterator[tuple[str, str]]:
-    """Yield (topic, note) pairs. Only the first note on each topic is shown."""
+    """Yield (topic, note) pairs about pooled runs. Only the first note per topic is shown."""
     other = next((run for run in runs if run.source is not runs[0].source), None)
     if other is not None:
         example = f"{runs[0].file} and {other.file}"

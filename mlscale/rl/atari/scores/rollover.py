@@ -42,7 +42,7 @@ MIN_PLAUSIBLE_NEGATIVE_SCORE = -100_000.0
 
 
 @functools.cache
-def _get_limits() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+def _get_plausible_score_limits() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return each game's lowest plausible score, and the value of its overflowed counter."""
     rom_ids = [game.rom_id for game in get_benchmark_games()]
     has_negative = [rom_id in GAMES_WITH_NEGATIVE_SCORES for rom_id in rom_ids]
@@ -52,23 +52,23 @@ def _get_limits() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     )
 
 
-class RolloverCheck:
-    """Collects the suspicious scores of one file, before episodes are averaged."""
+class ScoreRolloverDetector:
+    """Detects likely score counter rollovers in one file, before episodes are averaged."""
 
     def __init__(self) -> None:
         self._examples: dict[int, float] = {}
 
     def add(self, game_R: NDArray[np.int64] | int, score_R: NDArray[np.float64]) -> None:
-        """Check (R,) scores, given their games as indices into `get_benchmark_games()`."""
+        """Flag likely rollovers among (R,) scores. `game_R` indexes `get_benchmark_games()`."""
         game_R = np.broadcast_to(game_R, score_R.shape)
-        min_scores, overflowed = _get_limits()
+        min_scores, overflowed = _get_plausible_score_limits()
         suspect_R = (score_R < min_scores[game_R]) | (score_R == overflowed[game_R])
         for game in map(int, np.unique(game_R[suspect_R])):
             lowest = float(score_R[suspect_R & (game_R == game)].min())
             self._examples[game] = min(lowest, self._examples.get(game, lowest))
 
     def get_notes(self) -> list[str]:
-        """Return one warning per affected game."""
+        """Return one warning for each game with a suspected score counter rollover."""
         return [
             f"score {score:,.0f} is not possible in {get_benchmark_games()[game].display_name} "
             "and looks "

@@ -89,7 +89,7 @@ _LOGGING_WORDS = vocabulary.BOOKKEEPING_WORDS | {
 
 @functools.lru_cache(maxsize=1024)
 def classify_column(name: str) -> ColumnKind:
-    """Classify an unused column by its name."""
+    """Infer from its name whether a non-score column is a setting or a measurement."""
     words = split_words(name)
     if normalize_column_name(name) in ("run", "runid", "trial"):
         return "run"
@@ -112,7 +112,7 @@ def classify_column(name: str) -> ColumnKind:
 
 @dataclass(slots=True)
 class ColumnValues:
-    """The values of one column within one run.
+    """The values that one score table column takes within a run, used to detect settings.
 
     Attributes:
         name: The column's name.
@@ -120,7 +120,7 @@ class ColumnValues:
         last: Training frames and value of the most recent row.
         changes_within_step: Whether consecutive rows of one training step have different values.
         is_ordered: Whether the training frames never decrease from row to row.
-        counts: Rows per value in order of appearance, for up to `MAX_VALUES + 1` values.
+        counts: Rows per value in order of appearance, for up to `MAX_SETTING_VALUES + 1` values.
     """
 
     name: str
@@ -139,10 +139,10 @@ class ColumnValues:
         self.counts[value] += 1
 
 
-def collect_columns(
+def collect_setting_columns(
     cells: CellParser, layout: TableLayout, ignore_columns: Collection[str]
 ) -> dict[RunKey, dict[str, ColumnValues]]:
-    """Collect the values of the unused columns that may be settings.
+    """Collect each run's values in the non-score columns that may hold hyperparameters.
 
     Returns:
         Each run's columns by folded name. In a large table, columns that are constant for every
@@ -190,7 +190,8 @@ def _scan_large_table(
     """Return each column's distinct (agent, game, cell), without reading the table row by row."""
     table, roles = cells.table, layout.long
     is_large = (
-        table.text is not None and table.text.path.stat().st_size >= accumulate.MIN_COLUMNAR_BYTES
+        table.text is not None
+        and table.text.path.stat().st_size >= accumulate.MIN_COLUMNAR_READ_BYTES
     )
     if not names or roles is None or not is_large:
         return {}
@@ -246,7 +247,7 @@ def _mask_run_id(text: str, seed: str | None) -> str:
 def find_column_conflict(
     runs: Sequence[ColumnValues], *, has_steps: bool
 ) -> tuple[CellValue, CellValue] | None:
-    """Return two values that show that a column distinguishes rows which would be pooled.
+    """Return two conflicting values of a column that prevent pooling rows as seeds, if any.
 
     Args:
         runs: The column's values in each run of one agent and game.
@@ -280,7 +281,7 @@ def find_column_conflict(
 
 
 def _is_schedule(run: ColumnValues, *, has_steps: bool) -> bool:
-    """Return whether a hyperparameter changes with training, not between blocks of rows."""
+    """Return whether a hyperparameter column follows a training schedule, not blocks of rows."""
     if has_steps:
         is_curve = run.is_ordered or min(run.counts.values()) == 1
         return is_curve and not run.changes_within_step
@@ -304,7 +305,7 @@ def _looks_like_setting(
 
 
 def _is_round(value: CellValue) -> bool:
-    """Return whether a number looks chosen: one significant digit, 0.95, 2.5e-4 or 256."""
+    """Return whether a number looks like a hyperparameter value, e.g. 0.1, 0.95, 2.5e-4 or 256."""
     if isinstance(value, str) or not math.isfinite(value):
         return True
     digits = f"{abs(value):.12e}".partition("e")[0].replace(".", "").rstrip("0")

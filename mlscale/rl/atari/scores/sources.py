@@ -14,7 +14,7 @@ from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.stored_runs import read_run
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.scores.columns import is_score_name
-from mlscale.rl.atari.scores.names import RunName, get_env_variant, parse_score_path
+from mlscale.rl.atari.scores.names import ParsedRunPath, get_env_variant, parse_score_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -42,13 +42,13 @@ class ScoreSource:
     """
 
     files: list[Path]
-    name: RunName
+    name: ParsedRunPath
     settings: dict[str, Any] = field(default_factory=dict)
     env_id: str | None = None
 
     @property
     def game(self) -> str | None:
-        """The game of scores that do not carry one."""
+        """The game from the run's metadata or path, used for rows without a game column."""
         values = (self.settings.get(key) for key in _ENV_KEYS)
         saved = next(
             (
@@ -69,7 +69,7 @@ def is_event_file(path: Path) -> bool:
 
 
 def is_score_file(path: Path) -> bool:
-    """Return whether a file in a directory can hold scores."""
+    """Return whether a file in a scanned directory may be a score table or training log."""
     is_table = (
         path.suffix.lower() in TABLE_SUFFIXES | COMPRESSED_SUFFIXES
         and not path.name.endswith(VEGA_CHART_SUFFIXES)
@@ -79,8 +79,8 @@ def is_score_file(path: Path) -> bool:
     return (is_table or path.name == SB3_EVALUATIONS_FILE or is_event_file(path)) and path.is_file()
 
 
-def find_sources(path: Path, score_column: str, notes: list[str]) -> list[ScoreSource]:
-    """Return the sources of scores at a path, each training run once.
+def find_score_sources(path: Path, score_column: str, notes: list[str]) -> list[ScoreSource]:
+    """Find the score tables and training logs under a path, with one source per training run.
 
     Args:
         path: A file or a directory.
@@ -105,7 +105,7 @@ def find_sources(path: Path, score_column: str, notes: list[str]) -> list[ScoreS
 
 
 def _get_log_format(path: Path) -> str | None:
-    """Return the kind of training log, for files whose names are fixed by their writer."""
+    """Identify a training log's format from a standard file name, such as `progress.csv`."""
     if is_event_file(path):
         return "events"
     if path.name == "monitor.csv" or _WORKER_MONITOR.fullmatch(path.name):
@@ -233,7 +233,7 @@ def _read_evaluation(
     settings |= {key: stored.config.get(key) for key in ("episodes", "deterministic")}
     if "weights" not in protocol:
         settings["agent"] = stored.config.get("agent")
-    name = RunName(agent=parse_score_path(directory, root).agent)
+    name = ParsedRunPath(agent=parse_score_path(directory, root).agent)
     yield ScoreSource(files=[directory / "scores.csv"], name=name, settings=_flatten(settings))
 
 

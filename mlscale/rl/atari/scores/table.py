@@ -19,8 +19,8 @@ from mlscale.rl.atari.games import get_benchmark_games, is_benchmark_game
 from mlscale.rl.atari.metrics.curves import LearningCurve, get_final_scores
 from mlscale.rl.atari.metrics.scoring import AgentRuns
 from mlscale.rl.atari.scores.accumulate import (
-    AgentEncoder,
-    TooManyValuesError,
+    AgentNameEncoder,
+    TooManySeedsOrStepsError,
     accumulate_table_scores,
     iter_row_batches,
 )
@@ -28,10 +28,10 @@ from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES, NoScoresError, get_score_kind
 from mlscale.rl.atari.scores.layouts import detect_table_layout
 from mlscale.rl.atari.scores.logs import read_event_table, read_sb3_evaluations
-from mlscale.rl.atari.scores.names import RunName, get_env_variant
+from mlscale.rl.atari.scores.names import ParsedRunPath, get_env_variant
 from mlscale.rl.atari.scores.pooling import SAME_BUDGET_TOLERANCE, ScoredRun, group_runs
-from mlscale.rl.atari.scores.settings import classify_column, collect_columns
-from mlscale.rl.atari.scores.sources import SB3_EVALUATIONS_FILE, find_sources, is_event_file
+from mlscale.rl.atari.scores.settings import classify_column, collect_setting_columns
+from mlscale.rl.atari.scores.sources import SB3_EVALUATIONS_FILE, find_score_sources, is_event_file
 from mlscale.rl.atari.scores.vocabulary import NORMALIZED_SCORE_PATTERN, clean_name
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.core.data.tables import Table
-    from mlscale.rl.atari.scores.accumulate import RunStepMean, ScoreAccumulator
+    from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep, ScoreAccumulator
     from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
     from mlscale.rl.atari.scores.settings import RunKey
     from mlscale.rl.atari.scores.sources import ScoreSource
@@ -84,14 +84,14 @@ def read_scores(
     files_by_note: dict[str, list[str]] = {}
     skipped: Counter[str] = Counter()
     name = str(path)
-    sources = find_sources(path, score_column, notes)
+    sources = find_score_sources(path, score_column, notes)
     unreadable: list[NoScoresError] = []
     for source in sources:
         try:
             with _open_source(source, score_column, notes) as tables:
                 name = name if path.is_dir() else tables[0].name
                 if str(path) == "-":
-                    source.name = RunName(agent=name)
+                    source.name = ParsedRunPath(agent=name)
                 notes += [note for table in tables for note in table.notes]
                 cells = CellParser(tables[0], skipped)
                 layout = detect_table_layout(tables, cells, source, score_column)
@@ -171,18 +171,18 @@ def _format_first_names(names: list[str]) -> str:
 def _read_runs(
     source: ScoreSource, layout: TableLayout, cells: CellParser, ignore_columns: Collection[str]
 ) -> tuple[list[ScoredRun], list[str]]:
-    """Return the runs in one source, and notes on what was assumed or skipped."""
+    """Read the runs of one score table or log, with notes on assumptions and skipped data."""
     table = cells.table
     try:
         agents, totals = accumulate_table_scores(table, layout, cells)
-    except TooManyValuesError as error:
+    except TooManySeedsOrStepsError as error:
         raise table.error(str(error), "check that the seed and step columns are correct") from None
     notes = list(_get_reader_notes(layout, cells, agents))
     _reject_duplicate_rows(table, layout, totals, source)
     all_totals = list(totals.iter_means())  # sorted by code, so agents keep the order of the file
     if layout.has_episodes and _frames_are_episode_lengths(all_totals):
         all_totals = [total._replace(frames=UNKNOWN_FRAMES) for total in all_totals]
-    columns = collect_columns(cells, layout, ignore_columns)
+    columns = collect_setting_columns(cells, layout, ignore_columns)
     env_ids = cells.get_env_ids()
     env_ids_by_run: dict[RunKey, set[str]] = {}
     if any(len(set(map(get_env_variant, names))) > 1 for names in env_ids.values()):
@@ -211,7 +211,10 @@ def _read_runs(
 
 
 def _check_implicit_seeds(table: Table, runs: Sequence[ScoredRun]) -> None:
-    """Without a seed column, repeated steps are seeds only if each starts at the first step."""
+    """Check that repeated steps in a table without a seed column can be treated as seeds.
+
+    Each seed must start at the first training step.
+    """
     for first, run in itertools.pairwise(runs):
         start = run.totals[0].frames
         if (run.agent, run.game) == (first.agent, first.game) and start != first.totals[0].frames:
@@ -223,7 +226,7 @@ def _check_implicit_seeds(table: Table, runs: Sequence[ScoredRun]) -> None:
             )
 
 
-def _frames_are_episode_lengths(totals: list[RunStepMean]) -> bool:
+def _frames_are_episode_lengths(totals: list[MeanScoreAtStep]) -> bool:
     """Return whether the frames column holds episode lengths, which are nearly all distinct."""
     num_runs = len({total[:3] for total in totals})
     return len(totals) > num_runs and sum(total.num_episodes for total in totals) < 2 * len(totals)
@@ -254,10 +257,13 @@ def _reject_duplicate_rows(
     """Reread the table to confirm suspected duplicate rows, and report the first pair."""
     suspects = totals.find_duplicate_keys()
     for start in range(0, len(suspects), MAX_DUPLICATE_CANDIDATES):
-        candidates, agents = suspects[start : start + MAX_DUPLICATE_CANDIDATES], AgentEncoder(table)
+        candidates, agents = (
+            suspects[start : start + MAX_DUPLICATE_CANDIDATES],
+            AgentNameEncoder(table),
+        )
         seen: dict[tuple[Any, ...], ScoreEntry] = {}
         for chunk, rows in iter_row_batches(layout, agents):
-            for index in np.flatnonzero(np.isin(totals.row_keys(rows), candidates)):
+            for index in np.flatnonzero(np.isin(totals.encode_row_keys(rows), candidates)):
                 entry = chunk[index]
                 first = seen.setdefault(entry[1:6], entry)
                 if first is not entry:
@@ -315,7 +321,7 @@ def _build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str
     )
 
 
-def _mean_over_episodes(totals: list[RunStepMean]) -> float:
+def _mean_over_episodes(totals: list[MeanScoreAtStep]) -> float:
     """Return the mean over all episodes of a run."""
     return sum(total.mean * total.num_episodes for total in totals) / sum(
         total.num_episodes for total in totals

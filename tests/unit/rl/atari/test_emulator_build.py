@@ -27,7 +27,7 @@ DIST_INFO = "ale_py-0.12.1.dist-info"
         ({f"{DIST_INFO}/RECORD": ""}, "unknown"),
     ],
 )
-def test_identify_build_checks_library_and_origin(
+def test_identify_build_checks_ale_library_and_install_source(
     tmp_path: Path, changed_files: dict[str, str], expected: str
 ) -> None:
     digest = base64.urlsafe_b64encode(hashlib.sha256(b"library").digest()).decode().rstrip("=")

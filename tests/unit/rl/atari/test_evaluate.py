@@ -56,9 +56,9 @@ class ScriptedEngine:
         self.finished = {key: list(records) for key, records in finished.items()}
         for job in jobs:
             self.job_keys.append(job.key)
-            done = {r["episode"] for r in finished[job.key]}
+            recorded = {r["episode"] for r in finished[job.key]}
             game, seed = job.payload["game"], job.payload["seed"]
-            wanted = [n for n in range(job.payload["episodes"]) if n not in done]
+            wanted = [n for n in range(job.payload["episodes"]) if n not in recorded]
             for event in self.events.get(job.key, [make_record(game, seed, n) for n in wanted]):
                 if isinstance(event, MlscaleError):
                     yield JobFailed(job, event, "traceback of the worker")
@@ -521,16 +521,16 @@ def test_eval_progress_counts_episodes_and_frames(monkeypatch: pytest.MonkeyPatc
     class Reporter:
         def note(self, text: str) -> None: ...
 
-        def progress(self, done: float, total: float | None, text: str) -> None:
-            seen.append((done, total, text))
+        def progress(self, completed: float, total: float | None, text: str) -> None:
+            seen.append((completed, total, text))
 
     settings = make_config(games="pong")
     run = Run("atari.eval", settings, reporter=Reporter())
     run_evaluation(monkeypatch, ScriptedEngine(), settings, run)
-    assert [(done, total) for done, total, _ in seen[:2]] == [(1, 2), (2, 2)]
+    assert [(completed, total) for completed, total, _ in seen[:2]] == [(1, 2), (2, 2)]
     assert seen[0][2].startswith("Pong, 40 frames")
     assert seen[1][2].startswith("Pong, 80 frames")
-    assert np.all([done <= (total or done) for done, total, _ in seen])
+    assert np.all([completed <= (total or completed) for completed, total, _ in seen])
 
 
 @pytest.mark.parametrize(

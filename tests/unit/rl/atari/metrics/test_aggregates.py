@@ -1,4 +1,4 @@
-"""Hand-computed metrics and intervals. See `test_metrics_published.py` for published values."""
+"""Hand-computed metrics and intervals. See `test_aggregates_published.py` for published values."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_score_agent_matches_hand_computed_metrics() -> None:
     assert {name: a.value for name, a in result.aggregates.items()} == pytest.approx(expected)
 
 
-def test_score_agent_means_average_runs_before_clipping() -> None:
+def test_score_agent_averages_runs_before_clipping() -> None:
     # HWRNS 0 and 4: their mean of 2 is at SABER's cap, while the capped runs would average 1.
     result = score_toy_agent({"pong": [0.0, 400.0]})
     assert result.aggregates["saber_mean"].value == 2

@@ -33,13 +33,13 @@ def test_atari5_weights_cover_atari5_games_in_order() -> None:
 
 
 def test_predict_median_hns_matches_hand_computation() -> None:
-    # 10 ** (w1 + 2 w5) - 1 percent: 9 % in Battle Zone, 99 % in Q*bert, others at or below random.
+    # 10 ** (w1 + 2 w5) - 1 percent: 9% in Battle Zone, 99% in Q*bert, others at or below random.
     expected = (10 ** (0.3819751237831753 + 2 * 0.08048518286466755) - 1) / 100
     hns_BG = np.array([[0.09, 0.0, -3.0, 0.0, 0.99]])
     assert predict_median_hns(hns_BG).tolist() == pytest.approx([expected])
 
 
-def test_atari5_predicts_85_percent_for_average_human() -> None:
+def test_atari5_predicts_85_percent_median_hns_for_average_human() -> None:
     human = {game: [find_game(game).human] for game in ATARI_5_GAMES}
     prediction = predict_atari57_median(human, **BOOTSTRAP_KWARGS)
     assert prediction is not None

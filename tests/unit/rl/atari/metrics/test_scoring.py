@@ -190,7 +190,7 @@ def test_profiles_omit_agent_without_records_and_single_seed_intervals() -> None
     assert (curve["agent"], curve["low"], curve["high"]) == ("b", None, None)
 
 
-def test_improvement_matches_hand_computation() -> None:
+def test_improvement_probability_matches_hand_computation() -> None:
     # Alien: 4 beats 1 and 2, 3 beats 1 and 2, 1 ties with 1: (2 + 2 + 0.5) / 6. Pong: never.
     x = make_runs("x", alien=[4, 3, 1], pong=[0, 0, 0], breakout=[9, 9, 9])
     y = make_runs("y", alien=[1, 2], pong=[1, 1])
@@ -202,7 +202,7 @@ def test_improvement_matches_hand_computation() -> None:
     assert first["ci95"] is second["ci95"] is None  # y has two seeds
 
 
-def test_improvement_of_reversed_pair_is_complementary() -> None:
+def test_improvement_probabilities_of_reversed_pair_sum_to_one() -> None:
     generator = np.random.default_rng(0)
     x, y, z = (
         make_runs(
@@ -222,7 +222,7 @@ def test_improvement_of_reversed_pair_is_complementary() -> None:
         assert mirror["ci95"] == pytest.approx((1 - high, 1 - low))
 
 
-def test_improvement_is_none_without_shared_game() -> None:
+def test_improvement_probability_is_none_without_shared_game() -> None:
     rows = compute_tables(make_runs("x", alien=[1]), make_runs("y", pong=[1]))["improvement"]
     assert rows == [
         {"x": "x", "y": "y", "num_games": 0, "probability": None, "ci95": None},
@@ -342,7 +342,7 @@ def test_score_notes_warn_about_different_game_sets() -> None:
     )
 
 
-def test_video_pinball_note_applies_only_to_evaluations() -> None:
+def test_video_pinball_baseline_note_appears_only_for_evaluation_runs() -> None:
     for origin, has_note in (("played here", True), ("published: x", False), ("s.csv", False)):
         agent = dataclasses.replace(make_runs(video_pinball=[1, 2, 3]), origin=origin)
         reference = load_builtin_reference()

@@ -51,7 +51,7 @@ def test_episode_result_depends_only_on_its_seeds():
     assert len({(episode.score, episode.frames) for episode in together.values()}) > 1
 
 
-def test_episode_chunk_shares_one_seed_and_ignores_scheduling():
+def test_episode_chunk_shares_one_seed_regardless_of_scheduling():
     chunks = [make_seeds(0, 1, 2), make_seeds(3, 4, 5), make_seeds(6, 7)]
     together = run_episodes("breakout", SABER, [], chunks=chunks, max_envs=3)
     single_env = run_episodes("breakout", SABER, [], chunks=chunks[::-1], max_envs=1)
@@ -88,7 +88,7 @@ def test_episodes_of_one_chunk_are_yielded_together():
     assert numbers in ([0, 1, 2], [2, 0, 1])
 
 
-def test_episode_without_rewards_ends_at_stuck_limit():
+def test_episode_ends_at_no_reward_timeout():
     limit = dataclasses.replace(SABER, stuck_frames=400)
     episode = run_episodes("breakout", limit, make_seeds(0), agent=NoopAgent)[0]
     assert episode == Episode(episode=0, score=0, frames=400, end="stuck")
@@ -101,7 +101,7 @@ def test_fire_protocol_lets_noop_agent_finish_breakout():
     assert episode.frames < 2_000
 
 
-def test_reward_resets_stuck_limit():
+def test_reward_resets_no_reward_timeout():
     limit = dataclasses.replace(SABER, stuck_frames=400)
     episode = run_episodes("pong", limit, make_seeds(0), agent=NoopAgent)[0]
     # Pong's opponent scores against a still paddle every few seconds, first within 400 frames.

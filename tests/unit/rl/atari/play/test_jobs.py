@@ -18,7 +18,7 @@ def make_config(**changes: Any) -> EvalConfig:
     return EvalConfig(**{"agent": "noop", "episodes": 2, **changes})
 
 
-def test_make_jobs_creates_json_payload_per_game_and_seed() -> None:
+def test_make_eval_jobs_creates_json_payload_per_game_and_seed() -> None:
     eval_jobs = make_eval_jobs(
         make_config(seed=3, seeds=2, max_frames=400, lanes=4, trust=True),
         ["pong", "alien"],
@@ -69,11 +69,11 @@ def test_resumed_job_matches_uninterrupted_job() -> None:
 def test_resumed_job_with_episode_chunks_matches_uninterrupted_job() -> None:
     payload = make_payload(agent="random", episodes=32, lanes=3)
     complete = collect_records(payload)
-    kept = complete[:11]  # out of order; the next line drops any incomplete chunk
-    kept = [r for r in kept if r["episode"] ^ 1 in {other["episode"] for other in kept}]
-    rest = collect_records(payload, kept)
-    assert len(rest) == 32 - len(kept)
-    assert sorted(kept + rest, key=lambda r: r["episode"]) == sorted(
+    recorded = complete[:11]  # out of order; the next line drops any incomplete chunk
+    recorded = [r for r in recorded if r["episode"] ^ 1 in {other["episode"] for other in recorded}]
+    rest = collect_records(payload, recorded)
+    assert len(rest) == 32 - len(recorded)
+    assert sorted(recorded + rest, key=lambda r: r["episode"]) == sorted(
         complete, key=lambda r: r["episode"]
     )
 
@@ -108,7 +108,7 @@ def inspect_job(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     return starts
 
 
-def test_job_converts_events_to_progress_and_records(inspect_job: Callable[..., Any]) -> None:
+def test_eval_job_converts_events_to_progress_and_records(inspect_job: Callable[..., Any]) -> None:
     assert inspect_job(make_payload(seed=6))["events"] == [
         Progress({"frames": 12}),
         {"game": "pong", "seed": 6, "episode": 0, "score": 1, "frames": 4, "end": "stuck"},
@@ -135,7 +135,7 @@ def test_job_episode_seeds_do_not_depend_on_episode_count(
     )
 
 
-def test_job_passes_num_envs_and_action_count(inspect_job: Callable[..., Any]) -> None:
+def test_eval_job_passes_num_envs_and_action_count(inspect_job: Callable[..., Any]) -> None:
     few = inspect_job(make_payload(lanes=3, episodes=5, protocol="v5"))
     assert (few["max_envs"], few["num_actions"]) == (3, 6)
     assert inspect_job(make_payload(lanes=3, episodes=2))["max_envs"] == 2

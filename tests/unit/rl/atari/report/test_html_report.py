@@ -214,7 +214,7 @@ def test_report_figures_use_selected_metric(
     assert f"{title} %" in read_artifact(run, "games.md")
 
 
-def test_report_caption_mentions_off_scale_strip_only_if_present(
+def test_report_caption_mentions_off_scale_values_only_if_present(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -345,7 +345,7 @@ def test_report_has_no_figures_if_no_game_has_record(tmp_path: Path) -> None:
     assert "report.html" in run.artifacts
 
 
-def test_game_bars_end_at_scores_and_off_scale_values_use_strip(result: Result) -> None:
+def test_game_bar_plot_shows_scores_and_marks_off_scale_values(result: Result) -> None:
     agents = result.tables["agents"][:1]
     (axes,) = plot_figure(figure_games.plot_game_scores, agents, HWRNS_SCALE).axes
     games = figure_games.rank_games(agents, HWRNS_SCALE)

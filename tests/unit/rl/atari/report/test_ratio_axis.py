@@ -19,7 +19,7 @@ from mlscale.rl.atari.report.ratio_axis import LogAxisRange, set_log_percent_tic
         ([1.5e-5, 9.9e-6], 1e-5, True),
     ],
 )
-def test_log_axis_range_covers_values_and_adds_strip_when_needed(
+def test_log_axis_range_covers_values_and_reserves_off_scale_region(
     values: list[float], floor: float, has_strip: bool
 ) -> None:
     span = LogAxisRange.from_values(values)

@@ -52,7 +52,7 @@ def get_pong_scores(write: Write, content: str, **options: Any) -> dict[str, lis
         ("|game|a&nbsp;b|\n|-|-|\n|Pong&nbsp;|1|\n|Mean\u00a0HNS|2|\n", {"a b": [1]}),
     ],
 )
-def test_read_scores_finds_raw_scores(
+def test_read_scores_selects_raw_score_column(
     write: Write, content: str, expected: dict[str, list[float]]
 ) -> None:
     assert get_pong_scores(write, content) == expected
@@ -82,14 +82,16 @@ def test_score_column_overrides_inference(write: Write) -> None:
     assert get_pong_scores(write, export, score_column="perf") == {"a_pong": [3]}
 
 
-def test_read_scores_names_agent_of_stdin(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_scores_uses_source_as_agent_name_for_stdin(
+    write: Write, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with (write({"t.csv": "game,score\npong,1\n"}) / "t.csv").open() as stream:
         monkeypatch.setattr("sys.stdin", stream)
         table = read_scores(Path("-"))
     assert table.agents[0].agent == table.source
 
 
-def test_commands_pass_score_file_options(write: Write) -> None:
+def test_score_and_compare_forward_score_file_options(write: Write) -> None:
     root = write({"t.csv": "agent,game,seed,lr,perf\na,pong,0,1,4\na,pong,1,2,8\n"})
     options: dict[str, Any] = {"score_column": "perf", "ignore_columns": "x, lr", "report": False}
     score, comparison = (
@@ -120,7 +122,7 @@ def test_commands_pass_score_file_options(write: Write) -> None:
         ("Asterix", -0.3, False),
     ],
 )
-def test_read_scores_flags_rollover(
+def test_read_scores_flags_score_counter_rollover(
     write: Write, game: str, score: float, is_flagged: bool
 ) -> None:
     root = write({"t.csv": f"game,episode,score\n{game},0,999000\n{game},1,{score}\n"})

@@ -66,7 +66,7 @@ def test_read_scores_reads_sb3_logger(tmp_path: Path, log_format: str) -> None:
     assert any("reward clipping" in note for note in table.notes)
 
 
-def test_read_scores_reads_run_in_several_formats_once(write: Write) -> None:
+def test_read_scores_deduplicates_run_logged_in_several_formats(write: Write) -> None:
     root = write(
         {
             "ppo/0.monitor.csv": '#{"t_start": 1, "env_id": "Pong-v4"}\nr,l,t\n3,100,1\n',
@@ -137,7 +137,7 @@ def test_read_scores_joins_events_of_resumed_run(tmp_path: Path) -> None:
         read_scores(run)
 
 
-def test_read_scores_asks_for_ambiguous_tag(tmp_path: Path) -> None:
+def test_read_scores_requires_score_column_if_tags_are_ambiguous(tmp_path: Path) -> None:
     write_events(tmp_path / "ppo_pong", [(1, 3)], tags=("a/return", "b/return"))
     with pytest.raises(UserError, match="several metrics could be the score"):
         read_scores(tmp_path)
@@ -158,7 +158,9 @@ def test_read_scores_detects_truncated_and_corrupt_events(tmp_path: Path) -> Non
             read_scores(file)
 
 
-def test_read_scores_without_tensorboard(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_scores_requires_tensorboard_extra_for_event_files(
+    write: Write, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     root = write({"tb/events.out.tfevents.1": ""})
     with pytest.raises(UserError, match="requires the 'tensorboard' extra"):

@@ -344,14 +344,16 @@ def test_read_scores_rejects_ambiguous_rows(write: Write, content: str, cause: s
         "a,pong,0,2,0.1,1\na,pong,0,3,0.1,1\na,pong,1,0,1,2\n",
     ],
 )
-def test_read_scores_accepts_harmless_differences(write: Write, content: str) -> None:
+def test_read_scores_pools_seeds_that_differ_in_non_setting_columns(
+    write: Write, content: str
+) -> None:
     assert get_scores(write({"t.csv": content}))["a"]["pong"] == [1, 2]
 
 
-def test_read_scores_checks_tables_read_by_column(
+def test_columnar_reader_applies_rollover_and_pooling_checks(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accumulate, "MIN_COLUMNAR_BYTES", 0)
+    monkeypatch.setattr(accumulate, "MIN_COLUMNAR_READ_BYTES", 0)
     header = "agent,game,seed,lr,score\n"
     root = write({"a.csv": f"{header}a,qbert,0,0.1,-990000\na,qbert,1,0.1,2\n"})
     assert "rollover" in read_scores(root).notes[0]

@@ -248,8 +248,8 @@ def test_columnar_reader_matches_row_reader(
     by_rows = to_dict(write_and_read(tmp_path, make_large_table()))
     assert by_rows["a1"][0]["alien"] == [1.0, 2.0]
     assert by_rows["a1"][1] == 2_000_000
-    monkeypatch.setattr(accumulate, "MIN_COLUMNAR_BYTES", 0)
-    monkeypatch.setattr(accumulate, "MIN_ROWS_TO_MERGE", 1)
+    monkeypatch.setattr(accumulate, "MIN_COLUMNAR_READ_BYTES", 0)
+    monkeypatch.setattr(accumulate, "MIN_PENDING_ROWS_TO_MERGE", 1)
     with monkeypatch.context() as patch:
         patch.setattr(accumulate, "iter_row_batches", None)  # nothing is read row by row
         assert list(to_dict(write_and_read(tmp_path, make_large_table())).items()) == list(
@@ -280,7 +280,7 @@ def test_score_accumulator_matches_python_loop(
     totals = accumulate.ScoreAccumulator()
     for chunk in chunks:
         agent, game, seed, score = np.array(chunk, np.int64).T
-        rows = accumulate.RowBatch(agent, game, seed, seed * 0, None, score.astype(float))
+        rows = accumulate.ScoreRowBatch(agent, game, seed, seed * 0, None, score.astype(float))
         totals.add(rows)
         for *key, value in chunk:
             expected.setdefault((*key,), []).append(value)  # type: ignore[arg-type]

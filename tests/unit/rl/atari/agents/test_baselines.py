@@ -1,11 +1,11 @@
-"""The random agent is uniform and depends only on the episode seed."""
+"""The random and no-op baseline agents."""
 
 import numpy as np
 import pytest
 from numpy.typing import NDArray
 
 from mlscale.rl.atari.agents.base import EpisodicAgent, Task
-from mlscale.rl.atari.agents.baselines import RandomAgent
+from mlscale.rl.atari.agents.baselines import NoopAgent, RandomAgent
 from mlscale.rl.atari.agents.network_agent import RNG_BLOCK_STEPS
 
 
@@ -46,7 +46,7 @@ def test_random_agent_consecutive_actions_are_independent() -> None:
     assert ((pairs - expected) ** 2 / expected).sum() < 26.12  # 8 degrees of freedom, p = 0.001
 
 
-def test_random_agent_env_depends_only_on_its_seed() -> None:
+def test_random_agent_actions_depend_only_on_per_env_seed() -> None:
     agent = make_random_agent(3)
     for env_index, seed in enumerate((5, 6, 7)):
         agent.begin(env_index, seed)
@@ -91,3 +91,15 @@ def test_random_agent_stream_continues_across_rng_blocks() -> None:
 
 def test_random_agent_is_episodic() -> None:
     assert isinstance(make_random_agent(1), EpisodicAgent)
+
+
+@pytest.mark.parametrize(("action_ids", "index"), [((0, 1, 3), 0), ((5, 3, 0), 2)])
+def test_noop_agent_returns_noop_index_for_every_env(
+    action_ids: tuple[int, ...], index: int
+) -> None:
+    agent = NoopAgent(Task(game="pong", action_ids=action_ids))
+    for num_lanes in (3, 1):
+        agent.reset(num_lanes)
+        actions_N = agent.act(np.full((num_lanes, 4, 84, 84), 255, np.uint8))
+        assert actions_N.tolist() == [index] * num_lanes
+        assert np.issubdtype(actions_N.dtype, np.integer)

@@ -36,7 +36,7 @@ def test_episode_score_keeps_negative_reward_in_game_without_modulus() -> None:
     assert tracker.update(-999_950, 4) == tracker.score == -999_950
 
 
-def test_episode_score_caps_overflow_symbols_at_999_999() -> None:
+def test_episode_score_is_capped_at_999_999_on_counter_overflow() -> None:
     tracker = EpisodeScore("hero", SABER)  # its overflow symbols read as 1,222,221
     tracker.update(999_900, 4)
     assert tracker.update(222_321, 8) == 99
@@ -202,7 +202,7 @@ def write_score(ale, game, score):
 
 
 @dataclass(frozen=True)
-class Crossing:
+class RolloverOutcome:
     true_reward: float
     raw_reward: float
     game_over: bool
@@ -254,7 +254,7 @@ def cross_counter_limit(game, limit, seed, max_steps=1500):
     if game == "montezuma_revenge":
         ale.setRAM(42, 12)
         ale.setRAM(43, 196)
-    return Crossing(reward, ale.act(action), ale.game_over())
+    return RolloverOutcome(reward, ale.act(action), ale.game_over())
 
 
 # Seeds for which a random policy gets its first reward early.
