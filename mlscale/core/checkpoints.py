@@ -32,19 +32,19 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 NUM_KEPT_CHECKPOINTS = 2
-TENSORS_FILE, STATE_FILE = "tensors.safetensors", "state.json"
+CHECKPOINT_TENSORS_FILE, CHECKPOINT_STATE_FILE = "tensors.safetensors", "state.json"
 TEMPORARY_CHECKPOINT_PATTERN = re.compile(r"\.\d+\.(tmp|old)")
 
 
 def save_checkpoint(
-    folder: Path, step: int, tensors: Mapping[str, Tensor], state: Mapping[str, Any]
+    directory: Path, step: int, tensors: Mapping[str, Tensor], state: Mapping[str, Any]
 ) -> Path:
     """Save the checkpoint for `step` and delete all but the two most recent checkpoints.
 
     Other files are left untouched, because the directory may be a symlink to a user's directory.
 
     Args:
-        folder: The run's `checkpoints` directory. Created if missing.
+        directory: The run's `checkpoints` directory. Created if missing.
         step: Non-negative step number, used as the checkpoint's name.
         tensors: Tensors by name.
         state: All other state. Must be JSON-serializable.
@@ -55,24 +55,24 @@ def save_checkpoint(
     """
     from safetensors.torch import save
 
-    target, temporary = folder / str(step), folder / f".{step}.tmp"
+    target, temporary = directory / str(step), directory / f".{step}.tmp"
     with translate_write_errors(target):
-        _remove_leftovers(folder)
+        _remove_leftovers(directory)
         temporary.mkdir(parents=True)
         try:
-            write_atomic(temporary / TENSORS_FILE, save(_clone_shared_tensors(tensors)))
-            write_atomic(temporary / STATE_FILE, to_json(dict(state)))
+            write_atomic(temporary / CHECKPOINT_TENSORS_FILE, save(_clone_shared_tensors(tensors)))
+            write_atomic(temporary / CHECKPOINT_STATE_FILE, to_json(dict(state)))
             _hide_checkpoint(target)
             temporary.replace(target)
-            _fsync_directory(folder)
+            _fsync_directory(directory)
         except BaseException:
             shutil.rmtree(temporary, ignore_errors=True)
             _restore_hidden_checkpoint(target)
             raise
-        for old in list_checkpoint_steps(folder)[:-NUM_KEPT_CHECKPOINTS]:
-            if contains_only_run_files(folder / str(old)):
-                _hide_checkpoint(folder / str(old))
-        _remove_leftovers(folder)
+        for old in list_checkpoint_steps(directory)[:-NUM_KEPT_CHECKPOINTS]:
+            if contains_only_run_files(directory / str(old)):
+                _hide_checkpoint(directory / str(old))
+        _remove_leftovers(directory)
     return target
 
 
@@ -105,35 +105,37 @@ def _get_hidden_path(checkpoint: Path) -> Path:
     return checkpoint.with_name(f".{checkpoint.name}.old")
 
 
-def _remove_leftovers(folder: Path) -> None:
+def _remove_leftovers(directory: Path) -> None:
     """Delete hidden checkpoints and the partial checkpoints left by a killed process."""
-    for entry in folder.glob(".*"):
+    for entry in directory.glob(".*"):
         if TEMPORARY_CHECKPOINT_PATTERN.fullmatch(entry.name):
             remove_if_only_run_files(entry)
 
 
-def _fsync_directory(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
+def _fsync_directory(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def list_checkpoint_steps(folder: Path) -> list[int]:
-    """Return the steps of the complete checkpoints in `folder`, in ascending order."""
-    if not folder.is_dir():
+def list_checkpoint_steps(directory: Path) -> list[int]:
+    """Return the steps of the complete checkpoints in `directory`, in ascending order."""
+    if not directory.is_dir():
         return []
-    return sorted(int(entry.name) for entry in folder.iterdir() if _is_checkpoint(entry))
+    return sorted(int(entry.name) for entry in directory.iterdir() if _is_checkpoint(entry))
 
 
 def _is_checkpoint(entry: Path) -> bool:
     """Distinguish a checkpoint, even a corrupt one, from other directories with numeric names."""
     is_number = entry.name.isascii() and entry.name.isdigit()
-    return is_number and any((entry / name).exists() for name in (TENSORS_FILE, STATE_FILE))
+    return is_number and any(
+        (entry / name).exists() for name in (CHECKPOINT_TENSORS_FILE, CHECKPOINT_STATE_FILE)
+    )
 
 
-def load_checkpoint(folder: Path, step: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
+def load_checkpoint(directory: Path, step: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Load the tensors and the JSON state of the checkpoint for `step`.
 
     Raises:
@@ -142,19 +144,21 @@ def load_checkpoint(folder: Path, step: int) -> tuple[dict[str, Tensor], dict[st
     from safetensors import SafetensorError
     from safetensors.torch import load
 
-    target = folder / str(step)
+    target = directory / str(step)
     try:
-        tensors = load((target / TENSORS_FILE).read_bytes())
-        state = from_json((target / STATE_FILE).read_text(encoding="utf-8"))
+        tensors = load((target / CHECKPOINT_TENSORS_FILE).read_bytes())
+        state = from_json((target / CHECKPOINT_STATE_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError, SafetensorError) as error:
         raise UserError(
             f"{target} is not a readable checkpoint: {error}",
-            f"available checkpoints: {list_checkpoint_steps(folder) or 'none'}",
+            f"available checkpoints: {list_checkpoint_steps(directory) or 'none'}",
         ) from None
     return tensors, state
 
 
-def load_checkpoint_arrays(folder: Path, step: int, prefix: str) -> dict[str, NDArray[np.generic]]:
+def load_checkpoint_arrays(
+    directory: Path, step: int, prefix: str
+) -> dict[str, NDArray[np.generic]]:
     """Load the checkpoint tensors whose names start with `prefix` as NumPy arrays.
 
     The prefix is stripped from the names. Other tensors are not read and torch is not imported, so
@@ -165,7 +169,7 @@ def load_checkpoint_arrays(folder: Path, step: int, prefix: str) -> dict[str, ND
     """
     from safetensors import SafetensorError, safe_open
 
-    file = folder / str(step) / TENSORS_FILE
+    file = directory / str(step) / CHECKPOINT_TENSORS_FILE
     try:
         with safe_open(file, framework="numpy") as tensors:
             arrays = {
@@ -176,7 +180,7 @@ def load_checkpoint_arrays(folder: Path, step: int, prefix: str) -> dict[str, ND
     except (OSError, SafetensorError) as error:
         raise UserError(
             f"{file.parent} is not a readable checkpoint: {error}",
-            f"available checkpoints: {list_checkpoint_steps(folder) or 'none'}",
+            f"available checkpoints: {list_checkpoint_steps(directory) or 'none'}",
         ) from None
     if not arrays:
         raise UserError(f"checkpoint {file.parent} has no tensor with the prefix {prefix!r}")

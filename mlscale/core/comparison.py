@@ -170,7 +170,7 @@ def get_interval_sign(ci95: Sequence[float] | None) -> int | None:
 def assess_noninferiority(
     ci95: Sequence[float] | None, margin: float
 ) -> Literal["non-inferior", "inferior", "inconclusive"]:
-    """Return whether a difference is shown to be above or below `-margin`.
+    """Test non-inferiority by comparing the CI of a difference with `-margin`.
 
     Args:
         ci95: Interval of candidate minus reference, for a metric where higher is better.

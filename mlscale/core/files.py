@@ -100,18 +100,18 @@ _RUN_FILE_NAMES = r"(tensors\.safetensors|(state|config|result|run_manifest)\.js
 _RUN_FILE_PATTERN = re.compile(rf"{_RUN_FILE_NAMES}|\.{_RUN_FILE_NAMES}\.\d+\.tmp")
 
 
-def remove_if_only_run_files(folder: Path) -> None:
+def remove_if_only_run_files(directory: Path) -> None:
     """Delete a directory if it contains nothing but checkpoints and run records."""
-    if contains_only_run_files(folder):
-        shutil.rmtree(folder, ignore_errors=True)
+    if contains_only_run_files(directory):
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-def contains_only_run_files(folder: Path) -> bool:
+def contains_only_run_files(directory: Path) -> bool:
     """Return whether a directory is not a symlink and contains only files that runs write."""
-    if folder.is_symlink():
+    if directory.is_symlink():
         return False
     try:
-        entries = list(folder.iterdir())
+        entries = list(directory.iterdir())
     except OSError:  # Not a directory, or not readable.
         return False
     return all(

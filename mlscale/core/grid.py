@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result, RunStatus
     from mlscale.core.runs import Run
 
-MAX_INITIAL_FAILURES = 3
+MAX_INITIAL_JOB_FAILURES = 3
 """The grid stops early if this many jobs fail before any record has been logged."""
 MAX_LISTED_FAILURES = 6
 
 
-def has_outcome(job: Job, records: Sequence[Record]) -> bool:
+def has_outcome_record(job: Job, records: Sequence[Record]) -> bool:
     """Return whether a job has logged a record with an `outcome` field."""
     del job
     return any("outcome" in record for record in records)
@@ -52,7 +52,7 @@ class Grid:
     """A set of jobs that share a work function, with the rules for resuming them.
 
     Attributes:
-        work: The `Work` function, as "module:function".
+        work: The `WorkFunction`, as "module:function".
         jobs: All jobs, including finished ones.
         get_job_key: Maps a record to its job's key; raises KeyError for an unrecognized record.
         is_done: Returns whether a job with the given records is finished.
@@ -63,7 +63,7 @@ class Grid:
     work: str
     jobs: Sequence[Job]
     get_job_key: Callable[[Mapping[str, Any]], str]
-    is_done: Callable[[Job, Sequence[Record]], bool] = has_outcome
+    is_done: Callable[[Job, Sequence[Record]], bool] = has_outcome_record
     cleanup: Callable[[Job], None] = remove_checkpoints
     job_label: str = "training runs"
 
@@ -171,8 +171,10 @@ def run_grid(
                 grid.cleanup(event.job)
             _note_event(run, event, failures)
             take(event)
-            if len(failures) == MAX_INITIAL_FAILURES < len(pending) and not run.records:
-                run.note(f"stopped: the first {MAX_INITIAL_FAILURES} {grid.job_label} all failed")
+            if len(failures) == MAX_INITIAL_JOB_FAILURES < len(pending) and not run.records:
+                run.note(
+                    f"stopped: the first {MAX_INITIAL_JOB_FAILURES} {grid.job_label} all failed"
+                )
                 break
     return GridOutcome(failures, len(grid.jobs), grid.job_label)
 

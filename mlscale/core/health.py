@@ -23,7 +23,7 @@ from mlscale.core.errors import summarize_error
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-CheckState = Literal["ok", "absent", "broken"]
+HealthCheckState = Literal["ok", "absent", "broken"]
 
 REQUIRED_PACKAGES = (
     "numpy", "torch", "transformers", "tokenizers", "datasets", "gymnasium", "ale-py",
@@ -58,7 +58,7 @@ class HealthCheck:
     """
 
     name: str
-    state: CheckState
+    state: HealthCheckState
     found: str
     mend: str = ""
 
@@ -73,8 +73,8 @@ def run_health_checks(int8_kernel: Callable[[], str] | None = None) -> list[Heal
     checks += [
         _run_guarded("torch build", _check_torch, "torch"),
         _run_guarded("devices", _check_devices, "torch"),
-        _run_guarded("instructions", _check_instructions, "torch"),
-        _run_guarded("chosen", _check_choices, "torch"),
+        _run_guarded("instructions", _check_cpu_features, "torch"),
+        _run_guarded("chosen", _check_auto_settings, "torch"),
     ]
     if int8_kernel is not None:
         checks.append(
@@ -136,7 +136,7 @@ def _check_devices() -> HealthCheck:
     return HealthCheck("devices", "absent", "CPU only", fix)
 
 
-def _check_instructions() -> HealthCheck:
+def _check_cpu_features() -> HealthCheck:
     features = (
         f"{dtype}: {', '.join(detect_cpu_features(dtype)) or 'none'}"
         for dtype in CPU_FEATURES_BY_DTYPE
@@ -144,7 +144,7 @@ def _check_instructions() -> HealthCheck:
     return HealthCheck("instructions", "ok", "; ".join(features))
 
 
-def _check_choices() -> HealthCheck:
+def _check_auto_settings() -> HealthCheck:
     """Report the device, dtype and thread counts that "auto" resolves to on this machine."""
     device = resolve_device("auto")
     dtype = resolve_dtype("auto", device)

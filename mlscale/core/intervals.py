@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 Interval = tuple[float, float]
 
-MIN_IDENTICAL_VALUES = 6
+MIN_SAMPLES_FOR_ZERO_WIDTH_CI = 6
 """Identical values needed for a zero-width interval.
 
 Discrete metrics often tie by chance. Six is the smallest sample in which a two-sided sign test
@@ -55,7 +55,7 @@ def mean_interval(
 
     Returns:
         None for a single value, for a non-finite value, and for fewer than
-        `MIN_IDENTICAL_VALUES` values that are all identical.
+        `MIN_SAMPLES_FOR_ZERO_WIDTH_CI` values that are all identical.
     """
     values_N = np.asarray(values_N, dtype=np.float64)
     num_values = len(values_N)
@@ -65,7 +65,7 @@ def mean_interval(
     with np.errstate(over="ignore", invalid="ignore"):
         mean = float(np.average(values_N, weights=weights_N))
         if np.ptp(values_N) <= ROUNDING_TOLERANCE * max(scale, abs(mean)):
-            return (mean, mean) if num_values >= MIN_IDENTICAL_VALUES else None
+            return (mean, mean) if num_values >= MIN_SAMPLES_FOR_ZERO_WIDTH_CI else None
         residuals_N = (values_N - mean) * weights_N / weights_N.mean()
         variance = float(residuals_N @ residuals_N) / (num_values - 1) / num_values
     return t_interval(mean, variance, num_values - 1) if math.isfinite(variance) else None

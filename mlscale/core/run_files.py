@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 CHECKPOINT_FILE_PATTERNS = tuple(
-    f"checkpoints/{folder}/{name}"
-    for folder in ("[0-9]*", "rank-*/[0-9]*", "stage-*/[0-9]*")
+    f"checkpoints/{directory}/{name}"
+    for directory in ("[0-9]*", "rank-*/[0-9]*", "stage-*/[0-9]*")
     for name in ("tensors.safetensors", "state.json")
 )
 TENSORBOARD_FILE_PATTERNS = ("tensorboard/events.out.tfevents.*",)
@@ -97,11 +97,11 @@ def _find_in_run(run_path: Path, state: Iterable[str]) -> Iterator[Path]:
     yield from (file for file in (*listed, *matched) if _is_inside(file, run_path))
 
 
-def _is_inside(file: Path, folder: Path) -> bool:
+def _is_inside(file: Path, directory: Path) -> bool:
     """Return whether a path leads into a directory without `..` or a linked subdirectory."""
     try:
-        relative = file.relative_to(folder)
-        is_direct = file.parent.resolve() == folder.resolve() / relative.parent
+        relative = file.relative_to(directory)
+        is_direct = file.parent.resolve() == directory.resolve() / relative.parent
         return is_direct and ".." not in relative.parts
     except (OSError, ValueError):
         return False
@@ -157,6 +157,6 @@ def _move(source: Path, target: Path) -> None:
 
 def _remove_empty_parents(files: Iterable[Path], run_path: Path) -> None:
     folders = {parent for file in files for parent in file.relative_to(run_path).parents[:-1]}
-    for folder in sorted(folders, reverse=True):
+    for directory in sorted(folders, reverse=True):
         with contextlib.suppress(OSError):  # It still contains user files.
-            (run_path / folder).rmdir()
+            (run_path / directory).rmdir()

@@ -9,7 +9,7 @@ from pathlib import Path
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.files import from_json, to_json, write_atomic
 from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
-from mlscale.core.inputs.recorder import RESTART_HINT
+from mlscale.core.inputs.recorder import CHANGED_INPUT_HINT
 
 RUN_MANIFEST_FILE = "run_manifest.json"
 MANIFEST_SCHEMA_ID = "mlscale.run_manifest/1"
@@ -50,7 +50,7 @@ def read_manifest(run_path: Path) -> RunManifest | None:
         outputs = tuple(document["outputs"])
         names = (*outputs, *(fingerprint.name for fingerprint in inputs))
         if not all(isinstance(name, str) for name in names):
-            raise TypeError("file names must be strings")
+            raise TypeError("the manifest's input and output file names must be strings")
     except FileNotFoundError:
         return None
     except (OSError, ValueError, LookupError, TypeError) as error:
@@ -100,5 +100,7 @@ def verify_inputs(run_path: Path, manifest: RunManifest, *, allow_missing: bool)
         named = "; ".join(changes[:MAX_LISTED_INPUT_CHANGES])
         num_more = len(changes) - MAX_LISTED_INPUT_CHANGES
         more = f" (and {num_more} more)" if num_more > 0 else ""
-        raise UserError(f"cannot reuse the results in {run_path}: {named}{more}", RESTART_HINT)
+        raise UserError(
+            f"cannot reuse the results in {run_path}: {named}{more}", CHANGED_INPUT_HINT
+        )
     return missing

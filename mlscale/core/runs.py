@@ -169,7 +169,7 @@ class Run:
         return document
 
     def withdraw(self) -> None:
-        """Roll back `begin` after the input was rejected, before anything was logged or written.
+        """Undo the creation or reopening of a run whose input was rejected before any output.
 
         A directory that this run created is removed. One that it reopened or overwrote is
         restored.

@@ -32,7 +32,7 @@ def shared_directory_token(directory: Path | None) -> Iterator[str | None]:
         token_file.unlink(missing_ok=True)
 
 
-def is_token_visible(token_file: str) -> bool:
+def is_token_file_visible(token_file: str) -> bool:
     """Return whether this machine sees the file that `shared_directory_token` has created."""
     try:
         return Path(token_file).exists()

@@ -52,7 +52,7 @@ class BootstrapIntervals:
     num_resamples: int
 
     def at(self, k: int) -> tuple[float, float]:
-        """Return the lower and upper bound for the statistic's k-th value."""
+        """Return the lower and upper confidence bound for the statistic's k-th value."""
         return float(self.low[k]), float(self.high[k])
 
 
@@ -73,7 +73,7 @@ def split_scores_by_game(scores: Scores) -> list[FloatArray]:
         raise ValueError("expected scores of at least one game, got none")
     for array in arrays:
         if array.ndim != 1 or array.size == 0:
-            raise ValueError(f"expected a game's scores as (runs,), got {array.shape}")
+            raise ValueError(f"expected a game's scores to have shape (runs,), got {array.shape}")
         if not np.isfinite(array).all():
             raise ValueError("expected finite scores, got NaN or infinity")
     return arrays
@@ -229,9 +229,9 @@ def _resample(
     num_runs_N = np.repeat(num_runs_G, num_runs_G)
     start_N = np.repeat(_get_game_offsets(num_runs_G), num_runs_G)
     num_rows = min(MAX_RESAMPLES_PER_CHUNK, max(1, chunk_draws // x_N.size))
-    for done in range(0, num_resamples, num_rows):
+    for start in range(0, num_resamples, num_rows):
         # Each uniform double consumes one generator step, so the chunk size cannot affect results.
-        uniform_BN = rng.random((min(num_rows, num_resamples - done), x_N.size))
+        uniform_BN = rng.random((min(num_rows, num_resamples - start), x_N.size))
         index_BN = (uniform_BN * num_runs_N).astype(np.intp) + start_N
         yield x_N[index_BN]
 

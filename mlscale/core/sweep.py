@@ -21,7 +21,7 @@ from mlscale.core.comparison import (
     index_by_seed,
 )
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.grid import Grid, GridProgress, has_outcome, run_grid
+from mlscale.core.grid import Grid, GridProgress, has_outcome_record, run_grid
 from mlscale.core.results import Metric
 
 if TYPE_CHECKING:
@@ -41,11 +41,11 @@ class SeedSettings(Protocol):
 
     @property
     def seed(self) -> int:
-        """The first seed."""
+        """The first random seed of the sweep."""
 
     @property
     def seeds(self) -> int:
-        """The number of consecutive seeds."""
+        """The number of consecutive seeds in the sweep."""
 
 
 def get_seeds(config: SeedSettings) -> range:
@@ -71,7 +71,7 @@ class SeedSweep:
     axes: Mapping[str, Sequence[Any]]
     seeds: range
     format_key: Callable[..., str]
-    is_done: Callable[[Job, Sequence[Record]], bool] = has_outcome
+    is_done: Callable[[Job, Sequence[Record]], bool] = has_outcome_record
     job_label: str = "training runs"
 
     def get_key(self, record: Mapping[str, Any]) -> str:
@@ -96,7 +96,7 @@ class SeedSweep:
         return jobs
 
     def make_grid(self, work: str, jobs: Sequence[Job]) -> Grid:
-        """Create the grid that runs `jobs` with the `Work` function named "module:function"."""
+        """Create the grid that runs `jobs` with the `WorkFunction` named "module:function"."""
         return Grid(
             work=work,
             jobs=jobs,

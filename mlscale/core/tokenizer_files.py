@@ -29,7 +29,7 @@ LEGACY_TOKENIZATION_NOTE = (
     "an earlier version of mlscale started this training run with AutoTokenizer's token IDs, which "
     "differ from those of tokenizer.json; AutoTokenizer's IDs are kept"
 )
-NUM_VOCAB_PROBES = 200
+NUM_VOCAB_PROBE_TEXTS = 200
 PROBE_TEXTS = (
     "a  1",
     "Hello world",
@@ -76,13 +76,13 @@ def read_tokenizer_json(file: Path) -> Tokenizer:
     return backend
 
 
-def load_auto_tokenizer(folder: Path, **kwargs: Any) -> Any:
+def load_auto_tokenizer(directory: Path, **kwargs: Any) -> Any:
     """Load a local directory with `AutoTokenizer`, without custom code, truncation or padding."""
     from transformers import AutoTokenizer
 
     with quiet_transformers():
         tokenizer: Any = AutoTokenizer.from_pretrained(
-            folder, trust_remote_code=False, local_files_only=True, **kwargs
+            directory, trust_remote_code=False, local_files_only=True, **kwargs
         )
     if (backend := get_backend(tokenizer)) is not None:
         backend.no_truncation()
@@ -96,7 +96,7 @@ def get_backend(tokenizer: Any) -> Tokenizer | None:
     return backend if isinstance(backend, Tokenizer) else None
 
 
-def load_transformers_tokenizer(folder: Path, *, legacy: bool = False) -> Any:
+def load_transformers_tokenizer(directory: Path, *, legacy: bool = False) -> Any:
     """Load a Transformers tokenizer that encodes with the directory's `tokenizer.json`.
 
     The special token roles, chat template and model input names still come from `AutoTokenizer`.
@@ -107,17 +107,17 @@ def load_transformers_tokenizer(folder: Path, *, legacy: bool = False) -> Any:
     the user.
 
     Args:
-        folder: Local directory with the tokenizer files.
+        directory: Local directory with the tokenizer files.
         legacy: Keep `AutoTokenizer`'s IDs, to resume a run of an earlier version. This is implied
-            if `is_legacy_model(folder)`.
+            if `is_legacy_model(directory)`.
 
     Raises:
         UserError: `tokenizer.json` is invalid.
     """
-    auto = load_auto_tokenizer(folder)
-    if not (folder / TOKENIZER_JSON).is_file():
+    auto = load_auto_tokenizer(directory)
+    if not (directory / TOKENIZER_JSON).is_file():
         return auto
-    backend = read_tokenizer_json(folder / TOKENIZER_JSON)
+    backend = read_tokenizer_json(directory / TOKENIZER_JSON)
     notes = []
     if backend.post_processor is None and (inserted := _get_inserted_tokens(auto, backend)):
         backend.post_processor = auto.backend_tokenizer.post_processor
@@ -126,14 +126,14 @@ def load_transformers_tokenizer(folder: Path, *, legacy: bool = False) -> Any:
             f"text, as {type(auto).__name__} does"
         )
     example = find_encoding_difference(backend, auto, add_special_tokens=True)
-    if legacy or is_legacy_model(folder):
+    if legacy or is_legacy_model(directory):
         setattr(auto, _NOTES_ATTRIBUTE, () if example is None else (LEGACY_TOKENIZATION_NOTE,))
         return auto
     if get_backend(auto) is None:
         from transformers import PreTrainedTokenizerFast
 
         with quiet_transformers():
-            tokenizer = PreTrainedTokenizerFast.from_pretrained(folder, local_files_only=True)
+            tokenizer = PreTrainedTokenizerFast.from_pretrained(directory, local_files_only=True)
     else:
         tokenizer = copy.copy(auto)
     # Passing `tokenizer_object` instead would let the constructor modify the backend again.
@@ -156,10 +156,10 @@ def get_auto_tokenizer(tokenizer: Any) -> Any:
     return getattr(tokenizer, _AUTO_ATTRIBUTE, tokenizer)
 
 
-def is_legacy_model(folder: Path) -> bool:
+def is_legacy_model(directory: Path) -> bool:
     """Return whether an earlier version of mlscale trained this model on `AutoTokenizer`'s IDs."""
-    was_trained_here = not _read_config(folder / "config.json").keys().isdisjoint(_TRAINING_KEYS)
-    return was_trained_here and not _read_config(folder / TOKENIZER_CONFIG).get(AS_WRITTEN_KEY)
+    was_trained_here = not _read_config(directory / "config.json").keys().isdisjoint(_TRAINING_KEYS)
+    return was_trained_here and not _read_config(directory / TOKENIZER_CONFIG).get(AS_WRITTEN_KEY)
 
 
 def find_encoding_difference(
@@ -203,38 +203,38 @@ def has_same_pipeline(first: Tokenizer, second: Tokenizer) -> bool:
     return _get_pipeline(first) == _get_pipeline(second)
 
 
-def save_transformers_tokenizer(tokenizer: Any, folder: Path) -> None:
+def save_transformers_tokenizer(tokenizer: Any, directory: Path) -> None:
     """Save a result of `load_transformers_tokenizer` so that it is loaded with the same IDs."""
-    tokenizer.save_pretrained(folder)
-    config = _read_config(folder / TOKENIZER_CONFIG)
+    tokenizer.save_pretrained(directory)
+    config = _read_config(directory / TOKENIZER_CONFIG)
     config[AS_WRITTEN_KEY] = hasattr(tokenizer, _AUTO_ATTRIBUTE)
-    write_atomic(folder / TOKENIZER_CONFIG, to_json(config) + "\n")
+    write_atomic(directory / TOKENIZER_CONFIG, to_json(config) + "\n")
     if config[AS_WRITTEN_KEY]:
         # Serializing the backend again could change the last digit of Unigram scores.
         source = Path(tokenizer.name_or_path) / TOKENIZER_JSON
-        write_atomic(folder / TOKENIZER_JSON, source.read_bytes())
-        align_auto_tokenizer(folder)
+        write_atomic(directory / TOKENIZER_JSON, source.read_bytes())
+        align_auto_tokenizer(directory)
 
 
-def align_auto_tokenizer(folder: Path) -> None:
+def align_auto_tokenizer(directory: Path) -> None:
     """Make `AutoTokenizer` follow the `tokenizer.json` of an exported model, if it does not yet.
 
     `tokenizer_config.json` is rewritten to name the generic tokenizer class, with the settings
     that the model-specific class implied. A post-processor that it implied goes into the file.
     """
-    if not (folder / TOKENIZER_JSON).is_file() or is_legacy_model(folder):
+    if not (directory / TOKENIZER_JSON).is_file() or is_legacy_model(directory):
         return
     try:
-        tokenizer = load_transformers_tokenizer(folder)
+        tokenizer = load_transformers_tokenizer(directory)
     except Exception:  # noqa: BLE001 - files that AutoTokenizer cannot load stay as they are
         return
     if not get_tokenizer_notes(tokenizer):
         return
-    spec, backend = _read_config(folder / TOKENIZER_JSON), tokenizer.backend_tokenizer
+    spec, backend = _read_config(directory / TOKENIZER_JSON), tokenizer.backend_tokenizer
     if spec.get("post_processor") is None and backend.post_processor is not None:
         spec["post_processor"] = json.loads(backend.post_processor.__getstate__())
-        write_atomic(folder / TOKENIZER_JSON, to_json(spec))
-    config = _read_config(folder / TOKENIZER_CONFIG)
+        write_atomic(directory / TOKENIZER_JSON, to_json(spec))
+    config = _read_config(directory / TOKENIZER_CONFIG)
     config = {key: value for key, value in config.items() if key not in _PIPELINE_KEYS}
     for role in tokenizer.SPECIAL_TOKENS_ATTRIBUTES:
         token = tokenizer.special_tokens_map.get(role)
@@ -245,7 +245,7 @@ def align_auto_tokenizer(folder: Path) -> None:
     config["padding_side"] = tokenizer.padding_side
     # An empty mapping also stops Transformers from reading added_tokens.json.
     config["added_tokens_decoder"] = {}
-    write_atomic(folder / TOKENIZER_CONFIG, to_json(config) + "\n")
+    write_atomic(directory / TOKENIZER_CONFIG, to_json(config) + "\n")
 
 
 def _get_inserted_tokens(auto: Any, backend: Tokenizer) -> list[str]:
@@ -264,7 +264,7 @@ def _generate_probe_texts(backend: Tokenizer, auto: Any) -> Iterator[str]:
         yield f"a {token} b{token}c"
     # Whole tokens reveal model options such as `ignore_merges`.
     vocab_size = backend.get_vocab_size(with_added_tokens=False)
-    for token_id in range(0, vocab_size, max(1, vocab_size // NUM_VOCAB_PROBES)):
+    for token_id in range(0, vocab_size, max(1, vocab_size // NUM_VOCAB_PROBE_TEXTS)):
         yield backend.decode([token_id])
 
 

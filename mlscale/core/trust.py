@@ -103,6 +103,6 @@ def is_untrusted_reference(reference: str, file: Path) -> bool:
     folders = tuple(module.parents) if is_file else (module, *module.parents)
     config_dir = file.resolve().parent
     return (config_dir in folders and config_dir not in (cwd, *cwd.parents)) or any(
-        (folder / "result.json").is_file() and (folder / "config.json").is_file()
-        for folder in folders
+        (directory / "result.json").is_file() and (directory / "config.json").is_file()
+        for directory in folders
     )

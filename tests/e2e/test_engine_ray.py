@@ -320,7 +320,7 @@ class TestSharedCluster:
             ({"cwd": "/missing"}, f"on {socket.gethostname()}, where the working directory"),
         ],
     )
-    def test_worker_that_differs_from_driver_fails(self, changes, message, monkeypatch):
+    def test_ray_job_fails_if_worker_setup_differs_from_driver(self, changes, message, monkeypatch):
         @contextlib.contextmanager
         def other_context(jobs):
             with create_driver_context(jobs) as context:
@@ -330,7 +330,7 @@ class TestSharedCluster:
         (failed,) = run_jobs("read_file", {"file": "pyproject.toml"})  # in the cluster's directory
         assert message in failed.error.message
 
-    def test_worker_with_a_different_input_fails(self, tmp_path):
+    def test_ray_job_fails_if_worker_input_differs_from_driver(self, tmp_path):
         file = tmp_path / "data.txt"
         file.write_text("on the driver")
         with record_inputs():

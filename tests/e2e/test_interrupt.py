@@ -31,8 +31,8 @@ def interrupt_after(num_records: int, signum: int, folder: Path, *arguments: str
 def uninterrupted_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
     folder = tmp_path_factory.mktemp("train")
-    done = run_mlscale(*TRAIN, *NO_PERIODIC_CHECKPOINTS, "--out", "whole", cwd=folder)
-    assert done.returncode == 0, done.stderr
+    completed = run_mlscale(*TRAIN, *NO_PERIODIC_CHECKPOINTS, "--out", "whole", cwd=folder)
+    assert completed.returncode == 0, completed.stderr
     return folder / "whole"
 
 

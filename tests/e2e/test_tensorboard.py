@@ -33,8 +33,8 @@ def test_tensorboard_scalars_match_records_after_resume(
 
     command = [*train, "--preset", "tiny", "--tensorboard", "--out", "run"]
     for budget in (short, long):
-        done = run_mlscale(*command, *budget, cwd=tmp_path)
-        assert done.returncode == 0, done.stderr
+        completed = run_mlscale(*command, *budget, cwd=tmp_path)
+        assert completed.returncode == 0, completed.stderr
     records = read_records(tmp_path / "run" / "metrics.jsonl")
     assert records
     events = EventAccumulator(str(tmp_path / "run" / "tensorboard"), size_guidance={"scalars": 0})
@@ -47,10 +47,10 @@ def test_tensorboard_scalars_match_records_after_resume(
 
 def test_tensorboard_flag_without_extra_creates_no_run(tmp_path: Path) -> None:
     hide = "sys.modules['tensorboard'] = None"
-    done = run_cli_with_setup(
+    completed = run_cli_with_setup(
         "rl", "train", "--tensorboard", "--out", "run", cwd=tmp_path, before=hide
     )
-    assert done.returncode == 2
-    assert "error: --tensorboard requires" in done.stderr
-    assert "hint: pip install 'mlscale[tensorboard]'" in done.stderr
+    assert completed.returncode == 2
+    assert "error: --tensorboard requires" in completed.stderr
+    assert "hint: pip install 'mlscale[tensorboard]'" in completed.stderr
     assert not (tmp_path / "run").exists()

@@ -71,7 +71,9 @@ def parse_python_batch(content: bytes) -> LabeledImages:
     pixels, labels = (_get_entry(batch, key) for key in ("data", "labels"))
     pixels_NV, labels_N = np.asarray(pixels), np.asarray(labels)
     if pixels_NV.dtype != np.uint8 or pixels_NV.ndim != 2 or pixels_NV.shape[1] != BYTES_PER_IMAGE:
-        raise ValueError(f"'data' must have rows of {BYTES_PER_IMAGE} bytes")
+        raise ValueError(
+            f"the batch's 'data' entry must be a uint8 array with rows of {BYTES_PER_IMAGE} bytes"
+        )
     if labels_N.dtype.kind not in "iu" or labels_N.shape != pixels_NV.shape[:1]:
         raise ValueError(f"'labels' must have one integer for each of the {len(pixels_NV)} images")
     return _make_validated_images(pixels_NV.reshape(-1, *IMAGE_SHAPE), labels_N)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.text_files import TextFile
 
-DELIMITERS = "\t;,|"
+CSV_DELIMITERS = "\t;,|"
 """Candidate delimiters, in order of preference for breaking ties."""
 DIALECT_SAMPLE_CHARS = 1 << 16
 CSV_BATCH_ROWS = 1_024
@@ -114,11 +114,11 @@ def _choose_delimiter(lines: list[str], known: Callable[[str], bool], *, quotes:
         return num_known, max(widths.values(), default=0) / max(1, len(rows))
 
     # A single-column header such as `text` matches every delimiter, so uniformity decides.
-    scores = {candidate: score(candidate) for candidate in DELIMITERS}
+    scores = {candidate: score(candidate) for candidate in CSV_DELIMITERS}
     best = max(scores.values())
     if not best[1] and not best[0]:
         return ","
-    return next(candidate for candidate in DELIMITERS if scores[candidate] == best)
+    return next(candidate for candidate in CSV_DELIMITERS if scores[candidate] == best)
 
 
 def _get_reader_options(delimiter: str, quotes: bool) -> dict[str, Any]:

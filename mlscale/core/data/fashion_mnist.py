@@ -38,7 +38,7 @@ DEBIAN_DATA_DIR = Path("/usr/share/datasets/fashion-mnist")
 """Where Debian's package dataset-fashion-mnist installs the files."""
 
 HUB_DATASET_ID = "zalando-datasets/fashion_mnist"
-INSTALL_HINT = f"install the Debian package dataset-fashion-mnist, or {DATA_DIR_HINT}"
+FASHION_MNIST_INSTALL_HINT = f"install the Debian package dataset-fashion-mnist, or {DATA_DIR_HINT}"
 IDX_UINT8_TYPE_CODE = 0x08
 """IDX type code for unsigned bytes, the only data type that image datasets use."""
 GZIP_MAGIC = b"\x1f\x8b"
@@ -63,7 +63,8 @@ def load_fashion_mnist(data_dir: Path | None) -> ImageDataset:
         )
     else:
         splits = [
-            load_hub_split(HUB_DATASET_ID, None, split, INSTALL_HINT) for split in ("train", "test")
+            load_hub_split(HUB_DATASET_ID, None, split, FASHION_MNIST_INSTALL_HINT)
+            for split in ("train", "test")
         ]
         train, test = (decode_split_images(split, "image", "label") for split in splits)
         origin, version = f"hub {HUB_DATASET_ID}", get_split_version(splits[0])

@@ -28,8 +28,8 @@ PYTORCH_WEIGHT_PATTERNS = (
     "adapter_model.bin",
 )
 CONFIG_SUFFIXES = (".json", ".txt", ".model", ".tiktoken")
-MODEL_SIDECARS = ("adapter_config.json", "config.json", "preprocessor_config.json")
-TOKENIZER_SIDECARS = ("special_tokens_map.json", "tokenizer.json", "tokenizer_config.json")
+MODEL_SIDECAR_FILES = ("adapter_config.json", "config.json", "preprocessor_config.json")
+TOKENIZER_SIDECAR_FILES = ("special_tokens_map.json", "tokenizer.json", "tokenizer_config.json")
 """Files that are read along with a weights or tokenizer file in the same directory."""
 
 
@@ -69,14 +69,14 @@ def resolve_model_path(name: Path | str, *, weights: bool = True) -> Path:
     if repository is None:
         track_model(Path(name), weights=weights)
         return Path(name)
-    folder = download_hub_files(
+    directory = download_hub_files(
         repository, (*TOKENIZER_FILE_PATTERNS, *(SAFETENSORS_WEIGHT_PATTERNS if weights else ()))
     )
-    if weights and not any(folder.glob("*.safetensors")):
-        folder = download_hub_files(
+    if weights and not any(directory.glob("*.safetensors")):
+        directory = download_hub_files(
             repository, (*TOKENIZER_FILE_PATTERNS, *PYTORCH_WEIGHT_PATTERNS)
         )
-    return folder
+    return directory
 
 
 def download_hub_files(repository: str, patterns: tuple[str, ...]) -> Path:
@@ -91,9 +91,9 @@ def download_hub_files(repository: str, patterns: tuple[str, ...]) -> Path:
     disable_progress_bars()
     hint = f"check the model ID, or run `hf download {repository}` with network access"
     with translate_hub_errors(repository, f"{hint}, or pass a local directory"):
-        folder = Path(snapshot_download(repository, allow_patterns=list(patterns)))
-    track_model(folder)
-    return folder
+        directory = Path(snapshot_download(repository, allow_patterns=list(patterns)))
+    track_model(directory)
+    return directory
 
 
 def track_model(path: Path, *, weights: bool = True) -> None:
@@ -108,12 +108,12 @@ def track_model(path: Path, *, weights: bool = True) -> None:
         name = repository.removeprefix("models--").replace("--", "/")
         track_digest(f"the Hub revision of {name}", path.name)
     elif path.is_dir():
-        for folder in filter(Path.is_dir, (path, path / "model")):
-            track_input(folder, CONFIG_SUFFIXES, recursive=False)
+        for directory in filter(Path.is_dir, (path, path / "model")):
+            track_input(directory, CONFIG_SUFFIXES, recursive=False)
             if weights:
-                track_inputs(sorted(file for file in folder.glob("*") if _is_weights(file)))
+                track_inputs(sorted(file for file in directory.glob("*") if _is_weights(file)))
     else:
-        sidecars = (*TOKENIZER_SIDECARS, *(MODEL_SIDECARS if weights else ()))
+        sidecars = (*TOKENIZER_SIDECAR_FILES, *(MODEL_SIDECAR_FILES if weights else ()))
         track_inputs([path, *(path.parent / name for name in sidecars)])
 
 

@@ -40,35 +40,35 @@ class ImageFolder:
         return read_center_crop(self.paths[index], size, crop_fraction)
 
 
-def list_images(folder: Path) -> ImageFolder:
-    """List the images in `folder`, which has one subdirectory per class.
+def list_images(directory: Path) -> ImageFolder:
+    """List the images in `directory`, which has one subdirectory per class.
 
     Raises:
         UserError: The directory does not exist, or a class has no images.
     """
-    if not folder.is_dir():
+    if not directory.is_dir():
         raise UserError(
-            f"{folder} is not a directory", "expected images in train/CLASS and val/CLASS"
+            f"{directory} is not a directory", "expected images in train/CLASS and val/CLASS"
         )
     paths: list[Path] = []
     labels: list[int] = []
     subfolders = sorted(
-        entry for entry in folder.iterdir() if entry.is_dir() and not entry.name.startswith(".")
+        entry for entry in directory.iterdir() if entry.is_dir() and not entry.name.startswith(".")
     )
-    for label, subfolder in enumerate(subfolders):
+    for label, subdirectory in enumerate(subfolders):
         class_paths = sorted(
-            path for path in subfolder.iterdir() if path.suffix.lower() in IMAGE_SUFFIXES
+            path for path in subdirectory.iterdir() if path.suffix.lower() in IMAGE_SUFFIXES
         )
         if not class_paths:
             raise UserError(
-                f"no images found in {subfolder}",
+                f"no images found in {subdirectory}",
                 f"supported extensions: {', '.join(sorted(IMAGE_SUFFIXES))}",
             )
         paths += class_paths
         labels += [label] * len(class_paths)
     if not paths:
         raise UserError(
-            f"{folder} has no subdirectories", "expected one subdirectory of images per class"
+            f"{directory} has no subdirectories", "expected one subdirectory of images per class"
         )
     return ImageFolder(
         tuple(paths), np.array(labels, np.int64), tuple(entry.name for entry in subfolders)

@@ -160,7 +160,7 @@ def _iter_array_items(
                     value, end = _DECODER.raw_decode(text, start)
                     if end < len(text):  # A number at the end of the buffer may be incomplete.
                         break
-                    error: ValueError | RecursionError = ValueError("the array is not closed")
+                    error: ValueError | RecursionError = ValueError("the JSON array is not closed")
                 except (ValueError, RecursionError) as problem:
                     error = problem
                 more = stream.read(max(JSON_CHUNK_CHARS, len(text) - offset))

@@ -37,7 +37,7 @@ def get_shared_settings(config: DataclassInstance, **overrides: Any) -> dict[str
 
 
 def describe_launch(study: str, settings: Mapping[str, Any], world_size: int) -> dict[str, Any]:
-    """Return the JSON description of this process that `check_launches` compares."""
+    """Return the JSON description of this process that `check_launch_configs_match` compares."""
     return {
         "installation": describe_installation("torch"),
         "command": study.replace(".", " "),
@@ -45,7 +45,7 @@ def describe_launch(study: str, settings: Mapping[str, Any], world_size: int) ->
     }
 
 
-def check_launches(launches: Sequence[Mapping[str, Any]], names: Sequence[str]) -> None:
+def check_launch_configs_match(launches: Sequence[Mapping[str, Any]], names: Sequence[str]) -> None:
     """Check that all ranks run the same code, command and settings as rank 0.
 
     Args:

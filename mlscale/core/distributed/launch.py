@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, TCPStore
 
-from mlscale.core.distributed.agreement import check_launches, describe_launch
+from mlscale.core.distributed.agreement import check_launch_configs_match, describe_launch
 from mlscale.core.distributed.monitor import MissingRankError, RankMonitor, is_transport_error
 from mlscale.core.distributed.network import (
     GLOO_INTERFACE_ENV_VAR,
@@ -21,13 +21,13 @@ from mlscale.core.distributed.network import (
     get_source_address,
 )
 from mlscale.core.distributed.session import (
-    TIMEOUT_HINT,
-    ReportedFailure,
+    RANK_TIMEOUT_HINT,
+    ReportedRankFailure,
     ReportedUserError,
     Session,
 )
 from mlscale.core.distributed.store import (
-    FAILURE_TIMEOUT_S,
+    POST_FAILURE_STORE_TIMEOUT_S,
     StoreUnreachableError,
     call_with_timeout,
 )
@@ -77,7 +77,7 @@ def join_world(
         session.join()
         launch = describe_launch(study, settings, world.size)
         try:
-            check_launches(session.all_gather(launch), session.describe_ranks())
+            check_launch_configs_match(session.all_gather(launch), session.describe_ranks())
         except UserError as error:
             raise ReportedUserError(error.message, error.hint) from None
         device = choose_device()
@@ -100,7 +100,7 @@ def report_startup_failure(world: World, error: MlscaleError) -> None:
         return
     with contextlib.suppress(OSError, MlscaleError, StoreUnreachableError):
         # Fail immediately if the store has shut down: torch would keep retrying.
-        socket.create_connection(_get_store_address(), FAILURE_TIMEOUT_S).close()
+        socket.create_connection(_get_store_address(), POST_FAILURE_STORE_TIMEOUT_S).close()
         timeout_s = STARTUP_REPORT_TIMEOUT_S
         session = Session(_connect(world, timeout_s), world, timeout_s)
         session.join()
@@ -113,7 +113,7 @@ def explain_missing_rank(session: Session, error: MissingRankError) -> MlscaleEr
     if rank is None and world.size == 2:
         rank = 1 - world.rank
     message = error.message if rank is None else error.describe(session.describe_rank(rank))
-    return session.report_failure(ReportedFailure(message, error.hint))
+    return session.report_failure(ReportedRankFailure(message, error.hint))
 
 
 def _get_store_address() -> tuple[str, int]:
@@ -189,17 +189,17 @@ def _publish_failures(session: Session) -> Iterator[None]:
     except StoreUnreachableError as error:
         host, port = _get_store_address()
         raise WorkFailed(
-            f"lost the rendezvous store at {host}:{port}: {error}", TIMEOUT_HINT
+            f"lost the rendezvous store at {host}:{port}: {error}", RANK_TIMEOUT_HINT
         ) from None
     except KeyboardInterrupt:  # torchrun also sends SIGTERM when another rank has failed
         if cause := session.read_failure():
             raise cause from None
         raise
-    except (ReportedFailure, ReportedUserError):
+    except (ReportedRankFailure, ReportedUserError):
         raise
     except Exception as error:
         shares_terminal_with_rank_0 = 0 < world.rank == world.local_rank
-        missing = as_missing_rank(world, error)
+        missing = to_missing_rank_error(world, error)
         if missing is not None:
             cause = explain_missing_rank(session, missing)
             if shares_terminal_with_rank_0 and missing.rank != 0:
@@ -212,7 +212,7 @@ def _publish_failures(session: Session) -> Iterator[None]:
         raise
 
 
-def as_missing_rank(world: World, error: BaseException) -> MissingRankError | None:
+def to_missing_rank_error(world: World, error: BaseException) -> MissingRankError | None:
     """Convert a communication error to a `MissingRankError`. Return None for any other error."""
     if isinstance(error, MissingRankError):
         return error
@@ -226,5 +226,5 @@ def _attribute_to_rank(session: Session, error: Exception) -> MlscaleError:
     if isinstance(error, UserError):
         return ReportedUserError(f"{name}: {error.message}", error.hint)
     if isinstance(error, MlscaleError):
-        return ReportedFailure(f"{name} failed: {error.message}", error.hint)
-    return ReportedFailure(f"{name} failed: {summarize_error(error)}")
+        return ReportedRankFailure(f"{name} failed: {error.message}", error.hint)
+    return ReportedRankFailure(f"{name} failed: {summarize_error(error)}")

@@ -17,7 +17,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
-from mlscale.core.distributed.store import FAILURE_TIMEOUT_S, POLL_INTERVAL_S, BoundedStore
+from mlscale.core.distributed.store import (
+    POLL_INTERVAL_S,
+    POST_FAILURE_STORE_TIMEOUT_S,
+    TimeoutStore,
+)
 from mlscale.core.errors import WorkFailed
 
 if TYPE_CHECKING:
@@ -25,19 +29,19 @@ if TYPE_CHECKING:
 
     from torch._C._distributed_c10d import Store
 
-REPORT_KEY_PREFIX = "mlscale/gave-up"
+FAILURE_REPORT_KEY_PREFIX = "mlscale/gave-up"
 TRANSPORT_ERROR_PATTERN = re.compile("gloo|NCCL|Connection (closed|reset)|ProcessGroup")
 """Matches torch's errors about a failed exchange, which have no exception type of their own."""
 TIMEOUT_ERROR_PATTERN = re.compile("timed? ?out", re.IGNORECASE)
 """Matches the timeout errors of the torch.distributed backends, and no other errors."""
-REPORT_GRACE_S = 5.0
+TIMEOUT_REPORT_GRACE_S = 5.0
 """Wait for other ranks' timeout reports. Their waits started within one step of this rank's."""
-LAST_REPORT_GRACE_S = 1.0
+LAST_TIMEOUT_REPORT_GRACE_S = 1.0
 """Shorter wait for the last report: once all other ranks have reported, that rank is stalled."""
 CLOSED_CONNECTION_GRACE_S = 1.0
 """Wait for a peer's report: a rank that times out closes its connections before it reports."""
 
-_report_prefix: str | None = REPORT_KEY_PREFIX
+_report_prefix: str | None = FAILURE_REPORT_KEY_PREFIX
 """Key prefix of the reports. None while the ranks agree on a new one."""
 
 
@@ -51,13 +55,13 @@ class MissingRankError(WorkFailed):
 
     Attributes:
         rank: The missing rank, or None if it is unknown.
-        said: The original error message.
+        original_message: The original error message.
     """
 
     def __init__(self, rank: int | None) -> None:
         self.rank = rank
-        self.said = self.describe("another rank" if rank is None else f"rank {rank}")
-        super().__init__(self.said)
+        self.original_message = self.describe("another rank" if rank is None else f"rank {rank}")
+        super().__init__(self.original_message)
 
     def describe(self, rank_name: str) -> str:
         """Return the error message, given the name of the missing rank."""
@@ -85,11 +89,11 @@ class LateRankError(MissingRankError):
 
 
 class RankMonitor:
-    """Identifies the rank that caused a failed exchange.
+    """Identifies the rank that caused a failed collective or point-to-point operation.
 
     Attributes:
         begun: The number of exchanges that this rank has started.
-        late_hint: The hint to attach to a `LateRankError`.
+        timeout_hint: The hint to attach to a `LateRankError`.
     """
 
     def __init__(self, rank: int, num_ranks: int) -> None:
@@ -114,7 +118,7 @@ class RankMonitor:
         nonce = torch.tensor([secrets.randbits(62)], device=device)
         with self.watch():
             dist.all_reduce(nonce, op=dist.ReduceOp.MAX)
-        _report_prefix = f"{REPORT_KEY_PREFIX}/{int(nonce)}"
+        _report_prefix = f"{FAILURE_REPORT_KEY_PREFIX}/{int(nonce)}"
 
     @contextlib.contextmanager
     def watch(self) -> Iterator[None]:
@@ -145,7 +149,7 @@ class RankMonitor:
         default_store = _get_default_store()
         if default_store is None or _report_prefix is None:
             return LateRankError(peer) if is_late else LostRankError(peer)
-        store = BoundedStore(default_store, FAILURE_TIMEOUT_S)
+        store = TimeoutStore(default_store, POST_FAILURE_STORE_TIMEOUT_S)
         try:
             if not is_late:
                 ranks = self._ranks if peer is None else [peer]
@@ -156,16 +160,18 @@ class RankMonitor:
                 self._write_report(store, {"lost": lost})
                 return LostRankError(lost)
             self._write_report(store, {"begun": self.num_exchanges, "has_waited": has_waited})
-            by_rank = self._collect_reports(store, self._ranks, REPORT_GRACE_S, len(self._ranks))
+            by_rank = self._collect_reports(
+                store, self._ranks, TIMEOUT_REPORT_GRACE_S, len(self._ranks)
+            )
         except RuntimeError:  # the store is unreachable
             return LateRankError(peer) if is_late else LostRankError(peer)
         return LateRankError(_find_straggler(self._ranks, by_rank, peer))
 
-    def _write_report(self, store: BoundedStore, report: dict[str, int | None]) -> None:
+    def _write_report(self, store: TimeoutStore, report: dict[str, int | None]) -> None:
         store.set(f"{_report_prefix}/{self._rank}", json.dumps(report))
 
     def _collect_reports(
-        self, store: BoundedStore, ranks: Iterable[int], grace_s: float, num_expected: int
+        self, store: TimeoutStore, ranks: Iterable[int], grace_s: float, num_expected: int
     ) -> dict[int, dict[str, Any]]:
         """Return the reports by rank, once `num_expected` have arrived or the grace period ends."""
         reports: dict[int, dict[str, Any]] = {}
@@ -175,7 +181,7 @@ class RankMonitor:
                 if rank not in reports and (report := store.get(f"{_report_prefix}/{rank}")):
                     reports[rank] = json.loads(report)
             if len(reports) == num_expected - 1 > 0:
-                deadline_s = min(deadline_s, time.monotonic() + LAST_REPORT_GRACE_S)
+                deadline_s = min(deadline_s, time.monotonic() + LAST_TIMEOUT_REPORT_GRACE_S)
             if len(reports) >= num_expected or time.monotonic() >= deadline_s:
                 return reports
             time.sleep(POLL_INTERVAL_S)

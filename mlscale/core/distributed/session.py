@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.distributed.agreement import check_inputs
 from mlscale.core.distributed.store import (
-    FAILURE_TIMEOUT_S,
     POLL_INTERVAL_S,
-    BoundedStore,
+    POST_FAILURE_STORE_TIMEOUT_S,
     StoreUnreachableError,
+    TimeoutStore,
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
-from mlscale.core.shared_directory import is_token_visible, shared_directory_token
+from mlscale.core.shared_directory import is_token_file_visible, shared_directory_token
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
 
     from mlscale.core.torchrun import World
 
-REQUEST_KEY = "mlscale/request"
-REPLY_KEY = "mlscale/reply"
+JOIN_REQUEST_KEY = "mlscale/request"
+JOIN_REPLY_KEY = "mlscale/reply"
 HEARTBEAT_INTERVAL_S = 1.0
 MAX_LISTED_RANKS = 4
-TIMEOUT_HINT = "check that machine's log; silence_limit_s in a --config file sets the timeout"
+RANK_TIMEOUT_HINT = "check that machine's log; silence_limit_s in a --config file sets the timeout"
 
 
 class Session:
@@ -63,7 +63,7 @@ class Session:
         self.world, self.timeout_s = world, timeout_s
         self.prefix = None if world.rank else f"mlscale/{secrets.token_hex(16)}"
         self.device = "cpu"
-        self._store = BoundedStore(store, timeout_s)
+        self._store = TimeoutStore(store, timeout_s)
         self._hosts = {world.rank: socket.gethostname()}
         self._exchange_ids = itertools.count()
 
@@ -71,15 +71,15 @@ class Session:
         """Obtain the key prefix of this attempt, and wait until all ranks have it."""
         if self.world.rank:
             nonce = secrets.token_hex(16)
-            self._store.set(f"{REQUEST_KEY}/{self.world.rank}", nonce)
-            self.prefix = self._wait({0: f"{REPLY_KEY}/{nonce}"}, "join")[0]
+            self._store.set(f"{JOIN_REQUEST_KEY}/{self.world.rank}", nonce)
+            self.prefix = self._wait({0: f"{JOIN_REPLY_KEY}/{nonce}"}, "join")[0]
         answered: set[str] = set()
 
         def answer_requests() -> None:
             for rank in range(1, self.world.size):
-                nonce = self._store.get(f"{REQUEST_KEY}/{rank}")
+                nonce = self._store.get(f"{JOIN_REQUEST_KEY}/{rank}")
                 if nonce and nonce not in answered:
-                    self._store.set(f"{REPLY_KEY}/{nonce}", json.dumps(self.prefix))
+                    self._store.set(f"{JOIN_REPLY_KEY}/{nonce}", json.dumps(self.prefix))
                     answered.add(nonce)
 
         keys = self._publish(self._hosts[self.world.rank], range(self.world.size))
@@ -92,16 +92,16 @@ class Session:
         return f"rank {rank} on {host}" if host else f"rank {rank}"
 
     def describe_ranks(self) -> list[str]:
-        """Return `describe_rank` of all ranks."""
+        """Return the display name of every rank, as formatted by `describe_rank`."""
         return [self.describe_rank(rank) for rank in range(self.world.size)]
 
     def all_gather(self, value: Any) -> list[Any]:
-        """Return the JSON value of each rank."""
+        """Send a JSON value to all ranks, and return the values of all ranks."""
         values = self._wait(self._publish(value, range(self.world.size)), "finish its setup")
         return [values[rank] for rank in range(self.world.size)]
 
     def broadcast(self, value: Any) -> Any:
-        """Return the JSON value of rank 0."""
+        """Broadcast a JSON value from rank 0, and return it on every rank."""
         return self._wait(self._publish(value, [0]), "finish its setup")[0]
 
     def check_inputs(self, digests: Iterable[tuple[str, str]]) -> None:
@@ -120,7 +120,7 @@ class Session:
             raise ReportedUserError(error.message, error.hint) from None
 
     def share_directory(self, directory: Path | None) -> tuple[Path | None, list[int]]:
-        """Find out which ranks see a directory of rank 0, by a token file written just now.
+        """Determine which ranks can access a directory of rank 0, using a new token file.
 
         Args:
             directory: On rank 0, an existing directory or None. Ignored on other ranks.
@@ -132,7 +132,7 @@ class Session:
             path = self.broadcast(token_file)
             if path is None:
                 return None, []
-            visible = self.all_gather(is_token_visible(path))
+            visible = self.all_gather(is_token_file_visible(path))
         return Path(path).parent, [rank for rank, sees in enumerate(visible) if not sees]
 
     @contextlib.contextmanager
@@ -151,11 +151,11 @@ class Session:
             yield
         finally:
             stopped.set()
-            thread.join(FAILURE_TIMEOUT_S)
+            thread.join(POST_FAILURE_STORE_TIMEOUT_S)
 
     def report_failure(self, error: MlscaleError) -> MlscaleError:
         """Publish an error unless another was published before, and return the first one."""
-        self._store.timeout_s = min(self.timeout_s, FAILURE_TIMEOUT_S)
+        self._store.timeout_s = min(self.timeout_s, POST_FAILURE_STORE_TIMEOUT_S)
         if self.prefix is None:
             return error
         report = json.dumps([isinstance(error, UserError), error.message, error.hint])
@@ -167,7 +167,7 @@ class Session:
 
     def read_failure(self) -> MlscaleError | None:
         """Return the first published error, if there is one and the store responds promptly."""
-        self._store.timeout_s = min(self.timeout_s, FAILURE_TIMEOUT_S)
+        self._store.timeout_s = min(self.timeout_s, POST_FAILURE_STORE_TIMEOUT_S)
         try:
             self.raise_if_failed()
         except MlscaleError as error:
@@ -182,7 +182,7 @@ class Session:
             raise _parse_failure(report)
 
     def _publish(self, value: Any, senders: Iterable[int]) -> dict[int, str]:
-        """Start an exchange, and return the key of each sender's value."""
+        """Publish this rank's value for a collective, and return the store key of each sender."""
         exchange_id = next(self._exchange_ids)
         keys = {rank: f"{self.prefix}/{exchange_id}/{rank}" for rank in senders}
         if self.world.rank in keys:
@@ -212,11 +212,11 @@ class Session:
                 names = ", ".join(map(self.describe_rank, missing[:MAX_LISTED_RANKS]))
                 names += ", ..." if len(missing) > MAX_LISTED_RANKS else ""
                 message = f"{names} did not {action} within {self.timeout_s:g} s"
-                raise self.report_failure(ReportedFailure(message, TIMEOUT_HINT))
+                raise self.report_failure(ReportedRankFailure(message, RANK_TIMEOUT_HINT))
             time.sleep(POLL_INTERVAL_S)
 
 
-class ReportedFailure(WorkFailed):
+class ReportedRankFailure(WorkFailed):
     """A failure that was published to all ranks. Its message names the rank concerned."""
 
 
@@ -226,4 +226,4 @@ class ReportedUserError(UserError):
 
 def _parse_failure(report: str) -> MlscaleError:
     is_user_error, message, hint = json.loads(report)
-    return (ReportedUserError if is_user_error else ReportedFailure)(message, hint)
+    return (ReportedUserError if is_user_error else ReportedRankFailure)(message, hint)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.05
-FAILURE_TIMEOUT_S = 3.0
+POST_FAILURE_STORE_TIMEOUT_S = 3.0
 """Timeout of store calls after a failure, when they only serve to improve the error message."""
 
 
@@ -60,7 +60,7 @@ def call_with_timeout(
         on_poll()
 
 
-class BoundedStore:
+class TimeoutStore:
     """A store of strings whose calls raise `StoreUnreachableError` instead of hanging.
 
     Args:
@@ -76,15 +76,15 @@ class BoundedStore:
         self._failure: str | None = None
 
     def set(self, key: str, value: str) -> None:
-        """Set a key."""
+        """Set a key in the rendezvous store."""
         self._call(lambda: self._store.set(key, value))
 
     def set_default(self, key: str, value: str) -> str:
-        """Set a key unless it exists, and return its value."""
+        """Set a key in the rendezvous store unless it exists, and return its value."""
         return self._call(lambda: self._store.compare_set(key, "", value)).decode()
 
     def get(self, key: str) -> str | None:
-        """Return the value of a key, or None if it is not set."""
+        """Return the value of a key in the rendezvous store, or None if it is not set."""
         store = self._store
         return self._call(lambda: store.get(key).decode() if store.check([key]) else None)
 

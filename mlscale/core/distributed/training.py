@@ -12,7 +12,7 @@ import torch
 
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.devices import select_rank_device
-from mlscale.core.distributed.launch import as_missing_rank, explain_missing_rank, join_world
+from mlscale.core.distributed.launch import explain_missing_rank, join_world, to_missing_rank_error
 from mlscale.core.distributed.session import ReportedUserError
 from mlscale.core.errors import Interrupted, UserError, WorkFailed
 from mlscale.core.inputs import get_current_fingerprints
@@ -109,7 +109,7 @@ def explain_failures(run: Run, session: Session, directory_prefix: str) -> Itera
         if session.world.rank:
             raise
         epoch = find_common_checkpoint(run, session.world.size, directory_prefix)
-        if missing := as_missing_rank(session.world, error):
+        if missing := to_missing_rank_error(session.world, error):
             cause = explain_missing_rank(session, missing)
         elif isinstance(error, KeyboardInterrupt) and (reported := session.read_failure()):
             cause = reported  # torchrun sends SIGTERM when another rank has failed

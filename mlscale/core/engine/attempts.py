@@ -12,9 +12,9 @@ from mlscale.core.engine.jobs import (
     Progress,
     WorkerLost,
 )
-from mlscale.core.engine.work import DoneMessage, FailureMessage
+from mlscale.core.engine.work import JobDoneMessage, JobFailureMessage
 from mlscale.core.errors import MlscaleError, WorkFailed
-from mlscale.core.inputs.recorder import InputReport, get_active_recorder
+from mlscale.core.inputs.recorder import WorkerInputReport, get_active_recorder
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -65,20 +65,20 @@ class JobAttempts:
         self.silent_s = 0.0
         if self.is_done or message is None:
             return None
-        if isinstance(message, InputReport):
+        if isinstance(message, WorkerInputReport):
             return self._check_inputs(message)
         if isinstance(message, Progress):
             return JobProgressed(self.job, message.values)
-        if isinstance(message, DoneMessage):
+        if isinstance(message, JobDoneMessage):
             self.is_done = True
             return JobFinished(self.job)
-        if isinstance(message, FailureMessage):
+        if isinstance(message, JobFailureMessage):
             self.is_done = True
             return JobFailed(self.job, message.error, message.traceback)
         self.records.append(message)
         return JobRecorded(self.job, message)
 
-    def _check_inputs(self, report: InputReport) -> JobFailed | None:
+    def _check_inputs(self, report: WorkerInputReport) -> JobFailed | None:
         """Record a worker's inputs, and fail the job if they differ from the run's."""
         try:
             if self._inputs is not None:

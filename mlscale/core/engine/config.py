@@ -10,7 +10,7 @@ from mlscale.core.config import opt
 
 @dataclass(frozen=True, kw_only=True)
 class JobSettings:
-    """Config mixin for where jobs run and how many run in parallel. Combine it with `Seeded`."""
+    """Config mixin for the device, engine and worker count of jobs. Use with `SeededConfig`."""
 
     __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
 

@@ -131,7 +131,7 @@ class RayEngine:
                 if not attempts.is_done:
                     tasks.waiting.append(attempts)
             if event is not None:
-                yield _name_host(event, tasks.workers.get(stream))
+                yield _add_host_to_failure(event, tasks.workers.get(stream))
         for stream in silent:
             attempts = running[stream]
             if not attempts.has_started:  # Still pending, possibly behind other jobs.
@@ -142,7 +142,7 @@ class RayEngine:
                 del running[stream]
                 if not attempts.is_done:
                     event = attempts.fail_on_timeout(self.silence_limit_s)
-                    yield _name_host(event, tasks.workers.get(stream))
+                    yield _add_host_to_failure(event, tasks.workers.get(stream))
         is_idle = not ready and not any(attempts.has_started for attempts in running.values())
         tasks.idle_s = tasks.idle_s + waited_s if is_idle else 0.0
         start_timeout_s = max(self.silence_limit_s, _MIN_START_TIMEOUT_S)
@@ -215,7 +215,7 @@ def _next_event(
     return attempts.handle_message(message), False
 
 
-def _name_host(event: JobEvent, worker: WorkerStarted | None) -> JobEvent:
+def _add_host_to_failure(event: JobEvent, worker: WorkerStarted | None) -> JobEvent:
     """Add the worker's host to a failure, unless the worker is on the driver's machine."""
     if worker is None or not isinstance(event, JobFailed | WorkerLost):
         return event

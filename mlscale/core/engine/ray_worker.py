@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.engine.work import make_failure_message, run_job
 from mlscale.core.errors import UserError
 from mlscale.core.installation import describe_installation, find_installation_mismatch
-from mlscale.core.shared_directory import is_token_visible, shared_directory_token
+from mlscale.core.shared_directory import is_token_file_visible, shared_directory_token
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -57,7 +57,9 @@ class WorkerStarted:
 @contextlib.contextmanager
 def create_driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
     """Yield the driver's context for Ray workers. Its token file exists until the block ends."""
-    parents = [folder.absolute().parent for job in jobs for folder in _find_folders(job.payload)]
+    parents = [
+        folder.absolute().parent for job in jobs for folder in _find_output_dirs(job.payload)
+    ]
     directory = Path(os.path.commonpath(parents)) if parents else None
     while directory is not None and not directory.is_dir():
         directory = directory.parent
@@ -101,14 +103,14 @@ def _check_worker(context: DriverContext) -> None:
             f"the worker's installation differs from the driver's: {mismatch}",
             "install the same mlscale version on every machine, then restart the cluster",
         )
-    if context.token_file is not None and not is_token_visible(context.token_file):
+    if context.token_file is not None and not is_token_file_visible(context.token_file):
         raise UserError(
             f"the worker does not share {Path(context.token_file).parent} with the driver",
             "put --out on a file system that all machines mount at the same path",
         )
 
 
-def _find_folders(value: object) -> Iterator[Path]:
+def _find_output_dirs(value: object) -> Iterator[Path]:
     """Yield a payload's output directories: the values of the key "folder", at any depth."""
     if isinstance(value, Mapping):
         if isinstance(folder := value.get("folder"), str | Path):
@@ -116,7 +118,7 @@ def _find_folders(value: object) -> Iterator[Path]:
         value = list(value.values())
     if isinstance(value, list | tuple):
         for item in value:
-            yield from _find_folders(item)
+            yield from _find_output_dirs(item)
 
 
 def _is_installed(path: Path) -> bool:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
-from mlscale.core.inputs.recorder import InputReport, record_inputs
+from mlscale.core.inputs.recorder import WorkerInputReport, record_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -29,25 +29,25 @@ THREAD_ENV_VARS = (
 
 
 @dataclass(frozen=True, slots=True)
-class DoneMessage:
+class JobDoneMessage:
     """A worker's final message when its job completed."""
 
 
 @dataclass(frozen=True, slots=True)
-class FailureMessage:
+class JobFailureMessage:
     """A worker's final message when its job raised an error."""
 
     error: MlscaleError
     traceback: str = ""
 
 
-WorkerMessage = Record | Progress | None | DoneMessage | FailureMessage | InputReport
+WorkerMessage = Record | Progress | None | JobDoneMessage | JobFailureMessage | WorkerInputReport
 
 
 def run_job(
     work: str, payload: Mapping[str, Any], finished: Sequence[Record], num_threads: int
 ) -> Iterator[WorkerMessage]:
-    """Run one job and yield its items, then `DoneMessage` or `FailureMessage`. Never raises.
+    """Run one job and yield its items, then `JobDoneMessage` or `JobFailureMessage`. Never raises.
 
     Each item is preceded by a report of the inputs that the job has read since the last one.
 
@@ -61,17 +61,17 @@ def run_job(
     try:
         limit_threads(num_threads)
         with record_inputs() as inputs:
-            for item in load_work(work)(payload, finished):
+            for item in load_work_function(work)(payload, finished):
                 _validate_item(item)
                 if report := inputs.take_report():
                     yield report
                 yield item
-        yield DoneMessage()
+        yield JobDoneMessage()
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the driver reports every error
         yield make_failure_message(error)
 
 
-def load_work(work: str) -> WorkFunction:
+def load_work_function(work: str) -> WorkFunction:
     """Import the work function named by a "module:function" string."""
     module, _, function = work.partition(":")
     return cast("WorkFunction", getattr(importlib.import_module(module), function))
@@ -89,12 +89,12 @@ def limit_threads(num_threads: int) -> None:
         sys.modules["torch"].set_num_threads(num_threads)
 
 
-def make_failure_message(error: BaseException) -> FailureMessage:
+def make_failure_message(error: BaseException) -> JobFailureMessage:
     """Convert an exception to a failure message, with a traceback if it was unexpected."""
     trace = "".join(traceback.format_exception(error))
     if isinstance(error, MlscaleError) and _survives_pickling(error):
-        return FailureMessage(error, trace if error.__cause__ else "")
-    return FailureMessage(WorkFailed(summarize_error(error)), trace)
+        return JobFailureMessage(error, trace if error.__cause__ else "")
+    return JobFailureMessage(WorkFailed(summarize_error(error)), trace)
 
 
 def _survives_pickling(error: MlscaleError) -> bool:

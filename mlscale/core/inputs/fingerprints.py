@@ -22,7 +22,7 @@ RUN_METADATA_FILES = ("config.json", "result.json", "metrics.jsonl", "run_manife
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fingerprint:
-    """The state of one input when a run read it.
+    """The digest and metadata of an input file or directory at the time a run read it.
 
     Attributes:
         name: The path, relative to the working directory if inside it, or a label for data that

@@ -21,11 +21,11 @@ from mlscale.core.inputs.fingerprints import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-RESTART_HINT = "restore the original input, or restart with --overwrite or another --out DIR"
+CHANGED_INPUT_HINT = "restore the original input, or restart with --overwrite or another --out DIR"
 
 
 @dataclass(frozen=True, slots=True)
-class InputReport:
+class WorkerInputReport:
     """The inputs that a worker has read since its last report.
 
     Attributes:
@@ -40,7 +40,7 @@ class InputReport:
 
 
 class InputRecorder:
-    """The fingerprints of one run, or of one job of a run.
+    """Records the fingerprints of the input files of one run, or of one job of a run.
 
     Args:
         run_path: The run directory. Its files are outputs, not inputs.
@@ -80,7 +80,7 @@ class InputRecorder:
             self.add(fingerprint)
 
     def add(self, fingerprint: Fingerprint) -> None:
-        """Record a fingerprint.
+        """Record the fingerprint of an input.
 
         Raises:
             UserError: The run has already used other content under the same name.
@@ -90,7 +90,7 @@ class InputRecorder:
             self.fingerprints[fingerprint.name] = fingerprint
             self._unsaved.add(fingerprint.name)
         elif change := describe_change(earlier, fingerprint):
-            raise UserError(f"cannot reuse the run's earlier results: {change}", RESTART_HINT)
+            raise UserError(f"cannot reuse the run's earlier results: {change}", CHANGED_INPUT_HINT)
         self.tracked[fingerprint.name] = fingerprint
 
     def observe_read(self, path: Path) -> None:
@@ -112,23 +112,23 @@ class InputRecorder:
             self._unsaved.add(name)
 
     def flush(self) -> None:
-        """Persist new fingerprints."""
+        """Persist the input fingerprints recorded since the last flush."""
         if self._unsaved and self._save is not None:
             self._unsaved.clear()
             self._save()
 
-    def take_report(self) -> InputReport | None:
+    def take_report(self) -> WorkerInputReport | None:
         """In a worker, return the inputs that have not yet been reported to the driver."""
         if not self._unsaved:
             return None
         names, self._unsaved = sorted(self._unsaved), set()
-        return InputReport(
+        return WorkerInputReport(
             socket.gethostname(),
             tuple(self.fingerprints[name] for name in names if name in self.fingerprints),
             tuple(name for name in names if name in self._written),
         )
 
-    def merge(self, report: InputReport) -> None:
+    def merge(self, report: WorkerInputReport) -> None:
         """In the driver, record a worker's inputs.
 
         Raises:
@@ -150,7 +150,7 @@ class InputRecorder:
         self.flush()
 
     def _recompute(self, remote: Fingerprint) -> Fingerprint | None:
-        """Return the driver's view of a worker's input, or None if it is not an input."""
+        """Fingerprint a worker's input on the driver, or return None if it is not an input."""
         if remote.kind == "digest":
             return remote
         path = Path(remote.name)

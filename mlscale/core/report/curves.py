@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 X_AXIS_KEYS = ("step", "epoch", "episode")
 """Candidates for the x-axis, in order of preference."""
-COUNTER_KEYS = {*X_AXIS_KEYS, "seed", "chars", "tokens", "seconds"}
+NON_METRIC_KEYS = {*X_AXIS_KEYS, "seed", "chars", "tokens", "seconds"}
 """Logged keys that track progress or identify a run, and are not plotted by default."""
 MAX_PANELS = 12
 """Keys without a declared panel are plotted until the figure has this many panels."""
@@ -85,7 +85,7 @@ def extract_curves(
             groups.setdefault((*tags, record.get("n"), record.get("seed")), []).append(record)
     declared = dict.fromkeys(key for panel in panels for key in panel.curves)
     logged = dict.fromkeys((*first, *(key for record in records for key in record)))
-    others = [key for key in logged if key not in {*declared, *COUNTER_KEYS, axis}]
+    others = [key for key in logged if key not in {*declared, *NON_METRIC_KEYS, axis}]
     curves: dict[str, list[Curve]] = {}
     for key in (*declared, *others):
         for (*tags, n, _), group in groups.items():

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from mlscale.core import colors
 
-NUM_GRADIENT_STOPS = 21
+NUM_COLOR_BAR_STOPS = 21
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +68,6 @@ class HeatMap:
     @property
     def gradient(self) -> str:
         """Inline CSS for the color bar's gradient."""
-        last = NUM_GRADIENT_STOPS - 1
-        stops = ",".join(colors.level_to_color(k / last) for k in range(NUM_GRADIENT_STOPS))
+        last = NUM_COLOR_BAR_STOPS - 1
+        stops = ",".join(colors.level_to_color(k / last) for k in range(NUM_COLOR_BAR_STOPS))
         return f"background:linear-gradient(to right,{stops})"

@@ -89,7 +89,7 @@ def format_mean_with_ci(
 
 
 def format_count(number: int, noun: str, plural: str = "") -> str:
-    """Format a count with its noun, e.g. "1 tensor" or "2 tensors". `plural` is for irregulars."""
+    """Format a count with its noun, e.g. "2 tensors". Pass `plural` for an irregular noun."""
     return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
 
 

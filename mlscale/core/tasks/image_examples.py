@@ -71,7 +71,7 @@ def fit_standard_normalizer(pixels_NCHW: NDArray[np.uint8]) -> PixelNormalizer:
     return PixelNormalizer(mean_C.astype(np.float32), std_C.astype(np.float32))
 
 
-class InMemoryImages:
+class InMemoryImageDataset:
     """A dataset of labeled uint8 images held in memory and normalized per batch.
 
     Attributes:

@@ -44,7 +44,7 @@ IMAGENET_STD = (0.229, 0.224, 0.225)
 HUB_DATASET_ID = "ILSVRC/imagenet-1k"
 
 
-class LazyImages:
+class LazyImageDataset:
     """A dataset of center-cropped images that are decoded on access.
 
     Args:
@@ -112,8 +112,8 @@ def make_imagenet_task(
     indices = sample_subset_indices(len(train.labels_N), max_train, seed)
     return Task(
         name=name,
-        train=LazyImages(train, indices, TRAIN_DECODE_SIZE, 1.0),
-        test=LazyImages(
+        train=LazyImageDataset(train, indices, TRAIN_DECODE_SIZE, 1.0),
+        test=LazyImageDataset(
             test,
             np.arange(len(test.labels_N)),
             MODEL_INPUT_SIZE,

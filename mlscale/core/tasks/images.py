@@ -15,7 +15,7 @@ from mlscale.core.data.images import LabeledImages
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.base import Task, no_augmentation, sample_subset_indices
 from mlscale.core.tasks.image_examples import (
-    InMemoryImages,
+    InMemoryImageDataset,
     RandomCropAndFlip,
     fit_standard_normalizer,
     make_unit_range_normalizer,
@@ -53,8 +53,8 @@ def make_digits_task(name: str, *, data_dir: Path | None, max_train: int | None,
     train = LabeledImages(loaded.train.pixels_NCHW[keep], loaded.train.labels_N[keep])
     return Task(
         name=name,
-        train=InMemoryImages(train, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
-        test=InMemoryImages(loaded.test, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
+        train=InMemoryImageDataset(train, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
+        test=InMemoryImageDataset(loaded.test, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
         num_classes=len(loaded.classes),
         source=loaded.source,
         build=networks[name],
@@ -118,8 +118,8 @@ def _make_image_task(
         train = LabeledImages(train.pixels_NCHW[indices], train.labels_N[indices])
     return Task(
         name=name,
-        train=InMemoryImages(train, scale),
-        test=InMemoryImages(loaded.test, scale),
+        train=InMemoryImageDataset(train, scale),
+        test=InMemoryImageDataset(loaded.test, scale),
         num_classes=len(loaded.classes),
         source=loaded.source,
         build=build,

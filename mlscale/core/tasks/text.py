@@ -97,7 +97,7 @@ def make_token_blocks(
 
 
 def compute_bits_per_byte(mean_loss: float) -> dict[str, float]:
-    """Convert a mean per-byte cross-entropy in nats to the `compute_bits_per_byte` metric."""
+    """Convert a mean per-byte cross-entropy in nats to the `bits_per_byte` metric."""
     return {"bits_per_byte": mean_loss / math.log(2)}
 
 
@@ -138,7 +138,7 @@ def make_byte_lm_task(
 
 
 def compute_perplexity(mean_loss: float) -> dict[str, float]:
-    """Convert a mean per-word cross-entropy in nats to the `compute_perplexity` metric."""
+    """Convert a mean per-word cross-entropy in nats to the `perplexity` metric."""
     try:
         return {"perplexity": math.exp(mean_loss)}
     except OverflowError:

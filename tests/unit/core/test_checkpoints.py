@@ -213,8 +213,8 @@ save_checkpoint(Path(sys.argv[1]), 2, {"w": torch.ones(3)}, {})
 
 def test_kill_before_rename_keeps_previous_checkpoint(tmp_path: Path) -> None:
     save(tmp_path, 1)
-    done = run_python("-c", KILL_DURING_SAVE_SCRIPT, tmp_path)
-    assert done.returncode == -signal.SIGKILL
+    completed = run_python("-c", KILL_DURING_SAVE_SCRIPT, tmp_path)
+    assert completed.returncode == -signal.SIGKILL
     assert list_names(tmp_path) == [".2.tmp", "1"]
     assert list_checkpoint_steps(tmp_path) == [1]
     assert load_value(tmp_path, 1) == 1

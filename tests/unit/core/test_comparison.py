@@ -19,22 +19,24 @@ from mlscale.core.comparison import (
 
 
 @pytest.mark.parametrize(("num_seeds", "expected"), [(2, None), (5, None), (6, (2.5, 2.5))])
-def test_over_seeds_needs_six_identical_values(num_seeds: int, expected: object) -> None:
+def test_summarize_seeds_needs_six_identical_values_for_zero_width_interval(
+    num_seeds: int, expected: object
+) -> None:
     assert summarize_seeds([2.5] * num_seeds)["ci95"] == expected
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e200])
-def test_over_seeds_has_no_interval_after_divergence(value: float) -> None:
+def test_summarize_seeds_has_no_interval_after_divergence(value: float) -> None:
     assert summarize_seeds([1.0, 2.0, value])["ci95"] is None
 
 
-def test_difference_ignores_rounding_error_between_ties() -> None:
+def test_paired_difference_ignores_rounding_error_between_ties() -> None:
     first = {0: 1e6 + 0.1, 1: 2e6 + 0.1, 2: 3e6 + 0.1}
     assert compute_paired_difference(first, {0: 1e6, 1: 2e6, 2: 3e6})["ci95"] is None
 
 
 @pytest.mark.parametrize("num_seeds", [2, 3, 5, 10])
-def test_curve_over_seeds_covers_true_mean(num_seeds: int) -> None:
+def test_seed_curve_interval_covers_true_mean(num_seeds: int) -> None:
     trials_RK = np.random.default_rng(num_seeds).normal(3.0, 2.0, (num_seeds, 2000))
     curve = summarize_seed_curves(trials_RK)
     expected = stats.ttest_1samp(trials_RK, 0).confidence_interval()
@@ -43,14 +45,14 @@ def test_curve_over_seeds_covers_true_mean(num_seeds: int) -> None:
     assert is_covered.mean() == pytest.approx(0.95, abs=0.015)
 
 
-def test_curve_over_seeds_handles_ties_and_missing_values() -> None:
+def test_summarize_seed_curves_handles_ties_and_missing_values() -> None:
     assert summarize_seed_curves([[1.0, 0.0], [1.0, 2.0]])["low"][0] == 1.0
     assert summarize_seed_curves([[1.0, 0.0]])["low"] is None
     assert summarize_seed_curves([[1.0, None], [1.0, 2.0]])["low"] is None
 
 
 @pytest.mark.parametrize("seed_effect", [0.0, 5.0])
-def test_difference_covers_true_effect(seed_effect: float) -> None:
+def test_paired_difference_interval_covers_true_effect(seed_effect: float) -> None:
     rng = np.random.default_rng(0)
     shared_TR = seed_effect * rng.normal(size=(2000, 3))
     first_TR = shared_TR + rng.normal(1.0, 3.0, shared_TR.shape)

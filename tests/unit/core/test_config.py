@@ -199,7 +199,7 @@ def test_config_rejects_invalid_choice_with_suggestion(
     assert (caught.value.hint or "").startswith(hint)
 
 
-def test_invalid_value_error_pickles_with_hint() -> None:
+def test_invalid_option_error_pickles_with_hint() -> None:
     with pytest.raises(UserError) as caught:
         read_config(kind="fsat")
     restored = pickle.loads(pickle.dumps(caught.value))
@@ -207,12 +207,12 @@ def test_invalid_value_error_pickles_with_hint() -> None:
     assert restored.exit_code == 2
 
 
-def test_base_config_rejects_negative_seed() -> None:
+def test_seeded_config_rejects_negative_seed() -> None:
     with pytest.raises(UserError, match="--seed must be at least 0, got -1"):
         SeededConfig(seed=-1)
 
 
-def test_choices_of_unwraps_optional_and_tuple() -> None:
+def test_get_choices_unwraps_optional_and_tuple() -> None:
     assert get_choices(Literal["a", "b"]) == ("a", "b")
     assert get_choices(Literal["a"] | None) == ("a",)
     assert get_choices(tuple[Literal[1, 2], ...] | None) == (1, 2)

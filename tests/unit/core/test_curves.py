@@ -66,7 +66,7 @@ def test_curves_are_capped_at_max_panels_and_only_bottom_panels_have_x_label() -
     assert [axes.get_xlabel() for axes in figure.axes] == ["", "step", "step"]
 
 
-def test_declared_panels_come_first_and_skip_unlogged_keys() -> None:
+def test_training_curves_plot_declared_panels_first_and_skip_unlogged_keys() -> None:
     records = [
         {"step": step, "lr": 1 / step, "train_loss": 2 / step, "test_loss": 3.0} for step in (1, 2)
     ]

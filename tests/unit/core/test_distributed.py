@@ -20,7 +20,7 @@ from mlscale.core.distributed import (
 )
 from mlscale.core.distributed import monitor as distributed
 from mlscale.core.distributed.local import EpochCounter
-from mlscale.core.distributed.monitor import REPORT_KEY_PREFIX
+from mlscale.core.distributed.monitor import FAILURE_REPORT_KEY_PREFIX
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World
 
@@ -39,8 +39,8 @@ TIMEOUT_REPORT = {"begun": 7, "has_waited": True}
 def store(monkeypatch: pytest.MonkeyPatch) -> dist.HashStore:
     hash_store = dist.HashStore()
     monkeypatch.setattr(distributed, "_get_default_store", lambda: hash_store)
-    monkeypatch.setattr(distributed, "_report_prefix", REPORT_KEY_PREFIX)
-    monkeypatch.setattr(distributed, "REPORT_GRACE_S", 0.0)
+    monkeypatch.setattr(distributed, "_report_prefix", FAILURE_REPORT_KEY_PREFIX)
+    monkeypatch.setattr(distributed, "TIMEOUT_REPORT_GRACE_S", 0.0)
     monkeypatch.setattr(distributed, "CLOSED_CONNECTION_GRACE_S", 0.0)
     return hash_store
 
@@ -98,13 +98,13 @@ def test_monitor_identifies_missing_rank(
     store: dist.HashStore,
 ) -> None:
     for rank, report in reports.items():
-        store.set(f"{REPORT_KEY_PREFIX}/{rank}", json.dumps(report))
+        store.set(f"{FAILURE_REPORT_KEY_PREFIX}/{rank}", json.dumps(report))
     monitor = RankMonitor(0, 4)
     monitor.num_exchanges, monitor.timeout_hint = 7, "wait longer"
     missing = monitor.diagnose(error, peer)
     assert (type(missing), missing.rank) == expected  # type: ignore[attr-defined]
     assert missing.hint == ("wait longer" if expected[0] is LATE else None)
-    assert store.check([f"{REPORT_KEY_PREFIX}/0"])  # this rank left a report for the others
+    assert store.check([f"{FAILURE_REPORT_KEY_PREFIX}/0"])  # this rank left a report for the others
 
 
 def diagnose_on_rank(rank: int, error: RuntimeError, peer: int) -> MissingRankError:

@@ -121,7 +121,7 @@ def test_grid_reports_line_number_of_unrecognized_record() -> None:
 
 
 @pytest.mark.parametrize("kind", [UserError, WorkFailed])
-def test_grid_result_raises_first_failure_with_partial_result(
+def test_grid_outcome_raises_first_failure_with_partial_result(
     kind: type[MlscaleError],
 ) -> None:
     failures = [

@@ -31,7 +31,9 @@ def test_health_checks_cover_all_packages_extras_and_components() -> None:
         assert check.mend == "" or check.state != "ok"
 
 
-def test_missing_required_package_is_broken_with_pip_fix(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_reports_missing_package_as_broken_with_pip_fix(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     real = health.get_package_version
     monkeypatch.setattr(
         health, "get_package_version", lambda name: None if name == "numpy" else real(name)
@@ -41,7 +43,7 @@ def test_missing_required_package_is_broken_with_pip_fix(monkeypatch: pytest.Mon
     assert checks["torch"].state == "ok"
 
 
-def test_missing_extra_is_absent_not_broken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_reports_missing_extra_as_absent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(health.OPTIONAL_EXTRAS, "video", ("no_such_module_here", "video recording"))
     check = index_by_name(run_health_checks())["extra video"]
     assert check == HealthCheck(

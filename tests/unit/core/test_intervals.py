@@ -16,7 +16,7 @@ def compute_coverage(intervals: list, truth: float) -> float:
     return float(np.mean([low <= truth <= high for low, high in intervals]))
 
 
-def test_mean_interval_covers_with_unequal_weights() -> None:
+def test_mean_interval_covers_true_mean_with_unequal_weights() -> None:
     rng = np.random.default_rng(0)
     means_TN = rng.normal(2.0, 1.0, (NUM_TRIALS, 8))
     lengths_TN = rng.integers(64, 257, means_TN.shape)
@@ -47,7 +47,7 @@ def test_ratio_interval_inverts_t_test() -> None:
 @pytest.mark.parametrize(
     ("num_examples", "gained", "lost"), [(20, 0.0, 0.03), (100, 0.0, 0.01), (100, 0.05, 0.1)]
 )
-def test_paired_accuracy_interval_covers_rare_changes(
+def test_paired_accuracy_interval_has_coverage_when_models_rarely_disagree(
     num_examples: int, gained: float, lost: float
 ) -> None:
     rng = np.random.default_rng(0)
@@ -56,12 +56,14 @@ def test_paired_accuracy_interval_covers_rare_changes(
     assert compute_coverage(intervals, gained - lost) > 0.935
 
 
-def test_paired_accuracy_interval_has_width_without_changes() -> None:
+def test_paired_accuracy_interval_has_nonzero_width_when_models_agree() -> None:
     assert paired_accuracy_interval(0, 0, 98) == pytest.approx((-0.0196, 0.0196), abs=1e-5)
 
 
 @pytest.mark.parametrize(("num_seeds", "documented"), [(3, 0.75), (5, 0.83), (10, 0.89)])
-def test_bootstrap_undercovers_as_documented(num_seeds: int, documented: float) -> None:
+def test_bootstrap_coverage_with_few_seeds_is_below_nominal(
+    num_seeds: int, documented: float
+) -> None:
     # Each trial is one stratum, so that a single call resamples all of them independently.
     trials_RT = np.random.default_rng(0).normal(size=(num_seeds, 1000))
     intervals = stratified_bootstrap(

@@ -182,10 +182,10 @@ def small_disk(folder: Path) -> Iterator[None]:
     folder.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=16k", "none", str(folder)]
     try:
-        done = subprocess.run(mount, capture_output=True, check=False)
+        completed = subprocess.run(mount, capture_output=True, check=False)
     except OSError:
         pytest.skip("mount is not available")
-    if done.returncode:
+    if completed.returncode:
         pytest.skip("no permission to mount")
     try:
         yield

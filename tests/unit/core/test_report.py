@@ -83,13 +83,13 @@ VOID_TAGS = {"meta", "link", "input", "img", "br", "wbr"}
 class ParsedReport(HTMLParser):
     """Collects a report's tags, cells and scripts, and asserts that tags are properly nested."""
 
-    def __init__(self, page: str) -> None:
+    def __init__(self, html: str) -> None:
         super().__init__()
         self.open: list[str] = []
         self.tags: list[tuple[str, dict[str, str | None]]] = []
         self.cells: list[tuple[str, str]] = []
         self.scripts: list[str] = []
-        self.feed(page)
+        self.feed(html)
         self.close()
         assert self.open == []
 
@@ -112,51 +112,53 @@ class ParsedReport(HTMLParser):
 
 
 @pytest.fixture(scope="module")
-def page() -> str:
+def report_html() -> str:
     return render_html(REPORT)
 
 
-def test_report_escapes_hostile_text(page: str) -> None:
-    assert "alert(&#39;x&#39;)" in page
-    assert "{{ 7 * 7 }}" in page
-    assert page.count("<script") == 1
-    assert escape_control_chars(page, keep="\n\t") == page
-    assert r"\u202egpj\x1b[1m" in page
+def test_report_escapes_html_and_control_characters(report_html: str) -> None:
+    assert "alert(&#39;x&#39;)" in report_html
+    assert "{{ 7 * 7 }}" in report_html
+    assert report_html.count("<script") == 1
+    assert escape_control_chars(report_html, keep="\n\t") == report_html
+    assert r"\u202egpj\x1b[1m" in report_html
     assert not [
-        tag for tag, attrs in ParsedReport(page).tags if any(k.startswith("on") for k in attrs)
+        tag
+        for tag, attrs in ParsedReport(report_html).tags
+        if any(k.startswith("on") for k in attrs)
     ]
 
 
-def test_report_references_no_external_resources(page: str) -> None:
+def test_report_references_no_external_resources(report_html: str) -> None:
     addresses = [
         value or ""
-        for _, attrs in ParsedReport(page).tags
+        for _, attrs in ParsedReport(report_html).tags
         for name, value in attrs.items()
         if name in ("src", "href", "srcset", "action", "data", "poster")
     ]
     assert addresses
     assert all(address.startswith("data:") for address in addresses)
-    assert not re.search(r"https?://|url\(|@import", page)
-    assert "default-src 'none'" in page
+    assert not re.search(r"https?://|url\(|@import", report_html)
+    assert "default-src 'none'" in report_html
 
 
-def test_report_csp_allows_only_its_own_script(page: str) -> None:
-    (script,) = ParsedReport(page).scripts
+def test_report_csp_allows_only_its_own_script(report_html: str) -> None:
+    (script,) = ParsedReport(report_html).scripts
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     policy = next(
-        a["content"] for t, a in ParsedReport(page).tags if t == "meta" and "http-equiv" in a
+        a["content"] for t, a in ParsedReport(report_html).tags if t == "meta" and "http-equiv" in a
     )
     assert f"script-src 'sha256-{digest}'" in (policy or "")
 
 
-def test_report_embeds_figure_as_data_uri(page: str) -> None:
-    (image,) = [attrs for tag, attrs in ParsedReport(page).tags if tag == "img"]
+def test_report_embeds_figure_as_data_uri(report_html: str) -> None:
+    (image,) = [attrs for tag, attrs in ParsedReport(report_html).tags if tag == "img"]
     assert base64.b64decode((image["src"] or "").partition(",")[2]).decode() == SVG
     assert image["alt"] == escape_control_chars(HOSTILE_TEXT)
 
 
-def test_table_cells_display_rounded_values_and_sort_by_exact_values(page: str) -> None:
-    assert ParsedReport(page).cells == [
+def test_table_cells_display_rounded_values_and_sort_by_exact_values(report_html: str) -> None:
+    assert ParsedReport(report_html).cells == [
         ("1234.56", "1,234.6"),
         ("0.123456789", "12.35"),
         ("yes", "yes"),
@@ -166,8 +168,8 @@ def test_table_cells_display_rounded_values_and_sort_by_exact_values(page: str) 
     ]
 
 
-def test_heat_map_cells_have_text_color_and_tooltip(page: str) -> None:
-    cells = [a for t, a in ParsedReport(page).tags if t == "td" and "data-sort" not in a]
+def test_heat_map_cells_have_text_color_and_tooltip(report_html: str) -> None:
+    cells = [a for t, a in ParsedReport(report_html).tags if t == "td" and "data-sort" not in a]
     assert [cell.get("title") for cell in cells] == [
         escape_control_chars(HOSTILE_TEXT),
         None,
@@ -180,15 +182,15 @@ def test_heat_map_cells_have_text_color_and_tooltip(page: str) -> None:
         None,
         None,
     ]
-    assert ">1.5</td>" in page
-    assert "a<wbr>.b" in page
+    assert ">1.5</td>" in report_html
+    assert "a<wbr>.b" in report_html
 
 
-def test_heat_map_has_color_bar(page: str) -> None:
-    styles = [attrs.get("style") or "" for _, attrs in ParsedReport(page).tags]
+def test_heat_map_has_color_bar(report_html: str) -> None:
+    styles = [attrs.get("style") or "" for _, attrs in ParsedReport(report_html).tags]
     (bar,) = [style for style in styles if "gradient" in style]
     assert bar.index(colors.COLOR_MAP_STOPS[0]) < bar.index(colors.COLOR_MAP_STOPS[-1])
-    assert '<span style="left:25.0%">middle</span>' in page
+    assert '<span style="left:25.0%">middle</span>' in report_html
 
 
 def test_heat_map_rejects_row_of_wrong_length() -> None:
@@ -205,10 +207,10 @@ def test_heat_map_rejects_row_of_wrong_length() -> None:
 
 def test_code_snippet_preserves_line_breaks() -> None:
     text = '{\n  "a": [1]\n}'
-    page = render_html(
+    html = render_html(
         Report(title="t", sections=(Section("s", (CodeSnippet(caption="c", text=text),)),))
     )
-    assert "<code>{\n  &#34;a&#34;: [1]\n}</code>" in page
+    assert "<code>{\n  &#34;a&#34;: [1]\n}</code>" in html
 
 
 def test_table_names_wrap_at_periods_and_set_column_width() -> None:
@@ -217,11 +219,11 @@ def test_table_names_wrap_at_periods_and_set_column_width() -> None:
         columns=(Column("a"), Column("b", "long"), Column("c")),
         rows=(("model.layer", "x.y", "x.y"),),
     )
-    page = render_html(Report(title="t", sections=(Section("s", (table,)),)))
-    assert "--name:11ch" in page
-    assert "model<wbr>.layer</th>" in page
-    assert 'class="long" data-sort="x.y">x<wbr>.y</td>' in page
-    assert 'data-sort="x.y">x.y</td>' in page
+    html = render_html(Report(title="t", sections=(Section("s", (table,)),)))
+    assert "--name:11ch" in html
+    assert "model<wbr>.layer</th>" in html
+    assert 'class="long" data-sort="x.y">x<wbr>.y</td>' in html
+    assert 'data-sort="x.y">x.y</td>' in html
 
 
 def test_magnitude_column_sorts_numerically() -> None:
@@ -232,8 +234,8 @@ def test_magnitude_column_sorts_numerically() -> None:
     assert column.show(None) == DASH
 
 
-def test_table_has_sort_buttons_and_filter_only_if_long(page: str) -> None:
-    tags = [tag for tag, _ in ParsedReport(page).tags]
+def test_table_has_sort_buttons_and_filter_only_if_long(report_html: str) -> None:
+    tags = [tag for tag, _ in ParsedReport(report_html).tags]
     assert tags.count("button") == 4
     assert tags.count("input") == 1
     short = Report(
@@ -247,33 +249,33 @@ def test_widget_embeds_script_and_escaped_data() -> None:
     widget = ReportWidget(
         name="w", data={"a": HOSTILE_TEXT}, script="draw(1 < 2)", style="#w { color: red }"
     )
-    page = render_html(Report(title="t", sections=(Section("s", (widget,)),)))
-    data, _, script = ParsedReport(page).scripts
+    html = render_html(Report(title="t", sections=(Section("s", (widget,)),)))
+    data, _, script = ParsedReport(html).scripts
     assert json.loads(data) == {"a": HOSTILE_TEXT}
     assert script == widget.script
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
-    assert f" 'sha256-{digest}'\">" in page
-    assert widget.style in page
-    assert 'id="w"' in page
+    assert f" 'sha256-{digest}'\">" in html
+    assert widget.style in html
+    assert 'id="w"' in html
 
 
 def test_report_omits_empty_sections() -> None:
-    page = render_html(Report(title="only a title"))
+    html = render_html(Report(title="only a title"))
     assert [
-        tag for tag, _ in ParsedReport(page).tags if tag in ("h2", "details", "ul", "table")
+        tag for tag, _ in ParsedReport(html).tags if tag in ("h2", "details", "ul", "table")
     ] == []
-    assert "Status: " not in page
+    assert "Status: " not in html
 
 
 def test_report_notes_follow_first_section() -> None:
     sections = (Section("First", ()), Section("Second", ()))
-    page = render_html(Report(title="t", notes=("a note",), sections=sections))
-    assert re.findall("<h2>(.*)</h2>", page) == ["First", "Notes", "Second"]
+    html = render_html(Report(title="t", notes=("a note",), sections=sections))
+    assert re.findall("<h2>(.*)</h2>", html) == ["First", "Notes", "Second"]
     assert "a note" in render_html(Report(title="t", notes=("a note",)))
 
 
-def test_report_shows_failed_status(page: str) -> None:
-    assert "Status: failed." in page
+def test_report_shows_failed_status(report_html: str) -> None:
+    assert "Status: failed." in report_html
 
 
 def test_sortable_table_rejects_row_of_wrong_length() -> None:

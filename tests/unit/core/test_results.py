@@ -38,7 +38,7 @@ def test_result_document_matches_schema_and_preserves_values() -> None:
         },
         protocol={"frame_skip": 4},
         tables={"games": [{"game": "pong", "scores": np.array([1.0, np.nan])}]},
-        notes=("said once",),
+        notes=("first note",),
     )
     doc = make_document(result, steps=3)
     jsonschema.validate(json.loads(to_json(doc)), SCHEMA)

@@ -74,13 +74,13 @@ def test_open_run_writes_config_and_unfinished_result_first(tmp_path: Path) -> N
     assert (before["status"], before["seed"], before["study"]) == ("unfinished", 3, "t.study")
     run.log({"step": 1, "loss": 0.5})
     assert (run.path / "metrics.jsonl").read_text() == '{"step": 1, "loss": 0.5}\n'  # flushed
-    run.note("said once")
-    run.note("said once")
+    run.note("first note")
+    run.note("first note")
     document = run.finish(
-        Result(study="t.study", metrics={"x": Metric(1.0, "s", 1)}, notes=("said once", "twice"))
+        Result(study="t.study", metrics={"x": Metric(1.0, "s", 1)}, notes=("first note", "twice"))
     )
     assert read_strict_json(run.path / "result.json") == document
-    assert document["notes"] == ["said once", "twice"]
+    assert document["notes"] == ["first note", "twice"]
     assert document["status"] == "complete"
 
 
@@ -151,7 +151,7 @@ def test_open_run_rejects_changed_config_without_modifying_files(
     assert {name: (path / name).read_bytes() for name in list_names(path)} == before
 
 
-def test_open_run_allows_may_change_fields_including_nested(tmp_path: Path) -> None:
+def test_open_run_allows_changes_to_fields_marked_may_change(tmp_path: Path) -> None:
     path = write_finished_run(tmp_path / "run")
     more = Config(steps=50, optim=Optim(threads=4))
     open_run("t.study", more, out=path)

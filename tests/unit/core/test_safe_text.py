@@ -66,5 +66,5 @@ def test_shell_command_round_trips_through_shlex(arguments: list[str]) -> None:
 def test_shell_command_round_trips_through_bash() -> None:
     arguments = ["a\x1b1'\\ $HOME", "\u202e7 é", "\n", "b c", "\udcff", "~"]
     script = "printf '%s\\0' " + format_shell_command(arguments)
-    done = subprocess.run(["bash", "-c", script], capture_output=True, check=True)
-    assert done.stdout.decode("utf-8", "surrogateescape").split("\0")[:-1] == arguments
+    completed = subprocess.run(["bash", "-c", script], capture_output=True, check=True)
+    assert completed.stdout.decode("utf-8", "surrogateescape").split("\0")[:-1] == arguments

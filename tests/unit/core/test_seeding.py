@@ -25,7 +25,7 @@ def test_derive_seed_matches_pinned_values(
     assert derive_seed(*arguments, bits=bits) == seed
 
 
-def test_named_rng_matches_pinned_values() -> None:
+def test_make_rng_matches_pinned_values() -> None:
     assert make_rng(0, "bootstrap").integers(0, 1000, size=4).tolist() == [304, 455, 164, 386]
 
 

@@ -9,8 +9,8 @@ import torch.distributed as dist
 
 from mlscale.core.config import SeededConfig
 from mlscale.core.distributed import LostRankError, Session, launch, network, session
-from mlscale.core.distributed.agreement import check_launches, describe_launch
-from mlscale.core.distributed.store import BoundedStore, StoreUnreachableError
+from mlscale.core.distributed.agreement import check_launch_configs_match, describe_launch
+from mlscale.core.distributed.store import StoreUnreachableError, TimeoutStore
 from mlscale.core.distributed.training import explain_failures, find_shared_checkpoint_dir
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
 from mlscale.core.runs import Run
@@ -43,7 +43,7 @@ def run_ranks(function, store=None):
         return list(pool.map(run, (1, 0)))[::-1]
 
 
-def test_session_never_reads_an_earlier_attempt():
+def test_session_ignores_store_keys_of_earlier_attempt():
     store = dist.HashStore()
     for epoch in (0, 11, 12):
 
@@ -71,7 +71,7 @@ def test_session_raises_the_first_failure_on_waiting_ranks():
         assert (error.message, error.hint) == ("first", "a hint")
 
 
-def test_heartbeat_extends_the_wait(monkeypatch):
+def test_session_heartbeat_extends_timeout_of_waiting_ranks(monkeypatch):
     """The clock advances by 0.6 timeouts per poll, and a heartbeat arrives with each poll."""
     store, polls = dist.HashStore(), []
     leader = make_session(store, 0)
@@ -88,10 +88,10 @@ def test_heartbeat_extends_the_wait(monkeypatch):
     assert len(polls) == 7
 
 
-def test_bounded_store_times_out_on_blocked_call():
+def test_timeout_store_raises_on_blocked_call():
     released, calls = threading.Event(), []
     blocked = SimpleNamespace(check=lambda keys: calls.append(keys) or not released.wait())
-    store = BoundedStore(blocked, 0.05)
+    store = TimeoutStore(blocked, 0.05)
     for _ in range(2):
         with pytest.raises(StoreUnreachableError, match="no response"):
             store.get("key")
@@ -108,7 +108,7 @@ def test_bounded_store_times_out_on_blocked_call():
         ([("a", "1")], ": b (not read)"),
     ],
 )
-def test_check_inputs_compares_content(inputs, expected):
+def test_check_inputs_compares_file_content_across_ranks(inputs, expected):
     by_rank = [[("a", "1"), ("b", "2")], inputs]
     for error in run_ranks(lambda rank_session, rank: rank_session.check_inputs(by_rank[rank])):
         if expected is None:
@@ -119,12 +119,12 @@ def test_check_inputs_compares_content(inputs, expected):
 
 
 @pytest.mark.parametrize("key", ["mlscale version", "torch version", "mlscale source digest"])
-def test_check_launches_rejects_another_installation(key):
+def test_launch_check_rejects_rank_with_different_installation(key):
     launches = [describe_launch("decentral.train", {"lr": 0.1}, 2) for _ in range(2)]
-    check_launches(launches, ["rank 0", "rank 1"])
+    check_launch_configs_match(launches, ["rank 0", "rank 1"])
     launches[1]["installation"][f"the {key}"] = "other"
     with pytest.raises(UserError, match=f"rank 1 differs from rank 0: the {key} is other"):
-        check_launches(launches, ["rank 0", "rank 1"])
+        check_launch_configs_match(launches, ["rank 0", "rank 1"])
 
 
 def test_shared_checkpoint_dir_requires_token_on_all_ranks(tmp_path, monkeypatch):
@@ -139,7 +139,7 @@ def test_shared_checkpoint_dir_requires_token_on_all_ranks(tmp_path, monkeypatch
 
     assert find(resumes=True) == [tmp_path.resolve() / "checkpoints"] * 2
     visible = iter([True, False] * 2)
-    monkeypatch.setattr(session, "is_token_visible", lambda path: next(visible))
+    monkeypatch.setattr(session, "is_token_file_visible", lambda path: next(visible))
     assert find(resumes=False) == [None, None]
     assert runs[0].notes[-1].endswith("no checkpoints are kept")
     assert all("cannot resume" in error.message for error in find(resumes=True))
@@ -170,7 +170,7 @@ def test_explain_failures_names_last_checkpoint_on_disk(tmp_path, error, saved, 
     assert ("runs resume" in (caught.value.hint or "")) == ("is kept" in expected)
 
 
-def test_explain_failures_keeps_an_interrupt_without_a_cause():
+def test_explain_failures_reraises_interrupt_if_no_rank_failed():
     run, leader = Run("study", SeededConfig()), make_session(dist.HashStore(), 0)
     with pytest.raises(KeyboardInterrupt), explain_failures(run, leader, "rank-"):
         raise KeyboardInterrupt

@@ -155,7 +155,7 @@ def test_bootstrap_probability_of_improvement_matches_rliable() -> None:
 
 def test_bootstrap_of_one_game_matches_exact_distribution() -> None:
     # The 27 equally likely resamples of 0, 0, 1 have means 0, 1/3, 2/3, 1 with probabilities
-    # 8, 12, 6 and 1 in 27, so the 97.5 % quantile is 1 (0.963 lies below it), the 2.5 % one 0.
+    # 8, 12, 6 and 1 in 27, so the 97.5% quantile is 1 (0.963 lies below it), the 2.5% one 0.
     intervals = stats.stratified_bootstrap(np.array([[0.0], [0.0], [1.0]]), compute_mean)
     assert intervals is not None
     assert intervals.at(0) == (0.0, 1.0)

@@ -127,7 +127,7 @@ def test_tensorboard_creates_no_directory_without_records(tmp_path: Path) -> Non
     assert not (tmp_path / "run" / TENSORBOARD_DIR).exists()
 
 
-def test_check_tensorboard_reports_absent_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_tensorboard_reports_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tensorboard", None)
     with pytest.raises(UserError) as caught:
         check_tensorboard()

@@ -32,7 +32,9 @@ def test_read_tokenizer_json_drops_truncation_and_padding(tmp_path):
         (False, {"added_tokens_decoder": {"263": {"content": "days", "special": False}}}, True),
     ],
 )
-def test_load_transformers_tokenizer_follows_file(split_digits, settings, differs, tmp_path):
+def test_load_transformers_tokenizer_matches_tokenizer_json(
+    split_digits, settings, differs, tmp_path
+):
     expected = encode(write_tokenizer(tmp_path, split_digits=split_digits))
     config = {"tokenizer_class": "RobertaTokenizer", **settings}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(config))

@@ -37,9 +37,11 @@ def decode(path: Path, height: int, width: int) -> tuple[str, np.ndarray]:
     import imageio_ffmpeg
 
     command = [imageio_ffmpeg.get_ffmpeg_exe(), "-i", str(path), "-f", "rawvideo"]
-    done = subprocess.run([*command, "-pix_fmt", "rgb24", "-"], capture_output=True, check=True)
-    frames = np.frombuffer(done.stdout, np.uint8).reshape(-1, height, width, 3)
-    return done.stderr.decode(), frames
+    completed = subprocess.run(
+        [*command, "-pix_fmt", "rgb24", "-"], capture_output=True, check=True
+    )
+    frames = np.frombuffer(completed.stdout, np.uint8).reshape(-1, height, width, 3)
+    return completed.stderr.decode(), frames
 
 
 def test_gif_contains_every_frame_losslessly(tmp_path: Path) -> None:

@@ -89,7 +89,9 @@ TABLE_VARIANTS = {
 
 
 @pytest.mark.parametrize("form", TABLE_VARIANTS)
-def test_open_table_reads_every_variant_identically(form: str, tmp_path: Path) -> None:
+def test_open_table_gives_same_rows_for_all_formats_and_encodings(
+    form: str, tmp_path: Path
+) -> None:
     path = tmp_path / "table"
     path.write_bytes(TABLE_VARIANTS[form])
     expected = ROWS if form != "utf-16 without BOM" else [ROWS[0], ["cafe", "bad", -20.5]]

@@ -31,7 +31,7 @@ def test_iter_words_appends_eos_to_every_line() -> None:
 
 
 @given(st.lists(st.lists(st.sampled_from(["a", "b", "<unk>", "ü@"]))))
-def test_iter_words_recovers_joined_lines(lines: list[list[str]]) -> None:
+def test_iter_words_round_trips_space_joined_lines(lines: list[list[str]]) -> None:
     text = "".join(f" {' '.join(line)} \n" for line in lines)
     assert list(iter_words(text)) == [word for line in lines for word in (*line, "<eos>")]
 

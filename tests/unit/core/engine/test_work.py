@@ -6,7 +6,7 @@ import sys
 
 from mlscale.core.engine.attempts import JobAttempts
 from mlscale.core.engine.jobs import Job, JobFinished, JobRecorded
-from mlscale.core.engine.work import DoneMessage, limit_threads, run_job
+from mlscale.core.engine.work import JobDoneMessage, limit_threads, run_job
 
 
 def test_limit_threads_applies_to_already_imported_torch(monkeypatch):
@@ -30,11 +30,11 @@ def test_job_attempts_ignores_messages_after_done(works_dir, monkeypatch):
     monkeypatch.setattr("mlscale.core.engine.work.limit_threads", lambda num_threads: None)
     assert importlib.util.find_spec("mlscale_test_works") is not None
     messages = list(run_job("mlscale_test_works:count", {"num": 2}, [{"i": 0}], 1))
-    assert messages == [None, {"i": 1}, DoneMessage()]
+    assert messages == [None, {"i": 1}, JobDoneMessage()]
     attempts = JobAttempts(Job("a", {}), [], 3)
     assert [
         type(attempts.handle_message(message))
-        for message in [*messages, {"late": 1}, DoneMessage()]
+        for message in [*messages, {"late": 1}, JobDoneMessage()]
     ] == [
         type(None),
         JobRecorded,

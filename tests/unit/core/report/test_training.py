@@ -27,10 +27,10 @@ def test_training_report_orders_panels_and_suggests_runnable_commands(tmp_path: 
         next_commands=["mlscale t eval RUN", "mlscale t fill 'a [MASK]' --ckpt RUN"],
         extra_sections=[Section("Extra section", ())],
     )
-    page = unescape((tmp_path / "run" / "report.html").read_text())
-    assert "Curves over step: Mean reward, Loss" in page
-    assert f"mlscale t eval {run.path}\nmlscale t fill 'a [MASK]' --ckpt {run.path}\n" in page
-    assert "OTHER_RUN" not in page
-    assert page.index("Training curves") < page.index("Extra section") < page.index("Next steps")
-    assert "60,000" in page
-    assert page.index("Best reward") < page.index("0.9877") < page.index(">points<")
+    html = unescape((tmp_path / "run" / "report.html").read_text())
+    assert "Curves over step: Mean reward, Loss" in html
+    assert f"mlscale t eval {run.path}\nmlscale t fill 'a [MASK]' --ckpt {run.path}\n" in html
+    assert "OTHER_RUN" not in html
+    assert html.index("Training curves") < html.index("Extra section") < html.index("Next steps")
+    assert "60,000" in html
+    assert html.index("Best reward") < html.index("0.9877") < html.index(">points<")

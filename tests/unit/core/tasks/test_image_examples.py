@@ -8,7 +8,7 @@ from mlscale.core.data.images import LabeledImages
 from mlscale.core.tasks import image_examples
 from mlscale.core.tasks.base import no_augmentation, sample_subset_indices
 from mlscale.core.tasks.image_examples import (
-    InMemoryImages,
+    InMemoryImageDataset,
     RandomCropAndFlip,
     RandomResizedCrop,
     fit_standard_normalizer,
@@ -23,7 +23,7 @@ def test_standard_normalizer_gives_zero_mean_and_unit_std(monkeypatch) -> None:
     scale = fit_standard_normalizer(pixels)
     assert scale.shift_C == pytest.approx(pixels.mean(axis=(0, 2, 3)))
     assert scale.scale_C == pytest.approx(pixels.std(axis=(0, 2, 3)))
-    images = InMemoryImages(LabeledImages(pixels, np.zeros(20, np.int64)), scale)
+    images = InMemoryImageDataset(LabeledImages(pixels, np.zeros(20, np.int64)), scale)
     x, _ = images.take(np.arange(20))
     assert x.mean(dim=(0, 2, 3)).numpy() == pytest.approx(0, abs=1e-5)
     assert x.std(dim=(0, 2, 3), correction=0).numpy() == pytest.approx(1, abs=1e-5)
@@ -31,7 +31,7 @@ def test_standard_normalizer_gives_zero_mean_and_unit_std(monkeypatch) -> None:
 
 def test_standard_normalizer_handles_constant_channel() -> None:
     pixels = np.full((3, 1, 2, 2), 8, np.uint8)
-    x, _ = InMemoryImages(
+    x, _ = InMemoryImageDataset(
         LabeledImages(pixels, np.zeros(3, np.int64)), fit_standard_normalizer(pixels)
     ).take(np.arange(3))
     assert (x == 0).all()
@@ -39,7 +39,7 @@ def test_standard_normalizer_handles_constant_channel() -> None:
 
 def test_unit_range_normalizer_scales_pixels_to_unit_interval() -> None:
     pixels = np.array([0, 4, 16], np.uint8).reshape(3, 1, 1, 1)
-    x, y = InMemoryImages(
+    x, y = InMemoryImageDataset(
         LabeledImages(pixels, np.array([2, 1, 0])), make_unit_range_normalizer(16)
     ).take(np.array([2, 1]))
     assert x.flatten().tolist() == [1.0, 0.25]

@@ -42,7 +42,7 @@ def test_digits_splits_partition_the_scaled_dataset(task: Task) -> None:
     assert (abs(test_fractions - 0.2) < 0.01).all()
 
 
-def test_take_with_2d_index_returns_batch_per_rank(task: Task) -> None:
+def test_dataset_take_with_2d_index_returns_batch_per_rank(task: Task) -> None:
     index = np.arange(12).reshape(3, 4)
     x, y = task.train.take(index)
     assert (x.shape, y.shape) == ((3, 4, 1, 8, 8), (3, 4))
@@ -336,7 +336,7 @@ def test_imagenet_from_hub_matches_image_directory(hub, image_dir: Path, max_tra
     assert from_hub.source.origin == "hub ILSVRC/imagenet-1k"
 
 
-def test_imagenet_hash_changes_with_a_label(hub, monkeypatch) -> None:
+def test_imagenet_hash_changes_when_label_changes(hub, monkeypatch) -> None:
     before = make_task("imagenet").source
     assert make_task("imagenet", max_train=2).source == before
     rows = hub["train"].to_list()
@@ -366,7 +366,7 @@ def test_imagenet_reports_unreachable_hub_in_one_line(monkeypatch) -> None:
     assert "--data-dir" in raised.value.hint
 
 
-def test_image_directory_hash_changes_with_a_file(image_dir: Path) -> None:
+def test_image_directory_hash_changes_when_file_changes(image_dir: Path) -> None:
     before = make_task("imagenet", data_dir=image_dir).source
     assert before.hashed == "names and sizes of all files"
     Image.new("RGB", (4, 4)).save(image_dir / "train" / "cat" / "0.png")

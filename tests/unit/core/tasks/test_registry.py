@@ -14,10 +14,10 @@ print(load_digits().source.sha256[:12], *sys.modules)
 
 
 def test_registry_and_digits_load_without_heavy_imports() -> None:
-    done = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, "-c", IMPORT_CHECK_SCRIPT], capture_output=True, text=True, check=True
     )
-    names, digits = map(str.split, done.stdout.splitlines())
+    names, digits = map(str.split, completed.stdout.splitlines())
     assert int(names[0]) == len(TASKS)
     assert not {"torch", "numpy", "sklearn", "datasets", "PIL"} & set(names)
     assert digits[0] == "145b48fcae08"  # The hash that existing runs have recorded.
