@@ -26,7 +26,7 @@ SEQ_LEN = 256
 GROUP_SIZE = 64
 
 
-def quantize_with_mlscale(folder: str, ids: list[list[int]]) -> Any:
+def quantize_with_mlscale(directory: str, ids: list[list[int]]) -> Any:
     """Yield once after loading the model, then quantize it with mlscale and yield it."""
     import torch
 
@@ -39,7 +39,7 @@ def quantize_with_mlscale(folder: str, ids: list[list[int]]) -> Any:
     from mlscale.quant.loading.load import load_checkpoint
     from mlscale.quant.quantize.layers import quantize_layers
 
-    model: Any = load_checkpoint(Path(folder)).model
+    model: Any = load_checkpoint(Path(directory)).model
     source = DataSource(name="", origin="", version="", licence="", sha256="", hashed="")
     inputs = ids_to_inputs(torch.tensor(sequence) for sequence in ids)
     yield
@@ -57,7 +57,7 @@ def quantize_with_mlscale(folder: str, ids: list[list[int]]) -> Any:
     yield model
 
 
-def quantize_with_llm_compressor(folder: str, ids: list[list[int]]) -> Any:
+def quantize_with_llm_compressor(directory: str, ids: list[list[int]]) -> Any:
     """Yield once after loading the model, then quantize it with llm-compressor and yield it."""
     from compressed_tensors.quantization import QuantizationArgs, QuantizationScheme
     from datasets import Dataset
@@ -65,7 +65,7 @@ def quantize_with_llm_compressor(folder: str, ids: list[list[int]]) -> Any:
     from llmcompressor.modifiers.quantization import GPTQModifier
     from transformers import AutoModelForCausalLM
 
-    model = AutoModelForCausalLM.from_pretrained(folder, dtype="float32")
+    model = AutoModelForCausalLM.from_pretrained(directory, dtype="float32")
     weights = QuantizationArgs(num_bits=4, symmetric=True, strategy="group", group_size=GROUP_SIZE)
     scheme = QuantizationScheme(targets=["Linear"], weights=weights)
     recipe = GPTQModifier(config_groups={"group_0": scheme}, ignore=["lm_head"])
@@ -83,14 +83,14 @@ def quantize_with_llm_compressor(folder: str, ids: list[list[int]]) -> Any:
     yield model
 
 
-def run_worker(name: str, folder: str, ids_path: str) -> None:
+def run_worker(name: str, directory: str, ids_path: str) -> None:
     """Run one tool in this process and print its CPU time, peak memory and held-out loss."""
     import torch
 
     torch.set_num_threads(1)
     calibration, held_out = json.loads(Path(ids_path).read_text())
     steps = (quantize_with_mlscale if name == "mlscale" else quantize_with_llm_compressor)(
-        folder, calibration
+        directory, calibration
     )
     next(steps)
     start = time.process_time()
@@ -103,9 +103,9 @@ def run_worker(name: str, folder: str, ids_path: str) -> None:
     print(json.dumps({"seconds": seconds, "peak_gb": peak, "loss": loss}))
 
 
-def spawn_worker(python: str, name: str, folder: Path, ids: Path) -> dict[str, float]:
+def spawn_worker(python: str, name: str, directory: Path, ids: Path) -> dict[str, float]:
     """Run one tool in a fresh process and return its measurements."""
-    command = [python, __file__, "--worker", name, str(folder), str(ids)]
+    command = [python, __file__, "--worker", name, str(directory), str(ids)]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     if process.returncode:
@@ -132,8 +132,8 @@ def main() -> None:
     from mlscale.core.data.hub_models import resolve_model_path
     from mlscale.quant.calibration.text import load_default_text, tokenize_prefix
 
-    folder = resolve_model_path(args.model)
-    tokenizer = AutoTokenizer.from_pretrained(folder)
+    directory = resolve_model_path(args.model)
+    tokenizer = AutoTokenizer.from_pretrained(directory)
     ids = tokenize_prefix(load_default_text()[0], tokenizer, (args.sequences + 4) * SEQ_LEN)
     rows = [ids[start : start + SEQ_LEN] for start in range(0, len(ids) - SEQ_LEN + 1, SEQ_LEN)]
     with tempfile.TemporaryDirectory() as temporary:
@@ -143,7 +143,7 @@ def main() -> None:
         results: dict[str, list[dict[str, float]]] = {name: [] for name in tools}
         for _ in range(args.rounds):
             for name, python in tools.items():
-                results[name].append(spawn_worker(python, name, folder, path))
+                results[name].append(spawn_worker(python, name, directory, path))
                 print(name, results[name][-1], flush=True)
     for name, runs in results.items():
         seconds = [run["seconds"] for run in runs]

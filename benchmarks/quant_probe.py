@@ -68,7 +68,7 @@ def benchmark_checkpoint(
     with torch.inference_mode():
         forward(to_truncated_batch(text.inputs[0], WARMUP_TOKENS))
     return_freed_memory()
-    before = resident_bytes()
+    before = get_resident_bytes()
     plain()  # the first run of a process is slower
     seconds: dict[str, list[float]] = {name: [] for name in workloads}
     peak_bytes: dict[str, int] = {}
@@ -98,11 +98,11 @@ def benchmark_checkpoint(
 @contextlib.contextmanager
 def track_peak_memory() -> Iterator[list[int]]:
     """Yield a one-item list that tracks the peak resident memory in bytes."""
-    peak, done = [resident_bytes()], threading.Event()
+    peak, done = [get_resident_bytes()], threading.Event()
 
     def watch() -> None:
         while not done.wait(MEMORY_POLL_INTERVAL_S):
-            peak[0] = max(peak[0], resident_bytes())
+            peak[0] = max(peak[0], get_resident_bytes())
 
     watcher = threading.Thread(target=watch)
     watcher.start()
@@ -113,7 +113,7 @@ def track_peak_memory() -> Iterator[list[int]]:
         watcher.join()
 
 
-def resident_bytes() -> int:
+def get_resident_bytes() -> int:
     """Return the resident memory of this process."""
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")

@@ -135,13 +135,13 @@ class GradientScores:
         with torch.no_grad():
             rounded = fake_quantize_rows(product.rows) @ self._quantized_weights[name].T
             error_RO = (product.shaped(rounded) - y).flatten(0, -2)
-            add_to(self._errors, name, error_RO.square().sum(dim=0))
+            accumulate_into(self._errors, name, error_RO.square().sum(dim=0))
 
         def accumulate(gradient: Tensor) -> None:
             gradient_RO = gradient.flatten(0, -2)
-            add_to(self._gradients, name, gradient_RO.square().sum(dim=0))
+            accumulate_into(self._gradients, name, gradient_RO.square().sum(dim=0))
             changes_R = (gradient_RO * error_RO).sum(dim=1)
-            add_to(self._changes, (name, len(changes_R)), changes_R)
+            accumulate_into(self._changes, (name, len(changes_R)), changes_R)
             self._sums[name] += float(changes_R.sum())
 
         if not y.requires_grad:
@@ -150,7 +150,7 @@ class GradientScores:
         return y
 
 
-def add_to(sums: dict[Any, Tensor], key: Any, value: Tensor) -> None:
+def accumulate_into(sums: dict[Any, Tensor], key: Any, value: Tensor) -> None:
     """Add a value to `sums[key]`, creating the entry if it is missing."""
     sums[key] = sums[key] + value if key in sums else value
 
@@ -211,7 +211,7 @@ def measure_layer_errors(
     cache: ResultCache,
     time_limit_s: float,
 ) -> tuple[dict[str, list[float]], list[float]]:
-    """Measure the output error per sequence for each layer alone, and for all layers together."""
+    """Measure the output error per sequence with each layer quantized separately, then all."""
     end_s = time.monotonic() + time_limit_s
     handler = prober.swap(calibration, PRIMARY_SCHEME)
     names = np.random.default_rng(0).permutation(list(prober.linears)).tolist()

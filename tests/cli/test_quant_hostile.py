@@ -27,11 +27,11 @@ State = dict[str, torch.Tensor]
 Capture = pytest.CaptureFixture[str]
 
 
-class Payload:
+class FileWritingPickle:
     """Writes a file when it is unpickled."""
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[str, str]]:
-        """Return what unpickling would call."""
+        """Return the function and arguments that unpickling would call."""
         return Path.write_text, (Path("ran"), "")  # type: ignore[return-value]
 
 
@@ -81,7 +81,7 @@ def test_probe_rejects_truncated_checkpoint(capsys: Capture, state: State) -> No
 
 
 def test_probe_rejects_pickle_that_executes_code(capsys: Capture, state: State) -> None:
-    torch.save({**state, "more": Payload()}, "model.pt")
+    torch.save({**state, "more": FileWritingPickle()}, "model.pt")
     line = probe_error(capsys, "--ckpt", "model.pt")
     assert "code" in line
     assert "write_text" in line or "getattr" in line

@@ -131,7 +131,7 @@ def test_probe_summary_lists_ten_layers(capsys: Capture) -> None:
     assert sum(line.startswith("model.layers.") for line in lines) == 10
 
 
-def test_probe_weights_only_is_part_of_the_full_result(capsys: Capture) -> None:
+def test_probe_weights_only_result_is_subset_of_full_result(capsys: Capture) -> None:
     assert run_probe("--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS) == 0
     assert capsys.readouterr().out.startswith("weights only: 14 linear layers")
     quick = probe_json(capsys, "--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS)

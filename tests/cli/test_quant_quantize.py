@@ -170,7 +170,7 @@ def test_quantize_does_not_mention_vllm_for_the_mlscale_format(capsys: Capture) 
     assert "vLLM" not in text
 
 
-def test_quantize_warns_of_severe_degradation_last(capsys: Capture) -> None:
+def test_quantize_prints_severe_degradation_warning_last(capsys: Capture) -> None:
     model = make_llama()
     for layer in model.model.layers:
         # Each group of weights has one huge value for a dead input, so the rest round to zero

@@ -73,7 +73,7 @@ def compute_logits(model: Any) -> torch.Tensor:
 
 @pytest.fixture(scope="module", params=CONFIGS)
 def checkpoint(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """Save a tiny model with perturbed norm weights; return its type, folder and logits."""
+    """Save a tiny model with perturbed norm weights; return its type, directory and logits."""
     auto_class, settings = CONFIGS[request.param]
     torch.manual_seed(0)
     config = hf.AutoConfig.for_model(request.param, **settings)
@@ -81,10 +81,10 @@ def checkpoint(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPath
     for name, parameter in model.named_parameters():
         if "norm" in name:
             parameter.data += 0.3 * torch.randn_like(parameter)
-    folder = tmp_path_factory.mktemp(request.param)
-    model.save_pretrained(folder)
-    np.save(folder / "ids.npy", np.random.default_rng(0).integers(3, 96, (5, 32)))
-    return request.param, folder, compute_logits(model)
+    directory = tmp_path_factory.mktemp(request.param)
+    model.save_pretrained(directory)
+    np.save(directory / "ids.npy", np.random.default_rng(0).integers(3, 96, (5, 32)))
+    return request.param, directory, compute_logits(model)
 
 
 @pytest.mark.parametrize("scheme", MAX_ERRORS)
@@ -92,12 +92,21 @@ def test_quantize_export_reloads_and_matches_the_original(
     checkpoint: Any, scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("compressed_tensors")
-    model_type, folder, expected = checkpoint
+    model_type, directory, expected = checkpoint
     if model_type in ("mamba", "modernbert") and scheme in ("w4-group", "gptq"):
         # Older versions cannot load these models with packed weights.
         pytest.importorskip("transformers", minversion="5.23")
     out = tmp_path / "run"
-    arguments = ["--ckpt", folder, "--text", folder / "ids.npy", "--scheme", scheme, "--out", out]
+    arguments = [
+        "--ckpt",
+        directory,
+        "--text",
+        directory / "ids.npy",
+        "--scheme",
+        scheme,
+        "--out",
+        out,
+    ]
     arguments += ["--num-sequences", 4, "--num-eval-sequences", 1, "--seq-len", 32]
     assert run_command(["quant", "quantize", *map(str, arguments)]) == 0
 

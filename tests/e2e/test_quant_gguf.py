@@ -192,13 +192,13 @@ def test_load_checkpoint_prefers_stored_merges_to_scores(tmp_path: Path) -> None
     assert load_checkpoint(path).tokenizer.tokenize("abc") == ["\u2581", "a", "bc"]
 
 
-def run_gguf_quantize(folder: Path, backend: Any, **settings: Any) -> int:
-    make_model("llama", **settings).save_pretrained(folder / "tiny")
-    save_tokenizer(backend, folder / "tiny")
-    (folder / "text.txt").write_text("\n".join(CORPUS), encoding="utf-8")
-    arguments = ["--ckpt", str(folder / "tiny"), "--text", str(folder / "text.txt")]
+def run_gguf_quantize(directory: Path, backend: Any, **settings: Any) -> int:
+    make_model("llama", **settings).save_pretrained(directory / "tiny")
+    save_tokenizer(backend, directory / "tiny")
+    (directory / "text.txt").write_text("\n".join(CORPUS), encoding="utf-8")
+    arguments = ["--ckpt", str(directory / "tiny"), "--text", str(directory / "text.txt")]
     arguments += ["--format", "gguf", "--scheme", "w8a8", "--num-sequences", "2", "--seq-len", "16"]
-    return run_command(["quant", "quantize", *arguments, "--out", str(folder / "out")])
+    return run_command(["quant", "quantize", *arguments, "--out", str(directory / "out")])
 
 
 def test_quantize_writes_verified_gguf_file(tmp_path: Path) -> None:

@@ -82,29 +82,29 @@ def test_load_rxnmapper_state_dict_needs_head_count_or_config(
 
 
 @pytest.mark.parametrize(
-    ("package", "folder"),
+    ("package", "directory"),
     [
         ("rxnmapper", "models/transformers/albert_heads_8_uspto_all_1310k"),
         ("rxnfp", "models/transformers/bert_ft_10k_25s"),
     ],
 )
-def test_load_checkpoint_rejects_training_args_file(package: str, folder: str) -> None:
-    path = find_package_path(package, folder) / "training_args.bin"
+def test_load_checkpoint_rejects_training_args_file(package: str, directory: str) -> None:
+    path = find_package_path(package, directory) / "training_args.bin"
     with pytest.raises(UserError, match=r"argparse\.Namespace") as caught:
         load_checkpoint(path)
     assert "training arguments" in (caught.value.hint or "")
 
 
 @pytest.mark.parametrize(
-    ("folder", "name"),
+    ("directory", "name"),
     [
         ("bert_pretrained", "BertForMaskedLM"),
         ("bert_ft", "BertModel"),
         ("bert_ft_10k_25s", "BertForSequenceClassification"),
     ],
 )
-def test_load_rxnfp_bert_matches_transformers(folder: str, name: str) -> None:
-    path = find_package_path("rxnfp", f"models/transformers/{folder}")
+def test_load_rxnfp_bert_matches_transformers(directory: str, name: str) -> None:
+    path = find_package_path("rxnfp", f"models/transformers/{directory}")
     checkpoint = load_checkpoint(path)
     cls = getattr(transformers, name)
     config = transformers.BertConfig.from_json_file(path / "config.json")

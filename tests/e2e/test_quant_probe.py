@@ -48,7 +48,7 @@ def find_package_path(package: str, path: str) -> Path:
     return Path(spec.submodule_search_locations[0]) / path
 
 
-def write_reaction_ids(checkpoint: Path, folder: Path) -> str:
+def write_reaction_ids(checkpoint: Path, directory: Path) -> str:
     """Write acid coupling reactions as token IDs, padded with -1, and return the file's path."""
     ids = {token: n for n, token in enumerate((checkpoint / "vocab.txt").read_text().splitlines())}
     rows = []
@@ -60,8 +60,8 @@ def write_reaction_ids(checkpoint: Path, folder: Path) -> str:
     table = np.full((len(rows), max(map(len, rows))), -1)
     for row, token_ids in zip(table, rows, strict=True):
         row[: len(token_ids)] = token_ids
-    np.save(folder / "ids.npy", table)
-    return str(folder / "ids.npy")
+    np.save(directory / "ids.npy", table)
+    return str(directory / "ids.npy")
 
 
 def make_probe_command(*arguments: str, cwd: Path) -> list[str]:
@@ -270,13 +270,15 @@ def test_killed_probe_sweep_resumes_to_same_result(tmp_path: Path) -> None:
     text = write_reaction_ids(ckpt, tmp_path)
     arguments = ("--ckpt", str(ckpt), "--text", text, "--num-sequences", "3", "--sweep", "--out")
     uninterrupted = run_probe(*arguments, "whole", cwd=tmp_path)
-    process = start_mlscale(*make_probe_command(*arguments, "cut", cwd=tmp_path), cwd=tmp_path)
-    log = tmp_path / "cut" / "metrics.jsonl"
+    process = start_mlscale(
+        *make_probe_command(*arguments, "interrupted", cwd=tmp_path), cwd=tmp_path
+    )
+    log = tmp_path / "interrupted" / "metrics.jsonl"
     wait_until(lambda: log.exists() and len(read_records(log)) >= 2, process)
     process.send_signal(signal.SIGKILL)
     process.communicate()
     before = read_records(log)
-    resumed = run_probe(*arguments, "cut", cwd=tmp_path)
+    resumed = run_probe(*arguments, "interrupted", cwd=tmp_path)
     assert resumed["tables"] == uninterrupted["tables"]
     assert read_records(log)[: len(before)] == before
     assert len(read_records(log)) == len(uninterrupted["tables"]["layers"])

@@ -42,8 +42,10 @@ def embed_sentences(model: Any, tokenizer: Any) -> torch.Tensor:
 
 
 @functools.cache
-def compute_float_embeddings(folder: Path) -> torch.Tensor:
-    return embed_sentences(AutoModel.from_pretrained(folder), AutoTokenizer.from_pretrained(folder))
+def compute_float_embeddings(directory: Path) -> torch.Tensor:
+    return embed_sentences(
+        AutoModel.from_pretrained(directory), AutoTokenizer.from_pretrained(directory)
+    )
 
 
 @pytest.mark.parametrize(

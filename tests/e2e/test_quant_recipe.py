@@ -65,17 +65,17 @@ def test_killed_recipe_sweep_resumes_to_same_result(tmp_path: Path) -> None:
         "1",
     ]
     process = start_mlscale(*arguments, "--out", "killed", cwd=tmp_path)
-    folder, metrics = tmp_path / "killed", tmp_path / "killed" / "metrics.jsonl"
+    directory, metrics = tmp_path / "killed", tmp_path / "killed" / "metrics.jsonl"
     wait_until(lambda: len(read_records(metrics)) >= 60, process)  # during the second training run
     process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
-    job_dirs = [path for path in (folder / "unfinished").iterdir() if path.name != "tokens"]
+    job_dirs = [path for path in (directory / "unfinished").iterdir() if path.name != "tokens"]
     assert [bool(list_checkpoint_steps(path)) for path in job_dirs] == [True]
     resumed = run_json("runs", "resume", "killed", cwd=tmp_path)
     uninterrupted = run_json(*arguments, "--out", "whole", cwd=tmp_path)
     assert resumed["tables"] == uninterrupted["tables"]
     assert resumed["metrics"] == uninterrupted["metrics"]
-    assert not (folder / "unfinished").exists()
+    assert not (directory / "unfinished").exists()
     assert sorted(map(repr, read_records(metrics))) == sorted(
         map(repr, read_records(tmp_path / "whole" / "metrics.jsonl"))
     )

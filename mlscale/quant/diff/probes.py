@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-PROBE_STUDY = "quant.probe"
+PROBE_STUDY_NAME = "quant.probe"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ def is_probe_run(path: Path) -> bool:
         document = json.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
-    return isinstance(document, dict) and document.get("study") == PROBE_STUDY
+    return isinstance(document, dict) and document.get("study") == PROBE_STUDY_NAME
 
 
 def read_probe_result(path: Path) -> dict[str, Any]:

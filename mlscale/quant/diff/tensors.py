@@ -132,9 +132,9 @@ def _read_quantized_checkpoint(
 
     Convolution kernels are stored as matrices, and take their original shape from `float_tensors`.
     """
-    folder = find_quantized_model_dir(path)
-    description = read_quant_metadata(folder)
-    tensors = read_quantized_state_dict(folder, description)
+    directory = find_quantized_model_dir(path)
+    description = read_quant_metadata(directory)
+    tensors = read_quantized_state_dict(directory, description)
     layers, transposed = description["layers"], set(description.get("transposed", ()))
     tied = {
         name: tensors[source] for name, source in description["tied"].items() if source in tensors

@@ -90,7 +90,8 @@ class QuantizeConfig(SeededConfig):
     task: Path | None = opt(
         None,
         help=(
-            "Table of texts for evaluating the model before and after quantization. Reports "
+            "Dataset file with texts for evaluating the model before and after quantization. "
+            "Reports "
             "accuracy for classifiers and perplexity otherwise."
         ),
         metavar="FILE",

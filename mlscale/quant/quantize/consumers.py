@@ -119,25 +119,25 @@ def _has_compressed_tensors() -> bool:
     return bool(is_compressed_tensors_available())
 
 
-def _get_loading_class(folder: Path) -> Any:
+def _get_loading_class(directory: Path) -> Any:
     """Return the AutoModel class for the export, or its model class if there is none."""
-    model_config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+    model_config = json.loads((directory / "config.json").read_text(encoding="utf-8"))
     class_name = model_config["architectures"][0]
     return getattr(transformers, (*find_auto_classes(class_name), class_name)[0])
 
 
-def _load_compressed(folder: Path) -> nn.Module:
-    model: nn.Module = _get_loading_class(folder).from_pretrained(
-        folder, local_files_only=True, trust_remote_code=False
+def _load_compressed(directory: Path) -> nn.Module:
+    model: nn.Module = _get_loading_class(directory).from_pretrained(
+        directory, local_files_only=True, trust_remote_code=False
     )
     return model
 
 
-def _load_remote_code(folder: Path) -> nn.Module:
+def _load_remote_code(directory: Path) -> nn.Module:
     """Load an export with `trust_remote_code`; the code is the copy that mlscale just wrote."""
     with _temporary_module_cache():
-        model: nn.Module = _get_loading_class(folder).from_pretrained(
-            str(folder), local_files_only=True, trust_remote_code=True
+        model: nn.Module = _get_loading_class(directory).from_pretrained(
+            str(directory), local_files_only=True, trust_remote_code=True
         )
     return model
 

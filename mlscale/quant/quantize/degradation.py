@@ -26,7 +26,7 @@ SEVERE_ACCURACY_DROP = 0.1
 
 
 def compute_logit_error(actual: ForwardOutput, expected: ForwardOutput) -> float | None:
-    """Return the relative error of one example's centered vocabulary logits; None without any.
+    """Return the relative error of one example's centered LM logits, or None if there are none.
 
     Unlike KL divergence, this also detects a broken model whose predictions are nearly uniform.
     """

@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.results import QuantizationSummary
-    from mlscale.quant.quantize.rows import LoaderRow, VerificationTable
+    from mlscale.quant.quantize.rows import LoaderVerificationRow, VerificationTable
 
-STAGING_DIR = ".unverified"
+EXPORT_STAGING_DIR = ".unverified"
 """A process that is killed during export leaves this directory behind instead of `model`."""
 EXPORT_MARKER_FILES = (QUANT_METADATA_FILE, "model.gguf")
 """Every complete export has one of these files."""
@@ -66,9 +66,9 @@ def export_model(
     """
     if run.path is None:
         return None
-    folder, staging = run.path / MODEL_SUBDIR, run.path / STAGING_DIR
+    directory, staging = run.path / MODEL_SUBDIR, run.path / EXPORT_STAGING_DIR
     shutil.rmtree(staging, ignore_errors=True)
-    _remove_earlier_export(folder)
+    _remove_earlier_export(directory)
     try:
         _write_export(staging, config, checkpoint, summary)
         try:
@@ -77,7 +77,7 @@ def export_model(
             )
         except WorkFailed as error:
             raise _make_verification_failure(error, run, summary.export_format) from error
-        names = _publish(staging, folder)
+        names = _publish(staging, directory)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
     run.artifacts += [f"{MODEL_SUBDIR}/{name}" for name in names]
@@ -85,12 +85,12 @@ def export_model(
 
 
 def _write_export(
-    folder: Path, config: QuantizeConfig, checkpoint: Checkpoint, summary: QuantizationSummary
+    directory: Path, config: QuantizeConfig, checkpoint: Checkpoint, summary: QuantizationSummary
 ) -> None:
     model, tokenizer = checkpoint.model, checkpoint.tokenizer
     if summary.export_format == "gguf":
         quantized = [layer.name for layer in summary.replaced]
-        write_gguf(folder, model, tokenizer, config.scheme, quantized, name=str(config.ckpt))
+        write_gguf(directory, model, tokenizer, config.scheme, quantized, name=str(config.ckpt))
         return
     description = {
         "scheme": get_scheme_name(config),
@@ -106,17 +106,17 @@ def _write_export(
     }
     shard_bytes = int(1e9 * config.shard_gb)
     save_quantized(
-        folder, model, description, shard_bytes=shard_bytes, export_format=summary.export_format
+        directory, model, description, shard_bytes=shard_bytes, export_format=summary.export_format
     )
-    copy_auxiliary_files(checkpoint.folder, folder)
+    copy_auxiliary_files(checkpoint.folder, directory)
     if checkpoint.kind == "gguf" and tokenizer is not None:
-        with translate_write_errors(folder):
-            tokenizer.save_pretrained(folder)
-    align_auto_tokenizer(folder)
+        with translate_write_errors(directory):
+            tokenizer.save_pretrained(directory)
+    align_auto_tokenizer(directory)
 
 
 def _verify_staged_export(
-    folder: Path,
+    directory: Path,
     run: Run,
     checkpoint: Checkpoint,
     summary: QuantizationSummary,
@@ -126,15 +126,15 @@ def _verify_staged_export(
     model = checkpoint.model
     assert model is not None  # noqa: S101 - it was quantized
     if summary.export_format == "gguf":
-        gguf = verify_gguf(folder, model, checkpoint.tokenizer)
+        gguf = verify_gguf(directory, model, checkpoint.tokenizer)
         for note in gguf.notes:
             run.note(note)
-        rows: list[LoaderRow] = [
+        rows: list[LoaderVerificationRow] = [
             {"loader": name, "status": "passed", "output_error": None, "reason": None}
             for name in gguf.loaders
         ]
         return {"status": "passed" if rows else "skipped", "loaders": rows, "gguf": gguf.to_json()}
-    rows = verify_export(folder, model, summary.export_format, inputs, on_progress)
+    rows = verify_export(directory, model, summary.export_format, inputs, on_progress)
     for row in rows:
         if row["reason"]:
             run.note(f"the export was not verified with {row['loader']}: {row['reason']}")
@@ -164,24 +164,24 @@ def _make_verification_failure(error: WorkFailed, run: Run, export_format: str) 
     return failure
 
 
-def _remove_earlier_export(folder: Path) -> None:
+def _remove_earlier_export(directory: Path) -> None:
     """Delete the model files of an earlier run, which may differ in format or sharding."""
     weights = [f"{stem}*.safetensors*" for stem in WEIGHT_FILE_STEMS.values()]
-    with translate_write_errors(folder):
+    with translate_write_errors(directory):
         for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *EXPORT_MARKER_FILES):
-            for path in folder.glob(pattern):
+            for path in directory.glob(pattern):
                 path.unlink()
 
 
-def _publish(staging: Path, folder: Path) -> list[str]:
+def _publish(staging: Path, directory: Path) -> list[str]:
     """Move the verified files into the destination, the marker file last; return their names."""
     paths = sorted(
         staging.iterdir(), key=lambda path: (path.name in EXPORT_MARKER_FILES, path.name)
     )
-    with translate_write_errors(folder):
-        if folder.exists():
+    with translate_write_errors(directory):
+        if directory.exists():
             for path in paths:
-                shutil.move(path, folder / path.name)
+                shutil.move(path, directory / path.name)
         else:
-            staging.rename(folder)
+            staging.rename(directory)
     return [path.name for path in paths]

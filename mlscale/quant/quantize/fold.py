@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.quantize.transforms import ReferenceOutput
 
-GAIN_OFFSETS = (0.0, 1.0)
+NORM_GAIN_OFFSETS = (0.0, 1.0)
 """A norm multiplies by `offset + weight`."""
-MIN_OFFSET_GAIN = 2.0**-8
+MIN_NORM_GAIN_WITH_OFFSET = 2.0**-8
 """The smallest nonzero `1 + weight` in bfloat16."""
 MAX_NORM_GAIN = 2.0**15
 """Upper bound on a folded gain, which keeps it within the float16 range."""
@@ -44,12 +44,12 @@ REASON_NORM_FEEDS_KEPT_LAYER = "the norm also feeds a layer that is kept in 16 b
 REASON_NORM_NOT_LINEAR_IN_GAIN = "rescaling the norm's parameters does not rescale its output"
 REASON_FOLD_CHANGES_OUTPUT = "folding into the norm changes the model's output"
 
-CallArguments = tuple[tuple[Any, ...], dict[str, Any]]
+ForwardArguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class NormFold:
-    """The new parameters of one norm, and the matching scales of the layers that it feeds.
+    """SmoothQuant scales folded into one norm: its new parameters and the layers that it feeds.
 
     Args:
         norm: The norm module.
@@ -99,7 +99,7 @@ def plan_norm_folds(
     divisors: Mapping[str, Tensor],
     reference: ReferenceOutput,
 ) -> FoldPlan:
-    """Find the folds that preserve the model's function. The model is left unchanged.
+    """Find the norms into which SmoothQuant scales can be folded, without modifying the model.
 
     Args:
         prober: Holds the model and its wiring.
@@ -146,7 +146,7 @@ def plan_norm_folds(
 
 
 def apply_norm_folds(folds: Sequence[NormFold], reference: ReferenceOutput) -> None:
-    """Apply checked folds to the model.
+    """Fold the planned SmoothQuant scales into the model's norms, in place.
 
     Raises:
         WorkFailed: The folds preserve the output separately, but not together.
@@ -164,9 +164,9 @@ def apply_norm_folds(folds: Sequence[NormFold], reference: ReferenceOutput) -> N
 
 def _record_calls(
     norms: Iterable[nn.Module], reference: ReferenceOutput
-) -> dict[nn.Module, CallArguments]:
+) -> dict[nn.Module, ForwardArguments]:
     """Run the model once and return the arguments of each norm's first call."""
-    calls: dict[nn.Module, CallArguments] = {}
+    calls: dict[nn.Module, ForwardArguments] = {}
 
     def record(norm: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         calls.setdefault(norm, (args, kwargs))
@@ -179,15 +179,15 @@ def _record_calls(
 
 
 def _find_fold(
-    norm: nn.Module, call: CallArguments, linears: Sequence[Linear], divisor_I: Tensor
+    norm: nn.Module, call: ForwardArguments, linears: Sequence[Linear], divisor_I: Tensor
 ) -> NormFold | None:
-    """Return the fold after which the norm's output is divided by the scales, if there is one."""
+    """Find norm parameters that divide the norm's output by the SmoothQuant scales, or None."""
     with torch.inference_mode():
         expected = norm(*call[0], **call[1])
     shapes = {linear.weight.shape[1:] for linear in linears}
     if shapes | {expected.shape[-1:], norm.get_parameter("weight").shape} != {divisor_I.shape}:
         return None
-    for offset in GAIN_OFFSETS:
+    for offset in NORM_GAIN_OFFSETS:
         parameters, exact_divisor_I = _divide_parameters(norm, divisor_I, offset)
         with torch.inference_mode():
             actual = torch.func.functional_call(norm, parameters, *call)
@@ -199,7 +199,7 @@ def _find_fold(
 def _divide_parameters(
     norm: nn.Module, divisor_I: Tensor, offset: float
 ) -> tuple[dict[str, Tensor], Tensor]:
-    """Return the norm's new parameters, and the divisor (I,) that they realize exactly.
+    """Divide a norm's parameters by the scales; return them and the effective scales (I,).
 
     Serving engines load norms in 16 bits. There, `1 + weight` loses most of its precision for small
     gains. So the new weight is rounded to bfloat16 here, and the divisor is adjusted to match.
@@ -210,7 +210,9 @@ def _divide_parameters(
         # Per-token and per-channel scales absorb a common factor; this one keeps the gains' size
         divisor_I = divisor_I / divisor_I.median()
     magnitude_I = (
-        (gain_I / divisor_I).abs().clamp(MIN_OFFSET_GAIN if offset else 0.0, MAX_NORM_GAIN)
+        (gain_I / divisor_I)
+        .abs()
+        .clamp(MIN_NORM_GAIN_WITH_OFFSET if offset else 0.0, MAX_NORM_GAIN)
     )
     new_weight_I = (magnitude_I.copysign(gain_I) - offset).bfloat16().half().float()
     is_scalable_I = (gain_I != 0) & (offset + new_weight_I != 0)

@@ -20,7 +20,7 @@ from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE
 from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.quantize.fold import apply_norm_folds, plan_norm_folds
-from mlscale.quant.quantize.gguf import check_gguf
+from mlscale.quant.quantize.gguf import check_gguf_support
 from mlscale.quant.quantize.layers import calibrate_layers
 from mlscale.quant.quantize.transforms import SkippedLayer
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
@@ -128,7 +128,7 @@ def check_export_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run
         return
     if config.has_target:
         raise UserError("--format gguf does not support --target-mb or --target-kl")
-    for note in check_gguf(checkpoint.model, config.scheme, checkpoint.tokenizer):
+    for note in check_gguf_support(checkpoint.model, config.scheme, checkpoint.tokenizer):
         run.note(note)
 
 
@@ -211,7 +211,7 @@ def _convert_gpt2_to_opt(model: Any) -> Any:
 def _find_packing_incompatibility(
     model: Any, layers: Sequence[Linear], schemes: Mapping[str, str]
 ) -> str:
-    """Return why transformers cannot load this mix of layer formats, or "".
+    """Return why Transformers cannot load this mix of layer formats, or "".
 
     With more than one format, transformers keeps 4-bit layers packed while it loads, so they have
     no `weight`. It then runs the model's initialization code, which in T5 and others reads it.

@@ -90,7 +90,7 @@ def quantize_layers(
             records.extend(quantize_layer(prober.model, linear, make))
         except HessianError as error:
             raise WorkFailed(
-                f"the GPTQ Hessian of {name} {error}",
+                f"GPTQ failed for layer {name}: {error}",
                 "check the checkpoint for divergence, or exclude the layer with --keep",
             ) from None
         on_progress(name)

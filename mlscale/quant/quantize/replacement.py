@@ -35,7 +35,7 @@ REASON_WEIGHT_READ_DIRECTLY = "the model uses the weight without calling the mod
 REASON_OUTPUT_CHANGED = "replacing the module changes the model's output"
 
 
-class FloatStandIn(nn.Module):
+class FloatStandInLinear(nn.Module):
     """A float linear layer with the attributes of a quantized layer, used to test replacement.
 
     Args:
@@ -131,5 +131,5 @@ def _make_stand_in(module: nn.Module, w_OI: Tensor) -> nn.Module:
     bias = getattr(module, "bias", None)
     if isinstance(module, nn.Conv1d | nn.Conv2d):
         # An integer convolution computes with the `weight` of its inner layer
-        return QuantizedConv.from_conv(module, FloatStandIn(w_OI, bias, hide_weight=False))
-    return FloatStandIn(w_OI, bias, hide_weight=True)
+        return QuantizedConv.from_conv(module, FloatStandInLinear(w_OI, bias, hide_weight=False))
+    return FloatStandInLinear(w_OI, bias, hide_weight=True)

@@ -41,7 +41,7 @@ class QuantizationSummary:
         kept: Names of the layers kept in 16 bits.
         heads: Names of the LM heads, which are also kept in 16 bits.
         calibration: Calibration data, or None if the scheme needs none.
-        nearest: Metrics of the round-to-nearest baseline; None without GPTQ.
+        rtn_baseline: Metrics of the round-to-nearest baseline; None without GPTQ.
         skipped: Layers that failed a numerical check of a transform.
     """
 
@@ -51,7 +51,7 @@ class QuantizationSummary:
     kept: Sequence[str]
     heads: Sequence[str]
     calibration: CalibrationData | None
-    nearest: OutputMetrics | None
+    rtn_baseline: OutputMetrics | None
     skipped: Sequence[SkippedLayer]
 
     def describe_calibration(self) -> dict[str, Any] | None:
@@ -122,7 +122,7 @@ def build_result(
                 for layer in worst_first
             ],
             "model": model_row,
-            "nearest": summary.nearest,
+            "nearest": summary.rtn_baseline,
             "kept": list(summary.kept),
             "heads": list(summary.heads),
             "task": task_row,
@@ -134,7 +134,7 @@ def build_result(
 
 
 def get_scheme_name(config: QuantizeConfig) -> str:
-    """Return the scheme as results and `mlscale_quant.json` record it."""
+    """Return the scheme name that is stored in the result and in `mlscale_quant.json`."""
     return MIXED_PRECISION_SCHEME if config.has_target else config.scheme
 
 

@@ -6,7 +6,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 
 class TaskRow(TypedDict):
-    """The "task" table: a metric before and after quantization, on `texts` examples.
+    """A task metric before and after quantization, evaluated on `texts` examples.
 
     `change` is a difference for accuracy and a relative change for perplexity. `ci95` is its 95%
     confidence interval.
@@ -21,7 +21,7 @@ class TaskRow(TypedDict):
     source: dict[str, Any]
 
 
-class LoaderRow(TypedDict):
+class LoaderVerificationRow(TypedDict):
     """The result of reloading an export with one loader. `reason` explains a skipped check."""
 
     loader: str
@@ -41,7 +41,7 @@ class VerificationTable(TypedDict):
     """The "verification" table of a successful export. The optional keys depend on its format."""
 
     status: Literal["passed", "skipped"]
-    loaders: list[LoaderRow]
+    loaders: list[LoaderVerificationRow]
     tolerance: NotRequired[float]
     vllm: NotRequired[VllmCompatibility]
     gguf: NotRequired[dict[str, Any]]

@@ -23,13 +23,13 @@ from mlscale.quant.quantize.formats import (
     prepare_export,
     select_export_format,
 )
-from mlscale.quant.quantize.gguf import round_as_gguf
+from mlscale.quant.quantize.gguf import fake_quantize_gguf_weights
 from mlscale.quant.quantize.keep import select_layers
 from mlscale.quant.quantize.layers import CALIBRATED_SCHEMES, quantize_layers
 from mlscale.quant.quantize.mixed_precision import allocate_bits, evaluate_fake_quantized
 from mlscale.quant.quantize.replacement import find_irreplaceable_layers
 from mlscale.quant.quantize.results import QuantizationSummary, build_result, compute_model_bytes
-from mlscale.quant.quantize.task import TaskEvaluator, read_task
+from mlscale.quant.quantize.task import TaskEvaluator, read_eval_task
 from mlscale.quant.quantize.transforms import ReferenceOutput, report_skipped_layers
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights
@@ -68,7 +68,7 @@ def run(config: QuantizeConfig, run: Run) -> Result:
             f"{checkpoint.why_no_model}"
         )
     check_export_format(config, checkpoint, run)
-    task = read_task(config.task, checkpoint, config.length) if config.task else None
+    task = read_eval_task(config.task, checkpoint, config.length) if config.task else None
     eval_examples, calibration = _load_examples(config, checkpoint, run)
     progress = ProgressCounter(run)
     prober = Prober(
@@ -181,7 +181,7 @@ def _quantize_model(
         progress.total += prober.num_batches()
     if export_plan.export_format == "gguf":
         round_unquantized_weights(prober.model)  # GGUF blocks are computed from the rounded weights
-        replaced, excluded = round_as_gguf(layers, config.scheme)
+        replaced, excluded = fake_quantize_gguf_weights(layers, config.scheme)
         kept += excluded
     else:
         replaced, unscalable = quantize_layers(
@@ -203,7 +203,7 @@ def _quantize_model(
         kept=kept,
         heads=prober.coverage.heads,
         calibration=prober.examples if is_calibrated else None,
-        nearest=rtn_baseline,
+        rtn_baseline=rtn_baseline,
         skipped=[*skipped, *unsmoothed],
     )
 

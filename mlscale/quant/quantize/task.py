@@ -57,7 +57,7 @@ class EvalTask:
     labels: tuple[int, ...] | None
 
 
-def read_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
+def read_eval_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
     """Read and tokenize the table that `--task` names.
 
     Args:

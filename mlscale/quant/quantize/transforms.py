@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-MAX_CHECK_TOKENS = 32
+MAX_EQUIVALENCE_CHECK_TOKENS = 32
 MIN_SCORE_RMS = 0.1
 """A single score can be close to zero by cancellation; its rounding error does not shrink."""
 SKIPPED_TRANSFORM_MESSAGES = {
@@ -38,7 +38,7 @@ SKIPPED_TRANSFORM_MESSAGES = {
 
 @dataclass(frozen=True, slots=True)
 class SkippedLayer:
-    """A layer to which a transform was not applied.
+    """A layer for which a transform (e.g. smoothing) was skipped because a numerical check failed.
 
     Args:
         name: Layer name.
@@ -72,13 +72,13 @@ def compute_output_error(actual: ForwardOutput, expected: ForwardOutput) -> floa
     return max(error, relative_error(actual.boxes_BQ4, expected.boxes_BQ4))
 
 
-def is_finite(output: ForwardOutput) -> bool:
+def is_output_finite(output: ForwardOutput) -> bool:
     """Return whether an output has neither NaN nor +inf; -inf is a masked logit."""
     return not bool((output.values.isnan() | output.values.isposinf()).any())
 
 
 class ReferenceOutput:
-    """The output of the unmodified model on one short example.
+    """The unmodified model's output on one short example, used for equivalence checks.
 
     Attributes:
         inputs: The example, as a batch of one.
@@ -90,10 +90,10 @@ class ReferenceOutput:
 
     def __init__(self, prober: Prober) -> None:
         self._prober = prober
-        self.inputs = to_truncated_batch(prober.examples.inputs[0], MAX_CHECK_TOKENS)
+        self.inputs = to_truncated_batch(prober.examples.inputs[0], MAX_EQUIVALENCE_CHECK_TOKENS)
         with torch.inference_mode():
             self.output = prober.forward(self.inputs)
-        if not is_finite(self.output):
+        if not is_output_finite(self.output):
             raise WorkFailed(
                 f"{self._locate_overflow()} is NaN or infinite in float32",
                 "the unquantized model already fails on this input; check the checkpoint",

@@ -30,7 +30,7 @@ from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, l2_norm, relative_error
 from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.quantize.consumers import get_loaders, silence_loaders
-from mlscale.quant.quantize.transforms import compute_output_error, is_finite
+from mlscale.quant.quantize.transforms import compute_output_error, is_output_finite
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
 from mlscale.quant.runtime.gpt2 import can_export_as_opt, map_gpt2_to_opt_names
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, SmoothedInt8Linear
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.calibration.examples import ModelInputs
-    from mlscale.quant.quantize.rows import LoaderRow
+    from mlscale.quant.quantize.rows import LoaderVerificationRow
 
 OUTPUT_TOLERANCE = 1e-3
 """Maximum relative error of the model's output with activation rounding bypassed."""
@@ -84,16 +84,16 @@ class ReferenceLayer:
 
 
 def verify_export(
-    folder: Path,
+    directory: Path,
     model: nn.Module,
     export_format: str,
     inputs: ModelInputs,
     on_progress: Callable[[str], None],
-) -> list[LoaderRow]:
+) -> list[LoaderVerificationRow]:
     """Load an export with each available loader and compare it with the in-memory model.
 
     Args:
-        folder: The export.
+        directory: Directory of the exported model.
         model: The quantized model that was saved.
         export_format: "compressed-tensors" or "mlscale".
         inputs: A batch to run the models on.
@@ -107,16 +107,16 @@ def verify_export(
     """
     layers = _find_quantized_layers(model)
     expected = _run_unrounded(model, layers, inputs, unchecked=set())
-    if not is_finite(expected):
+    if not is_output_finite(expected):
         raise WorkFailed("the output of the quantized model is NaN or infinite")
     num_weights = sum(tensor.numel() for tensor in model.parameters()) + sum(
         module.in_features * module.out_features
         for module in model.modules()
         if isinstance(module, Int8Linear | Int4Linear)
     )
-    rows: list[LoaderRow] = []
+    rows: list[LoaderVerificationRow] = []
     for loader in get_loaders(model, export_format):
-        row: LoaderRow = {
+        row: LoaderVerificationRow = {
             "loader": loader.name,
             "status": "skipped",
             "output_error": None,
@@ -128,7 +128,7 @@ def verify_export(
         try:
             with silence_loaders():
                 error = _compare_reloaded_model(
-                    loader.load(folder), model, layers, inputs, expected
+                    loader.load(directory), model, layers, inputs, expected
                 )
         except ExportMismatchError as mismatch:
             raise WorkFailed(
@@ -180,13 +180,13 @@ def _compare_reloaded_model(
     error = compute_output_error(actual, expected)
     if error > OUTPUT_TOLERANCE:
         raise ExportMismatchError(
-            f"its output has relative error {error:.2g} (tolerance {OUTPUT_TOLERANCE:g})"
+            f"the model output has relative error {error:.2g} (tolerance {OUTPUT_TOLERANCE:g})"
         )
     return error
 
 
 def _find_quantized_layers(model: nn.Module) -> dict[str, ReferenceLayer]:
-    """Return integer layers by name; a convolution stands for the layer inside it."""
+    """Return the quantized layers by name, listing each convolution instead of its inner layer."""
     layers = {
         name: ReferenceLayer(module)
         for name, module in model.named_modules()
@@ -199,7 +199,7 @@ def _find_quantized_layers(model: nn.Module) -> dict[str, ReferenceLayer]:
 def _run_unrounded(
     model: nn.Module, layers: Mapping[str, ReferenceLayer], inputs: ModelInputs, unchecked: set[str]
 ) -> ForwardOutput:
-    """Run a model, replacing each quantized layer's output with the unrounded product.
+    """Run a model with activation quantization bypassed in every quantized layer.
 
     Layers named in `unchecked` are compared at their first call and removed from the set.
     """
@@ -237,7 +237,7 @@ def _compare_layer_output(
 
 
 def _bound_rounding_error(x: Tensor, output: Tensor, module: nn.Module, w_OI: Tensor) -> float:
-    """Return the norm by which a layer's output may differ under another int8 rounding of `x`."""
+    """Return an upper bound on the output error from rounding `x` to int8 differently."""
     is_convolution = isinstance(module, QuantizedConv)
     layer = module.matrix if is_convolution else module
     if not isinstance(layer, Int8Linear):
@@ -262,7 +262,9 @@ def _compare_weights(name: str, reloaded: nn.Module, weight: Tensor, bias: Tenso
         if actual is not None and expected is not None:
             error = relative_error(actual.detach().float(), expected)
         if error > WEIGHT_TOLERANCE:
-            raise ExportMismatchError(f"{name}.{part} has relative error {error:.2g}")
+            raise ExportMismatchError(
+                f"the reloaded tensor {name}.{part} has relative error {error:.2g}"
+            )
 
 
 def _compare_other_tensors(
@@ -279,4 +281,5 @@ def _compare_other_tensors(
                 continue
             actual = getattr(reloaded.get_submodule(prefix), key, None)
             if not isinstance(actual, Tensor) or not torch.equal(actual, expected):
-                raise ExportMismatchError(f"{f'{prefix}.{key}'.lstrip('.')} has different values")
+                name = f"{prefix}.{key}".lstrip(".")
+                raise ExportMismatchError(f"the reloaded tensor {name} has different values")

@@ -176,7 +176,7 @@ class RecipeConfig(SeededConfig, JobSettings):
 
     @property
     def record_steps(self) -> int:
-        """Number of steps between log records, and between checkpoints."""
+        """Logging and checkpointing interval in steps."""
         return max(1, -(-self.steps // MAX_LOG_RECORDS))
 
 

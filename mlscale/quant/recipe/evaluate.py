@@ -60,12 +60,12 @@ class LossAccumulator:
     Attributes:
         nll: Summed negative log-likelihood, in nats.
         kl: Summed KL divergence from the unquantized model, in nats.
-        num_agreed: Number of positions where the top-1 token matches the unquantized model's.
+        num_top1_matches: Number of positions where the top-1 token matches the unquantized model's.
     """
 
     nll: float = 0.0
     kl: float = 0.0
-    num_agreed: float = 0.0
+    num_top1_matches: float = 0.0
 
     def add(self, reference_RV: Tensor, logits_RV: Tensor, targets_R: Tensor) -> None:
         """Add a batch of logits, compared with the unquantized model's logits and the targets."""
@@ -74,7 +74,9 @@ class LossAccumulator:
             self.kl += float(
                 kl_divergence_per_position(reference_RV, logits_RV).cpu().sum(dtype=torch.float64)
             )
-            self.num_agreed += float(top1_agreement_per_position(reference_RV, logits_RV).sum())
+            self.num_top1_matches += float(
+                top1_agreement_per_position(reference_RV, logits_RV).sum()
+            )
 
 
 class FakeQuantHandler:
@@ -147,7 +149,7 @@ def _compute_mean_metrics(sums: dict[str, LossAccumulator], num_positions: int) 
         metrics[f"loss_{name}"] = means[name]
         metrics[f"{name}_change"] = means[name] / float_loss - 1
         metrics[f"{name}_kl"] = sums[name].kl / num_positions
-        metrics[f"{name}_top1"] = sums[name].num_agreed / num_positions
+        metrics[f"{name}_top1"] = sums[name].num_top1_matches / num_positions
     metrics["format_change"] = means["format"] / float_loss - 1
     return metrics
 

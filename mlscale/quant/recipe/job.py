@@ -61,10 +61,10 @@ def train_job(
         vocab_size=int(payload["num_words"]),
         device=device,
     )
-    folder = None if payload["folder"] is None else Path(payload["folder"])
+    directory = None if payload["folder"] is None else Path(payload["folder"])
     logged_steps = {record["step"] for record in finished if "step" in record}
     try:
-        for item in _train(trainer, config, folder):
+        for item in _train(trainer, config, directory):
             if item is None or isinstance(item, Progress):
                 yield item
             elif item["step"] not in logged_steps:
@@ -94,22 +94,22 @@ def train_job(
     yield {**names, "outcome": "trained", **_replace_non_finite({**losses, **statistics})}
 
 
-def _load_job_tokens(config: RecipeConfig, folder: str | None) -> TokenizedCorpus:
-    if folder is not None:
-        return read_tokens(Path(folder))
+def _load_job_tokens(config: RecipeConfig, directory: str | None) -> TokenizedCorpus:
+    if directory is not None:
+        return read_tokens(Path(directory))
     tokens, _, _ = load_tokens(config)
     return tokens
 
 
 def _train(
-    trainer: RecipeTrainer, config: RecipeConfig, folder: Path | None
+    trainer: RecipeTrainer, config: RecipeConfig, directory: Path | None
 ) -> Iterator[Record | Progress | None]:
     """Train to the last step, yielding a log record every `record_steps` steps.
 
     Records stored in a checkpoint are yielded again on resume, because some may not have been
     delivered.
     """
-    records = [] if folder is None else trainer.restore(folder)
+    records = [] if directory is None else trainer.restore(directory)
     yield from records
     last_heartbeat_s = time.monotonic()
     losses: list[float] = []
@@ -121,8 +121,8 @@ def _train(
         if trainer.step % config.record_steps == 0 or trainer.step == config.steps:
             records.append({"step": trainer.step, **_summarize_steps(losses, norms)})
             losses, norms = [], []
-            if folder is not None and trainer.step < config.steps:
-                trainer.save(folder, records)
+            if directory is not None and trainer.step < config.steps:
+                trainer.save(directory, records)
             yield records[-1]
         if time.monotonic() - last_heartbeat_s > HEARTBEAT_INTERVAL_S:
             last_heartbeat_s = time.monotonic()
@@ -143,16 +143,16 @@ def _summarize_steps(losses: Sequence[float], norms: Sequence[float | None]) -> 
     }
 
 
-def _save_model(model: Any, folder: Path) -> None:
+def _save_model(model: Any, directory: Path) -> None:
     """Save a model in the Transformers format, atomically."""
     from transformers.utils import logging
 
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    temporary = folder.with_name(f".{folder.name}.tmp")
+    temporary = directory.with_name(f".{directory.name}.tmp")
     shutil.rmtree(temporary, ignore_errors=True)
     model.save_pretrained(temporary)
-    shutil.rmtree(folder, ignore_errors=True)
-    temporary.replace(folder)
+    shutil.rmtree(directory, ignore_errors=True)
+    temporary.replace(directory)
 
 
 def _replace_non_finite(metrics: Mapping[str, float]) -> Record:

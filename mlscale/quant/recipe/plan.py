@@ -74,7 +74,7 @@ STATE_BYTES_PER_PARAM = {"float32": 16, "bfloat16": 20, "float16": 20}
 """Float32 weight, gradient and two AdamW moments, plus the 16-bit weight and gradient if used."""
 ACTIVATION_BYTES_PER_FEATURE = 34
 """Bytes that a block saves for the backward pass per token and hidden feature, in 16 bits."""
-BYTES_PER_LOGIT = 10
+MEMORY_BYTES_PER_LOGIT = 10
 """A 16-bit logit and its gradient, plus the float32 copy and temporaries of the loss."""
 
 
@@ -121,7 +121,7 @@ def estimate_memory_bytes(config: RecipeConfig, number_format: str) -> float:
     return (
         STATE_BYTES_PER_PARAM[number_format] * count_parameters(config)
         + activations
-        + BYTES_PER_LOGIT * config.num_words * num_tokens
+        + MEMORY_BYTES_PER_LOGIT * config.num_words * num_tokens
     )
 
 
@@ -135,5 +135,5 @@ def compute_learning_rate(config: RecipeConfig, step: int) -> float:
 
 
 def sum_learning_rates(config: RecipeConfig) -> float:
-    """Sum the learning rate over all steps; times weight decay, this is the total decay."""
+    """Sum the learning rate over all steps, to compute the cumulative weight decay."""
     return sum(compute_learning_rate(config, step) for step in range(config.steps))

@@ -153,17 +153,17 @@ class TrainingRun:
         condition: Training recipe.
         seed: Random seed.
         outcome: "trained", "diverged" or "unfinished".
-        why: Reason for divergence, or "".
+        divergence_reason: Reason for divergence, or "".
         curve: Periodic log records in step order.
-        last: Final record with the evaluation metrics.
+        final_record: Final record with the evaluation metrics.
     """
 
     condition: RecipeCondition
     seed: int
     outcome: str
-    why: str
+    divergence_reason: str
     curve: Sequence[Mapping[str, Any]]
-    last: Mapping[str, Any]
+    final_record: Mapping[str, Any]
 
     def get_metrics(self) -> dict[str, float | None]:
         """Return the run's evaluation metrics and its training statistics."""
@@ -174,7 +174,7 @@ class TrainingRun:
             record["grad_norm"] * (record["steps"] - record["skipped"]) for record in with_norms
         )
         return {
-            **{name: self.last.get(name) for name in FINAL_RECORD_METRICS},
+            **{name: self.final_record.get(name) for name in FINAL_RECORD_METRICS},
             "clipped": sum(record["large"] for record in self.curve) / max(1, num_steps),
             "grad_norm": norm_sum / num_counted_steps if num_counted_steps else None,
             "skipped": float(sum(record["skipped"] for record in self.curve)),
@@ -200,9 +200,9 @@ def collect_training_runs(
             condition=condition,
             seed=seed,
             outcome=final_records.get((condition, seed), {}).get("outcome", "unfinished"),
-            why=final_records.get((condition, seed), {}).get("why", ""),
+            divergence_reason=final_records.get((condition, seed), {}).get("why", ""),
             curve=[curve[step] for step in sorted(curve)],
-            last=final_records.get((condition, seed), {}),
+            final_record=final_records.get((condition, seed), {}),
         )
         for (condition, seed), curve in curves.items()
         if condition in order
@@ -210,7 +210,7 @@ def collect_training_runs(
     return sorted(runs, key=lambda training_run: (order[training_run.condition], training_run.seed))
 
 
-ALL_METRICS = tuple(dict.fromkeys((*METRIC_SPECS, *FINAL_RECORD_METRICS)))
+CONDITION_METRICS = tuple(dict.fromkeys((*METRIC_SPECS, *FINAL_RECORD_METRICS)))
 COMPARED_METRICS = (
     "loss",
     *QUANTIZATION_ERROR_METRICS,
@@ -246,11 +246,13 @@ def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> l
                 "axes": [name for name, members in ablation_axes.items() if condition in members],
                 "seeds": [run.seed for run in trained],
                 "diverged": [run.seed for run in condition_runs if run.outcome == "diverged"],
-                "why": [run.why for run in condition_runs if run.outcome == "diverged"],
+                "why": [
+                    run.divergence_reason for run in condition_runs if run.outcome == "diverged"
+                ],
                 "unfinished": [run.seed for run in condition_runs if run.outcome == "unfinished"],
                 **{
                     name: summarize_seeds([metrics[name] for metrics in measured])
-                    for name in ALL_METRICS
+                    for name in CONDITION_METRICS
                 },
                 "curve": _average_loss_curves(trained),
             }

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.config import RecipeConfig
 
 TRAIN_JOB_PATH = "mlscale.quant.recipe.job:train_job"
-UNFINISHED_DIR = "unfinished"
+UNFINISHED_JOBS_DIR = "unfinished"
 """Directory for the tokenized corpus and the checkpoints of unfinished training runs."""
 MODELS_DIR = "models"
 MAX_CPU_FLOPS = 1e16
@@ -58,7 +58,9 @@ def run(config: RecipeConfig, run: Run) -> Result:
     if epochs > EPOCH_WARNING_THRESHOLD:
         size = f"{len(tokens.train):,} tokens"
         run.note(f"each training run makes {epochs:,.0f} epochs because the corpus has only {size}")
-    work_dir = None if run.path is None or config.engine == "ray" else run.path / UNFINISHED_DIR
+    work_dir = (
+        None if run.path is None or config.engine == "ray" else run.path / UNFINISHED_JOBS_DIR
+    )
     if work_dir is not None:
         write_tokens(work_dir / "tokens", tokens)
     models_dir = run.path / MODELS_DIR if config.keep_models and run.path is not None else None
@@ -70,7 +72,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
     # One job per condition and seed
     devices = list_job_devices(run.device)
     jobs = make_jobs(
-        config, folder=work_dir, models=models_dir, vocab_size=vocab_size, devices=devices
+        config, directory=work_dir, models=models_dir, vocab_size=vocab_size, devices=devices
     )
     engine = make_engine_from_settings(config, devices)
     progress = GridProgress(run, "step", {job.key: config.steps for job in jobs})
@@ -104,7 +106,7 @@ def check_cpu_budget(config: RecipeConfig) -> None:
 def make_jobs(
     config: RecipeConfig,
     *,
-    folder: Path | None,
+    directory: Path | None,
     models: Path | None,
     vocab_size: int,
     devices: Sequence[str],
@@ -113,7 +115,7 @@ def make_jobs(
 
     Args:
         config: Sweep config.
-        folder: Directory for the tokenized corpus and checkpoints, or None.
+        directory: Directory for the tokenized corpus and checkpoints, or None.
         models: Directory for the trained models, or None.
         vocab_size: Vocabulary size.
         devices: Devices, assigned round-robin.
@@ -129,10 +131,10 @@ def make_jobs(
                 "config": config_dict,
                 "num_words": vocab_size,
                 "device": devices[len(jobs) % len(devices)],
-                "tokens": None if folder is None else str((folder / "tokens").absolute()),
+                "tokens": None if directory is None else str((directory / "tokens").absolute()),
                 "folder": None
-                if folder is None
-                else str((folder / make_job_dir_name(key)).absolute()),
+                if directory is None
+                else str((directory / make_job_dir_name(key)).absolute()),
                 "model": None
                 if models is None
                 else str((models / make_job_dir_name(key)).absolute()),

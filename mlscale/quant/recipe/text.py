@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from mlscale.core.data.source import DataSource
     from mlscale.quant.recipe.config import RecipeConfig
 
-SPLITS = ("train", "validation")
+DATA_SPLITS = ("train", "validation")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -120,19 +120,20 @@ def _tokenize_splits(
     return encode(train), encode(validation), int(tokenizer.get_vocab_size())
 
 
-def write_tokens(folder: Path, tokens: TokenizedCorpus) -> None:
+def write_tokens(directory: Path, tokens: TokenizedCorpus) -> None:
     """Save the tokenized corpus so that jobs do not have to tokenize it again."""
-    with translate_write_errors(folder):
-        folder.mkdir(parents=True, exist_ok=True)
-    for split in SPLITS:
+    with translate_write_errors(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+    for split in DATA_SPLITS:
         file = io.BytesIO()
         np.save(file, getattr(tokens, split), allow_pickle=False)
-        write_atomic(folder / f"{split}.npy", file.getvalue())
+        write_atomic(directory / f"{split}.npy", file.getvalue())
 
 
-def read_tokens(folder: Path) -> TokenizedCorpus:
+def read_tokens(directory: Path) -> TokenizedCorpus:
     """Memory-map the tokenized corpus that `write_tokens` saved."""
     train, validation = (
-        np.load(folder / f"{split}.npy", mmap_mode="r", allow_pickle=False) for split in SPLITS
+        np.load(directory / f"{split}.npy", mmap_mode="r", allow_pickle=False)
+        for split in DATA_SPLITS
     )
     return TokenizedCorpus(train, validation)

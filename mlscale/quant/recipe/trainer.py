@@ -146,9 +146,9 @@ class RecipeTrainer:
     def _check_divergence(self, loss: float) -> None:
         if self._scaler.is_enabled():
             if self._scaler.get_scale() < MIN_LOSS_SCALE:
-                raise TrainingDivergedError("gradients overflow at every loss scale")
+                raise TrainingDivergedError("float16 gradients overflow at every loss scale")
         elif not math.isfinite(loss):
-            raise TrainingDivergedError(f"the loss is {loss}")
+            raise TrainingDivergedError(f"the training loss is {loss}")
 
     def _optimizer_step(self) -> float | None:
         """Step the optimizer unless the gradients overflowed, and return the gradient norm."""
@@ -176,18 +176,18 @@ class RecipeTrainer:
                 parameter.copy_(self._master.parameters[name])
         return model.eval()
 
-    def save(self, folder: Path, records: Sequence[Record]) -> None:
+    def save(self, directory: Path, records: Sequence[Record]) -> None:
         """Save a checkpoint that includes the log records so far."""
         tensors = collect_training_state(self._master.parameters, self._optimizer)
         state = {"scaler": self._scaler.state_dict(), "records": list(records)}
-        save_checkpoint(folder, self.step, tensors, state)
+        save_checkpoint(directory, self.step, tensors, state)
 
-    def restore(self, folder: Path) -> list[Record]:
+    def restore(self, directory: Path) -> list[Record]:
         """Load the latest checkpoint, if any, and return the log records stored in it."""
-        steps = list_checkpoint_steps(folder)
+        steps = list_checkpoint_steps(directory)
         if not steps:
             return []
-        tensors, state = load_checkpoint(folder, steps[-1])
+        tensors, state = load_checkpoint(directory, steps[-1])
         load_training_state(self._master.parameters, self._optimizer, tensors)
         self._scaler.load_state_dict(state["scaler"])
         self._master.sync_model()

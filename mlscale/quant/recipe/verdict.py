@@ -29,7 +29,7 @@ def summarize_findings(
     effect_rows: Sequence[EffectRow],
     correlation_rows: Sequence[CorrelationRow],
 ) -> dict[str, str]:
-    """Return one or two sentences per topic, based on the result tables."""
+    """Summarize the sweep's result tables in one or two sentences per topic."""
     trained = [row for row in rows if row["seeds"]]
     findings: dict[str, str] = {}
     if trained:

@@ -23,7 +23,7 @@ from mlscale.quant.runtime.layers import (
     SmoothedInt8Linear,
 )
 from mlscale.quant.schemes.plain import choose_group_size
-from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales, require_maxima
+from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales, require_calibration_maxima
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -61,7 +61,7 @@ class QuantizedLayerInfo:
 
 
 def is_layer_replaceable(linear: Linear) -> bool:
-    """Return whether calling the layer's module computes exactly its linear map.
+    """Return whether a layer's module is a plain linear map that a quantized layer can replace.
 
     The output projection of `nn.MultiheadAttention` is never called. Some convolutions pad by
     reflection or standardize their kernels. Subclasses of `nn.Linear` are tested numerically:
@@ -129,13 +129,13 @@ def get_half_precision_params(model: nn.Module) -> list[nn.Parameter]:
     return [param for param in model.parameters() if param.dim() > 1 and param.is_floating_point()]
 
 
-HALF_CHECK_CHUNK_SIZE = 1 << 18
+HALF_PRECISION_CHECK_CHUNK_SIZE = 1 << 18
 """Values converted at a time. Copying a whole embedding table would raise the peak memory."""
 
 
 def to_half_precision(values: Tensor) -> Tensor:
     """Convert to bfloat16 if that is lossless or float16 would overflow, otherwise to float16."""
-    chunks = torch.split(values.flatten(), HALF_CHECK_CHUNK_SIZE)
+    chunks = torch.split(values.flatten(), HALF_PRECISION_CHECK_CHUNK_SIZE)
     use_bfloat16 = all(
         torch.equal(chunk.bfloat16().float(), chunk.float()) for chunk in chunks
     ) or any(chunk.half().isinf().any() for chunk in chunks)
@@ -143,12 +143,12 @@ def to_half_precision(values: Tensor) -> Tensor:
 
 
 def replace_module(model: nn.Module, old: nn.Module, new: nn.Module) -> None:
-    """Replace a module under every name that the model holds it."""
+    """Replace a submodule in place, under every name by which the model refers to it."""
     replace_modules(model, {old: new})
 
 
 def replace_modules(model: nn.Module, replacements: Mapping[nn.Module, nn.Module]) -> None:
-    """Replace each key module with its value, under every name that the model holds it."""
+    """Apply a mapping from old to new submodules in place, including shared references."""
     for parent in list(model.modules()):
         for name, child in list(parent._modules.items()):
             if child is not None and child in replacements:
@@ -226,5 +226,7 @@ def make_quantized_linear(
             "scheme", scheme, RUNTIME_SCHEMES, listing=f"schemes: {', '.join(RUNTIME_SCHEMES)}"
         )
     if divisor_I is None:
-        divisor_I = compute_smoothquant_scales(require_maxima(maxima_I, scheme), [w_OI.float()])
+        divisor_I = compute_smoothquant_scales(
+            require_calibration_maxima(maxima_I, scheme), [w_OI.float()]
+        )
     return SmoothedInt8Linear.from_float_smoothed(w_OI, divisor_I, bias_O)

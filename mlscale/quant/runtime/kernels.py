@@ -43,7 +43,7 @@ MAX_TIMING_TRIALS = 3
 
 
 def quantize_per_token(x_TI: Tensor, dtype: torch.dtype = torch.int8) -> tuple[Tensor, Tensor]:
-    """Quantize activations per token like `quantise_rows`; return codes (T, I) and scales (T, 1).
+    """Quantize activations per token like `quantize_rows`; return codes (T, I) and scales (T, 1).
 
     Args:
         x_TI: (T, I) float32. A token with NaN or infinity gets a non-finite scale and arbitrary
@@ -212,7 +212,7 @@ def is_kernel_fast(matmul: Callable[[Tensor, Tensor], Tensor]) -> bool:
         torch.set_num_threads(num_threads)
 
 
-def _measure_best_time(work: Callable[[], object]) -> float:
+def _measure_best_time(function: Callable[[], object]) -> float:
     """Return the minimum thread CPU time of several calls, in seconds; the first call is a warmup.
 
     Thread CPU time is not affected by other load on the machine.
@@ -220,7 +220,7 @@ def _measure_best_time(work: Callable[[], object]) -> float:
     times = []
     for _ in range(5):
         start = time.thread_time()
-        work()
+        function()
         times.append(time.thread_time() - start)
         if len(times) > 1 and min(times) > SLOW_CALL_S:
             break

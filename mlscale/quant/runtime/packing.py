@@ -1,9 +1,10 @@
 """CPU backends for int8 matmul with prepacked weights, and backend selection.
 
-CPUs with VNNI use oneDNN, which takes half the time of `torch._int_mm` because that repacks the
-weight on every call. Other CPUs use FBGEMM's int8 or float16 kernels. All backends produce the same
-integer sums. These operators are private (`torch.compile` and eager-mode quantization use them), so
-each is tested first, and skipped if it is missing, wrong (oneDNN saturates without VNNI) or slow.
+CPUs with VNNI use oneDNN. Prepacked weights make it about twice as fast as `torch._int_mm`, which
+repacks the weight on every call. Other CPUs use FBGEMM's int8 or float16 kernels. All backends
+produce the same integer sums. These operators are private (`torch.compile` and eager-mode
+quantization use them), so each is tested first, and skipped if it is missing, wrong (oneDNN
+saturates without VNNI) or slow.
 
 Shape letters: T tokens; I input and O output features; K selected input features; P feature pairs.
 """
@@ -123,8 +124,9 @@ class FbgemmInt8Block:
     """A block of weights for FBGEMM's int8 matmul that stays exact on CPUs without VNNI.
 
     AVX2 sums the products of two adjacent features in int16, which saturates if both weights are
-    large and have the same sign. Trained weights have few such pairs, so their excess is subtracted
-    and multiplied separately as a sparse matrix.
+    large and have the same sign. This affects only 0.1 to 1.1% of the int8 weights (measured on one
+    block each of GPT-2, BERT and MiniLM), so their excess is subtracted and goes through a separate
+    sparse matmul, which keeps the sums exact.
 
     Args:
         codes_OI: (O, I) int8 weights.
@@ -235,7 +237,7 @@ class FbgemmFloatWeight:
 
 
 class FbgemmInt8Weight(FbgemmFloatWeight):
-    """A weight prepacked as int8 for FBGEMM; small or often saturating blocks use float16."""
+    """A weight prepacked as int8 for FBGEMM, with float16 for small or saturation-prone blocks."""
 
     name: ClassVar[str] = "FBGEMM int8"
 

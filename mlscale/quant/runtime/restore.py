@@ -143,9 +143,9 @@ def find_quantized_model_dir(path: Path) -> Path:
     Raises:
         UserError: Neither contains one.
     """
-    for folder in (path, path / MODEL_SUBDIR):
-        if (folder / QUANT_METADATA_FILE).is_file():
-            return folder
+    for directory in (path, path / MODEL_SUBDIR):
+        if (directory / QUANT_METADATA_FILE).is_file():
+            return directory
     raise UserError(
         f"no quantized model found in {path}: {QUANT_METADATA_FILE} is missing",
         "`mlscale quant quantize` writes this file last; rerun it if it was interrupted",
@@ -154,38 +154,43 @@ def find_quantized_model_dir(path: Path) -> Path:
 
 def is_quantized_model(path: Path) -> bool:
     """Return whether a path is a quantized model directory or a run directory that contains one."""
-    return any((folder / QUANT_METADATA_FILE).is_file() for folder in (path, path / MODEL_SUBDIR))
+    return any(
+        (directory / QUANT_METADATA_FILE).is_file() for directory in (path, path / MODEL_SUBDIR)
+    )
 
 
-def read_quant_metadata(folder: Path) -> dict[str, Any]:
+def read_quant_metadata(directory: Path) -> dict[str, Any]:
     """Read and validate a quantized model's `mlscale_quant.json`.
 
     Raises:
         UserError: The file is unreadable or has an unsupported format version.
     """
-    metadata = _read_json_object(folder / QUANT_METADATA_FILE)
+    metadata = _read_json_object(directory / QUANT_METADATA_FILE)
     if metadata.get("format") not in FORMAT_VERSIONS.values():
         raise UserError(
-            f"{folder / QUANT_METADATA_FILE} has the unsupported format "
+            f"{directory / QUANT_METADATA_FILE} has the unsupported format "
             f"{sanitize_for_display(str(metadata.get('format')))!r}; expected "
             f"{' or '.join(FORMAT_VERSIONS.values())}",
             REQUANTIZE_HINT,
         )
     if not all(isinstance(metadata.get(key), dict) for key in ("layers", "tied")):
         raise _corrupt_model_error(
-            folder, f"{QUANT_METADATA_FILE} needs the objects 'layers' and 'tied'"
+            directory, f"{QUANT_METADATA_FILE} needs the objects 'layers' and 'tied'"
         )
     return metadata
 
 
-def read_quantized_state_dict(folder: Path, metadata: Mapping[str, Any]) -> dict[str, Tensor]:
+def read_quantized_state_dict(directory: Path, metadata: Mapping[str, Any]) -> dict[str, Tensor]:
     """Memory-map a quantized model's tensors and convert them to mlscale's names and shapes.
 
     Raises:
         UserError: A file is missing or corrupt.
     """
     for stem in WEIGHT_FILE_STEMS.values():
-        weights, index = folder / f"{stem}.safetensors", folder / f"{stem}.safetensors.index.json"
+        weights, index = (
+            directory / f"{stem}.safetensors",
+            directory / f"{stem}.safetensors.index.json",
+        )
         if not (index.is_file() or weights.is_file()):
             continue
         is_index = index.is_file()
@@ -194,16 +199,16 @@ def read_quantized_state_dict(folder: Path, metadata: Mapping[str, Any]) -> dict
             if is_index
             else read_safetensors(weights)
         )
-        model_config = _read_json_object(folder / "config.json")
+        model_config = _read_json_object(directory / "config.json")
         try:
             if is_exported_as_opt(metadata, model_config):
                 state_dict = from_opt_state_dict(state_dict, map_gpt2_to_opt_names(model_config))
         except (KeyError, RuntimeError, TypeError, ValueError) as error:
             raise _corrupt_model_error(
-                folder, sanitize_for_display(summarize_error(error))
+                directory, sanitize_for_display(summarize_error(error))
             ) from None
         return from_compressed_tensors(state_dict)
-    raise _corrupt_model_error(folder, f"{WEIGHT_FILE_STEMS['mlscale']}.safetensors is missing")
+    raise _corrupt_model_error(directory, f"{WEIGHT_FILE_STEMS['mlscale']}.safetensors is missing")
 
 
 def dequantize_stored_weight(
@@ -242,9 +247,9 @@ def _make_layer(layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tenso
     return Int8Linear(codes, scale, bias)
 
 
-def _build_empty_model(folder: Path, metadata: Mapping[str, Any]) -> PreTrainedModel:
+def _build_empty_model(directory: Path, metadata: Mapping[str, Any]) -> PreTrainedModel:
     """Build the model without initializing its weights, so that they use no physical memory."""
-    model_config = _read_json_object(folder / "config.json")
+    model_config = _read_json_object(directory / "config.json")
     model_config.pop("quantization_config", None)
     if is_exported_as_opt(metadata, model_config):
         model_config["model_type"] = "gpt2"
@@ -259,9 +264,11 @@ def _build_empty_model(folder: Path, metadata: Mapping[str, Any]) -> PreTrainedM
         with quiet_transformers(), no_init_weights(), torch.no_grad():
             return cls(config, **options)
     except (KeyError, NoModelClassError) as error:
-        raise _corrupt_model_error(folder, str(error)) from None
+        raise _corrupt_model_error(directory, str(error)) from None
     except Exception as error:  # noqa: BLE001 - an invalid config can raise any exception
-        raise _corrupt_model_error(folder, sanitize_for_display(summarize_error(error))) from None
+        raise _corrupt_model_error(
+            directory, sanitize_for_display(summarize_error(error))
+        ) from None
 
 
 def _upcast_to_float32(tensor: Tensor) -> Tensor:
@@ -280,7 +287,7 @@ def _read_json_object(path: Path) -> dict[str, Any]:
     return content
 
 
-def _corrupt_model_error(folder: Path, reason: str) -> UserError:
+def _corrupt_model_error(directory: Path, reason: str) -> UserError:
     return UserError(
-        f"the quantized model in {folder} is incomplete or corrupt: {reason}", REQUANTIZE_HINT
+        f"the quantized model in {directory} is incomplete or corrupt: {reason}", REQUANTIZE_HINT
     )

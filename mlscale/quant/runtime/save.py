@@ -69,7 +69,7 @@ AUXILIARY_FILES = (
 
 
 def save_quantized(
-    folder: Path,
+    directory: Path,
     model: Any,
     metadata: Mapping[str, Any],
     *,
@@ -79,7 +79,7 @@ def save_quantized(
     """Save a quantized model. The metadata file is written last and marks the save as complete.
 
     Args:
-        folder: Output directory, created if missing. Earlier metadata and weights are deleted
+        directory: Output directory, created if missing. Earlier metadata and weights are deleted
             first.
         model: A Transformers model with quantized layers.
         metadata: JSON-serializable metadata. The fields needed for loading are added to it.
@@ -93,11 +93,11 @@ def save_quantized(
         WorkFailed: The disk is full.
         UserError: The directory is not writable.
     """
-    with translate_write_errors(folder):
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / QUANT_METADATA_FILE).unlink(missing_ok=True)
+    with translate_write_errors(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / QUANT_METADATA_FILE).unlink(missing_ok=True)
         for stem in WEIGHT_FILE_STEMS.values():
-            for old in folder.glob(f"{stem}*.safetensors*"):
+            for old in directory.glob(f"{stem}*.safetensors*"):
                 old.unlink()
     tensors, tied = _deduplicate_state_dict(model)
     layers = dict(_iter_quantized_layers(model))
@@ -110,11 +110,11 @@ def save_quantized(
     else:
         loader = f"{REMOTE_CODE_MODULE}.{QuantisedModel.__name__}"
         model_config["auto_map"] = dict.fromkeys(find_auto_classes(type(model).__name__), loader)
-    names = _write_weights(folder, WEIGHT_FILE_STEMS[export_format], tensors, shard_bytes)
+    names = _write_weights(directory, WEIGHT_FILE_STEMS[export_format], tensors, shard_bytes)
     if export_format != COMPRESSED_TENSORS:
         names.append(f"{REMOTE_CODE_MODULE}.py")
-        write_atomic(folder / names[-1], Path(standalone.__file__).read_text(encoding="utf-8"))
-    write_atomic(folder / "config.json", to_json(model_config) + "\n")
+        write_atomic(directory / names[-1], Path(standalone.__file__).read_text(encoding="utf-8"))
+    write_atomic(directory / "config.json", to_json(model_config) + "\n")
     full_metadata = {
         "format": FORMAT_VERSIONS[export_format],
         "class": type(model).__name__,
@@ -123,13 +123,13 @@ def save_quantized(
         "layers": {name: _get_layer_metadata(module) for name, module in layers.items()},
         "tied": tied,
     }
-    write_atomic(folder / QUANT_METADATA_FILE, to_json(full_metadata) + "\n")
+    write_atomic(directory / QUANT_METADATA_FILE, to_json(full_metadata) + "\n")
     return [*names, "config.json", QUANT_METADATA_FILE]
 
 
 @functools.cache
 def find_auto_classes(class_name: str) -> tuple[str, ...]:
-    """Return the names of the AutoModel classes that load a model class of transformers."""
+    """Return the names of the AutoModel classes that can load a given Transformers model class."""
     model_class = getattr(transformers, class_name, None)
     if model_class is None:
         return ()
@@ -195,12 +195,12 @@ def _rename_quantized_tensors(
     return renamed
 
 
-def copy_auxiliary_files(source: Path, folder: Path) -> list[str]:
+def copy_auxiliary_files(source: Path, directory: Path) -> list[str]:
     """Copy a checkpoint's tokenizer, generation and preprocessor files; return their names."""
     names = [name for name in AUXILIARY_FILES if (source / name).is_file()]
     for name in names:
-        with translate_write_errors(folder / name):
-            shutil.copyfile(source / name, folder / name)
+        with translate_write_errors(directory / name):
+            shutil.copyfile(source / name, directory / name)
     return names
 
 
@@ -241,22 +241,22 @@ def _deduplicate_state_dict(model: nn.Module) -> tuple[dict[str, Tensor], dict[s
 
 
 def _write_weights(
-    folder: Path, stem: str, tensors: Mapping[str, Tensor], shard_bytes: int
+    directory: Path, stem: str, tensors: Mapping[str, Tensor], shard_bytes: int
 ) -> list[str]:
     shards = _split_into_shards(tensors, shard_bytes)
     if len(shards) == 1:
         file = f"{stem}.safetensors"
-        _write_shard(folder / file, {name: tensors[name] for name in shards[0]})
+        _write_shard(directory / file, {name: tensors[name] for name in shards[0]})
         return [file]
     weight_map: dict[str, str] = {}
     files = []
     for number, names in enumerate(shards, start=1):
         file = f"{stem}-{number:05}-of-{len(shards):05}.safetensors"
-        _write_shard(folder / file, {name: tensors[name] for name in names})
+        _write_shard(directory / file, {name: tensors[name] for name in names})
         weight_map |= dict.fromkeys(names, file)
         files.append(file)
     index = f"{stem}.safetensors.index.json"
-    write_atomic(folder / index, to_json({"metadata": {}, "weight_map": weight_map}) + "\n")
+    write_atomic(directory / index, to_json({"metadata": {}, "weight_map": weight_map}) + "\n")
     return [*files, index]
 
 

@@ -123,7 +123,7 @@ def skip_initialization() -> Any:
 
 # The `auto_map` of saved models refers to this class by name, so its spelling must not change.
 class QuantisedModel:
-    """The `auto_map` entry point. It returns an instance of the original model class."""
+    """The `trust_remote_code` entry point, which loads an instance of the original model class."""
 
     @staticmethod
     def register_for_auto_class(auto_class: Any = None) -> None:

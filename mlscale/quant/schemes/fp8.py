@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from mlscale.quant.schemes.quantizers import MIN_SCALE, absmax
+from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, absmax
 
 FP8_MAX = torch.finfo(torch.float8_e4m3fn).max
 
@@ -48,5 +48,5 @@ class Fp8:
 
 def fake_quantize_fp8(x_RC: Tensor) -> Tensor:
     """Fake-quantize values (R, C) to E4M3, scaling each row's maximum to the largest FP8 value."""
-    scale_R1 = absmax(x_RC, dim=1, keepdim=True).div_(FP8_MAX).clamp_min_(MIN_SCALE)
+    scale_R1 = absmax(x_RC, dim=1, keepdim=True).div_(FP8_MAX).clamp_min_(MIN_QUANTIZATION_SCALE)
     return (x_RC / scale_R1).to(torch.float8_e4m3fn).float().mul_(scale_R1)

@@ -26,12 +26,12 @@ Without it, updates to rarely active features blow up, and a few thousand tokens
 correlations poorly. With 2,048 tokens, DistilGPT-2 has a KL of 0.025 nats at this value, 0.028 at
 the usual 0.01, and 0.113 with round-to-nearest.
 """
-MAX_DAMPING_TRIES = 4
+MAX_HESSIAN_DAMPING_ATTEMPTS = 4
 """Cholesky attempts, each with ten times the damping. The last adds 50 times the mean diagonal."""
 
 
 class HessianError(ArithmeticError):
-    """The Hessian cannot be inverted; the message completes "the Hessian ..."."""
+    """Raised when the GPTQ Hessian of a layer cannot be inverted."""
 
 
 def quantize_gptq(w_OI: Tensor, hessian_II: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
@@ -47,7 +47,7 @@ def quantize_gptq(w_OI: Tensor, hessian_II: Tensor, group: int, bits: int = 4) -
         HessianError: The Hessian is not finite, or damping does not make it positive definite.
     """
     if not bool(hessian_II.isfinite().all()):
-        raise HessianError("is NaN or infinite in float32")
+        raise HessianError("the Hessian is NaN or infinite in float32")
     rtn = quantize_groups(w_OI, group, bits)
     order_I = hessian_II.diagonal().argsort(descending=True, stable=True)
     inverse_II = _compute_inverse_cholesky(hessian_II[order_I][:, order_I])
@@ -83,7 +83,7 @@ def _compute_inverse_cholesky(hessian_II: Tensor) -> Tensor:
     diagonal_I[diagonal_I == 0] = 1
     damping = HESSIAN_DAMPING * diagonal_I.mean()
     upper_II: Tensor
-    for _ in range(MAX_DAMPING_TRIES):
+    for _ in range(MAX_HESSIAN_DAMPING_ATTEMPTS):
         diagonal_I += damping
         factor_II, failed = torch.linalg.cholesky_ex(hessian_II)
         if not failed:
@@ -93,4 +93,7 @@ def _compute_inverse_cholesky(hessian_II: Tensor) -> Tensor:
         if not failed and bool(upper_II.isfinite().all()):
             return upper_II
         damping *= 10
-    raise HessianError(f"is not positive definite after {MAX_DAMPING_TRIES} rounds of damping")
+    raise HessianError(
+        f"the Hessian is not positive definite after {MAX_HESSIAN_DAMPING_ATTEMPTS} rounds of "
+        "damping"
+    )

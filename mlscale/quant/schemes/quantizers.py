@@ -18,7 +18,7 @@ from torch.nn import functional as F
 
 SMALL_TENSOR_NUMEL = 1 << 14
 """Up to this size, the overhead per operation matters more than the number of memory passes."""
-MIN_SCALE = torch.finfo(torch.float32).tiny
+MIN_QUANTIZATION_SCALE = torch.finfo(torch.float32).tiny
 """Lower bound on scales, so that all-zero rows stay zero without a division by zero."""
 
 
@@ -104,11 +104,11 @@ def fake_quantize_per_tensor(x_RC: Tensor, scale: Tensor, bits: int = 8) -> Tens
 def compute_row_scales(x: Tensor, bits: int = 8) -> Tensor:
     """Return the scale (..., 1) of each row: max|x| / qmax.
 
-    An empty or all-zero row gets `MIN_SCALE`.
+    An empty or all-zero row gets `MIN_QUANTIZATION_SCALE`.
     """
     if x.shape[-1] == 0:
-        return x.new_full((*x.shape[:-1], 1), MIN_SCALE)
-    return absmax(x, dim=-1, keepdim=True).div_(get_qmax(bits)).clamp_min_(MIN_SCALE)
+        return x.new_full((*x.shape[:-1], 1), MIN_QUANTIZATION_SCALE)
+    return absmax(x, dim=-1, keepdim=True).div_(get_qmax(bits)).clamp_min_(MIN_QUANTIZATION_SCALE)
 
 
 def _round_to_codes(x: Tensor, scale: Tensor, bits: int) -> Tensor:

@@ -68,7 +68,7 @@ class SmoothQuant:
         scale_I = self.scale_I
         if scale_I is None:
             scale_I = compute_smoothquant_scales(
-                require_maxima(maxima_I, self.name), [w_OI], self.alpha
+                require_calibration_maxima(maxima_I, self.name), [w_OI], self.alpha
             )
         return FakeSmoothedLinear(fake_quantize_rows(w_OI * scale_I), scale_I)
 
@@ -94,7 +94,7 @@ def compute_smoothquant_scales(
     return torch.where(maxima_I == 0, 1.0, scale_I)
 
 
-def require_maxima(maxima_I: Tensor | None, name: str) -> Tensor:
+def require_calibration_maxima(maxima_I: Tensor | None, name: str) -> Tensor:
     """Return the calibration maxima (I,) that a scheme requires.
 
     Raises:

@@ -1,13 +1,18 @@
 """GGUF export for llama.cpp: check the model, round its weights, write the file and verify it."""
 
 from mlscale.quant.quantize.gguf.verify import GgufVerification, verify_gguf
-from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME, check_gguf, round_as_gguf, write_gguf
+from mlscale.quant.quantize.gguf.writer import (
+    GGUF_FILE_NAME,
+    check_gguf_support,
+    fake_quantize_gguf_weights,
+    write_gguf,
+)
 
 __all__ = [
     "GGUF_FILE_NAME",
     "GgufVerification",
-    "check_gguf",
-    "round_as_gguf",
+    "check_gguf_support",
+    "fake_quantize_gguf_weights",
     "verify_gguf",
     "write_gguf",
 ]

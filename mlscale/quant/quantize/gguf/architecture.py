@@ -82,7 +82,7 @@ def uses_exact_gelu(config: Any) -> bool:
 
 
 def get_context_length(config: Any) -> int:
-    """Return the number of positions for which full attention equals the model's attention."""
+    """Return the context length for the GGUF file, limited to the sliding window if any."""
     window = getattr(config, "sliding_window", None)
     if config.model_type in ("qwen2", "qwen3"):
         has_window = "sliding_attention" in config.layer_types

@@ -23,7 +23,7 @@ LLAMA_CPP_TIMEOUT_SECONDS = 900
 USAGE_ERROR_PATTERN = re.compile(r"invalid argument|unknown option|error while handling argument")
 
 
-class ProgramUnavailable(Exception):
+class LlamaCppUnavailableError(Exception):
     """A llama.cpp program is missing or broken, so the GGUF file could not be checked."""
 
 
@@ -31,7 +31,7 @@ def tokenize(path: Path, text: str) -> list[int]:
     """Encode a text with `llama-tokenize`, parsing special tokens.
 
     Raises:
-        ProgramUnavailable: The program is missing or does not work.
+        LlamaCppUnavailableError: The program is missing or does not work.
         WorkFailed: llama.cpp rejects the file.
     """
     output = _run_program(
@@ -39,7 +39,7 @@ def tokenize(path: Path, text: str) -> list[int]:
     )
     match = re.search(r"^\[[\d, ]*\]\s*$", output, re.MULTILINE)
     if match is None:
-        raise ProgramUnavailable("llama-tokenize printed no token IDs")
+        raise LlamaCppUnavailableError("llama-tokenize printed no token IDs")
     token_ids: list[int] = json.loads(match[0])
     return token_ids
 
@@ -51,20 +51,20 @@ def compute_logits(path: Path, text: str) -> tuple[Tensor, Tensor]:
         The token IDs, (tokens,), and the logits, (tokens, vocabulary).
 
     Raises:
-        ProgramUnavailable: The program is missing or does not work.
+        LlamaCppUnavailableError: The program is missing or does not work.
         WorkFailed: llama.cpp rejects the file.
     """
     import gguf
 
-    with tempfile.TemporaryDirectory() as folder:
-        output = Path(folder) / "results.gguf"
+    with tempfile.TemporaryDirectory() as directory:
+        output = Path(directory) / "results.gguf"
         arguments = ["-m", str(path), "-p", text, "-o", str(output), "--ctx-size", "512"]
         arguments += ["--device", "none", "--threads", str(torch.get_num_threads())]
         # A float32 KV cache without flash attention is the closest to PyTorch's computation.
         arguments += ["--flash-attn", "off", "--cache-type-k", "f32", "--cache-type-v", "f32"]
         _run_program("llama-results", arguments)
         if not output.is_file():
-            raise ProgramUnavailable("llama-results wrote no logits")
+            raise LlamaCppUnavailableError("llama-results wrote no logits")
         tensors = {item.name: torch.tensor(item.data) for item in gguf.GGUFReader(output).tensors}
     token_ids = tensors["tokens"].long()
     return token_ids, tensors["logits"].reshape(len(token_ids), -1)
@@ -73,7 +73,7 @@ def compute_logits(path: Path, text: str) -> tuple[Tensor, Tensor]:
 def _run_program(program: str, arguments: list[str], stdin: str = "") -> str:
     executable = shutil.which(program)
     if executable is None:
-        raise ProgramUnavailable(f"{program} is not on PATH")
+        raise LlamaCppUnavailableError(f"{program} is not on PATH")
     process = _execute([executable, *arguments], stdin)
     if process.returncode == 0:
         return process.stdout.decode(errors="replace")
@@ -82,7 +82,7 @@ def _run_program(program: str, arguments: list[str], stdin: str = "") -> str:
     errors = [line for line in lines if re.search(r"(?i)\berror\b|GGML_ASSERT", line)]
     reason = sanitize_for_display((errors or lines[-1:])[0].strip(), 200)
     if USAGE_ERROR_PATTERN.search(log) or _execute([executable, "--help"]).returncode != 0:
-        raise ProgramUnavailable(f"{program} does not run ({reason})")
+        raise LlamaCppUnavailableError(f"{program} does not run ({reason})")
     raise WorkFailed(
         f"llama.cpp cannot load the GGUF file: {reason}",
         "update llama.cpp, or use another --format",
@@ -105,4 +105,4 @@ def _execute(command: list[str], stdin: str = "") -> subprocess.CompletedProcess
         reason = f"timed out after {LLAMA_CPP_TIMEOUT_SECONDS} s"
     except OSError as error:
         reason = f"does not run ({error.strerror})"
-    raise ProgramUnavailable(f"{Path(command[0]).name} {reason}")
+    raise LlamaCppUnavailableError(f"{Path(command[0]).name} {reason}")

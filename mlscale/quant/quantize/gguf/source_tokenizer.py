@@ -21,13 +21,13 @@ from mlscale.quant.quantize.gguf.architecture import USE_OTHER_FORMAT_HINT
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-PROBE_PROSE = (
+TOKENIZER_TEST_PROSE = (
     "The river rose three feet in the night, and by morning the lower road was under water. "
     "Nobody in the village could remember a wetter spring. The school stayed closed for 12 days, "
     "the baker delivered bread by boat, and the children counted the steps that were still dry. "
     "When the water finally fell, it left a line on every wall to show how high it had been."
 )
-EDGE_CASE_TEXTS = (
+TOKENIZER_EDGE_CASES = (
     "1 22 333 4444 1234567890 in 2024, 3.14159 or 1,000,000; x2 a1b22  7\n\n42 \u00b2\u00bd\u0663",
     "two  spaces   three    four" + " " * 37 + "many\ttab\t\t\n\n\n \n  indented\r\nend \n",
     "I'm sure it's they're we've he'll she'd DON'T I'M 'quoted' o'clock",
@@ -37,7 +37,7 @@ EDGE_CASE_TEXTS = (
     "\ud55c\uad6d\uc5b4 \u0645\u0631\u062d\u0628\u0627 \u0928\u092e\u0938\u094d\u0924\u0947 "
     "\U0001f600\U0001f44d\U0001f3fd\u200d\u2764\ufe0f",
 )
-TEXT_START_CASES = (" leading space", "\n\n  12 trailing spaces  ")
+TOKENIZER_PREFIX_CASES = (" leading space", "\n\n  12 trailing spaces  ")
 """Encoded separately, because a space prefix and BOS only show at the start of a text."""
 
 
@@ -97,12 +97,12 @@ class TokenizerLimitations:
         return text.lstrip(f" {SPACE_MARKER}") if self.leading_space else text
 
 
-def unsupported_tokenizer_error(reason: str) -> UserError:
+def make_unsupported_tokenizer_error(reason: str) -> UserError:
     """Return the error for a tokenizer that llama.cpp cannot reproduce."""
     return UserError(f"llama.cpp cannot reproduce this tokenizer: {reason}", USE_OTHER_FORMAT_HINT)
 
 
-def load_source_backend(tokenizer: Any) -> Tokenizer:
+def load_tokenizer_backend(tokenizer: Any) -> Tokenizer:
     """Load the `tokenizer.json` of a transformers tokenizer, or copy its backend if it has none.
 
     Model-specific transformers classes replace the file's normalizer and pre-tokenizer with their
@@ -126,7 +126,7 @@ def load_source_backend(tokenizer: Any) -> Tokenizer:
     elif hasattr(tokenizer, "backend_tokenizer"):
         backend = Tokenizer.from_str(tokenizer.backend_tokenizer.to_str())
     else:
-        raise unsupported_tokenizer_error(f"{type(tokenizer).__name__} has no tokenizer.json")
+        raise make_unsupported_tokenizer_error(f"{type(tokenizer).__name__} has no tokenizer.json")
     backend.no_truncation()
     backend.no_padding()
     # tokenizer_config.json may declare added tokens that tokenizer.json lacks.
@@ -135,7 +135,7 @@ def load_source_backend(tokenizer: Any) -> Tokenizer:
         if token_id not in known:
             backend.add_tokens([token])
             if backend.token_to_id(token.content) != token_id:
-                raise unsupported_tokenizer_error(
+                raise make_unsupported_tokenizer_error(
                     f"its files disagree on the ID of {token.content!r}"
                 )
     return backend
@@ -174,12 +174,12 @@ def check_sentencepiece_model(tokenizer: Any, backend: Tokenizer) -> None:
         raise UserError(
             f"cannot read {path}: {sanitize_for_display(summarize_error(error), 200)}"
         ) from None
-    for text in (PROBE_PROSE, *TEXT_START_CASES, *EDGE_CASE_TEXTS[-2:]):
+    for text in (TOKENIZER_TEST_PROSE, *TOKENIZER_PREFIX_CASES, *TOKENIZER_EDGE_CASES[-2:]):
         expected = processor.encode(text)
         actual = backend.encode(text, add_special_tokens=False).ids
         if actual != expected:
-            difference = describe_difference(backend, expected, actual)
-            raise unsupported_tokenizer_error(f"compared with tokenizer.model, {difference}")
+            difference = describe_token_mismatch(backend, expected, actual)
+            raise make_unsupported_tokenizer_error(f"compared with tokenizer.model, {difference}")
 
 
 def get_tokenizer_spec(backend: Tokenizer) -> dict[str, Any]:
@@ -190,15 +190,17 @@ def get_tokenizer_spec(backend: Tokenizer) -> dict[str, Any]:
 
 def build_probe_texts(added_tokens: Sequence[str], limits: TokenizerLimitations) -> list[str]:
     """Build texts with digits, whitespace runs, non-ASCII characters and every added token."""
-    text = limits.restrict("\n".join([PROBE_PROSE, *EDGE_CASE_TEXTS]))
+    text = limits.restrict("\n".join([TOKENIZER_TEST_PROSE, *TOKENIZER_EDGE_CASES]))
     contexts = ("", "word", " word ", "\n", "  ", "1")
     for context in contexts[:1] if limits.text_after_added_token else contexts:
         text += "".join(token + limits.restrict(context) for token in added_tokens)
-    texts = [text, *(limits.restrict(start) for start in TEXT_START_CASES)]
+    texts = [text, *(limits.restrict(start) for start in TOKENIZER_PREFIX_CASES)]
     return [text for text in texts if text]
 
 
-def describe_difference(backend: Tokenizer, expected: Sequence[int], actual: Sequence[int]) -> str:
+def describe_token_mismatch(
+    backend: Tokenizer, expected: Sequence[int], actual: Sequence[int]
+) -> str:
     """Describe the first position at which two different lists of token IDs disagree."""
     pairs = enumerate(zip(expected, actual, strict=False))
     start = next((index for index, (a, b) in pairs if a != b), min(len(expected), len(actual)))

@@ -20,7 +20,7 @@ from mlscale.quant.loading.gguf_vocabulary import (
 )
 from mlscale.quant.quantize.gguf.source_tokenizer import (
     TokenizerLimitations,
-    unsupported_tokenizer_error,
+    make_unsupported_tokenizer_error,
 )
 
 if TYPE_CHECKING:
@@ -29,25 +29,25 @@ if TYPE_CHECKING:
 BYTE_TOKENS = frozenset(f"<0x{byte:02X}>" for byte in range(256))
 UTF8_BYTES = frozenset(range(0xF5)) - {0xC0, 0xC1}
 """The byte values that can occur in UTF-8."""
-PREPEND_SPACE = {"type": "Prepend", "prepend": SPACE_MARKER}
-REPLACE_SPACES = {"type": "Replace", "pattern": {"String": " "}, "content": SPACE_MARKER}
+PREPEND_SPACE_NORMALIZER = {"type": "Prepend", "prepend": SPACE_MARKER}
+REPLACE_SPACES_NORMALIZER = {"type": "Replace", "pattern": {"String": " "}, "content": SPACE_MARKER}
 
-Merge = tuple[str, str]
+BpeMerge = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TokenizerModel:
+class GgufTokenizerModel:
     """How llama.cpp tokenizes the text between added tokens. See `Vocabulary` for the fields."""
 
     model: str
     pre_tokenizer: str = "default"
-    merges: list[Merge] = field(default_factory=list)
+    merges: list[BpeMerge] = field(default_factory=list)
     scores: dict[str, float] = field(default_factory=dict)
     add_space_prefix: bool = False
     limits: TokenizerLimitations
 
 
-def convert_tokenizer_model(spec: Mapping[str, Any]) -> TokenizerModel:
+def convert_tokenizer_model(spec: Mapping[str, Any]) -> GgufTokenizerModel:
     """Find the llama.cpp tokenizer that is equivalent to the contents of a `tokenizer.json`.
 
     Raises:
@@ -55,19 +55,19 @@ def convert_tokenizer_model(spec: Mapping[str, Any]) -> TokenizerModel:
     """
     model = spec["model"]
     if model["type"] != "BPE":
-        raise unsupported_tokenizer_error(
+        raise make_unsupported_tokenizer_error(
             f"it is a {model['type']} model, and GGUF export requires BPE"
         )
     for option in ("dropout", "continuing_subword_prefix", "end_of_word_suffix"):
         if model.get(option):
-            raise unsupported_tokenizer_error(f"it sets the BPE option {option}")
+            raise make_unsupported_tokenizer_error(f"it sets the BPE option {option}")
     normalizers = _flatten(spec["normalizer"], "normalizers")
     pre_tokenizers = _flatten(spec["pre_tokenizer"], "pretokenizers")
     requires_nfc = normalizers[:1] == [{"type": "NFC"}]
     normalizers = normalizers[requires_nfc:]
     if any(step["type"] == "ByteLevel" for step in pre_tokenizers):
         if normalizers:
-            raise unsupported_tokenizer_error(f"it has a {normalizers[0]['type']} normalizer")
+            raise make_unsupported_tokenizer_error(f"it has a {normalizers[0]['type']} normalizer")
         return _convert_byte_level(spec, pre_tokenizers, requires_nfc=requires_nfc)
     return _convert_sentencepiece(spec, normalizers, pre_tokenizers, requires_nfc=requires_nfc)
 
@@ -80,12 +80,12 @@ def _flatten(component: Mapping[str, Any] | None, key: str) -> list[Mapping[str,
     return [step for child in component[key] for step in _flatten(child, key)]
 
 
-def _get_merges(model: Mapping[str, Any]) -> list[Merge]:
+def _get_merges(model: Mapping[str, Any]) -> list[BpeMerge]:
     pairs = (merge.split(" ") if isinstance(merge, str) else merge for merge in model["merges"])
     return [(left, right) for left, right in pairs]
 
 
-def _apply_merges(token: str, ranks: Mapping[Merge, int]) -> tuple[list[str], int]:
+def _apply_merges(token: str, ranks: Mapping[BpeMerge, int]) -> tuple[list[str], int]:
     """Run BPE on a string. Return its symbols and the rank of the last merge (-1 if none)."""
     symbols, rank = list(token), -1
     while candidates := [
@@ -103,20 +103,20 @@ def _get_regular_tokens(spec: Mapping[str, Any]) -> list[str]:
 
 def _convert_byte_level(
     spec: Mapping[str, Any], steps: list[Mapping[str, Any]], *, requires_nfc: bool
-) -> TokenizerModel:
+) -> GgufTokenizerModel:
     from transformers.convert_slow_tokenizer import bytes_to_unicode
 
     model = spec["model"]
     merges = _get_merges(model)
     if not merges:
-        raise unsupported_tokenizer_error("it has no merges")
+        raise make_unsupported_tokenizer_error("it has no merges")
     alphabet: dict[int, str] = bytes_to_unicode()  # type: ignore[no-untyped-call]
     missing_bytes = frozenset(byte for byte in UTF8_BYTES if alphabet[byte] not in model["vocab"])
     if missing_bytes and (model["unk_token"] or model["byte_fallback"]):
-        raise unsupported_tokenizer_error(
+        raise make_unsupported_tokenizer_error(
             f"{len(missing_bytes)} byte values are unknown to it, and llama.cpp would drop them"
         )
-    return TokenizerModel(
+    return GgufTokenizerModel(
         model=BYTE_LEVEL_TOKENIZER_MODEL,
         pre_tokenizer=_find_pre_tokenizer(spec, _get_patterns(steps), merges),
         merges=merges,
@@ -128,9 +128,11 @@ def _get_patterns(steps: list[Mapping[str, Any]]) -> tuple[str, ...]:
     """Return the regular expressions by which a byte-level pre-tokenizer splits text."""
     *splits, last = steps
     if last["type"] != "ByteLevel":
-        raise unsupported_tokenizer_error(f"its {last['type']} pre-tokenizer runs after ByteLevel")
+        raise make_unsupported_tokenizer_error(
+            f"its {last['type']} pre-tokenizer runs after ByteLevel"
+        )
     if last["add_prefix_space"]:
-        raise unsupported_tokenizer_error("its ByteLevel pre-tokenizer sets add_prefix_space")
+        raise make_unsupported_tokenizer_error("its ByteLevel pre-tokenizer sets add_prefix_space")
     patterns = []
     for step in splits:
         pattern = step.get("pattern", {}).get("Regex")
@@ -144,16 +146,18 @@ def _get_patterns(steps: list[Mapping[str, Any]]) -> tuple[str, ...]:
         elif step["type"] == "Split" and pattern and (mode[0] == "Isolated" or keeps_all_text):
             patterns.append(pattern)
         else:
-            raise unsupported_tokenizer_error(f"its {step['type']} pre-tokenizer has no equivalent")
+            raise make_unsupported_tokenizer_error(
+                f"its {step['type']} pre-tokenizer has no equivalent"
+            )
     return (*patterns, GPT2_PATTERN) if last["use_regex"] else tuple(patterns)
 
 
 def _find_pre_tokenizer(
-    spec: Mapping[str, Any], patterns: tuple[str, ...], merges: list[Merge]
+    spec: Mapping[str, Any], patterns: tuple[str, ...], merges: list[BpeMerge]
 ) -> str:
     names = [name for name, known in PRE_TOKENIZERS.items() if known.patterns == patterns]
     if not names:
-        raise unsupported_tokenizer_error(
+        raise make_unsupported_tokenizer_error(
             "its pre-tokenizer splits text unlike those of GPT-2, SmolLM, Llama 3 and Qwen"
         )
     ignore_merges = bool(spec["model"].get("ignore_merges"))
@@ -166,7 +170,7 @@ def _find_pre_tokenizer(
     for name in names:
         if PRE_TOKENIZERS[name].ignore_merges == ignore_merges:
             return name
-    raise unsupported_tokenizer_error(
+    raise make_unsupported_tokenizer_error(
         f"it sets ignore_merges, and the {names[0]} pre-tokenizer does not"
     )
 
@@ -177,30 +181,30 @@ def _convert_sentencepiece(
     steps: list[Mapping[str, Any]],
     *,
     requires_nfc: bool,
-) -> TokenizerModel:
+) -> GgufTokenizerModel:
     model = spec["model"]
     if not model["byte_fallback"] or not model["vocab"].keys() >= BYTE_TOKENS:
-        raise unsupported_tokenizer_error(
+        raise make_unsupported_tokenizer_error(
             "it is neither byte-level nor has byte fallback for all bytes"
         )
     if model.get("ignore_merges"):
-        raise unsupported_tokenizer_error("it combines byte fallback with ignore_merges")
+        raise make_unsupported_tokenizer_error("it combines byte fallback with ignore_merges")
     for step in normalizers:
-        if step not in (PREPEND_SPACE, REPLACE_SPACES):
-            raise unsupported_tokenizer_error(f"it has a {step['type']} normalizer")
+        if step not in (PREPEND_SPACE_NORMALIZER, REPLACE_SPACES_NORMALIZER):
+            raise make_unsupported_tokenizer_error(f"it has a {step['type']} normalizer")
     prepend_scheme = _get_prepend_scheme(spec, steps)
-    if not steps and REPLACE_SPACES not in normalizers:
-        raise unsupported_tokenizer_error(f"it does not replace spaces with {SPACE_MARKER}")
-    is_prepended = PREPEND_SPACE in normalizers
+    if not steps and REPLACE_SPACES_NORMALIZER not in normalizers:
+        raise make_unsupported_tokenizer_error(f"it does not replace spaces with {SPACE_MARKER}")
+    is_prepended = PREPEND_SPACE_NORMALIZER in normalizers
     normalized = [token["content"] for token in spec["added_tokens"] if token["normalized"]]
     if is_prepended and normalized:
-        raise unsupported_tokenizer_error(
+        raise make_unsupported_tokenizer_error(
             f'its added token {normalized[0]!r} has "normalized": true, so it only matches at the '
             "start of a word"
         )
     # Metaspace adds no marker to text that already starts with one.
     uses_metaspace_prefix = not is_prepended and prepend_scheme != "never"
-    return TokenizerModel(
+    return GgufTokenizerModel(
         model=SENTENCEPIECE_TOKENIZER_MODEL,
         scores=_compute_scores(spec),
         add_space_prefix=is_prepended or uses_metaspace_prefix,
@@ -219,12 +223,12 @@ def _get_prepend_scheme(spec: Mapping[str, Any], steps: list[Mapping[str, Any]])
     """Check that the pre-tokenizer is absent or a Metaspace, and return its `prepend_scheme`."""
     for index, step in enumerate(steps):
         if index or step["type"] != "Metaspace" or step["replacement"] != SPACE_MARKER:
-            raise unsupported_tokenizer_error(
+            raise make_unsupported_tokenizer_error(
                 f"it has byte fallback and a {step['type']} pre-tokenizer"
             )
         # llama.cpp does not split into words, which matters only if a token can span two.
         if step["split"] and any(SPACE_MARKER in token[1:] for token in _get_regular_tokens(spec)):
-            raise unsupported_tokenizer_error(
+            raise make_unsupported_tokenizer_error(
                 "it splits text into words, but has multi-word tokens"
             )
     return str(steps[0]["prepend_scheme"]) if steps else "never"
@@ -242,7 +246,7 @@ def _compute_scores(spec: Mapping[str, Any]) -> dict[str, float]:
         symbols, rank = _apply_merges(token, ranks)
         if len(symbols) == 2:
             # llama.cpp merges any two symbols that form a token.
-            raise unsupported_tokenizer_error(
+            raise make_unsupported_tokenizer_error(
                 f"no merge produces its token '{sanitize_for_display(token)}'"
             )
         scores[token] = -float(rank + 1 if len(symbols) == 1 else len(ranks) + 1)

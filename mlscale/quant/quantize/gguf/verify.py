@@ -22,7 +22,10 @@ from mlscale.quant.quantize.gguf.architecture import (
     get_context_length,
     uses_exact_gelu,
 )
-from mlscale.quant.quantize.gguf.source_tokenizer import PROBE_PROSE, describe_difference
+from mlscale.quant.quantize.gguf.source_tokenizer import (
+    TOKENIZER_TEST_PROSE,
+    describe_token_mismatch,
+)
 from mlscale.quant.quantize.gguf.vocabulary import ConvertedTokenizer, convert_tokenizer
 from mlscale.quant.quantize.gguf.writer import GGUF_BLOCK_SIZE, GGUF_FILE_NAME
 
@@ -32,9 +35,9 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 NUM_VERIFICATION_TOKENS = 64
-TRANSFORMERS_TOLERANCE = 1e-3
+TRANSFORMERS_LOGIT_TOLERANCE = 1e-3
 """Relative error of the logits. The weights are equal, so only float32 rounding remains."""
-APPROXIMATION_TOLERANCE = 1e-2
+APPROXIMATE_LOGIT_TOLERANCE = 1e-2
 """Relative logit error allowed with float16 intermediates or the tanh approximation of GELU."""
 ACTIVATION_NOISE_MARGIN = 3.0
 """llama.cpp may deviate by this multiple of the error that int8 activations cause in PyTorch."""
@@ -65,18 +68,18 @@ class GgufVerification:
         return {name: list(value) if isinstance(value, tuple) else value for name, value in fields}
 
 
-def verify_gguf(folder: Path, model: Any, tokenizer: Any | None) -> GgufVerification:
+def verify_gguf(directory: Path, model: Any, tokenizer: Any | None) -> GgufVerification:
     """Reload the file that `write_gguf` wrote through every installed loader and compare it.
 
     Args:
-        folder: The directory that was passed to `write_gguf`.
+        directory: The directory that was passed to `write_gguf`.
         model: The in-memory model, with the rounded weights.
         tokenizer: Its tokenizer, or None.
 
     Raises:
         WorkFailed: A loader rejects the file, or its token IDs or logits differ from the source's.
     """
-    path = (folder / GGUF_FILE_NAME).absolute()
+    path = (directory / GGUF_FILE_NAME).absolute()
     loaders: list[str] = []
     checks: list[str] = []
     notes: list[str] = []
@@ -95,7 +98,7 @@ def verify_gguf(folder: Path, model: Any, tokenizer: Any | None) -> GgufVerifica
             checks.append("token IDs in llama.cpp")
             llama_cpp_error = _compare_llama_cpp_logits(path, model, converted)
             checks.append("logits in llama.cpp")
-        except llama_cpp.ProgramUnavailable as error:
+        except llama_cpp.LlamaCppUnavailableError as error:
             notes.append(f"{'logits ' if loaders else ''}not verified in llama.cpp: {error}")
 
     # The model in transformers
@@ -145,12 +148,12 @@ def _compare_llama_cpp_tokens(path: Path, converted: ConvertedTokenizer) -> None
         if vocabulary.add_eos and not vocabulary.add_bos and actual == expected[:-1]:
             continue
         if actual != expected:
-            difference = describe_difference(converted.source, expected, actual)
+            difference = describe_token_mismatch(converted.source, expected, actual)
             raise _mismatch_error(f"token IDs differ in llama.cpp: {difference}")
 
 
 def _compare_llama_cpp_logits(path: Path, model: Any, converted: ConvertedTokenizer) -> float:
-    text = converted.limits.restrict(PROBE_PROSE)
+    text = converted.limits.restrict(TOKENIZER_TEST_PROSE)
     max_tokens = min(NUM_VERIFICATION_TOKENS, get_context_length(model.config))
     while len(text) > 1 and len(converted.source.encode(text).ids) > max_tokens:
         text = text[: len(text) * 3 // 4]
@@ -168,12 +171,12 @@ def _compare_llama_cpp_logits(path: Path, model: Any, converted: ConvertedTokeni
     finally:
         for hook in hooks:
             hook.remove()
-    tolerance = max(ACTIVATION_NOISE_MARGIN * noise, APPROXIMATION_TOLERANCE)
+    tolerance = max(ACTIVATION_NOISE_MARGIN * noise, APPROXIMATE_LOGIT_TOLERANCE)
     return _compare_logits("llama.cpp", expected_TV, actual_TV, tolerance)
 
 
 def _compare_transformers_logits(path: Path, model: Any) -> tuple[float, tuple[str, ...]]:
-    """Return the relative error, and the settings that transformers does not read by itself."""
+    """Return the logit error in Transformers, and the settings that its GGUF loader ignores."""
     try:
         reloaded = read_gguf(path)
     except UserError as error:
@@ -192,7 +195,9 @@ def _compare_transformers_logits(path: Path, model: Any) -> tuple[float, tuple[s
     token_ids_T = torch.randint(config.vocab_size, (num_tokens,), generator=generator)
     expected_TV = _compute_logits(model, token_ids_T)
     actual_TV = _compute_logits(reloaded.model, token_ids_T)
-    tolerance = APPROXIMATION_TOLERANCE if uses_exact_gelu(config) else TRANSFORMERS_TOLERANCE
+    tolerance = (
+        APPROXIMATE_LOGIT_TOLERANCE if uses_exact_gelu(config) else TRANSFORMERS_LOGIT_TOLERANCE
+    )
     relative_error = _compare_logits("transformers", expected_TV, actual_TV, tolerance)
     return relative_error, reloaded.restored_settings
 

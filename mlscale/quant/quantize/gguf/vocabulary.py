@@ -24,14 +24,14 @@ from mlscale.quant.quantize.gguf.source_tokenizer import (
     TokenizerLimitations,
     build_probe_texts,
     check_sentencepiece_model,
-    describe_difference,
+    describe_token_mismatch,
     get_tokenizer_spec,
-    load_source_backend,
-    unsupported_tokenizer_error,
+    load_tokenizer_backend,
+    make_unsupported_tokenizer_error,
 )
 from mlscale.quant.quantize.gguf.tokenizer_models import (
     BYTE_TOKENS,
-    TokenizerModel,
+    GgufTokenizerModel,
     convert_tokenizer_model,
 )
 
@@ -95,12 +95,12 @@ class ConvertedTokenizer:
         return build_probe_texts(self.get_added_tokens(), self.limits)
 
     def find_difference(self, vocabulary: Vocabulary) -> str | None:
-        """Describe where a vocabulary encodes the probe texts unlike the source, if anywhere."""
+        """Describe the first tokenization mismatch between a vocabulary and the source, if any."""
         backend = build_tokenizer_backend(vocabulary)
         for text in self.get_probe_texts():
             expected, actual = self.source.encode(text).ids, backend.encode(text).ids
             if actual != expected:
-                return describe_difference(self.source, expected, actual)
+                return describe_token_mismatch(self.source, expected, actual)
         return None
 
 
@@ -112,7 +112,7 @@ def convert_tokenizer(tokenizer: Any, model: Any) -> ConvertedTokenizer:
     """
     # Stop tokens may be declared only in tokenizer_config.json, where AutoTokenizer finds them.
     tokenizer = get_auto_tokenizer(tokenizer)
-    source = load_source_backend(tokenizer)
+    source = load_tokenizer_backend(tokenizer)
     spec = get_tokenizer_spec(source)
     converted = convert_tokenizer_model(spec)
     vocab_size = model.config.vocab_size
@@ -160,7 +160,7 @@ def check_tokenizer(tokenizer: Any, model: Any) -> list[str]:
     """
     converted = convert_tokenizer(tokenizer, model)
     if difference := converted.find_difference(converted.vocabulary):
-        raise unsupported_tokenizer_error(f"on a test text, {difference}")
+        raise make_unsupported_tokenizer_error(f"on a test text, {difference}")
     if converted.limits.leading_space:
         check_sentencepiece_model(tokenizer, build_tokenizer_backend(converted.vocabulary))
     _check_overlaps(converted.source, converted.get_added_tokens())
@@ -194,14 +194,14 @@ def _find_hidden_tokens(source: Tokenizer, spec: Mapping[str, Any]) -> set[str]:
     for token in sorted(hidden):
         words = source.pre_tokenizer.pre_tokenize_str(token) if source.pre_tokenizer else [token]
         if len(words) == 1 and len(source.model.tokenize(token)) == 1:
-            raise unsupported_tokenizer_error(
+            raise make_unsupported_tokenizer_error(
                 f"it would treat the regular token {token} as special"
             )
     return hidden
 
 
 def _list_tokens(
-    spec: Mapping[str, Any], converted: TokenizerModel, vocab_size: int, hidden: set[str]
+    spec: Mapping[str, Any], converted: GgufTokenizerModel, vocab_size: int, hidden: set[str]
 ) -> tuple[list[str], list[int]]:
     """Return the token and its type for each row of the embedding table."""
     added = {token["content"]: token for token in spec["added_tokens"]}
@@ -223,7 +223,7 @@ def _list_tokens(
         if token_id >= vocab_size or token in hidden or is_padding:
             continue
         if not token or "\0" in token or token_types[token_id] != TokenType.UNUSED:
-            raise unsupported_tokenizer_error(
+            raise make_unsupported_tokenizer_error(
                 f"token {token_id} is empty, duplicated or contains NUL"
             )
         tokens[token_id] = token
@@ -240,7 +240,9 @@ def _list_tokens(
 def _get_added_type(token: Mapping[str, Any], *, is_unknown: bool) -> TokenType:
     for option in ("lstrip", "rstrip", "single_word"):
         if token[option]:
-            raise unsupported_tokenizer_error(f"its added token {token['content']!r} sets {option}")
+            raise make_unsupported_tokenizer_error(
+                f"its added token {token['content']!r} sets {option}"
+            )
     if is_unknown:
         return TokenType.UNKNOWN
     return TokenType.CONTROL if token["special"] else TokenType.USER_DEFINED
@@ -254,12 +256,14 @@ def _find_inserted_ids(source: Tokenizer, vocab_size: int) -> tuple[int | None, 
     encoding = source.encode("a test")
     positions = [index for index, sequence in enumerate(encoding.sequence_ids) if sequence == 0]
     if not positions:
-        raise unsupported_tokenizer_error("it encodes the text 'a test' as no tokens")
+        raise make_unsupported_tokenizer_error("it encodes the text 'a test' as no tokens")
     prefix, suffix = encoding.ids[: positions[0]], encoding.ids[positions[-1] + 1 :]
     if len(prefix) > 1 or len(suffix) > 1:
-        raise unsupported_tokenizer_error("it inserts more than one token before or after the text")
+        raise make_unsupported_tokenizer_error(
+            "it inserts more than one token before or after the text"
+        )
     if any(token_id >= vocab_size for token_id in prefix + suffix):
-        raise unsupported_tokenizer_error("it inserts a token that has no embedding")
+        raise make_unsupported_tokenizer_error("it inserts a token that has no embedding")
     return next(iter(prefix), None), next(iter(suffix), None)
 
 
@@ -271,7 +275,7 @@ def _assign_special_ids(
     bos_id: int | None,
     eos_id: int | None,
 ) -> tuple[dict[str, int], list[str]]:
-    """Return the token ID for each role in `SPECIAL_ID_KEYS`, and notes."""
+    """Return the special token IDs (BOS, EOS, etc.) by role, and notes for the user."""
 
     def get_ids(*candidates: Any) -> list[int]:
         # Config defaults such as eos_token_id=2 often point at regular tokens.
@@ -313,7 +317,7 @@ def _get_chat_templates(tokenizer: Any) -> dict[str, str]:
 
 
 def _check_overlaps(source: Tokenizer, added_tokens: Sequence[str]) -> None:
-    """Reject added tokens that overlap in a text and are then matched differently.
+    """Reject overlapping added tokens that llama.cpp would match differently from the source.
 
     The source takes the leftmost match, and llama.cpp takes the longest token first.
     """
@@ -335,7 +339,9 @@ def _check_overlaps(source: Tokenizer, added_tokens: Sequence[str]) -> None:
         ids = source.encode(text, add_special_tokens=False).ids
         expected = [token for token in map(source.id_to_token, ids) if token in added]
         if _match_in_order(text, ordered) != expected:
-            raise unsupported_tokenizer_error(f"its added tokens overlap ambiguously in {text!r}")
+            raise make_unsupported_tokenizer_error(
+                f"its added tokens overlap ambiguously in {text!r}"
+            )
 
 
 def _match_in_order(text: str, tokens: Sequence[str]) -> list[str]:

@@ -49,10 +49,10 @@ GGUF_BLOCK_SIZE = 32
 GGUF_FILE_NAME = "model.gguf"
 MAX_FLOAT16_ERROR = 1e-5
 """Relative error up to which bfloat16 weights are stored as F16, which more backends support."""
-WEIGHT_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors", ".gguf")
+WEIGHT_FILE_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors", ".gguf")
 
 
-def check_gguf(model: Any, scheme: str, tokenizer: Any | None = None) -> list[str]:
+def check_gguf_support(model: Any, scheme: str, tokenizer: Any | None = None) -> list[str]:
     """Check that a GGUF file can represent a model and its tokenizer, without running the model.
 
     Returns:
@@ -75,7 +75,7 @@ def check_gguf(model: Any, scheme: str, tokenizer: Any | None = None) -> list[st
     return notes + check_tokenizer(tokenizer, model)
 
 
-def round_as_gguf(
+def fake_quantize_gguf_weights(
     linears: Sequence[Linear], scheme: str
 ) -> tuple[list[QuantizedLayerInfo], list[str]]:
     """Quantize and dequantize the weights of linear layers in place.
@@ -111,7 +111,7 @@ def round_as_gguf(
 
 
 def write_gguf(
-    folder: Path,
+    directory: Path,
     model: Any,
     tokenizer: Any | None,
     scheme: str,
@@ -122,10 +122,10 @@ def write_gguf(
     """Write a model and its tokenizer as one GGUF file, and return the names of the files written.
 
     Args:
-        folder: Output directory, created if missing.
-        model: A transformers model whose weights `round_as_gguf` has rounded.
+        directory: Output directory, created if missing.
+        model: A transformers model whose weights `fake_quantize_gguf_weights` has rounded.
         tokenizer: The model's tokenizer, or None.
-        scheme: The scheme that was passed to `round_as_gguf`.
+        scheme: The scheme that was passed to `fake_quantize_gguf_weights`.
         quantized: Names of the quantized layers.
         name: The model's name, Hub ID or path. Default: the name in the model's config.
 
@@ -137,7 +137,7 @@ def write_gguf(
 
     check_architecture(model)
     architecture = GGUF_ARCHITECTURES[model.config.model_type]
-    temporary = folder / f".{GGUF_FILE_NAME}.tmp"
+    temporary = directory / f".{GGUF_FILE_NAME}.tmp"
     writer = gguf.GGUFWriter(temporary, architecture)
     writer.add_string("general.type", "model")
     writer.add_name(_get_model_name(name or model.config.name_or_path, model.config.model_type))
@@ -151,15 +151,15 @@ def write_gguf(
     else:
         write_vocabulary(writer, convert_tokenizer(tokenizer, model).vocabulary)
     _add_tensors(writer, model, GGUF_TENSOR_TYPES[scheme], set(quantized))
-    with translate_write_errors(folder / GGUF_FILE_NAME):
-        folder.mkdir(parents=True, exist_ok=True)
+    with translate_write_errors(directory / GGUF_FILE_NAME):
+        directory.mkdir(parents=True, exist_ok=True)
         try:
             writer.write_header_to_file()
             writer.write_kv_data_to_file()
             writer.write_tensors_to_file()
         finally:
             writer.close()
-        temporary.replace(folder / GGUF_FILE_NAME)
+        temporary.replace(directory / GGUF_FILE_NAME)
     return [GGUF_FILE_NAME]
 
 
@@ -175,7 +175,7 @@ def interleave_rotary_halves(tensor: Tensor, num_heads: int) -> Tensor:
 def _get_model_name(source: str | None, default: str) -> str:
     """Return `general.name` for a Hub ID or path, without revealing the directories above it."""
     path = Path(source or "")
-    name = path.stem if path.suffix in WEIGHT_SUFFIXES else path.name
+    name = path.stem if path.suffix in WEIGHT_FILE_SUFFIXES else path.name
     if path.parent.name == "snapshots":  # the Hub cache: models--OWNER--NAME/snapshots/COMMIT
         name = path.parent.parent.name.rpartition("--")[2]
     name = sanitize_for_display(name.strip(".")) or default

@@ -142,9 +142,9 @@ def test_diff_dequantizes_model_before_comparing_with_source(scheme: str, tmp_pa
     assert 0.001 < square["relative_change"] < (0.2 if scheme == "w4-group" else 0.03)
 
 
-def write_probe_result(folder: Path, **changes: Any) -> Path:
+def write_probe_result(directory: Path, **changes: Any) -> Path:
     """Write a minimal probe result, with overrides given as `key__subkey=value`."""
-    folder.mkdir()
+    directory.mkdir()
     layers = [
         {
             "name": name,
@@ -180,8 +180,8 @@ def write_probe_result(folder: Path, **changes: Any) -> Path:
         for key in outer:
             target = target[int(key) if key.isdigit() else key]
         target[last] = value
-    (folder / "result.json").write_text(json.dumps(document))
-    return folder
+    (directory / "result.json").write_text(json.dumps(document))
+    return directory
 
 
 def test_diff_compares_probe_runs_layer_by_layer(tmp_path: Path) -> None:

@@ -100,11 +100,11 @@ def run_quantize(tmp_path: Path, ids_file: Path) -> Callable[..., tuple[Result, 
     def run(
         name: str = "llama", out: str = "run", model: Any = None, **settings: Any
     ) -> tuple[Result, Run]:
-        folder = tmp_path / name
-        (model or _build_model(name)).save_pretrained(folder)
-        (folder / "vocab.txt").write_text("not a tokenizer, and copied all the same")
+        directory = tmp_path / name
+        (model or _build_model(name)).save_pretrained(directory)
+        (directory / "vocab.txt").write_text("not a tokenizer, and copied all the same")
         options = {"text": str(ids_file), "length": 24, "check_sequences": 2} | settings
-        config = QuantizeConfig(ckpt=folder, **options)
+        config = QuantizeConfig(ckpt=directory, **options)
         opened_run = open_run("quant.quantize", config, out=tmp_path / out)
         return quantize.run(config, opened_run), opened_run
 

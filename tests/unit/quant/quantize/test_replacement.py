@@ -77,7 +77,7 @@ CASES: dict[str, tuple[type[nn.Linear], Callable[[Any, Tensor], Tensor], str | N
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_find_irreplaceable_layers_reports_only_the_unusual_layer(
+def test_find_irreplaceable_layers_reports_only_nonstandard_layer(
     case: str, make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     layer_class, compute, reason = CASES[case]
@@ -106,5 +106,5 @@ def test_select_layers_keeps_fused_group_of_irreplaceable_layer(
 
 
 @pytest.mark.parametrize("bad", [[], [0], [3, 4], list(range(7))])
-def test_find_failures_returns_the_failing_items(bad: list[int]) -> None:
+def test_bisect_failing_items_returns_only_failing_items(bad: list[int]) -> None:
     assert bisect_failing_items(range(7), lambda items: not set(items) & set(bad)) == bad

@@ -176,7 +176,7 @@ def test_export_on_full_disk_fails_cleanly_without_partial_model(
     assert not [path for path in (tmp_path / "run").iterdir() if path.is_dir()]
 
 
-def test_keeping_more_layers_lowers_kl(run_quantize: RunQuantize) -> None:
+def test_quantize_kl_decreases_with_more_layers_kept_in_16_bits(run_quantize: RunQuantize) -> None:
     kl_values = []
     for keep in ((), ("model.layers.0",), ("model.layers.0", "model.layers.1.mlp")):
         result, _ = run_quantize("llama", f"run {len(keep)}", keep=keep, scheme="w4-group")
@@ -195,7 +195,7 @@ def test_quantize_writes_shards_without_evaluation(
     assert compute_logits(load_quantized(tmp_path / "run"), ids_file).shape == (4, 24, 40)
 
 
-def test_quantize_rejects_keeping_every_layer(run_quantize: RunQuantize) -> None:
+def test_quantize_rejects_keep_option_that_matches_every_layer(run_quantize: RunQuantize) -> None:
     with pytest.raises(UserError, match="no layer is left to quantize"):
         run_quantize("llama", keep=("*",))
 
@@ -252,7 +252,9 @@ def resolve_keep(*wanted: str) -> list[str]:
         (["layers.[01].up", "lm_head"], ["layers.0.up", "layers.1.up"]),
     ],
 )
-def test_keep_matches_names_prefixes_and_globs(wanted: list[str], expected: list[str]) -> None:
+def test_keep_option_matches_layer_names_prefixes_and_globs(
+    wanted: list[str], expected: list[str]
+) -> None:
     assert resolve_keep(*wanted) == expected
 
 
@@ -267,14 +269,16 @@ def test_keep_matches_names_prefixes_and_globs(wanted: list[str], expected: list
         ),
     ],
 )
-def test_keep_reads_json_lists_and_probe_advice_files(content: object, tmp_path: Path) -> None:
+def test_keep_option_reads_json_lists_and_probe_advice_files(
+    content: object, tmp_path: Path
+) -> None:
     path = tmp_path / "keep.json"
     path.write_text(json.dumps(content))
     assert resolve_keep(str(path)) == ["layers.0.down", "layers.1.up"]
     assert resolve_keep(str(path), "layers.0.up") == ["layers.0.up", "layers.0.down", "layers.1.up"]
 
 
-def test_keep_rejects_unknown_layer_with_suggestion() -> None:
+def test_keep_option_rejects_unknown_layer_with_suggestion() -> None:
     with pytest.raises(UserError, match=r"'layers\.0\.dwn' matches no") as caught:
         resolve_keep("layers.0.dwn")
     assert caught.value.hint == "did you mean 'layers.0.down'?"
@@ -284,7 +288,7 @@ def test_keep_rejects_unknown_layer_with_suggestion() -> None:
 
 
 @pytest.mark.parametrize("content", ["{", '{"other": 1}', "[1, 2]", "3"])
-def test_keep_rejects_invalid_or_missing_json_file(content: str, tmp_path: Path) -> None:
+def test_keep_option_rejects_invalid_or_missing_json_file(content: str, tmp_path: Path) -> None:
     path = tmp_path / "keep.json"
     path.write_text(content)
     with pytest.raises(UserError, match=r"cannot read .*keep\.json|keep\.json does not contain"):
@@ -314,7 +318,7 @@ def test_vit_keeps_patch_convolution_to_allow_compressed_tensors(tmp_path: Path)
     assert quantize.run(mlscale_config, Run("quant.quantize", mlscale_config)).tables["kept"] == []
 
 
-def test_select_format_uses_mlscale_if_transformers_splits_weights(tmp_path: Path) -> None:
+def test_select_export_format_uses_mlscale_if_transformers_splits_weights(tmp_path: Path) -> None:
     sizes: dict[str, Any] = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 4}
     model = Dinov2Model(Dinov2Config(**sizes, image_size=16, patch_size=4))
     if all(len(rule.target_patterns) == 1 for rule in get_model_conversion_mapping(model)):

@@ -47,7 +47,7 @@ def collect_hessians(
 
 
 @pytest.mark.parametrize("name", ["llama", "gpt2", "bert", "t5"])
-def test_sequential_output_caching_does_not_change_hessians(
+def test_quantize_sequentially_output_caching_does_not_change_hessians(
     name: str, make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cached = collect_hessians(make_model(name), use_cache=True, monkeypatch=monkeypatch)
@@ -57,7 +57,7 @@ def test_sequential_output_caching_does_not_change_hessians(
         torch.testing.assert_close(cached[key], hessian_II)
 
 
-def test_sequential_hessian_uses_outputs_of_quantized_blocks(
+def test_quantize_sequentially_builds_hessians_from_quantized_block_outputs(
     make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = make_model("llama")
@@ -72,7 +72,7 @@ def test_sequential_hessian_uses_outputs_of_quantized_blocks(
     torch.testing.assert_close(hessian_II, x_TI.T @ x_TI, rtol=1e-4, atol=1e-3)
 
 
-def test_sequential_does_not_rerun_finished_blocks(
+def test_quantize_sequentially_does_not_rerun_finished_blocks(
     make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = make_model("llama")

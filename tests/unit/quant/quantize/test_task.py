@@ -13,7 +13,7 @@ from transformers import PreTrainedTokenizerFast
 from mlscale.core.errors import UserError
 from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.quantize.task import TaskEvaluator, build_task_metrics, read_task
+from mlscale.quant.quantize.task import TaskEvaluator, build_task_metrics, read_eval_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,7 +40,7 @@ def test_task_evaluator_measures_classifier_accuracy(make_model: MakeModel, tmp_
     model.config.id2label = {0: "Bad", 1: "Good", 2: "LABEL_2"}
     rows = "1;w5 w6;good\n2;w7;2\n3;;bad\n4;w1 w2 w4; Bad \n5;w9;GOOD\n"
     path = write_table(tmp_path, f"id;text;label\n{rows}")
-    task = read_task(path, make_checkpoint(model, tmp_path), 20)
+    task = read_eval_task(path, make_checkpoint(model, tmp_path), 20)
     assert task.labels == (1, 2, 0, 1)
 
     def predict_always(number: int) -> None:
@@ -63,7 +63,7 @@ def test_task_evaluator_measures_language_model_perplexity(
     model = make_model("llama")
     path = write_table(tmp_path, "text\nw5 w6 w7\nw8 w9\n")
     evaluator = TaskEvaluator(
-        read_task(path, make_checkpoint(model, tmp_path), 20), make_forward(model)
+        read_eval_task(path, make_checkpoint(model, tmp_path), 20), make_forward(model)
     )
     with torch.inference_mode():
         losses = [
@@ -81,7 +81,7 @@ def test_task_evaluator_measures_seq2seq_target_perplexity(
     model = make_model("t5")
     path = write_table(tmp_path, "question,answer\nw5 w6 w7,w8 w9\n")
     evaluator = TaskEvaluator(
-        read_task(path, make_checkpoint(model, tmp_path), 20), make_forward(model)
+        read_eval_task(path, make_checkpoint(model, tmp_path), 20), make_forward(model)
     )
     with torch.inference_mode():
         loss = model(input_ids=torch.tensor([[5, 6, 7]]), labels=torch.tensor([[8, 9]])).loss
@@ -98,8 +98,8 @@ def test_task_evaluator_measures_seq2seq_target_perplexity(
         ("llama", "text\n", "task.csv"),
     ],
 )
-def test_read_task_rejects_unsuitable_table(
+def test_read_eval_task_rejects_unsuitable_table(
     name: str, text: str, message: str, make_model: MakeModel, tmp_path: Path
 ) -> None:
     with pytest.raises(UserError, match=message):
-        read_task(write_table(tmp_path, text), make_checkpoint(make_model(name), tmp_path), 20)
+        read_eval_task(write_table(tmp_path, text), make_checkpoint(make_model(name), tmp_path), 20)

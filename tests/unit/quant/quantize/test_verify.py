@@ -29,8 +29,8 @@ UP, DOWN = "model.layers.1.mlp.up_proj", "model.layers.1.mlp.down_proj"
 def edit_tensor(name: str, change: Callable[[torch.Tensor], object] | None) -> Fault:
     """Return a fault that modifies a stored tensor in place, or deletes it."""
 
-    def inject(folder: Path) -> None:
-        (path,) = folder.glob("*.safetensors")
+    def inject(directory: Path) -> None:
+        (path,) = directory.glob("*.safetensors")
         tensors = {key: tensor.clone() for key, tensor in load_file(path).items()}
         if change is None:
             del tensors[name]
@@ -42,17 +42,17 @@ def edit_tensor(name: str, change: Callable[[torch.Tensor], object] | None) -> F
 
 
 def edit_config(change: Callable[[dict[str, Any]], object]) -> Fault:
-    def inject(folder: Path) -> None:
-        settings = json.loads((folder / "config.json").read_text())
+    def inject(directory: Path) -> None:
+        settings = json.loads((directory / "config.json").read_text())
         change(settings)
-        (folder / "config.json").write_text(json.dumps(settings))
+        (directory / "config.json").write_text(json.dumps(settings))
 
     return inject
 
 
 def edit_code(old: str, new: str) -> Fault:
-    def inject(folder: Path) -> None:
-        path = folder / "modeling_quantised.py"
+    def inject(directory: Path) -> None:
+        path = directory / "modeling_quantised.py"
         path.write_text(path.read_text().replace(old, new))
 
     return inject
@@ -88,7 +88,7 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
     "rope base": (
         COMPRESSED | {"check_sequences": 0},
         edit_config(lambda settings: settings["rope_parameters"].update(rope_theta=20000.0)),
-        "its output has relative error",
+        "the model output has relative error",
     ),
     "activation bits": (
         COMPRESSED,
@@ -102,7 +102,7 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
     ),
     "truncated file": (
         COMPRESSED,
-        lambda folder: (folder / "model.safetensors").write_bytes(b"0"),
+        lambda directory: (directory / "model.safetensors").write_bytes(b"0"),
         "does not load",
     ),
     "OPT activation": (
@@ -123,15 +123,15 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
 def inject_after_saving(monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:
     save = export.save_quantized
 
-    def save_and_corrupt(folder: Path, *args: Any, **kwargs: Any) -> None:
-        save(folder, *args, **kwargs)
-        fault(folder)
+    def save_and_corrupt(directory: Path, *args: Any, **kwargs: Any) -> None:
+        save(directory, *args, **kwargs)
+        fault(directory)
 
     monkeypatch.setattr(export, "save_quantized", save_and_corrupt)
 
 
 @pytest.mark.parametrize("case", FAULTS)
-def test_verification_catches_a_corrupted_export(
+def test_verify_export_detects_corrupted_export(
     case: str, run_quantize: RunQuantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings, fault, cause = FAULTS[case]
@@ -169,7 +169,7 @@ def test_verification_leaves_no_remote_code_in_the_cache_or_the_process(
     assert not [name for name in sys.modules.keys() - modules if "modeling_quantised" in name]
 
 
-def test_gpt2_is_not_written_as_opt_if_that_changes_its_output(
+def test_gpt2_is_not_exported_as_opt_if_conversion_changes_output(
     run_quantize: RunQuantize, make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpt2, "REQUIRED_GPT2_CONFIG", {})  # as if the setting were new and unknown
@@ -180,7 +180,9 @@ def test_gpt2_is_not_written_as_opt_if_that_changes_its_output(
     assert any("different function when written as OPT" in note for note in run.notes)
 
 
-@pytest.mark.parametrize(("factor", "cause"), [(1e10, "GPTQ Hessian"), (1e22, "input")])
+@pytest.mark.parametrize(
+    ("factor", "cause"), [(1e10, "layer {}: the Hessian is NaN"), (1e22, "input of {} is NaN")]
+)
 def test_quantize_overflow_error_names_the_layer(
     factor: float, cause: str, run_quantize: RunQuantize, make_model: Callable[[str], Any]
 ) -> None:
@@ -188,5 +190,5 @@ def test_quantize_overflow_error_names_the_layer(
     mlp = model.model.layers[0].mlp
     mlp.gate_proj.weight.data *= factor
     mlp.up_proj.weight.data *= factor
-    with pytest.raises(WorkFailed, match=rf"{cause} of model\.layers\.0\.mlp\.down_proj is NaN"):
+    with pytest.raises(WorkFailed, match=cause.format(r"model\.layers\.0\.mlp\.down_proj")):
         run_quantize(model=model, scheme="gptq")

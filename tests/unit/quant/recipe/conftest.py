@@ -16,18 +16,18 @@ def one_thread() -> None:
 
 
 @pytest.fixture
-def text_folder(tmp_path: Path) -> Path:
-    folder = tmp_path / "text"
-    folder.mkdir()
+def text_dir(tmp_path: Path) -> Path:
+    directory = tmp_path / "text"
+    directory.mkdir()
     lines = [
         f"line {k % 17} says that {k % 7} times {k % 5} is {k % 7 * (k % 5)}" for k in range(300)
     ]
-    (folder / "a.txt").write_text("\n".join(lines))
-    return folder
+    (directory / "a.txt").write_text("\n".join(lines))
+    return directory
 
 
 @pytest.fixture
-def config(text_folder: Path) -> RecipeConfig:
+def config(text_dir: Path) -> RecipeConfig:
     return RecipeConfig(
         layers=1,
         width=16,
@@ -39,7 +39,7 @@ def config(text_folder: Path) -> RecipeConfig:
         validation_sequences=8,
         measured_sequences=4,
         seeds=2,
-        data_dir=text_folder,
+        data_dir=text_dir,
         device="cpu",
     )
 

@@ -23,10 +23,10 @@ CONTROL = {"weight_decay": 0.1, "clip": 1.0, "dropout": 0.0, "number_format": "b
 
 
 def make_payload(
-    config: RecipeConfig, folder: Path | None = None, **changed: Any
+    config: RecipeConfig, directory: Path | None = None, **changed: Any
 ) -> dict[str, Any]:
-    (first, *_) = make_jobs(config, folder=None, models=None, vocab_size=256, devices=["cpu"])
-    checkpoint_dir = None if folder is None else str(folder)
+    (first, *_) = make_jobs(config, directory=None, models=None, vocab_size=256, devices=["cpu"])
+    checkpoint_dir = None if directory is None else str(directory)
     return {**first.payload, "folder": checkpoint_dir, **changed}
 
 
@@ -70,8 +70,8 @@ def test_train_job_record_summarizes_steps_since_previous_record(
 
 def test_train_job_resumes_to_identical_records(config: RecipeConfig, tmp_path: Path) -> None:
     uninterrupted = run_job(make_payload(config))
-    folder = tmp_path / "kept"
-    interrupted = job.train_job(make_payload(config, folder), [])
+    directory = tmp_path / "kept"
+    interrupted = job.train_job(make_payload(config, directory), [])
     delivered: list[Any] = []
     for item in interrupted:
         if isinstance(item, dict):
@@ -79,11 +79,11 @@ def test_train_job_resumes_to_identical_records(config: RecipeConfig, tmp_path: 
         if len(delivered) == 4:
             break
     interrupted.close()
-    assert list_checkpoint_steps(folder) == [3, 4]
-    assert delivered + run_job(make_payload(config, folder), delivered) == uninterrupted
+    assert list_checkpoint_steps(directory) == [3, 4]
+    assert delivered + run_job(make_payload(config, directory), delivered) == uninterrupted
     # Records that were lost in transit are yielded again, but no others.
-    assert list_checkpoint_steps(folder) == [4, 5]
-    assert run_job(make_payload(config, folder), delivered[:2]) == uninterrupted[2:]
+    assert list_checkpoint_steps(directory) == [4, 5]
+    assert run_job(make_payload(config, directory), delivered[:2]) == uninterrupted[2:]
 
 
 def test_train_job_records_divergence_as_outcome(
@@ -144,7 +144,7 @@ def test_saved_recipe_model_reproduces_recorded_losses(
 
 
 def test_make_jobs_creates_one_job_per_condition_and_seed(config: RecipeConfig) -> None:
-    jobs = make_jobs(config, folder=Path("f"), models=None, vocab_size=256, devices=["cpu"])
+    jobs = make_jobs(config, directory=Path("f"), models=None, vocab_size=256, devices=["cpu"])
     assert len({item.key for item in jobs}) == len(jobs) == 13 * 2
     assert len({item.payload["folder"] for item in jobs}) == len(jobs)
     assert jobs[0].key == f"{RecipeCondition(0.1, 1.0, 0.0, 'bfloat16').label}, seed 0"

@@ -130,7 +130,7 @@ def test_error_correlations_are_computed_per_seed(rows: list[dict[str, Any]]) ->
     assert ("kurtosis", "w8a8_kl") not in correlations  # the same in all conditions
 
 
-def test_error_correlations_need_four_conditions(rows: list[dict[str, Any]]) -> None:
+def test_error_correlations_require_at_least_four_conditions(rows: list[dict[str, Any]]) -> None:
     assert compute_error_correlations(rows[:3]) == []
 
 
@@ -218,5 +218,7 @@ def test_findings_summarize_outlier_counts() -> None:
 
 
 def test_unfinished_training_run_has_no_loss() -> None:
-    run = TrainingRun(condition=A, seed=0, outcome="unfinished", why="", curve=[], last={})
+    run = TrainingRun(
+        condition=A, seed=0, outcome="unfinished", divergence_reason="", curve=[], final_record={}
+    )
     assert run.get_metrics()["loss"] is None

@@ -148,9 +148,9 @@ def test_recipe_sweep_without_run_directory_writes_nothing(
 
 
 def test_recipe_sweep_notes_high_epoch_count(
-    small_config: RecipeConfig, engine: InProcessEngine, text_folder: Path
+    small_config: RecipeConfig, engine: InProcessEngine, text_dir: Path
 ) -> None:
-    (text_folder / "a.txt").write_text("abcdefgh" * 30)
+    (text_dir / "a.txt").write_text("abcdefgh" * 30)
     one_seed = dataclasses.replace(
         small_config, steps=40, seeds=1, weight_decays=(0.1,), clips=(1.0,)
     )

@@ -13,8 +13,8 @@ from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.text import TokenizedCorpus, load_tokens, read_tokens, write_tokens
 
 
-def make_counting_corpus(number: int) -> TokenizedCorpus:
-    return TokenizedCorpus(np.arange(number), np.arange(number))
+def make_counting_corpus(num_tokens: int) -> TokenizedCorpus:
+    return TokenizedCorpus(np.arange(num_tokens), np.arange(num_tokens))
 
 
 def test_sample_batch_returns_contiguous_spans_determined_by_seed_and_step() -> None:
@@ -36,21 +36,23 @@ def test_sample_batch_covers_first_and_last_token() -> None:
 
 
 @settings(deadline=None)
-@given(number=st.integers(6, 200), length=st.integers(1, 5), most=st.integers(1, 50))
-def test_validation_windows_do_not_repeat_targets(number: int, length: int, most: int) -> None:
-    windows = make_counting_corpus(number).get_validation_windows(most, length)
+@given(num_tokens=st.integers(6, 200), length=st.integers(1, 5), max_windows=st.integers(1, 50))
+def test_validation_windows_do_not_repeat_targets(
+    num_tokens: int, length: int, max_windows: int
+) -> None:
+    windows = make_counting_corpus(num_tokens).get_validation_windows(max_windows, length)
     predicted = windows[:, 1:].ravel()
     assert len(set(predicted.tolist())) == len(predicted)
-    assert len(windows) == min(most, (number - 1) // length)
+    assert len(windows) == min(max_windows, (num_tokens - 1) // length)
     assert (np.diff(windows, axis=1) == 1).all()
 
 
-def test_load_tokens_splits_bytes_in_order(config: RecipeConfig, text_folder: Path) -> None:
+def test_load_tokens_splits_bytes_in_order(config: RecipeConfig, text_dir: Path) -> None:
     tokens, vocab_size, source = load_tokens(config)
-    text = (text_folder / "a.txt").read_bytes()
+    text = (text_dir / "a.txt").read_bytes()
     assert vocab_size == 256
     assert bytes(tokens.train.tolist()) + bytes(tokens.validation.tolist()) == text
-    assert str(text_folder) in source.origin
+    assert str(text_dir) in source.origin
 
 
 def test_tokenized_corpus_round_trips_through_disk(tmp_path: Path, tokens: TokenizedCorpus) -> None:
@@ -61,7 +63,7 @@ def test_tokenized_corpus_round_trips_through_disk(tmp_path: Path, tokens: Token
     assert (reloaded.validation == tokens.validation).all()
 
 
-def make_tokenizer(folder: Path) -> None:
+def make_tokenizer(directory: Path) -> None:
     from tokenizers import Tokenizer
     from tokenizers.models import WordLevel
     from tokenizers.pre_tokenizers import Whitespace
@@ -69,8 +71,8 @@ def make_tokenizer(folder: Path) -> None:
     words = ["[UNK]", "line", "says", "that", "times", "is", *map(str, range(30))]
     tokenizer = Tokenizer(WordLevel({word: k for k, word in enumerate(words)}, unk_token="[UNK]"))
     tokenizer.pre_tokenizer = Whitespace()
-    folder.mkdir()
-    tokenizer.save(str(folder / "tokenizer.json"))
+    directory.mkdir()
+    tokenizer.save(str(directory / "tokenizer.json"))
 
 
 def test_load_tokens_uses_custom_tokenizer_ids(config: RecipeConfig, tmp_path: Path) -> None:
@@ -112,8 +114,8 @@ def test_load_tokens_rejects_missing_or_invalid_tokenizer(
 
 
 def test_load_tokens_rejects_text_shorter_than_sequence(
-    config: RecipeConfig, text_folder: Path
+    config: RecipeConfig, text_dir: Path
 ) -> None:
-    (text_folder / "a.txt").write_text("x" * 100)
+    (text_dir / "a.txt").write_text("x" * 100)
     with pytest.raises(UserError, match=r"validation split has 10 tokens.* 16"):
         load_tokens(config)

@@ -94,7 +94,7 @@ def test_gradient_clipping_changes_updates_only_above_threshold(
 
 @pytest.mark.parametrize("number_format", ["float32", "bfloat16", "float16"])
 def test_16_bit_training_tracks_float32_loss(
-    config: RecipeConfig, text_folder: Path, number_format: str
+    config: RecipeConfig, text_dir: Path, number_format: str
 ) -> None:
     from mlscale.quant.recipe.text import load_tokens
 
@@ -120,7 +120,7 @@ def test_micro_batches_match_full_batch_gradient(
         assert second.grad_norm == pytest.approx(first.grad_norm, rel=1e-4)
 
 
-def test_initial_weights_depend_on_seed_not_condition(
+def test_initial_weights_depend_on_seed_but_not_on_recipe(
     config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     first = copy_weights(make_trainer(config, tokens))
@@ -162,7 +162,7 @@ def test_trainer_restore_without_checkpoint_starts_at_step_zero(
 
 
 @pytest.mark.parametrize("number_format", ["float32", "bfloat16"])
-def test_train_step_raises_diverged_on_nan_loss(
+def test_train_step_raises_divergence_error_on_nan_loss(
     config: RecipeConfig, tokens: TokenizedCorpus, number_format: str
 ) -> None:
     trainer = make_trainer(
@@ -170,7 +170,7 @@ def test_train_step_raises_diverged_on_nan_loss(
     )
     with torch.no_grad():
         next(trainer.get_trained_model().parameters()).fill_(math.nan)
-    with pytest.raises(TrainingDivergedError, match="the loss is nan"):
+    with pytest.raises(TrainingDivergedError, match="training loss is nan"):
         trainer.train_step()
 
 

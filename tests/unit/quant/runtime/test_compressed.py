@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     MakeModel = Callable[[str], Any]
 
 
-def quantize_and_save(folder: Path, model: Any, schemes: dict[str, str]) -> None:
+def quantize_and_save(directory: Path, model: Any, schemes: dict[str, str]) -> None:
     """Quantize each layer with the scheme whose key is in its name, and save the model."""
     for part, scheme in schemes.items():
         linears = [linear for linear in find_linears(model).linears if part in linear.name]
         quantize_model(model, linears, scheme, maxima={}, divisors={})
     save_quantized(
-        folder, model, {"scheme": "w8a8"}, shard_bytes=1 << 30, export_format=COMPRESSED_TENSORS
+        directory, model, {"scheme": "w8a8"}, shard_bytes=1 << 30, export_format=COMPRESSED_TENSORS
     )
 
 

@@ -150,7 +150,7 @@ def test_quantize_layer_replaces_all_modules_sharing_a_weight() -> None:
         torch.testing.assert_close(module(x_TI), y_TO, rtol=0.1, atol=0.1)
 
 
-def test_can_be_replaced_rejects_multihead_attention_projections() -> None:
+def test_is_layer_replaceable_rejects_multihead_attention_projections() -> None:
     model = nn.ModuleDict({"a": nn.MultiheadAttention(8, 2), "b": nn.Conv2d(2, 3, 2)})
     model["c"] = nn.Linear(4, 4)
     replaceable = {
@@ -191,7 +191,7 @@ def test_replace_module_updates_every_reference() -> None:
     assert next(model["a"].children()) is new
 
 
-def test_can_be_replaced_rejects_convolutions_with_custom_padding() -> None:
+def test_is_layer_replaceable_rejects_convolutions_with_custom_padding() -> None:
     class Padded(nn.Conv2d):
         def forward(self, x):
             return super().forward(F.pad(x, (0, 1, 0, 1)))

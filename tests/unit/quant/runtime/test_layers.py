@@ -86,7 +86,7 @@ def test_quantized_linear_preserves_shapes_and_dtypes(scheme: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
-def test_small_layer_does_not_quantize_single_token(scheme: str) -> None:
+def test_small_int8_linear_skips_activation_quantization_for_single_token(scheme: str) -> None:
     w_OI, bias_O, x_1I = randn(6, 64), randn(6, seed=1), randn(1, 64, seed=2)
     x_1I[0, 3] = 30
     layer = make_quantized_linear(scheme, w_OI, bias_O, maxima_I=x_1I[0].abs())
@@ -96,7 +96,9 @@ def test_small_layer_does_not_quantize_single_token(scheme: str) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["w8a8", "llm-int8", "smoothquant"])
-def test_large_layer_quantizes_single_token(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_int8_linear_quantizes_activations_for_single_token(
+    scheme: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(layers, "SMALL_LAYER_MAX_WEIGHTS", 0)
     w_OI, x_1I = randn(6, 64), randn(1, 64, seed=2)
     x_1I[0, 3] = 30

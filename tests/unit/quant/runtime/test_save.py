@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def quantize_and_save(
-    folder: Path, model: Any, scheme: str, *, shard_bytes: int = 1 << 30
+    directory: Path, model: Any, scheme: str, *, shard_bytes: int = 1 << 30
 ) -> list[str]:
     """Quantize and save a model, with one outlier feature in the calibration maxima."""
     linears = find_linears(model).linears
@@ -38,7 +38,7 @@ def quantize_and_save(
         maxima[linear.name] = torch.ones(linear.weight.shape[1])
         maxima[linear.name][3] = 7.0
     quantize_model(model, linears, scheme, maxima=maxima, divisors={})
-    return save_quantized(folder, model, {"scheme": scheme}, shard_bytes=shard_bytes)
+    return save_quantized(directory, model, {"scheme": scheme}, shard_bytes=shard_bytes)
 
 
 @pytest.fixture
@@ -165,11 +165,11 @@ def test_copy_auxiliary_files_copies_tokenizer_but_not_weights(tmp_path: Path) -
     assert not (target / "pytorch_model.bin").exists()
 
 
-def get_load_error(folder: Path) -> str:
+def get_load_error(directory: Path) -> str:
     with pytest.raises(UserError) as caught:
-        load_quantized(folder)
+        load_quantized(directory)
     assert "\n" not in caught.value.message
-    return caught.value.message.replace(str(folder), "FOLDER")
+    return caught.value.message.replace(str(directory), "FOLDER")
 
 
 def test_load_quantized_rejects_directory_without_metadata(saved_dir: Path) -> None:
@@ -177,8 +177,8 @@ def test_load_quantized_rejects_directory_without_metadata(saved_dir: Path) -> N
     assert "FOLDER: mlscale_quant.json is missing" in get_load_error(saved_dir)
 
 
-def edit_metadata(folder: Path, **changes: Any) -> None:
-    path = folder / "mlscale_quant.json"
+def edit_metadata(directory: Path, **changes: Any) -> None:
+    path = directory / "mlscale_quant.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | changes))
 
 
@@ -236,12 +236,12 @@ def test_load_quantized_rejects_config_with_mismatched_sizes(saved_dir: Path) ->
 def test_shard_index_cannot_point_outside_model_directory(
     make_model: MakeModel, tmp_path: Path
 ) -> None:
-    folder = tmp_path / "model"
-    quantize_and_save(folder, make_model("llama"), "w8a8", shard_bytes=6_000)
-    index = folder / "quantised.safetensors.index.json"
+    directory = tmp_path / "model"
+    quantize_and_save(directory, make_model("llama"), "w8a8", shard_bytes=6_000)
+    index = directory / "quantised.safetensors.index.json"
     content = json.loads(index.read_text())
     content["weight_map"] = dict.fromkeys(content["weight_map"], "../outside.safetensors")
     index.write_text(json.dumps(content))
     save_file({"a": torch.ones(1)}, tmp_path / "outside.safetensors")
     with pytest.raises(UserError, match="outside"):
-        read_quantized_state_dict(folder, {})
+        read_quantized_state_dict(directory, {})

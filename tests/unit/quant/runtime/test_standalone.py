@@ -36,23 +36,23 @@ def make_resnet() -> Any:
     return model.eval()
 
 
-def quantize_and_save(model: Any, folder: Path, scheme: str) -> None:
+def quantize_and_save(model: Any, directory: Path, scheme: str) -> None:
     """Quantize and save a model, with one outlier feature in the calibration maxima."""
     linears = find_linears(model).linears
     maxima = {linear.name: torch.ones(linear.weight.shape[1]) for linear in linears}
     for maxima_I in maxima.values():
         maxima_I[3] = 7.0
     quantize_model(model, linears, scheme, maxima=maxima, divisors={})
-    save_quantized(folder, model, {"scheme": scheme}, shard_bytes=6_000)
+    save_quantized(directory, model, {"scheme": scheme}, shard_bytes=6_000)
 
 
-def load_standalone(folder: Path) -> Any:
-    spec = importlib.util.spec_from_file_location("alone", folder / "modeling_quantised.py")
+def load_standalone(directory: Path) -> Any:
+    spec = importlib.util.spec_from_file_location("alone", directory / "modeling_quantised.py")
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    return module.QuantisedModel.from_pretrained(str(folder))
+    return module.QuantisedModel.from_pretrained(str(directory))
 
 
 @pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)

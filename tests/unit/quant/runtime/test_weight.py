@@ -87,7 +87,7 @@ def test_int8_weight_matmul_is_exact_for_any_shape(is_packed, num_tokens, num_ou
     assert torch.equal(actual_TO, (x_TI.long() @ w_OI.long().T).float())
 
 
-def test_saturation_excess_is_pair_sum_beyond_128():
+def test_compute_saturation_excess_returns_weight_pair_sum_above_128():
     w_OI = torch.tensor([[127, 127, 127, 1, -100, -30, 127, -127, 127]], dtype=torch.int8)
     assert packing.compute_saturation_excess(w_OI).tolist() == [[0, 126, 0, 0, 0, -2, 0, 0, 0]]
 
@@ -105,7 +105,7 @@ def test_fbgemm_uses_int8_only_for_large_weights_with_little_saturation():
     ]
 
 
-def test_packing_replaces_the_codes_buffer(is_packed: bool) -> None:
+def test_prepacking_replaces_int8_weight_buffer(is_packed: bool) -> None:
     module = make_used_module()
     assert (module.codes is None) == is_packed
     assert (module._packed is not None) == is_packed

@@ -76,7 +76,7 @@ def test_gptq_handles_rank_deficient_hessian() -> None:
 @pytest.mark.parametrize(
     ("value", "cause"), [(torch.inf, "NaN or infinite"), (1e9, "not positive definite")]
 )
-def test_gptq_raises_for_an_unusable_hessian(value: float, cause: str) -> None:
+def test_gptq_rejects_non_finite_or_indefinite_hessian(value: float, cause: str) -> None:
     hessian_II = torch.tensor([[1.0, value], [value, 1.0]])
     with pytest.raises(HessianError, match=cause):
         quantize_gptq(torch.ones(3, 2), hessian_II, group=2)

@@ -33,7 +33,7 @@ def test_find_paley_order_returns_smallest_factor(size: int, order: int | None) 
 
 
 @pytest.mark.parametrize("size", HADAMARD_SIZES + NON_HADAMARD_SIZES)
-def test_rotations_are_orthogonal(size: int) -> None:
+def test_make_rotation_returns_orthogonal_transform(size: int) -> None:
     rotation = make_rotation(size)
     assert rotation.kind == ("hadamard" if size in HADAMARD_SIZES else "qr")
     q_II = rotation.apply(torch.eye(size))

@@ -41,7 +41,9 @@ def rope(**parameters: Any) -> dict[str, Any]:
         ("gpt2", {"add_cross_attention": True}, "add_cross_attention"),
     ],
 )
-def test_check_architecture_rejects_config(family: str, settings: dict, cause: str) -> None:
+def test_check_architecture_rejects_unsupported_config(
+    family: str, settings: dict, cause: str
+) -> None:
     model = make_model(family, **settings)
     with pytest.raises(UserError, match=cause):
         check_architecture(model)
@@ -61,7 +63,7 @@ def test_check_architecture_rejects_model_without_lm_head() -> None:
         ("llama", {"sliding_window": 16}),
     ],
 )
-def test_check_architecture_accepts_window_without_effect(family: str, settings: dict) -> None:
+def test_check_architecture_accepts_inactive_sliding_window(family: str, settings: dict) -> None:
     model = make_model(family, **settings)
     assert check_architecture(model) == []
     assert get_context_length(model.config) == 512

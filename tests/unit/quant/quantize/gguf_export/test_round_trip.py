@@ -16,9 +16,9 @@ from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize.gguf import (
     GGUF_FILE_NAME,
-    check_gguf,
+    check_gguf_support,
+    fake_quantize_gguf_weights,
     llama_cpp,
-    round_as_gguf,
     verify_gguf,
     write_gguf,
     writer,
@@ -56,18 +56,23 @@ CASES = {
 }
 
 
-def export(model: Any, tokenizer: Any, folder: Path, scheme: str = "w8a8", **options: Any) -> Path:
-    check_gguf(model, scheme, tokenizer)
+def export(
+    model: Any, tokenizer: Any, directory: Path, scheme: str = "w8a8", **options: Any
+) -> Path:
+    check_gguf_support(model, scheme, tokenizer)
     round_unquantized_weights(model)
-    replaced, _ = round_as_gguf(find_linears(model).linears, scheme)
-    write_gguf(folder, model, tokenizer, scheme, [layer.name for layer in replaced], **options)
-    return folder / GGUF_FILE_NAME
+    replaced, _ = fake_quantize_gguf_weights(find_linears(model).linears, scheme)
+    write_gguf(directory, model, tokenizer, scheme, [layer.name for layer in replaced], **options)
+    return directory / GGUF_FILE_NAME
 
 
-def export_case(case: str, folder: Path, scheme: str = "w8a8") -> tuple[Any, Any, Path]:
+def export_case(case: str, directory: Path, scheme: str = "w8a8") -> tuple[Any, Any, Path]:
     family, style, settings = CASES[case]
-    model, tokenizer = make_model(family, **settings), save_tokenizer(make_backend(style), folder)
-    return model, tokenizer, export(model, tokenizer, folder, scheme)
+    model, tokenizer = (
+        make_model(family, **settings),
+        save_tokenizer(make_backend(style), directory),
+    )
+    return model, tokenizer, export(model, tokenizer, directory, scheme)
 
 
 def read_fields(path: Path) -> dict[str, Any]:
@@ -152,7 +157,9 @@ def test_write_gguf_writes_required_metadata(scheme: str, file_type: int, tmp_pa
         ("mistral", "Mistral"),
     ],
 )
-def test_write_gguf_names_model(source: str | None, expected: str, tmp_path: Path) -> None:
+def test_write_gguf_sets_model_name_metadata(
+    source: str | None, expected: str, tmp_path: Path
+) -> None:
     path = export(make_model("llama"), None, tmp_path, name=source)
     assert read_fields(path)["general.name"] == expected
 
@@ -176,17 +183,17 @@ def test_write_gguf_keeps_weights_outside_float16_range(scale: float, tmp_path: 
     assert torch.equal(reloaded.get_input_embeddings().weight, embedding)
 
 
-def test_check_gguf_rejects_source_file_with_unknown_pre_tokenizer(tmp_path: Path) -> None:
+def test_check_gguf_support_rejects_source_file_with_unknown_pre_tokenizer(tmp_path: Path) -> None:
     *_, path = export_case("biases", tmp_path)
     path.write_bytes(path.read_bytes().replace(b"smollm", b"viking"))
     reloaded = load_checkpoint(path)
     assert any("viking" in note for note in reloaded.notes)
     with pytest.raises(UserError, match="viking"):
-        check_gguf(reloaded.model, "w8a8", reloaded.tokenizer)
+        check_gguf_support(reloaded.model, "w8a8", reloaded.tokenizer)
 
 
 @pytest.mark.usefixtures("without_llama_cpp")
-def test_verify_gguf_reports_what_was_not_checked(tmp_path: Path) -> None:
+def test_verify_gguf_reports_skipped_checks(tmp_path: Path) -> None:
     model, tokenizer, _ = export_case("llama3", tmp_path)
     verification = verify_gguf(tmp_path, model, tokenizer)
     assert verification.loaders == ("transformers",)
@@ -235,8 +242,12 @@ def test_verify_gguf_detects_wrong_weight_layout(
             WorkFailed,
             "bad tensor",
         ),
-        ("echo 'missing library' >&2; exit 127", llama_cpp.ProgramUnavailable, "missing library"),
-        ("echo hello", llama_cpp.ProgramUnavailable, "no token IDs"),
+        (
+            "echo 'missing library' >&2; exit 127",
+            llama_cpp.LlamaCppUnavailableError,
+            "missing library",
+        ),
+        ("echo hello", llama_cpp.LlamaCppUnavailableError, "no token IDs"),
     ],
 )
 def test_verify_gguf_distinguishes_bad_file_from_broken_llama_cpp(

@@ -41,8 +41,8 @@ def make_model(vocab_size: int = VOCAB_SIZE, stop_ids: list[int] | None = None) 
     return SimpleNamespace(config=config, generation_config=SimpleNamespace(eos_token_id=stop_ids))
 
 
-def convert(backend: Tokenizer, folder: Path, **settings: Any) -> Vocabulary:
-    tokenizer = save_tokenizer(backend, folder, **settings)
+def convert(backend: Tokenizer, directory: Path, **settings: Any) -> Vocabulary:
+    tokenizer = save_tokenizer(backend, directory, **settings)
     check_tokenizer(tokenizer, make_model())
     return convert_tokenizer(tokenizer, make_model()).vocabulary
 
@@ -137,7 +137,7 @@ def test_convert_tokenizer_respects_ignore_merges(
     assert build_tokenizer_backend(vocab).encode("zqzq").ids == source.encode("zqzq").ids
 
 
-def test_find_difference_detects_each_corrupted_field(tmp_path: Path) -> None:
+def test_tokenizer_comparison_detects_each_corrupted_vocabulary_field(tmp_path: Path) -> None:
     for style, changes in [
         ("smollm", {"pre_tokenizer": "gpt-2"}),
         ("llama3", {"pre_tokenizer": "qwen2"}),
