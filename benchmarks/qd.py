@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.rl.qd.config import RunConfig, quadruped_preset
-from mlscale.rl.qd.run import make_evolution
+from mlscale.rl.qd.config import RunConfig, make_quadruped_preset
+from mlscale.rl.qd.run import make_search_loop
 from mlscale.rl.qd.tasks.arm import ArmTask
 from mlscale.rl.robots.physics import CpuPhysics
 
@@ -36,7 +36,7 @@ def time_mlscale(
 ) -> tuple[float, float]:
     """Run MAP-Elites with mlscale and return the elapsed seconds and the QD-score."""
     config = RunConfig(batch=batch, evaluations=evaluations, seed=seed)
-    evolution = make_evolution(config, device)
+    evolution = make_search_loop(config, device)
     evolution.advance()
     clock = time.process_time if device == "cpu" else time.perf_counter
     start = clock()
@@ -122,8 +122,8 @@ def profile_quadruped_physics(generations: int) -> None:
 
         return run
 
-    config = quadruped_preset()
-    evolution = make_evolution(config, "cpu")
+    config = make_quadruped_preset()
+    evolution = make_search_loop(config, "cpu")
     evolution.advance()
     CpuPhysics.step = timed(CpuPhysics.step)  # type: ignore[method-assign]
     start = time.process_time()

@@ -125,9 +125,9 @@ def benchmark_training_throughput(rounds: int) -> None:
         with contextlib.redirect_stdout(io.StringIO()):
             peer_s = measure_cpu_seconds(lambda: peer.learn(1))
         rates.append((num / own_s, num / peer_s))
-    _print("mlscale, samples per CPU second", [own for own, _ in rates[1:]])
+    _print("mlscale, samples per CPU second", [rate for rate, _ in rates[1:]])
     _print("rsl-rl-lib, samples per CPU second", [other for _, other in rates[1:]])
-    _print("mlscale / rsl-rl-lib", [own / other for own, other in rates[1:]])
+    _print("mlscale / rsl-rl-lib", [rate / baseline for rate, baseline in rates[1:]])
 
 
 def _print(name: str, values: list[float]) -> None:

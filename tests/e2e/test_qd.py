@@ -16,7 +16,7 @@ from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.runs import open_run
 from mlscale.rl.qd import run as runs
-from mlscale.rl.qd.config import tiny_preset
+from mlscale.rl.qd.config import make_tiny_preset
 from mlscale.rl.qd.page import pack
 
 if TYPE_CHECKING:
@@ -142,8 +142,8 @@ def click_at(browser: Browser, across: float, up: float) -> None:
 
 
 def test_heatmap_click_shows_selected_elite(browser: Browser, tmp_path: Path) -> None:
-    done = run_qd("run", "--evaluations", "200k", "--out", "run", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
+    completed = run_qd("run", "--evaluations", "200k", "--out", "run", cwd=tmp_path)
+    assert completed.returncode == 0, completed.stderr
     page = tmp_path / "run" / "report.html"
     assert page.stat().st_size < 3_000_000
     browser.open(page)
@@ -181,8 +181,8 @@ def test_heatmap_without_embedded_genomes_points_to_csv_row(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pack, "MAX_EMBEDDED_GENOME_BYTES", 0)
-    filled = open_run("qd.run", tiny_preset(), out=tmp_path / "run")
-    filled.finish(runs.run(tiny_preset(), filled))
+    filled = open_run("qd.run", make_tiny_preset(), out=tmp_path / "run")
+    filled.finish(runs.run(make_tiny_preset(), filled))
     browser.open(tmp_path / "run" / "report.html")
     click_at(browser, 0.5, 0.9)
     assert "fitness" in read_selected_cell(browser)
@@ -197,11 +197,11 @@ def test_heatmap_without_embedded_genomes_points_to_csv_row(
 @pytest.fixture(scope="module")
 def uninterrupted_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
-    folder = tmp_path_factory.mktemp("qd")
-    (folder / "often.json").write_text(FREQUENT_CHECKPOINTS)
-    done = run_qd("run", *RESUMABLE, "--out", "whole", cwd=folder, fresh=True)
-    assert done.returncode == 0, done.stderr
-    return folder / "whole"
+    directory = tmp_path_factory.mktemp("qd")
+    (directory / "often.json").write_text(FREQUENT_CHECKPOINTS)
+    completed = run_qd("run", *RESUMABLE, "--out", "uninterrupted", cwd=directory, fresh=True)
+    assert completed.returncode == 0, completed.stderr
+    return directory / "uninterrupted"
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])

@@ -26,9 +26,11 @@ TRAIN_ARGS = ["rl", "train", "--preset", "tiny", "--checkpoint-every-steps", "50
 def test_rl_tiny_preset_completes_and_writes_files(
     arguments: list[str], files: set[str], tmp_path: Path
 ) -> None:
-    done = run_mlscale("rl", *arguments, "--preset", "tiny", "--json", "--out", "run", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["status"] == "complete"
+    completed = run_mlscale(
+        "rl", *arguments, "--preset", "tiny", "--json", "--out", "run", cwd=tmp_path
+    )
+    assert completed.returncode == 0, completed.stderr
+    assert json.loads(completed.stdout)["status"] == "complete"
     assert files <= {path.name for path in (tmp_path / "run").iterdir()}
     assert run_mlscale("runs", "show", "run", cwd=tmp_path).returncode == 0
 
@@ -36,10 +38,10 @@ def test_rl_tiny_preset_completes_and_writes_files(
 @pytest.fixture(scope="module")
 def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
-    folder = tmp_path_factory.mktemp("train")
-    done = run_mlscale(*TRAIN_ARGS, "--out", "whole", cwd=folder, fresh=True)
-    assert done.returncode == 0, done.stderr
-    return folder / "whole"
+    directory = tmp_path_factory.mktemp("train")
+    completed = run_mlscale(*TRAIN_ARGS, "--out", "uninterrupted", cwd=directory, fresh=True)
+    assert completed.returncode == 0, completed.stderr
+    return directory / "uninterrupted"
 
 
 @pytest.mark.parametrize(("signal_number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
@@ -67,17 +69,19 @@ def test_stopped_training_resumes_to_uninterrupted_result(
 
 def test_rl_train_divergence_fails_and_keeps_checkpoint(tmp_path: Path) -> None:
     huge = ["--lr", "1e30", "--learn.loss", "mse", "--checkpoint-every-steps", "50"]
-    done = run_mlscale(
+    completed = run_mlscale(
         "rl", "train", "--agent", "dqn", *huge, "--steps", "2000", "--out", "run", cwd=tmp_path
     )
-    assert done.returncode == 1
-    assert "training diverged: the loss became" in done.stderr
+    assert completed.returncode == 1
+    assert "training diverged: the loss became" in completed.stderr
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
     assert list_checkpoint_steps(tmp_path / "run" / "checkpoints") == [50]
 
 
 def test_rl_train_unknown_environment_exits_with_suggestion(tmp_path: Path) -> None:
-    done = run_mlscale("rl", "train", "--env", "MountianCar-v0", "--out", "run", cwd=tmp_path)
-    assert done.returncode == 2
-    assert done.stderr.startswith("error: unknown environment 'MountianCar-v0'\nhint: did you mean")
+    completed = run_mlscale("rl", "train", "--env", "MountianCar-v0", "--out", "run", cwd=tmp_path)
+    assert completed.returncode == 2
+    assert completed.stderr.startswith(
+        "error: unknown environment 'MountianCar-v0'\nhint: did you mean"
+    )
     assert not (tmp_path / "run").exists()

@@ -17,16 +17,18 @@ def run_walk(*arguments, **options):
 
 @pytest.fixture(scope="module")
 def tiny_run(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("walk")
-    ended = run_walk("train", "--preset", "tiny", "--out", "run", "--json", cwd=folder, fresh=True)
-    assert ended.returncode == 0, ended.stderr
-    return folder / "run", json.loads(ended.stdout)
+    directory = tmp_path_factory.mktemp("walk")
+    completed = run_walk(
+        "train", "--preset", "tiny", "--out", "run", "--json", cwd=directory, fresh=True
+    )
+    assert completed.returncode == 0, completed.stderr
+    return directory / "run", json.loads(completed.stdout)
 
 
 def test_walk_train_report_embeds_robot_animation(tiny_run):
     path, document = tiny_run
-    page = (path / "report.html").read_text()
-    assert '"points":' in page
+    html = (path / "report.html").read_text()
+    assert '"points":' in html
     assert document["metrics"]["tracking"]["value"] > 0
     assert "robot.xml" in document["artifacts"]
 
@@ -46,11 +48,11 @@ def test_walk_eval_and_export_accept_only_training_runs(tiny_run):
 @pytest.mark.parametrize("gl_backend", ["disabled", "nonsense"])
 def test_walk_watch_without_opengl_fails_with_hint(tiny_run, gl_backend):
     path, _ = tiny_run
-    ended = run_walk(
+    completed = run_walk(
         "watch", path, "--format", "gif", cwd=path.parent, env={"MUJOCO_GL": gl_backend}
     )
-    assert ended.returncode == 2, ended.stderr
-    assert "report.html" in ended.stderr or "mlscale[video]" in ended.stderr
+    assert completed.returncode == 2, completed.stderr
+    assert "report.html" in completed.stderr or "mlscale[video]" in completed.stderr
 
 
 @pytest.mark.usefixtures("blank_figures")
@@ -66,19 +68,20 @@ def test_killed_walk_run_resumes_to_uninterrupted_policy(tmp_path):
         "--checkpoint-every-s",
         0.01,
     )
-    assert run_walk("train", *settings, "--out", "whole", cwd=tmp_path).returncode == 0
+    assert run_walk("train", *settings, "--out", "uninterrupted", cwd=tmp_path).returncode == 0
     process = start_mlscale("walk", "train", *settings, "--out", "killed", cwd=tmp_path)
-    folder = tmp_path / "killed" / "checkpoints"
-    wait_until(lambda: len(list_checkpoint_steps(folder)) >= 2, process)
+    directory = tmp_path / "killed" / "checkpoints"
+    wait_until(lambda: len(list_checkpoint_steps(directory)) >= 2, process)
     process.send_signal(signal.SIGKILL)
     process.communicate()
-    killed_at = list_checkpoint_steps(folder)[-1]
+    killed_at = list_checkpoint_steps(directory)[-1]
     assert killed_at < samples
-    spent_s = load_checkpoint(folder, killed_at)[1]["cpu_s"]
+    spent_s = load_checkpoint(directory, killed_at)[1]["cpu_s"]
     assert run_walk("train", *settings, "--out", "killed", cwd=tmp_path).returncode == 0
-    whole, resumed = (
-        load_checkpoint(tmp_path / name / "checkpoints", samples)[0] for name in ("whole", "killed")
+    uninterrupted, resumed = (
+        load_checkpoint(tmp_path / name / "checkpoints", samples)[0]
+        for name in ("uninterrupted", "killed")
     )
-    assert all(whole[name].equal(resumed[name]) for name in whole)
+    assert all(uninterrupted[name].equal(resumed[name]) for name in uninterrupted)
     result = json.loads((tmp_path / "killed" / "result.json").read_text())
     assert result["protocol"]["cpu_s"] > spent_s > 0

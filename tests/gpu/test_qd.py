@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from mlscale.rl.qd.archive import Archive
-from mlscale.rl.qd.cells import make_cells
+from mlscale.rl.qd.cells import make_cell_partition
 from mlscale.rl.qd.config import RunConfig
-from mlscale.rl.qd.run import make_evolution
+from mlscale.rl.qd.run import make_search_loop
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
@@ -15,7 +15,9 @@ pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a C
 def test_cuda_archive_matches_cpu_archive(cells: str) -> None:
     archives = [
         Archive(
-            make_cells(cells, torch.zeros(2, device=device), torch.ones(2, device=device), seed=0),
+            make_cell_partition(
+                cells, torch.zeros(2, device=device), torch.ones(2, device=device), seed=0
+            ),
             3,
             2,
             device,
@@ -36,7 +38,7 @@ def test_cuda_qd_score_matches_cpu(search: str) -> None:
     config = RunConfig(evaluations=200_000, search=search)
     scores = []
     for device in ("cpu", "cuda"):
-        evolution = make_evolution(config, device)
+        evolution = make_search_loop(config, device)
         while evolution.step < config.evaluations:
             evolution.advance()
         scores.append(evolution.archive.qd_score(-1.0))

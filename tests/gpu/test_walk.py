@@ -11,7 +11,7 @@ from mlscale.rl.robots.physics import CpuPhysics
 from mlscale.rl.robots.robot import load_default_robot, parse_robot
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.rollouts import evaluate_tracking, spawn_robots
-from mlscale.rl.walk.train import EVAL_COMMAND
+from mlscale.rl.walk.train import EVAL_VELOCITY_COMMAND
 from mlscale.rl.walk.train import run as train
 from mlscale.rl.walk.trained import load_trained_policy
 
@@ -52,7 +52,7 @@ def test_policy_trained_on_cuda_walks_and_loads_on_cpu(tmp_path):
     trained = load_trained_policy(tmp_path / "run")
     assert next(trained.policy.parameters()).device.type == "cpu"
     measured = evaluate_tracking(
-        spawn_robots(trained.robot, 64, [0.0]), trained.policy, EVAL_COMMAND
+        spawn_robots(trained.robot, 64, [0.0]), trained.policy, EVAL_VELOCITY_COMMAND
     )
     assert np.nanmean(measured.speed_N) == pytest.approx(0.5, abs=0.12)
     assert measured.fell_N.sum() <= 6

@@ -166,7 +166,7 @@ def count_cells(text: str) -> int:
     return spec if isinstance(spec, int) else math.prod(spec)
 
 
-def make_cells(text: str, low_K: Tensor, high_K: Tensor, *, seed: int) -> CellPartition:
+def make_cell_partition(text: str, low_K: Tensor, high_K: Tensor, *, seed: int) -> CellPartition:
     """Build the grid or CVT specified by a `--cells` value within the given descriptor bounds.
 
     `seed` is used only to fit CVT centroids.

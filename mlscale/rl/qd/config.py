@@ -153,17 +153,17 @@ def check_bounds(flag: str, numbers: tuple[float, ...], length: int | None = Non
         )
 
 
-def arm_preset() -> RunConfig:
+def make_arm_preset() -> RunConfig:
     """Return the default preset, which runs the planar arm task."""
     return RunConfig()
 
 
-def tiny_preset() -> RunConfig:
+def make_tiny_preset() -> RunConfig:
     """Return a small planar arm preset for smoke tests."""
     return RunConfig(evaluations=50_000, batch=1024, cells="32,32")
 
 
-def quadruped_preset() -> RunConfig:
+def make_quadruped_preset() -> RunConfig:
     """Return the quadruped preset, sized for a few hundred evaluations per second per core."""
     return RunConfig(
         task="quadruped",
@@ -175,16 +175,16 @@ def quadruped_preset() -> RunConfig:
     )
 
 
-def gait_preset() -> RunConfig:
+def make_gait_preset() -> RunConfig:
     """Return the quadruped preset with one foot contact descriptor per leg."""
-    return replace(quadruped_preset(), descriptor="gait", cells="5,5,5,5")
+    return replace(make_quadruped_preset(), descriptor="gait", cells="5,5,5,5")
 
 
 RUN_PRESETS: Mapping[str, Callable[[], RunConfig]] = {
-    "arm": arm_preset,
-    "quadruped": quadruped_preset,
-    "gait": gait_preset,
-    "tiny": tiny_preset,
+    "arm": make_arm_preset,
+    "quadruped": make_quadruped_preset,
+    "gait": make_gait_preset,
+    "tiny": make_tiny_preset,
 }
 
 
@@ -228,7 +228,7 @@ class StudyConfig(JobSettings, SeededConfig):
             raise UserError("--batch-sizes requires at least two sizes, without duplicates")
         check_batch_size("--batch-sizes", max(self.batches), self.evaluations)
 
-    def search_of(self, batch: int, seed: int) -> RunConfig:
+    def make_run_config(self, batch: int, seed: int) -> RunConfig:
         """Return the config of the sweep's run with the given batch size and seed."""
         return RunConfig(
             batch=batch,
@@ -239,18 +239,20 @@ class StudyConfig(JobSettings, SeededConfig):
             report=False,
         )
 
+    search_of = make_run_config  # alias for backward compatibility
 
-def paper_study_preset() -> StudyConfig:
+
+def make_paper_study_preset() -> StudyConfig:
     """Return the batch size sweep with the evaluation budget of Lim et al. 2022."""
     return StudyConfig(evaluations=39 * 131_072)
 
 
-def tiny_study_preset() -> StudyConfig:
+def make_tiny_study_preset() -> StudyConfig:
     """Return a small batch size sweep for smoke tests."""
     return StudyConfig(batches=(256, 1024, 4096), seeds=3, evaluations=65_536, cells="32,32")
 
 
 STUDY_PRESETS: Mapping[str, Callable[[], StudyConfig]] = {
-    "paper": paper_study_preset,
-    "tiny": tiny_study_preset,
+    "paper": make_paper_study_preset,
+    "tiny": make_tiny_study_preset,
 }

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed, restore_rng_state
 from mlscale.rl.qd.archive import Archive
-from mlscale.rl.qd.cells import make_cells
+from mlscale.rl.qd.cells import make_cell_partition
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,7 +23,7 @@ POINT_INIT_SIGMA = 0.01
 """Standard deviation of the `--start point` population, as a fraction of the gene range."""
 
 
-class Evolution:
+class QdSearchLoop:
     """State of a quality-diversity search, stepped and checkpointed by the core training loop.
 
     This corresponds to a pyribs `Scheduler` with one emitter. `on_generation` is called after every
@@ -43,7 +43,7 @@ class Evolution:
         task: QdTask,
         emitter: Emitter,
         device: str = "cpu",
-        on_generation: Callable[[Evolution], None] = lambda _: None,
+        on_generation: Callable[[QdSearchLoop], None] = lambda _: None,
     ) -> None:
         import torch
 
@@ -56,13 +56,15 @@ class Evolution:
         self._bounds_2K = torch.tensor(
             [descriptor[1:] for descriptor in task.descriptors], device=device
         ).T
-        cells = make_cells(config.cells, *self._bounds_2K, seed=derive_seed(config.seed, "cells"))
+        cells = make_cell_partition(
+            config.cells, *self._bounds_2K, seed=derive_seed(config.seed, "cells")
+        )
         self.archive = Archive(cells, task.num_genes, len(task.descriptors), device)
         self.step = self.generation = self.num_dropped = self.num_outside = 0
         self._generator = torch.Generator(device).manual_seed(derive_seed(config.seed, "search"))
 
     def advance(self) -> None:
-        """Run one generation.
+        """Run one generation: sample solutions, evaluate them and add them to the archive.
 
         Raises:
             UserError: No solution in the initial population has a finite fitness and descriptors.

@@ -12,13 +12,13 @@ if TYPE_CHECKING:
 
 BYTES_PER_GB = 1e9
 FLOAT32_BYTES = 4
-OVERHEAD_BYTES = 24
+MEMORY_OVERHEAD_BYTES = 24
 """Scratch memory per cell or solution, in addition to its genes, fitness and descriptors."""
 NUM_BATCH_COPIES = 5
 """Batch-sized tensors alive at once: parents, directions, noise, offspring and task scratch."""
 
 
-def check_memory(task: QdTask, num_cells: int, batch: int, device: str) -> None:
+def check_search_fits_memory(task: QdTask, num_cells: int, batch: int, device: str) -> None:
     """Check that the archive and one batch fit in the device's memory.
 
     Raises:
@@ -28,8 +28,8 @@ def check_memory(task: QdTask, num_cells: int, batch: int, device: str) -> None:
     if total_bytes is None:
         return
     num_floats = task.num_genes + len(task.descriptors) + 1
-    cell_bytes = FLOAT32_BYTES * num_floats + OVERHEAD_BYTES
-    solution_bytes = NUM_BATCH_COPIES * FLOAT32_BYTES * num_floats + OVERHEAD_BYTES
+    cell_bytes = FLOAT32_BYTES * num_floats + MEMORY_OVERHEAD_BYTES
+    solution_bytes = NUM_BATCH_COPIES * FLOAT32_BYTES * num_floats + MEMORY_OVERHEAD_BYTES
     archive_bytes, batch_bytes = num_cells * cell_bytes, batch * solution_bytes
     # If both are too large, reserve half of the memory for the batch.
     available_bytes = total_bytes - min(batch_bytes, total_bytes // 2)

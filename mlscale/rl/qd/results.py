@@ -10,10 +10,10 @@ from mlscale.rl.qd.archive_csv import elites_to_csv
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.qd.config import RunConfig
-    from mlscale.rl.qd.evolution import Evolution
+    from mlscale.rl.qd.evolution import QdSearchLoop
 
 
-def finalize_search(config: RunConfig, run: Run, evolution: Evolution) -> Result:
+def finalize_search(config: RunConfig, run: Run, evolution: QdSearchLoop) -> Result:
     """Build the result of a search, and write `archive.csv` and the HTML report."""
     task, archive = evolution.task, evolution.archive
     _add_notes(run, evolution)
@@ -46,7 +46,7 @@ def finalize_search(config: RunConfig, run: Run, evolution: Evolution) -> Result
     return result
 
 
-def _add_notes(run: Run, evolution: Evolution) -> None:
+def _add_notes(run: Run, evolution: QdSearchLoop) -> None:
     """Warn about dropped solutions, clipped descriptors and elites that lower the QD-score."""
     task, archive = evolution.task, evolution.archive
     if evolution.num_dropped:

@@ -9,8 +9,8 @@ from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.training.loop import run_training_loop
 from mlscale.rl.qd.cells import count_cells
-from mlscale.rl.qd.evolution import Evolution
-from mlscale.rl.qd.memory import check_memory
+from mlscale.rl.qd.evolution import QdSearchLoop
+from mlscale.rl.qd.memory import check_search_fits_memory
 from mlscale.rl.qd.results import finalize_search
 from mlscale.rl.qd.tasks.registry import make_task
 
@@ -36,14 +36,14 @@ def run(config: RunConfig, run: Run) -> Result:
     run.device = resolve_device(config.device)
     log_every = max(1, math.ceil(config.evaluations / config.batch) // NUM_LOG_RECORDS)
 
-    def log(evolution: Evolution) -> None:
+    def log(evolution: QdSearchLoop) -> None:
         if evolution.generation % log_every == 0 or evolution.step == config.evaluations:
             metrics = evolution.get_metrics()
             run.log(metrics)
             status = f"coverage {metrics['coverage']:.1%}, QD-score {metrics['qd_score']:,.0f}"
             run.reporter.progress(evolution.step, config.evaluations, status)
 
-    evolution = make_evolution(config, run.device, log)
+    evolution = make_search_loop(config, run.device, log)
     run.reporter.note(describe_compute_setup("float32", run.device))
     run_training_loop(
         evolution,
@@ -55,9 +55,9 @@ def run(config: RunConfig, run: Run) -> Result:
     return finalize_search(config, run, evolution)
 
 
-def make_evolution(
-    config: RunConfig, device: str, on_generation: Callable[[Evolution], None] = lambda _: None
-) -> Evolution:
+def make_search_loop(
+    config: RunConfig, device: str, on_generation: Callable[[QdSearchLoop], None] = lambda _: None
+) -> QdSearchLoop:
     """Build the task, emitter and empty archive for a config on a resolved device.
 
     `on_generation` is called after every generation.
@@ -68,8 +68,8 @@ def make_evolution(
     set_torch_threads()
     keep_freed_memory()
     task = make_task(config)
-    check_memory(task, count_cells(config.cells), config.batch, device)
-    return Evolution(config, task, make_emitter(config, task), device, on_generation)
+    check_search_fits_memory(task, count_cells(config.cells), config.batch, device)
+    return QdSearchLoop(config, task, make_emitter(config, task), device, on_generation)
 
 
 def make_emitter(config: RunConfig, task: QdTask) -> Emitter:

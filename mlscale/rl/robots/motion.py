@@ -1,6 +1,6 @@
 """Robot animations for HTML reports: joint and foot positions, drawn on a canvas.
 
-`pack_motion` serializes a recorded motion at 0.14 kB per frame. `PLAYER_SCRIPT` plays it:
+`pack_motion` serializes a recorded motion at 0.14 kB per frame. `MOTION_PLAYER_SCRIPT` plays it:
 
     const player = robotPlayer(element);    // adds a canvas and controls
     player.show(motion, options);           // output of `pack_motion`; call again to switch
@@ -32,8 +32,8 @@ NUM_KEYPOINTS = 1 + 4 * NUM_FEET
 """Skeleton keypoints: the base, then three joint bodies and the foot of each leg."""
 
 
-PLAYER_SCRIPT = read_asset("mlscale.rl.robots", "motion.js")
-PLAYER_STYLE = read_asset("mlscale.rl.robots", "motion.css")
+MOTION_PLAYER_SCRIPT = read_asset("mlscale.rl.robots", "motion.js")
+MOTION_PLAYER_STYLE = read_asset("mlscale.rl.robots", "motion.css")
 
 
 def compute_keypoints(robot: Robot, qpos_T19: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -92,5 +92,7 @@ def _to_bitmask(contacts_4: NDArray[np.bool_]) -> int:
 
 def build_motion_widget(name: str, motions: Mapping[str, Mapping[str, Any]]) -> ReportWidget:
     """Build a report widget with element ID `name` that plays `pack_motion` outputs by title."""
-    script = f"{PLAYER_SCRIPT}\nplayMotions({name!r});\n"
-    return ReportWidget(name=name, data={"motions": motions}, script=script, style=PLAYER_STYLE)
+    script = f"{MOTION_PLAYER_SCRIPT}\nplayMotions({name!r});\n"
+    return ReportWidget(
+        name=name, data={"motions": motions}, script=script, style=MOTION_PLAYER_STYLE
+    )

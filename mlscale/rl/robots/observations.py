@@ -29,7 +29,7 @@ class BodyFrameState(NamedTuple):
 def compute_body_frame_state(states: RobotStates, gravity_N3: Tensor) -> BodyFrameState:
     """Transform the base velocity, gravity and ground normal into each robot's body frame.
 
-    `gravity_N3` is the gravity direction in the world frame; see `physics.gravity_direction`.
+    `gravity_N3` is the world-frame gravity direction from `physics.compute_gravity_direction`.
     """
     quaternion_N4 = states.quaternion_N4
     down_N3 = quaternion_N4.new_zeros(len(quaternion_N4), 3)

@@ -134,7 +134,7 @@ class CpuPhysics:
 
     def set_slopes(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
         """Put the given robots on slopes by tilting gravity."""
-        self._batch.expand("opt.gravity")[ids_K] = GRAVITY * gravity_direction(slopes_K)
+        self._batch.expand("opt.gravity")[ids_K] = GRAVITY * compute_gravity_direction(slopes_K)
 
     def randomize(self, friction_N: Floats | None, added_mass_N: Floats | None) -> None:
         """Set each robot's friction coefficient and added base mass."""
@@ -210,7 +210,9 @@ def compute_base_mass_and_inertia(robot: Robot, added_mass_N: Floats) -> tuple[F
     return scale_N * mass, scale_N[:, None] * inertia_3
 
 
-def gravity_direction(slopes_K: Sequence[float] | NDArray[np.float64]) -> NDArray[np.float64]:
+def compute_gravity_direction(
+    slopes_K: Sequence[float] | NDArray[np.float64],
+) -> NDArray[np.float64]:
     """Compute (K, 3) unit gravity vectors in the ground frame of slopes that rise along x."""
     slopes_K = np.asarray(slopes_K, np.float64)
     return np.stack([-np.sin(slopes_K), np.zeros_like(slopes_K), -np.cos(slopes_K)], axis=-1)

@@ -20,8 +20,8 @@ from mlscale.rl.robots.physics import (
     PER_ROBOT_FIELDS,
     RobotStates,
     compute_base_mass_and_inertia,
+    compute_gravity_direction,
     get_friction_geoms,
-    gravity_direction,
 )
 
 if TYPE_CHECKING:
@@ -179,7 +179,7 @@ class WarpPhysics:
 
     def set_slopes(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
         """Put the given robots on slopes by tilting gravity."""
-        gravity_K3 = self._tensor(GRAVITY * gravity_direction(slopes_K))
+        gravity_K3 = self._tensor(GRAVITY * compute_gravity_direction(slopes_K))
         self._per_robot["opt.gravity"][self._ids(ids_K)] = gravity_K3
 
     def randomize(self, friction_N: Floats | None, added_mass_N: Floats | None) -> None:

@@ -32,14 +32,14 @@ MAX_PUSH_VELOCITY_M_S = 0.7
 SLOPE_PER_LEVEL_RAD = np.radians(2.5)
 """Slope increment per curriculum level, in radians."""
 MAX_SLOPE_LEVEL = 10
-PROMOTION_THRESHOLD, DEMOTION_THRESHOLD = 0.8, 0.4
+CURRICULUM_PROMOTION_THRESHOLD, CURRICULUM_DEMOTION_THRESHOLD = 0.8, 0.4
 """Fractions of the commanded distance above and below which a robot changes slope level."""
 FRICTION_RANGE = (0.4, 1.2)
 MAX_ADDED_MASS_FRACTION = 0.25
 MAX_DIVERGED_FRACTION = 0.01
 
 
-class StepResult(NamedTuple):
+class LocomotionStepResult(NamedTuple):
     """Rewards, episode terminations and statistics of one control step."""
 
     rewards_N: Tensor
@@ -88,7 +88,7 @@ class LocomotionEnv:
         self.robots.refresh()
         self.observations_N48 = self.robots.observe(self._noise)
 
-    def step(self, actions_N12: Tensor) -> StepResult:
+    def step(self, actions_N12: Tensor) -> LocomotionStepResult:
         """Advance one control step and reset the robots that fell or reached the time limit."""
         import torch
 
@@ -112,7 +112,7 @@ class LocomotionEnv:
         means_9 = torch.stack([*terms.values()]).nan_to_num_(0.0, 0.0, 0.0).mean(dim=1)
         fell_N, diverged_N = torch.stack([robots.fallen_N, robots.diverged_N]).cpu().numpy()
         timed_out_N = (self._episode_steps_N >= EPISODE_STEPS) & ~fell_N
-        result = StepResult(
+        result = LocomotionStepResult(
             rewards_N=rewards.sum_reward_terms(weighted_terms).nan_to_num_(0.0, 0.0, 0.0),
             done_N=torch.from_numpy(fell_N | timed_out_N).to(robots.device),
             timed_out_N=torch.from_numpy(timed_out_N).to(robots.device),
@@ -146,7 +146,7 @@ class LocomotionEnv:
         self._resample_commands(np.flatnonzero(is_due_N | fell_N))
         if len(ended_K):
             self.robots.reset(ended_K, self._rng)
-            index_K = self.robots.where(ended_K)
+            index_K = self.robots.to_index_tensor(ended_K)
             self._air_time_N4[index_K] = 0
             self._last_contacts_N4[index_K] = False
             self.robots.refresh()
@@ -169,13 +169,19 @@ class LocomotionEnv:
             evaluated_N
             & ~fell_N
             & is_moving_N
-            & (self._traveled_distance_N > PROMOTION_THRESHOLD * self._commanded_distance_N)
+            & (
+                self._traveled_distance_N
+                > CURRICULUM_PROMOTION_THRESHOLD * self._commanded_distance_N
+            )
         )
         demote_N = evaluated_N & (
             fell_N
             | (
                 is_moving_N
-                & (self._traveled_distance_N < DEMOTION_THRESHOLD * self._commanded_distance_N)
+                & (
+                    self._traveled_distance_N
+                    < CURRICULUM_DEMOTION_THRESHOLD * self._commanded_distance_N
+                )
             )
         )
         levels_N = np.clip(self.levels_N + promote_N.astype(int) - demote_N, 0, MAX_SLOPE_LEVEL)
@@ -200,7 +206,7 @@ class LocomotionEnv:
             stands_K = np.linalg.norm(commands_K3[:, :2], axis=1) < 0.2
             commands_K3[stands_K, :2] = 0
         robots, sampled_K3 = self.robots, torch.from_numpy(commands_K3).float()
-        robots.commands_N3[robots.where(ids_K)] = sampled_K3.to(robots.device)
+        robots.commands_N3[robots.to_index_tensor(ids_K)] = sampled_K3.to(robots.device)
 
     def _randomize_dynamics(self) -> None:
         """Randomize each robot's friction and base mass, if enabled."""
@@ -279,7 +285,7 @@ CHECKPOINTED_ENV_ATTRIBUTES = {
 """Checkpoint key of each environment tensor, mapped to the attribute that holds it."""
 
 
-def check_diverged(num_diverged: int, num_robots: int) -> None:
+def check_simulation_stable(num_diverged: int, num_robots: int) -> None:
     """Check that the simulation is numerically stable.
 
     Raises:

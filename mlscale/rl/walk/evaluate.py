@@ -33,7 +33,7 @@ MAX_FALL_RATE, MIN_SPEED_FRACTION = 0.1, 0.4
 """A slope passes if at most this fraction falls and the rest keep this fraction of the speed."""
 
 
-class SlopeRow(TypedDict):
+class SlopeResultRow(TypedDict):
     """Evaluation result on one slope: mean speed in m/s and the fraction of robots that fell."""
 
     slope_degrees: float
@@ -62,7 +62,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     }
 
     # On slopes
-    rows: list[SlopeRow] = []
+    rows: list[SlopeResultRow] = []
     if config.slopes:
         run.reporter.progress(0, None, "slopes")
         rows = evaluate_slopes(trained.robot, trained.policy, config.speed, config.seed)
@@ -86,7 +86,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     return Result(study=run.study, metrics=metrics, protocol=protocol, tables={"slopes": rows})
 
 
-def evaluate_slopes(robot: Robot, policy: Policy, speed: float, seed: int) -> list[SlopeRow]:
+def evaluate_slopes(robot: Robot, policy: Policy, speed: float, seed: int) -> list[SlopeResultRow]:
     """Measure speed and fall rate on each slope, from steepest downhill to steepest uphill."""
     slopes = np.arange(
         -MAX_SLOPE_DEGREES, MAX_SLOPE_DEGREES + SLOPE_STEP_DEGREES / 2, SLOPE_STEP_DEGREES
@@ -105,7 +105,7 @@ def evaluate_slopes(robot: Robot, policy: Policy, speed: float, seed: int) -> li
     ]
 
 
-def find_steepest_slope(rows: Sequence[SlopeRow], sign: int, commanded_speed: float) -> float:
+def find_steepest_slope(rows: Sequence[SlopeResultRow], sign: int, commanded_speed: float) -> float:
     """Return the steepest passed slope in degrees, uphill (`sign=1`) or downhill (-1), or 0."""
     degrees = 0.0
     ordered = sorted(rows, key=lambda row: math.fabs(row["slope_degrees"]))
@@ -121,7 +121,7 @@ def find_steepest_slope(rows: Sequence[SlopeRow], sign: int, commanded_speed: fl
     return degrees
 
 
-def build_slopes_table(rows: Sequence[SlopeRow]) -> SortableTable:
+def build_slopes_table(rows: Sequence[SlopeResultRow]) -> SortableTable:
     """Build the table of speed and fall rate per slope."""
     return SortableTable(
         caption="Speed and fall rate by slope (positive is uphill).",

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.config import PpoConfig
 
 MIN_LR, MAX_LR = 1e-5, 1e-2
-LR_FACTOR = 1.5
+ADAPTIVE_LR_FACTOR = 1.5
 
 
 def bootstrap_time_outs(
@@ -74,9 +74,9 @@ def gaussian_kl(
 def adapt_lr(lr: float, kl: float, target: float) -> float:
     """Lower the learning rate if KL exceeds twice the target; raise it if KL is below half."""
     if kl > 2 * target:
-        return max(MIN_LR, lr / LR_FACTOR)
+        return max(MIN_LR, lr / ADAPTIVE_LR_FACTOR)
     if 0 < kl < target / 2:
-        return min(MAX_LR, lr * LR_FACTOR)
+        return min(MAX_LR, lr * ADAPTIVE_LR_FACTOR)
     return lr
 
 

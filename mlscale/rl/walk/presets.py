@@ -10,17 +10,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def omni_preset() -> TrainConfig:
+def make_omni_preset() -> TrainConfig:
     """Return the preset for omnidirectional walking and turning."""
     return TrainConfig(robots=1_024, samples=7_372_800, commands="any")
 
 
-def slopes_preset() -> TrainConfig:
+def make_slopes_preset() -> TrainConfig:
     """Return the slope curriculum preset, which trains longer to reach the steeper levels."""
     return TrainConfig(samples=4_915_200, slopes=True)
 
 
-def paper_preset() -> TrainConfig:
+def make_paper_preset() -> TrainConfig:
     """Return the environment count, rollout length, updates and network of Rudin et al. 2021."""
     return TrainConfig(
         robots=4_096,
@@ -30,17 +30,17 @@ def paper_preset() -> TrainConfig:
     )
 
 
-def tiny_preset() -> TrainConfig:
+def make_tiny_preset() -> TrainConfig:
     """Return a smoke test preset that trains for a few seconds."""
     return TrainConfig(robots=64, samples=3 * 64 * 24)
 
 
 TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {
     "forward": TrainConfig,
-    "omni": omni_preset,
-    "slopes": slopes_preset,
-    "paper": paper_preset,
-    "tiny": tiny_preset,
+    "omni": make_omni_preset,
+    "slopes": make_slopes_preset,
+    "paper": make_paper_preset,
+    "tiny": make_tiny_preset,
 }
 STUDY_PRESETS: dict[str, Callable[[], StudyConfig]] = {
     "tiny": lambda: StudyConfig(batch=768, split=(32, 384), samples=2 * 768, seeds=2),

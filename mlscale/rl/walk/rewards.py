@@ -39,7 +39,7 @@ class RewardInputs(NamedTuple):
     """Whether each foot landed in this step."""
 
 
-def tracking_reward(error_N: Tensor) -> Tensor:
+def compute_tracking_reward(error_N: Tensor) -> Tensor:
     """Map a squared velocity error to exp(-error / 0.25), which is 1 for perfect tracking."""
     return (-error_N / TRACKING_SIGMA).exp()
 
@@ -49,8 +49,12 @@ def compute_reward_terms(step: RewardInputs, stride_s: float) -> dict[str, Tenso
     body, commands_N3 = step.body_frame, step.commands_N3
     is_moving_N = commands_N3[:, :2].norm(dim=1) > MIN_COMMAND_SPEED_M_S
     return {
-        "tracking": tracking_reward(_squared_norm(commands_N3[:, :2] - body.velocity_N3[:, :2])),
-        "turning": tracking_reward((commands_N3[:, 2] - body.angular_velocity_N3[:, 2]).square()),
+        "tracking": compute_tracking_reward(
+            _squared_norm(commands_N3[:, :2] - body.velocity_N3[:, :2])
+        ),
+        "turning": compute_tracking_reward(
+            (commands_N3[:, 2] - body.angular_velocity_N3[:, 2]).square()
+        ),
         "bouncing": body.velocity_N3[:, 2].square(),
         "rolling": _squared_norm(body.angular_velocity_N3[:, :2]),
         "tilt": _squared_norm(body.down_N3[:, :2]),

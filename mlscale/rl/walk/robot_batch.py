@@ -12,7 +12,7 @@ import numpy as np
 
 from mlscale.rl.robots.backends import make_physics
 from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen
-from mlscale.rl.robots.physics import GRAVITY, gravity_direction
+from mlscale.rl.robots.physics import GRAVITY, compute_gravity_direction
 
 if TYPE_CHECKING:
     import torch
@@ -159,7 +159,7 @@ class RobotBatch:
             qpos_K19[:, 7:] *= rng.uniform(0.7, 1.3, (len(ids_K), 12))
             qvel_K18[:, :6] = rng.uniform(-0.3, 0.3, (len(ids_K), 6))
         self.physics.reset(ids_K, qpos_K19, qvel_K18)
-        index_K = self.where(ids_K)
+        index_K = self.to_index_tensor(ids_K)
         self.actions_N12[index_K] = 0
         self.diverged_N[index_K] = False
 
@@ -168,10 +168,10 @@ class RobotBatch:
         import torch
 
         self.physics.set_slopes(ids_K, slopes_K)
-        gravity_K3 = torch.from_numpy(gravity_direction(slopes_K)).float()
-        self.gravity_N3[self.where(ids_K)] = gravity_K3.to(self.device)
+        gravity_K3 = torch.from_numpy(compute_gravity_direction(slopes_K)).float()
+        self.gravity_N3[self.to_index_tensor(ids_K)] = gravity_K3.to(self.device)
 
-    def where(self, ids_K: NDArray[np.int64]) -> Tensor:
+    def to_index_tensor(self, ids_K: NDArray[np.int64]) -> Tensor:
         """Convert NumPy robot indices to an index tensor on the simulation device."""
         import torch
 

@@ -140,7 +140,7 @@ def evaluate_tracking(
     robots: RobotBatch, policy: Policy, command: VelocityCommand
 ) -> TrackingStats:
     """Roll out the policy on a forward command and measure speed, tracking reward and falls."""
-    from mlscale.rl.walk.rewards import tracking_reward
+    from mlscale.rl.walk.rewards import compute_tracking_reward
 
     num = len(robots.commands_N3)
     speed_sum_N, tracking_N, fell_N = np.zeros(num), np.zeros(num), np.zeros(num, bool)
@@ -151,7 +151,7 @@ def evaluate_tracking(
             velocity_N2 = robots.body_frame.velocity_N3[:, :2]
             error_N = (robots.commands_N3[:, :2] - velocity_N2).square().sum(dim=1)
             speed_sum_N += velocity_N2[:, 0].double().numpy()
-            tracking_N += tracking_reward(error_N).double().numpy()
+            tracking_N += compute_tracking_reward(error_N).double().numpy()
     num_steps = command.steps - first_step
     return TrackingStats(
         speed_N=np.where(fell_N, np.nan, speed_sum_N / num_steps),

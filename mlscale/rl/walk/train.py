@@ -33,7 +33,10 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.config import TrainConfig
 
 NUM_AVERAGED_UPDATES = 10
-NUM_EVAL_ROBOTS, EVAL_COMMAND = 64, VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
+NUM_EVAL_ROBOTS, EVAL_VELOCITY_COMMAND = (
+    64,
+    VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0),
+)
 
 
 def run(config: TrainConfig, run: Run) -> Result:
@@ -74,7 +77,9 @@ def run(config: TrainConfig, run: Run) -> Result:
 
     # Evaluate the final policy without exploration noise.
     policy = trainer.policy()
-    stats = evaluate_tracking(spawn_robots(robot, NUM_EVAL_ROBOTS, [0.0]), policy, EVAL_COMMAND)
+    stats = evaluate_tracking(
+        spawn_robots(robot, NUM_EVAL_ROBOTS, [0.0]), policy, EVAL_VELOCITY_COMMAND
+    )
     metrics = {
         "speed_at_0.5": Metric(finite_mean(stats.speed_N), "m/s", NUM_EVAL_ROBOTS),
         "fell": Metric(float(stats.fell_N.sum()), f"of {NUM_EVAL_ROBOTS} in 10 s", NUM_EVAL_ROBOTS),

@@ -78,5 +78,5 @@ def load_saved_robot(path: Path) -> Robot:
     try:
         return parse_robot((path / ROBOT_FILE).read_text("utf-8"))
     except (OSError, ValueError, KeyError) as error:
-        first = str(error).splitlines()[0] if str(error) else type(error).__name__
-        raise UserError(f"{path / ROBOT_FILE} is missing or corrupt: {first}") from None
+        reason = str(error).splitlines()[0] if str(error) else type(error).__name__
+        raise UserError(f"{path / ROBOT_FILE} is missing or corrupt: {reason}") from None

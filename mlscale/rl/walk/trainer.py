@@ -14,7 +14,7 @@ from mlscale.core.seeding import derive_seed, restore_rng_state
 from mlscale.core.training.optimizers import collect_training_state, load_training_state
 from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.walk import ppo
-from mlscale.rl.walk.environment import LocomotionEnv, check_diverged
+from mlscale.rl.walk.environment import LocomotionEnv, check_simulation_stable
 from mlscale.rl.walk.policy import make_actor_critic
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import LocomotionConfig
-    from mlscale.rl.walk.environment import StepResult
+    from mlscale.rl.walk.environment import LocomotionStepResult
 
     Record = dict[str, Any]
 
@@ -68,10 +68,10 @@ class PpoTrainer:
         batch, results = self._collect_rollout()
         self._update(batch)
         self.step += self._config.robots * self._config.steps
-        check_diverged(sum(result.diverged for result in results), self._config.robots)
+        check_simulation_stable(sum(result.diverged for result in results), self._config.robots)
         self._log(self._build_record(results))
 
-    def _collect_rollout(self) -> tuple[ppo.RolloutBatch, list[StepResult]]:
+    def _collect_rollout(self) -> tuple[ppo.RolloutBatch, list[LocomotionStepResult]]:
         """Step all environments for one rollout and compute advantages and returns."""
         import torch
 
@@ -154,7 +154,7 @@ class PpoTrainer:
                 torch.nn.utils.clip_grad_norm_(self._parameters.values(), learn.max_grad_norm)
                 self._optimizer.step()
 
-    def _build_record(self, results: list[StepResult]) -> Record:
+    def _build_record(self, results: list[LocomotionStepResult]) -> Record:
         """Build the log record of one update: tracking, fall rate and weighted reward terms."""
         import torch
 

@@ -52,6 +52,8 @@ class LatentMbeConfig:
     )
     hidden: int = opt(256, help="Hidden size of the latent dynamics model.", ge=1, flag=False)
     lr: float = opt(1e-3, help="Adam learning rate of the latent dynamics model.", gt=0, flag=False)
+    # One update of 64 samples per exploratory action: fewer updates or smaller batches explored
+    # worse on Freeway.
     batch: int = opt(64, help="Batch size of the latent dynamics model updates.", ge=1, flag=False)
     fits_per_action: int = opt(
         1, help="Latent dynamics model updates per exploratory action.", ge=1, flag=False

@@ -46,7 +46,7 @@ class NoveltyEstimator(Protocol):
         """Restore the checkpoint state returned by `state_dict`."""
 
 
-class LatentWindow:
+class RecentLatentBuffer:
     """A ring buffer of the `capacity` most recent latents, across environments and episodes.
 
     Attributes:
@@ -99,7 +99,7 @@ def compute_knn_distance(
     return distances_N
 
 
-class KnnNovelty(LatentWindow):
+class KnnNovelty(RecentLatentBuffer):
     """Scores novelty as the mean distance to the k nearest of the last `window` latents."""
 
     def __init__(self, window: int, num_features: int, num_neighbors: int) -> None:
@@ -151,7 +151,7 @@ def _compute_inverse_quadratic_form(
     return np.asarray(np.einsum("sn,sn->n", half_SN, half_SN, dtype=np.float64))
 
 
-class LowRankGaussian(LatentWindow):
+class LowRankGaussian(RecentLatentBuffer):
     """Scores novelty as the squared Mahalanobis distance from the last `window` latents.
 
     `ridge` is the fraction of the mean variance that is added to every variance.

@@ -254,7 +254,10 @@ class FrameCollector(ExperienceCollector):
             )
 
     def _replay_row(self, a_L: NDArray[np.int64], starts_L: NDArray[np.int64]) -> None:
-        """Replay one row in the environments whose segment has begun; others are never sampled."""
+        """Replay one recorded step in each environment whose seed segment has already begun.
+
+        The transitions of the other environments are never sampled.
+        """
         emulators, row = self._emulators, self._num_rows
         for index in np.flatnonzero(starts_L == row):
             segment, _ = self._segments[index][0]

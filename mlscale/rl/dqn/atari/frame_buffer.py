@@ -16,8 +16,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer, BatchCache, guard_allocation
-from mlscale.rl.dqn.replay.step_ring import StepRing
+from mlscale.rl.dqn.replay.buffer import (
+    BaseReplayBuffer,
+    TransitionBatchCache,
+    catch_buffer_allocation_error,
+)
+from mlscale.rl.dqn.replay.step_ring import StepRingBuffer
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -58,8 +62,10 @@ class FrameReplayBuffer(BaseReplayBuffer):
         n_step: int = 1,
         bootstrap_at_limit: bool = True,
     ) -> None:
-        with guard_allocation("replay buffer", capacity, FRAME_BYTES + 1 + StepRing.BYTES_PER_STEP):
-            self.steps = StepRing(
+        with catch_buffer_allocation_error(
+            "replay buffer", capacity, FRAME_BYTES + 1 + StepRingBuffer.BYTES_PER_STEP
+        ):
+            self.steps = StepRingBuffer(
                 capacity,
                 num_envs,
                 spare_rows=FRAME_STACK_SIZE,  # the oldest stack's history, plus the newest frame
@@ -75,7 +81,7 @@ class FrameReplayBuffer(BaseReplayBuffer):
         self._next_age_L = np.zeros(num_envs, np.uint8)
         self._limit_frames: dict[int, NDArray[np.uint8]] = {}  # last frames at time limits
         self._keeps_limit_frames = bootstrap_at_limit
-        self._batch_cache = BatchCache((FRAME_STACK_SIZE, *FRAME_SHAPE), np.uint8)
+        self._batch_cache = TransitionBatchCache((FRAME_STACK_SIZE, *FRAME_SHAPE), np.uint8)
 
     @property
     def num_rows(self) -> int:

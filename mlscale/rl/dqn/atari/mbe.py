@@ -72,8 +72,9 @@ class LatentExplorer(Explorer):
     matters little.
 
     Latents are standardized with statistics of the last few thousand steps before scoring, because
-    low-variance features also carry information about the state. Actions are random until the model
-    has been updated and two latents have been seen. Ties are broken at random.
+    low-variance features also carry information about the state. They are float32, because bfloat16
+    rounding hides small moving objects. Actions are random until the model has been updated and two
+    latents have been seen. Ties are broken at random.
 
     Args:
         num_actions: Number of discrete actions A.
@@ -129,7 +130,7 @@ class LatentExplorer(Explorer):
         return (z_ND - self._visited.mean) / self._visited.std
 
     def learn(self, buffer: BaseReplayBuffer, step: int) -> None:
-        """Run the dynamics model updates owed for the exploratory actions since the last call."""
+        """Update the dynamics model for each exploratory action taken since the last call."""
         config = self._config
         num_fits, self._num_due = self._num_due, 0
         if step >= config.fit_from_steps and len(buffer):

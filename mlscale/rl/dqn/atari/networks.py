@@ -172,7 +172,7 @@ class ResidualBlock(nn.Module):
 
 
 def make_impala_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
-    """Create the IMPALA encoder: three convolution, pooling and residual stages, then a linear.
+    """Create the IMPALA encoder: three residual stages with pooling, then a linear layer.
 
     Source: Espeholt et al. 2018, figure 3, the larger architecture without its LSTM.
     """
@@ -264,8 +264,9 @@ def _init_kaiming(encoder: nn.Module, head: nn.Module) -> None:
 class FeatureExtractor:
     """Computes a Q-network's encoder features in float32, without gradients.
 
-    bfloat16 rounds away the feature changes caused by small moving objects. With it, pure
-    exploration never crossed the road in Freeway.
+    The novelty estimator uses standardized float32 features, because bfloat16 rounding hides the
+    changes caused by small moving objects. With unstandardized bfloat16 features, pure exploration
+    with the Gaussian estimator never crossed the road in Freeway.
     """
 
     def __init__(self, network: AtariQNetwork, device: str = "cpu") -> None:

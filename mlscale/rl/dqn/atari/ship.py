@@ -45,22 +45,22 @@ if TYPE_CHECKING:
 
     Presets = Mapping[str, Callable[[], DataclassInstance]]
 
-FOLDER = Path(__file__).parent / "weights"
-MAX_BYTES = 24_000_000
-Manifest = dict[str, dict[str, dict[str, Any]]]
-PLAYED = ("protocol", "episodes", "seeds", "seed", "lanes")
+DEFAULT_OUTPUT_DIR = Path(__file__).parent / "weights"
+MAX_BUNDLE_BYTES = 24_000_000
+WeightsManifest = dict[str, dict[str, dict[str, Any]]]
+EVAL_SCORE_SETTINGS = ("protocol", "episodes", "seeds", "seed", "lanes")
 """The evaluation settings that affect the scores, besides the agent and the game."""
 
 
-def ship(
+def bundle_weights(
     runs: Sequence[Path],
     evaluations: Sequence[Path],
     *,
     protocol: str = "saber",
     allow_dirty: bool = False,
     fresh: bool = False,
-    folder: Path = FOLDER,
-) -> Manifest:
+    output_dir: Path = DEFAULT_OUTPUT_DIR,
+) -> WeightsManifest:
     """Write the weights of training runs and their manifest entries into the package.
 
     Args:
@@ -69,7 +69,7 @@ def ship(
         protocol: The protocol that every training and evaluation run must use.
         allow_dirty: Whether to accept runs made with uncommitted code.
         fresh: Whether to discard the previously bundled weights.
-        folder: Output directory for the weight files and the manifest.
+        output_dir: Output directory for the weight files and the manifest.
 
     Returns:
         The manifest entries by agent and game.
@@ -80,7 +80,7 @@ def ship(
     checkpoints = [read_trained_checkpoint(path) for path in runs]
     game_evaluations = [evaluation for path in evaluations for evaluation in read_evaluations(path)]
     _check_pairs(checkpoints, game_evaluations)
-    manifest: Manifest = {} if fresh else shipped.read_manifest(folder)
+    manifest: WeightsManifest = {} if fresh else shipped.read_manifest(output_dir)
     data = {}
     for checkpoint in checkpoints:
         (evaluation,) = (
@@ -93,12 +93,12 @@ def ship(
         data[entry["file"]] = checkpoint.data
         manifest.setdefault(checkpoint.agent, {})[checkpoint.game] = entry
     _check_size(manifest)
-    _write(folder, manifest, data)
+    _write_bundle(output_dir, manifest, data)
     return manifest
 
 
 def _check_pairs(
-    checkpoints: Sequence[TrainedCheckpoint], evaluations: Sequence[Evaluation]
+    checkpoints: Sequence[TrainedCheckpoint], evaluations: Sequence[GameEvaluation]
 ) -> None:
     """Check that each checkpoint is of a bundled agent and has exactly one evaluation.
 
@@ -138,7 +138,7 @@ def _check_pairs(
 def _check_run(stored: StoredRun, protocol: str, *, allow_dirty: bool) -> None:
     environment = stored.result["environment"]
     if stored.status != "complete":
-        raise UserError(f"{stored.path} is not complete: its status is {stored.status}")
+        raise UserError(f"run {stored.path} is not complete: its status is {stored.status}")
     if stored.config["protocol"] != protocol:
         raise UserError(
             f"{stored.path} uses protocol {stored.config['protocol']}, expected {protocol}"
@@ -149,7 +149,9 @@ def _check_run(stored: StoredRun, protocol: str, *, allow_dirty: bool) -> None:
         )
 
 
-def _build_manifest_entry(checkpoint: TrainedCheckpoint, evaluation: Evaluation) -> dict[str, Any]:
+def _build_manifest_entry(
+    checkpoint: TrainedCheckpoint, evaluation: GameEvaluation
+) -> dict[str, Any]:
     """Build the manifest entry of a checkpoint and its evaluation."""
     result = read_run(checkpoint.run).result
     config = from_dict(AtariTrainConfig, result["config"], where=str(checkpoint.run))
@@ -171,7 +173,7 @@ def _build_manifest_entry(checkpoint: TrainedCheckpoint, evaluation: Evaluation)
         "frames": checkpoint.trained_frames,
         "seed": checkpoint.seed,
         "training": {
-            "command": command_line(
+            "command": build_command_line(
                 "mlscale atari train", config, TRAIN_PRESETS, choose_default_preset({})
             )
             or "mlscale atari train --config CONFIG.json",
@@ -180,7 +182,7 @@ def _build_manifest_entry(checkpoint: TrainedCheckpoint, evaluation: Evaluation)
             "emulator": read_build(checkpoint.run),
             "final_return": result["metrics"].get("final_return"),
         },
-        "evaluation": evaluation.described(checkpoint.agent),
+        "evaluation": evaluation.to_manifest_entry(checkpoint.agent),
         "random": find_game(checkpoint.game).random,
     }
 
@@ -192,28 +194,29 @@ def _keep_known_build(entry: dict[str, Any], previous: Mapping[str, Any] | None)
         entry["training"]["emulator"] = previous["training"].get("emulator", UNKNOWN_BUILD)
 
 
-def _check_size(manifest: Manifest) -> None:
+def _check_size(manifest: WeightsManifest) -> None:
     total = sum(entry["bytes"] for games in manifest.values() for entry in games.values())
-    if total >= MAX_BYTES:
+    if total >= MAX_BUNDLE_BYTES:
         raise UserError(
-            f"the bundled weights would take {total:,} bytes, but must stay below {MAX_BYTES:,}"
+            f"the bundled weights would take {total:,} bytes, but must stay below "
+            f"{MAX_BUNDLE_BYTES:,}"
         )
 
 
-def _write(folder: Path, manifest: Manifest, data: Mapping[str, bytes]) -> None:
-    folder.mkdir(exist_ok=True)
+def _write_bundle(output_dir: Path, manifest: WeightsManifest, data: Mapping[str, bytes]) -> None:
+    output_dir.mkdir(exist_ok=True)
     for file, content in data.items():
-        write_atomic(folder / file, content)
+        write_atomic(output_dir / file, content)
     ordered = {agent: dict(sorted(manifest[agent].items())) for agent in sorted(manifest)}
     document = {"schema": shipped.MANIFEST_SCHEMA, "agents": ordered}
-    write_atomic(folder / shipped.MANIFEST_FILE, to_json(document) + "\n")
-    wanted = {entry["file"] for games in manifest.values() for entry in games.values()}
-    for path in folder.glob("*.safetensors"):
-        if path.name not in wanted:
+    write_atomic(output_dir / shipped.MANIFEST_FILE, to_json(document) + "\n")
+    listed_files = {entry["file"] for games in manifest.values() for entry in games.values()}
+    for path in output_dir.glob("*.safetensors"):
+        if path.name not in listed_files:
             path.unlink()
 
 
-def table(manifest: Manifest) -> str:
+def format_score_table(manifest: WeightsManifest) -> str:
     """Format the manifest's scores as a Markdown table for the documentation."""
     lines = ["| agent | game | score | 95% CI | episodes | random |", "| --- " * 6 + "|"]
     for agent, games in sorted(manifest.items()):
@@ -251,24 +254,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--fresh", action="store_true", help="Discard the previously bundled weights."
     )
     parser.add_argument(
+        "--output-dir",
         "--folder",
         type=Path,
-        default=FOLDER,
+        default=DEFAULT_OUTPUT_DIR,
         help="Output directory for the weight files and the manifest.",
     )
     options = vars(parser.parse_args(arguments))
     try:
-        manifest = ship(**options)
+        manifest = bundle_weights(**options)
     except MlscaleError as error:
         hint = f"\nhint: {error.hint}" if error.hint else ""
         sys.stderr.write(f"error: {error.message}{hint}\n")
         return error.exit_code
-    sys.stdout.write(table(manifest))
+    sys.stdout.write(format_score_table(manifest))
     return 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Evaluation:
+class GameEvaluation:
     """The episodes of one game in a completed evaluation run.
 
     Args:
@@ -283,14 +287,14 @@ class Evaluation:
     sha256: str
     scores_E: NDArray[np.float64]
 
-    def described(self, agent: str) -> dict[str, Any]:
+    def to_manifest_entry(self, agent: str) -> dict[str, Any]:
         """Build the manifest's evaluation entry: score, confidence interval and settings."""
         config, environment = self.stored.config, self.stored.result["environment"]
-        settings = {name: config[name] for name in PLAYED}
+        settings = {name: config[name] for name in EVAL_SCORE_SETTINGS}
         replayed = EvalConfig(agent=agent, games=self.game, **settings)
-        mean, ci95 = mean_score(self.scores_E)
+        mean, ci95 = compute_mean_score(self.scores_E)
         return {
-            "command": command_line("mlscale atari eval", replayed),
+            "command": build_command_line("mlscale atari eval", replayed),
             **{name: environment[name] for name in ("git", "dirty", "mlscale", "torch")},
             "emulator": read_build(self.stored.path),
             "protocol": config["protocol"],
@@ -302,7 +306,7 @@ class Evaluation:
         }
 
 
-def mean_score(scores_E: NDArray[np.float64]) -> tuple[float, list[float] | None]:
+def compute_mean_score(scores_E: NDArray[np.float64]) -> tuple[float, list[float] | None]:
     """Return the mean of a policy's episode scores (E,) and its 95% t-interval over episodes.
 
     The interval measures the uncertainty of this policy's score, not variation between training
@@ -312,7 +316,7 @@ def mean_score(scores_E: NDArray[np.float64]) -> tuple[float, list[float] | None
     return float(scores_E.mean()), list(ci95) if ci95 else None
 
 
-def read_evaluations(path: Path) -> list[Evaluation]:
+def read_evaluations(path: Path) -> list[GameEvaluation]:
     """Read the per-game results of a completed evaluation of trained weights.
 
     Raises:
@@ -322,7 +326,7 @@ def read_evaluations(path: Path) -> list[Evaluation]:
     if stored.study != "atari.eval":
         raise UserError(f"{path} is a run of {stored.study}, expected atari.eval")
     if stored.status != "complete":
-        raise UserError(f"{path} is not complete: its status is {stored.status}")
+        raise UserError(f"evaluation {path} is not complete: its status is {stored.status}")
     weights = stored.result["protocol"].get("weights")
     if not weights:
         raise UserError(f"{path} does not record which weights it evaluated")
@@ -332,7 +336,7 @@ def read_evaluations(path: Path) -> list[Evaluation]:
         )
     records = read_records(path / "metrics.jsonl")
     return [
-        Evaluation(
+        GameEvaluation(
             stored=stored,
             game=game,
             sha256=weight_info["sha256"],
@@ -347,35 +351,38 @@ def _collect_scores(
 ) -> NDArray[np.float64]:
     config: Mapping[str, Any] = stored.config
     seeds = range(config["seed"], config["seed"] + config["seeds"])
-    counted = {
+    scores = {
         (record["seed"], record["episode"]): record["score"]
         for record in records
         if record["game"] == game
         and record["seed"] in seeds
         and record["episode"] < config["episodes"]
     }
-    if len(counted) != config["seeds"] * config["episodes"]:
+    if len(scores) != config["seeds"] * config["episodes"]:
         raise UserError(f"evaluation {stored.path} is missing episodes of {game}")
-    return np.array([counted[key] for key in sorted(counted)], dtype=np.float64)
+    return np.array([scores[key] for key in sorted(scores)], dtype=np.float64)
 
 
-def command_line(
-    words: str, config: DataclassInstance, presets: Presets | None = None, usual: str = ""
+def build_command_line(
+    command: str,
+    config: DataclassInstance,
+    presets: Presets | None = None,
+    default_preset: str = "",
 ) -> str | None:
     """Return the shortest command line, with or without a preset, that reproduces a config.
 
     Args:
-        words: The command, e.g. "mlscale atari train".
+        command: The command, e.g. "mlscale atari train".
         config: The config to reproduce.
         presets: The command's presets.
-        usual: Name of the default preset.
+        default_preset: Name of the default preset.
 
     Returns:
         The command line, or None if a setting without a flag differs from every preset.
     """
     bases: dict[str, Any] = {"": type(config)}
     for name, make in (presets or {}).items():
-        bases["" if name == usual else f" --preset {name}"] = make()
+        bases["" if name == default_preset else f" --preset {name}"] = make()
     # An explicit preset supplies the required fields; the default preset does not.
     required = {
         field.name
@@ -383,12 +390,12 @@ def command_line(
         if field.default is field.default_factory is dataclasses.MISSING
     }
     flags_by_preset = {
-        start: _get_differing_flags(config, base, always=() if start else required)
-        for start, base in bases.items()
+        preset_flag: _get_differing_flags(config, base, always=() if preset_flag else required)
+        for preset_flag, base in bases.items()
     }
     commands = [
-        words + start + "".join(f" {flag}" for flag in flags)
-        for start, flags in flags_by_preset.items()
+        command + preset_flag + "".join(f" {flag}" for flag in flags)
+        for preset_flag, flags in flags_by_preset.items()
         if flags is not None
     ]
     return min(commands, key=len, default=None)
@@ -408,13 +415,13 @@ def _get_differing_flags(
     flags: list[str] = []
     for field in dataclasses.fields(config):
         value = getattr(config, field.name)
-        other = field.default if isinstance(base, type) else getattr(base, field.name)
-        if value == other and field.name not in always:
+        base_value = field.default if isinstance(base, type) else getattr(base, field.name)
+        if value == base_value and field.name not in always:
             continue
         if not field.metadata.get("flag", True):
             return None
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            nested = _get_differing_flags(value, other, f"{prefix}{field.name}.")
+            nested = _get_differing_flags(value, base_value, f"{prefix}{field.name}.")
             if nested is None:
                 return None
             flags += nested

@@ -28,16 +28,16 @@ NUM_ATARI_GAMES = 57
 BUNDLED_AGENT_DESCRIPTIONS = {"dqn": "DQN", "dqn_mbe": "DQN with model-based exploration"}
 
 
-def read_manifest(folder: Traversable = WEIGHTS_DIR) -> dict[str, dict[str, dict[str, Any]]]:
+def read_manifest(weights_dir: Traversable = WEIGHTS_DIR) -> dict[str, dict[str, dict[str, Any]]]:
     """Read the manifest entries of the bundled weights by agent and game; empty if it is missing.
 
     Raises:
         UserError: The manifest is corrupt.
     """
     try:
-        document = json.loads((folder / MANIFEST_FILE).read_text(encoding="utf-8"))
+        document = json.loads((weights_dir / MANIFEST_FILE).read_text(encoding="utf-8"))
         if document["schema"] != MANIFEST_SCHEMA:
-            raise ValueError(f"expected schema {MANIFEST_SCHEMA}")
+            raise ValueError(f"expected weights manifest schema {MANIFEST_SCHEMA}")
         agents: dict[str, dict[str, dict[str, Any]]] = document["agents"]
     except FileNotFoundError:
         return {}
@@ -48,7 +48,7 @@ def read_manifest(folder: Traversable = WEIGHTS_DIR) -> dict[str, dict[str, dict
     return agents
 
 
-def make_bundled_agent_entry(name: str, folder: Traversable = WEIGHTS_DIR) -> AgentEntry:
+def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) -> AgentEntry:
     """Create the registry entry of a bundled agent ("dqn" or "dqn_mbe") from its manifest.
 
     The entry covers no games if the manifest has no weights for the agent.
@@ -56,7 +56,7 @@ def make_bundled_agent_entry(name: str, folder: Traversable = WEIGHTS_DIR) -> Ag
     Raises:
         UserError: The manifest is corrupt.
     """
-    games = read_manifest(folder).get(name, {})
+    games = read_manifest(weights_dir).get(name, {})
     frames = sorted({int(entry["frames"]) for entry in games.values()})
     coverage = f"{len(games)} of {NUM_ATARI_GAMES} games"
     budget = " to ".join(
@@ -66,7 +66,7 @@ def make_bundled_agent_entry(name: str, folder: Traversable = WEIGHTS_DIR) -> Ag
     modified = f"; {num_modified} trained on a modified ale-py build" if num_modified else ""
     return AgentEntry(
         name=name,
-        factory=functools.partial(_make_agent, folder, games),
+        factory=functools.partial(_make_agent, weights_dir, games),
         games=tuple(games),
         description=f"{BUNDLED_AGENT_DESCRIPTIONS[name]}, "
         + (
@@ -122,7 +122,7 @@ def _format_frame_count(frames: int) -> str:
 
 
 @functools.cache
-def load_bundled_weights(folder: Traversable, file: str, sha256: str) -> Weights:
+def load_bundled_weights(weights_dir: Traversable, file: str, sha256: str) -> Weights:
     """Load a bundled weights file and verify its SHA-256; the result is cached per process.
 
     Raises:
@@ -131,7 +131,7 @@ def load_bundled_weights(folder: Traversable, file: str, sha256: str) -> Weights
     from mlscale.rl.dqn.atari.agent import compute_sha256, deserialize_weights
 
     try:
-        data = (folder / file).read_bytes()
+        data = (weights_dir / file).read_bytes()
     except OSError as error:
         raise UserError(
             f"cannot read the bundled weights file {file}: {error.strerror}", "reinstall mlscale"
@@ -144,11 +144,13 @@ def load_bundled_weights(folder: Traversable, file: str, sha256: str) -> Weights
     return deserialize_weights(data, file)
 
 
-def _make_agent(folder: Traversable, games: Mapping[str, Mapping[str, Any]], task: Task) -> Agent:
+def _make_agent(
+    weights_dir: Traversable, games: Mapping[str, Mapping[str, Any]], task: Task
+) -> Agent:
     from mlscale.rl.dqn.atari.agent import make_agent_from_weights
 
     entry = games[task.game]
-    weights = load_bundled_weights(folder, entry["file"], entry["sha256"])  # type: ignore[arg-type]
+    weights = load_bundled_weights(weights_dir, entry["file"], entry["sha256"])  # type: ignore[arg-type]
     return make_agent_from_weights(weights, entry["network"], entry["action_ids"], task)
 
 

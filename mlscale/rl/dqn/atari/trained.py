@@ -89,7 +89,7 @@ def read_trained_checkpoint(path: Path) -> TrainedCheckpoint:
     )
 
 
-def agent_of_runs(paths: Sequence[Path]) -> AgentEntry:
+def make_agent_from_runs(paths: Sequence[Path]) -> AgentEntry:
     """Create an agent entry from the latest checkpoints of training runs, one per game.
 
     Raises:
@@ -128,6 +128,9 @@ def agent_of_runs(paths: Sequence[Path]) -> AgentEntry:
         },
         checkpoints={checkpoint.game: checkpoint.checkpoint for checkpoint in checkpoints},
     )
+
+
+agent_of_runs = make_agent_from_runs  # the name in the `mlscale.agent_runs` entry point
 
 
 def _check_distinct(checkpoints: Sequence[TrainedCheckpoint]) -> None:

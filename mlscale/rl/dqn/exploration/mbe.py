@@ -43,9 +43,9 @@ class ModelBasedExplorer(Explorer):
     ) -> None:
         self._num_actions, self._dynamics, self._config = num_actions, dynamics, config
         self._rng = rng
-        self._window = StateWindow(config.window, obs_dim)
+        self._window = RecentStateBuffer(config.window, obs_dim)
         self._novelty_fn: NoveltyFn = make_novelty_fn(config)
-        self._gate = AccuracyGate(config.gate_mse, config.gate_every_steps)
+        self._gate = DynamicsAccuracyGate(config.gate_mse, config.gate_every_steps)
 
     def act(self, s_LD: NDArray[np.float32]) -> NDArray[np.int64]:
         """Return the action (L,) with the most novel predicted next state for each state (L, D)."""
@@ -102,7 +102,7 @@ class ModelBasedExplorer(Explorer):
         self.novelty = state["novelty"]
 
 
-class AccuracyGate:
+class DynamicsAccuracyGate:
     """Enables the dynamics model permanently once its error falls below a threshold.
 
     Args:
@@ -123,7 +123,7 @@ class AccuracyGate:
         self.is_open = error() < self._threshold
 
 
-class StateWindow:
+class RecentStateBuffer:
     """A ring buffer of the `capacity` most recently visited states."""
 
     def __init__(self, capacity: int, obs_dim: int) -> None:

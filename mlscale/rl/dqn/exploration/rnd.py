@@ -42,7 +42,7 @@ class RndExplorer(UniformExplorer):
         obs_dim: Input dimension D of the RND networks.
         config: Network sizes, learning rate and bonus scale.
         rng: RNG for the actions and the initial weights.
-        see: Maps states (N, S...) to the inputs (N, D) of the RND networks.
+        encode: Maps states (N, S...) to the inputs (N, D) of the RND networks.
 
     Source: Burda et al. 2018, section 2. Unlike in the paper, one value function covers both
     rewards, and the bonus is divided by its own running standard deviation, not by that of its

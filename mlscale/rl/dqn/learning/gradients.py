@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 BackwardFn: TypeAlias = "Callable[[Tensor], list[Tensor]]"
 """Maps the loss gradient with respect to the outputs (B, O) to the parameter gradients."""
-BETA1, BETA2 = 0.9, 0.999
+ADAM_BETA1, ADAM_BETA2 = 0.9, 0.999
 
 
 class DifferentiableNetwork(Protocol):
@@ -146,8 +146,8 @@ class FusedAdam:
             [],
             self._step_views,
             lr=self._lr if lr is None else lr,
-            beta1=BETA1,
-            beta2=BETA2,
+            beta1=ADAM_BETA1,
+            beta2=ADAM_BETA2,
             weight_decay=0.0,
             eps=self._eps,
             amsgrad=False,

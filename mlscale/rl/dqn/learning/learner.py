@@ -98,7 +98,7 @@ def compute_huber_loss(error_B: Tensor, weight_B: Tensor) -> tuple[Tensor, Tenso
 TD_LOSSES: dict[str, TdLossFn] = {"mse": compute_mse_loss, "huber": compute_huber_loss}
 
 
-class UpdateResult(NamedTuple):
+class DqnUpdateResult(NamedTuple):
     """The loss and TD errors of one DQN update, computed before the optimizer step.
 
     Attributes:
@@ -137,7 +137,7 @@ class DqnLearner:
         self._target_rule = TD_TARGET_RULES[config.target]
         self._device = device
 
-    def update(self, batch: TransitionBatch) -> UpdateResult:
+    def update(self, batch: TransitionBatch) -> DqnUpdateResult:
         """Take one Adam step on a batch, and return the loss and TD errors from before the step.
 
         Raises:
@@ -163,7 +163,7 @@ class DqnLearner:
             clip_grad_norm(gradients, self._max_grad_norm)
         self._adam.step(gradients)
         self._is_target_synced = False
-        return UpdateResult(value, error_B)
+        return DqnUpdateResult(value, error_B)
 
     def sync_target_network(self) -> None:
         """Copy the online network's weights to the target network."""

@@ -70,7 +70,10 @@ def compute_glorot_bound(num_in: int, num_out: int) -> float:
 
 
 def _init_glorot(layer: nn.Linear, rng: np.random.Generator) -> None:
-    """Initialize with Glorot uniform weights and zero biases: every ReLU kink is at the origin."""
+    """Initialize with Glorot uniform weights and zero biases.
+
+    Every ReLU kink is then at the origin.
+    """
     import torch
 
     _fill_uniform(layer.weight, compute_glorot_bound(layer.in_features, layer.out_features), rng)
@@ -79,7 +82,10 @@ def _init_glorot(layer: nn.Linear, rng: np.random.Generator) -> None:
 
 
 def _init_torch_default(layer: nn.Linear, rng: np.random.Generator) -> None:
-    """Initialize weights and biases within 1 / sqrt(fan_in), like PyTorch: kinks are spread out."""
+    """Initialize weights and biases uniformly within 1 / sqrt(fan_in), as PyTorch does.
+
+    The nonzero biases spread out the ReLU kinks.
+    """
     for parameter in (layer.weight, layer.bias):
         _fill_uniform(parameter, 1 / math.sqrt(layer.in_features), rng)
 

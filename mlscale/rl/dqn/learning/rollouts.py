@@ -18,7 +18,7 @@ import numpy as np
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.training.schedules import compute_decay_factor
-from mlscale.rl.dqn.learning.gradients import BETA2, FusedAdam, clip_grad_norm
+from mlscale.rl.dqn.learning.gradients import ADAM_BETA2, FusedAdam, clip_grad_norm
 from mlscale.rl.dqn.learning.networks import get_prefixed_state_dict, load_prefixed_state_dict
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ def compute_radam_rectification(step: int) -> float:
 
     Source: Liu et al. 2020, algorithm 2 (RAdam).
     """
-    rho_inf = 2 / (1 - BETA2) - 1
-    power = BETA2**step
+    rho_inf = 2 / (1 - ADAM_BETA2) - 1
+    power = ADAM_BETA2**step
     rho = rho_inf - 2 * step * power / (1 - power)
     if rho <= 5:
         return 0.0
@@ -86,8 +86,8 @@ class PqnLearner:
         config: Learning rate, batch size and number of epochs.
         rng: RNG that shuffles the samples.
         device: Torch device of the network.
-        values_of: Given a rollout's states, returns a faster equivalent of calling the network on
-            minibatches of them.
+        make_q_function: Given a rollout's states, returns a faster equivalent of calling the
+            network on minibatches of them.
     """
 
     def __init__(

@@ -13,7 +13,7 @@ import numpy as np
 
 from mlscale.core.devices import get_memory_bytes
 from mlscale.core.errors import UserError
-from mlscale.rl.dqn.replay.step_ring import StepRing
+from mlscale.rl.dqn.replay.step_ring import StepRingBuffer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,7 +28,9 @@ MAX_ARRAY_BYTES = 2**63 - 1
 
 
 @contextmanager
-def guard_allocation(name: str, num_transitions: int, bytes_per_transition: int) -> Iterator[None]:
+def catch_buffer_allocation_error(
+    name: str, num_transitions: int, bytes_per_transition: int
+) -> Iterator[None]:
     """Convert a MemoryError into a UserError with the requested size and the setting to lower.
 
     Args:
@@ -92,7 +94,7 @@ class BaseReplayBuffer:
         steps: The ring buffer of actions, rewards and episode ends.
     """
 
-    steps: StepRing
+    steps: StepRingBuffer
 
     @property
     def nbytes(self) -> int:
@@ -121,7 +123,7 @@ class BaseReplayBuffer:
         raise NotImplementedError
 
 
-class BatchCache:
+class TransitionBatchCache:
     """Preallocated transition batches that sampling writes into, one per batch size."""
 
     def __init__(self, state_shape: tuple[int, ...], dtype: DTypeLike) -> None:
@@ -180,8 +182,10 @@ class ReplayBuffer(BaseReplayBuffer):
         n_step: int = 1,
         bootstrap_at_limit: bool = True,
     ) -> None:
-        with guard_allocation("replay buffer", capacity, 2 * 4 * obs_dim + StepRing.BYTES_PER_STEP):
-            self.steps = StepRing(
+        with catch_buffer_allocation_error(
+            "replay buffer", capacity, 2 * 4 * obs_dim + StepRingBuffer.BYTES_PER_STEP
+        ):
+            self.steps = StepRingBuffer(
                 capacity,
                 num_envs,
                 discount=discount,
@@ -191,7 +195,7 @@ class ReplayBuffer(BaseReplayBuffer):
             shape = self.steps.num_rows, num_envs, obs_dim
             self._s_tm1_TLD = np.zeros(shape, np.float32)
             self._s_t_TLD = np.zeros(shape, np.float32)
-        self._batch_cache = BatchCache((obs_dim,), np.float32)
+        self._batch_cache = TransitionBatchCache((obs_dim,), np.float32)
 
     @property
     def nbytes(self) -> int:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.rl.dqn.replay.augmentation import apply_random_brightness, apply_random_shift
-from mlscale.rl.dqn.replay.buffer import guard_allocation
+from mlscale.rl.dqn.replay.buffer import catch_buffer_allocation_error
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -133,7 +133,7 @@ class PrioritizedSampler(ReplaySampler):
         self._alpha = alpha
         self._beta, self._beta_steps = beta, beta_steps
         capacity = buffer.steps.num_rows * buffer.steps.num_envs
-        with guard_allocation("priorities", capacity, 8):
+        with catch_buffer_allocation_error("priorities", capacity, 8):
             self._tree = SumTree(capacity)
         self._seen = range(0)  # buffer rows that have been given a priority
         self._max_priority = 1.0

@@ -64,7 +64,7 @@ def compute_n_step_returns(
     return NStepReturns(r_t_B.astype(np.float32), discount_t_B.astype(np.float32), last_B)
 
 
-class StepRing:
+class StepRingBuffer:
     """Ring buffer of the actions, rewards and end flags of L environments.
 
     The flat index of a step is `row * L + env_index`.

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.rl.dqn.study.results import AgentRow, DifferenceRow, MetricName
+    from mlscale.rl.dqn.study.results import AgentDifferenceRow, AgentMetricsRow, StudyMetricName
 
-METRIC_TITLES: dict[MetricName, str] = {
+METRIC_TITLES: dict[StudyMetricName, str] = {
     "first_success_step": "steps to first success",
     "successes": "successes",
     "auc": "area under the curve",
@@ -70,7 +70,9 @@ def write_report(run: Run, result: Result) -> None:
     write_html_report(run, report)
 
 
-def plot_learning_curves(figure: Figure, rows: Sequence[AgentRow], steps: Sequence[float]) -> None:
+def plot_learning_curves(
+    figure: Figure, rows: Sequence[AgentMetricsRow], steps: Sequence[float]
+) -> None:
     """Plot each agent's mean learning curve, with a confidence band if there is one."""
     axes = figure.add_subplot()
     lines = []
@@ -83,7 +85,7 @@ def plot_learning_curves(figure: Figure, rows: Sequence[AgentRow], steps: Sequen
     add_legend(figure, lines)
 
 
-def _make_return_card(row: AgentRow) -> MetricCard:
+def _make_return_card(row: AgentMetricsRow) -> MetricCard:
     return MetricCard(
         name=f"{row['agent']}: final return",
         value=format_fixed(row["final_return"]["mean"], 1),
@@ -92,7 +94,7 @@ def _make_return_card(row: AgentRow) -> MetricCard:
     )
 
 
-def build_agents_table(rows: Sequence[AgentRow]) -> SortableTable:
+def build_agents_table(rows: Sequence[AgentMetricsRow]) -> SortableTable:
     """Build the table with one row per metric and agent."""
     return SortableTable(
         caption="Means over seeds. A seed that never succeeds counts as the full step budget.",
@@ -118,7 +120,7 @@ def build_agents_table(rows: Sequence[AgentRow]) -> SortableTable:
     )
 
 
-def build_differences_table(rows: Sequence[DifferenceRow]) -> SortableTable:
+def build_differences_table(rows: Sequence[AgentDifferenceRow]) -> SortableTable:
     """Build the table of paired differences for every metric and pair of agents."""
     return SortableTable(
         caption="Agent A minus agent B, paired by seed.",

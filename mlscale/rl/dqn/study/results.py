@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.dqn.config import StudyConfig
 
-MetricName = Literal["first_success_step", "successes", "auc", "final_return"]
-METRIC_UNITS: dict[MetricName, str] = {
+StudyMetricName = Literal["first_success_step", "successes", "auc", "final_return"]
+METRIC_UNITS: dict[StudyMetricName, str] = {
     "first_success_step": "environment steps; the whole budget where none came",
     "successes": "episodes",
     "auc": "return, mean over training steps",
@@ -44,7 +44,7 @@ METRIC_UNITS: dict[MetricName, str] = {
 }
 
 
-class AgentRow(TypedDict):
+class AgentMetricsRow(TypedDict):
     """A row of the `agents` table. Success metrics are None if the environment has no goal."""
 
     agent: str
@@ -57,10 +57,10 @@ class AgentRow(TypedDict):
     curve: MeanCurve
 
 
-class DifferenceRow(TypedDict):
+class AgentDifferenceRow(TypedDict):
     """A row of the `differences` table: agent `first` minus agent `second`, paired by seed."""
 
-    measure: MetricName
+    measure: StudyMetricName
     first: str
     second: str
     seeds: list[int]
@@ -110,7 +110,7 @@ def compare_agents(config: StudyConfig, run: Run, *, status: RunStatus) -> Resul
     )
 
 
-def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentRow:
+def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentMetricsRow:
     """Summarize an agent's metrics and learning curve over seeds."""
     grid_K = make_step_grid(budget)
     curves_RK = np.array([compute_learning_curve(episodes, grid_K) for episodes in runs.values()])
@@ -136,14 +136,14 @@ def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentRow:
     }
 
 
-def _is_fully_censored(row: AgentRow) -> bool:
+def _is_fully_censored(row: AgentMetricsRow) -> bool:
     """Return whether no seed succeeded, so that the steps to a success are only a lower bound."""
     return row["never_succeeded"] == len(row["seeds"])
 
 
-def _compute_differences(rows: Sequence[AgentRow]) -> list[DifferenceRow]:
+def _compute_differences(rows: Sequence[AgentMetricsRow]) -> list[AgentDifferenceRow]:
     """Compute first minus second for each metric and pair of agents, paired by seed."""
-    differences: list[DifferenceRow] = []
+    differences: list[AgentDifferenceRow] = []
     for (first, second), name in itertools.product(itertools.combinations(rows, 2), METRIC_UNITS):
         paired, _ = compare_paired(
             SeedValues(first["seeds"], first[name]), SeedValues(second["seeds"], second[name])

@@ -27,20 +27,20 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.config import StudyConfig
 
-WORK_FUNCTION = "mlscale.rl.dqn.study.run:train_job"
+JOB_FUNCTION_PATH = "mlscale.rl.dqn.study.run:train_job"
 PROGRESS_INTERVAL_STEPS = 200
-SHARED_SETTINGS = ("env", "steps", "lanes", "learn", "explore", "mbe", "rnd")
+AGENT_CONFIG_FIELDS = ("env", "steps", "lanes", "learn", "explore", "mbe", "rnd")
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Run the missing training jobs and compare all agents.
+    """Run the unfinished DQN training jobs and compare the agents over seeds.
 
     Raises:
         UserError: The environment is unknown or unsupported.
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
     make_environment(config.env).close()  # fail here rather than in every job
-    grid = make_sweep(config).make_grid(WORK_FUNCTION, make_jobs(config))
+    grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     engine = make_engine(
         config.engine,
         num_workers=config.workers,
@@ -57,7 +57,7 @@ def run(config: StudyConfig, run: Run) -> Result:
 
 def make_jobs(config: StudyConfig) -> list[Job]:
     """Create one training job per seed and agent."""
-    shared = {name: value for name, value in to_dict(config).items() if name in SHARED_SETTINGS}
+    shared = {name: value for name, value in to_dict(config).items() if name in AGENT_CONFIG_FIELDS}
     return make_sweep(config).make_jobs(
         lambda agent, seed: {"agent": agent, "settings": {**shared, "seed": seed}}
     )

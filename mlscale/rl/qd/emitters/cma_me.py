@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 OFFSPRING_PER_STRATEGY = 32
 """Population size of each evolution strategy."""
-MAX_GENES = 256
+MAX_CMA_GENES = 256
 MAX_CONDITION_NUMBER = 1e6
 """Largest eigenvalue ratio of a covariance matrix that float32 can resolve."""
 
@@ -54,9 +54,9 @@ class CmaMeEmitter(Emitter):
     """
 
     def __init__(self, task: QdTask, batch: int, sigma: float) -> None:
-        if task.num_genes > MAX_GENES:
+        if task.num_genes > MAX_CMA_GENES:
             raise UserError(
-                f"--search cma-me supports at most {MAX_GENES} genes, but {task.name} has "
+                f"--search cma-me supports at most {MAX_CMA_GENES} genes, but {task.name} has "
                 f"{task.num_genes:,}",
                 "use --search map-elites",
             )

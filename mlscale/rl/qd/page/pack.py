@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.archive import Archive, Elites
     from mlscale.rl.qd.tasks.base import QdTask
 
-WIDGET_NAME = "archive"
-NUM_COLORS = 33
+HEATMAP_WIDGET_NAME = "archive"
+NUM_HEATMAP_COLORS = 33
 MIN_COLOR_LEVEL = 0.06
 """Colormap level of the lowest fitness, chosen to be distinguishable from an empty cell."""
 COLOR_SCALE_MIN_QUANTILE = 0.02
@@ -33,7 +33,7 @@ def build_heatmap_widget(archive: Archive, task: QdTask) -> ReportWidget:
     visualization = task.build_visualization(archive.elites())
     script = visualization.script if visualization else "const createViewer = null;"
     return ReportWidget(
-        name=WIDGET_NAME,
+        name=HEATMAP_WIDGET_NAME,
         data=serialize_archive(archive, task)
         | ({"motions": visualization.motions} if visualization else {}),
         script=f"{script}\n{read_asset('mlscale.rl.qd.page', 'map.js')}",
@@ -47,7 +47,7 @@ def serialize_archive(archive: Archive, task: QdTask) -> dict[str, Any]:
     elites, cells = archive.elites(), archive.cells
     fitness_F = elites.fitness_F.cpu().numpy()
     has_genomes = elites.genomes_FD.nbytes <= MAX_EMBEDDED_GENOME_BYTES
-    last = NUM_COLORS - 1
+    last = NUM_HEATMAP_COLORS - 1
     return {
         "shape": list(cells.shape) if isinstance(cells, GridCells) else None,
         "centers": _to_base64(cells.centroids_CK) if isinstance(cells, CentroidCells) else None,
@@ -58,7 +58,7 @@ def serialize_archive(archive: Archive, task: QdTask) -> dict[str, Any]:
             "high": float(fitness_F.max()),
             "colors": [
                 colors.level_to_color(MIN_COLOR_LEVEL + (1 - MIN_COLOR_LEVEL) * k / last)
-                for k in range(NUM_COLORS)
+                for k in range(NUM_HEATMAP_COLORS)
             ],
         },
         "first": _select_initial_cell(elites, task),

@@ -15,7 +15,7 @@ from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.qd.config import RunConfig
-from mlscale.rl.qd.run import make_evolution
+from mlscale.rl.qd.run import make_search_loop
 from mlscale.rl.qd.study.report import write_report
 from mlscale.rl.qd.study.results import compare_batch_sizes, make_sweep
 
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.qd.config import StudyConfig
 
-WORK_FUNCTION = "mlscale.rl.qd.study.run:search_job"
+JOB_FUNCTION_PATH = "mlscale.rl.qd.study.run:search_job"
 NUM_CURVE_POINTS = 32
 WARMUP_GENERATIONS = 3
 """Untimed generations, because the first calls load code and allocate memory."""
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Run the missing searches and compare all batch sizes.
+    """Run the unfinished MAP-Elites searches and compare QD-scores across batch sizes.
 
     Raises:
         UserError: A batch or the archive does not fit in memory.
@@ -41,14 +41,14 @@ def run(config: StudyConfig, run: Run) -> Result:
     """
     run.device = device = resolve_device(config.device)
     devices = list_job_devices(device)
-    largest = config.search_of(max(config.batches), config.seed)
-    make_evolution(largest, devices[0])  # fail here rather than in every job
+    largest = config.make_run_config(max(config.batches), config.seed)
+    make_search_loop(largest, devices[0])  # fail here rather than in every job
 
     def make_payload(batch: int, seed: int, device: str) -> dict[str, Any]:
-        return {"settings": to_dict(config.search_of(batch, seed)), "device": device}
+        return {"settings": to_dict(config.make_run_config(batch, seed)), "device": device}
 
     sweep = make_sweep(config)
-    grid = sweep.make_grid(WORK_FUNCTION, sweep.make_jobs(make_payload, devices))
+    grid = sweep.make_grid(JOB_FUNCTION_PATH, sweep.make_jobs(make_payload, devices))
     engine = make_engine_from_settings(config, devices, ("torch",))
     outcome = run_sweep(run, grid, engine, unit="evaluations", job_size=config.evaluations)
     result = compare_batch_sizes(config, run, status=outcome.status)
@@ -63,11 +63,11 @@ def search_job(
     """Run one search and yield the archive metrics that are not yet logged; see `Work`."""
     config = from_dict(RunConfig, payload["settings"], where="job settings")
     device = payload["device"]
-    warmup_search = make_evolution(config, device)
+    warmup_search = make_search_loop(config, device)
     for _ in range(min(WARMUP_GENERATIONS, config.evaluations // config.batch)):
         warmup_search.advance()
     del warmup_search
-    evolution = make_evolution(config, device)
+    evolution = make_search_loop(config, device)
     # CPU time is robust to machine load, but does not include GPU work.
     clock = time.process_time if device == "cpu" else time.perf_counter
     seconds, num_points, num_recorded = 0.0, 0, 0

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from mlscale.rl.qd.config import RunConfig
 
-SIGNATURE_HINT = (
+TASK_SIGNATURE_HINT = (
     "the function must take genomes (B, D) and return fitness (B,) and descriptors (B, K)"
 )
 
@@ -58,13 +58,13 @@ class CustomTask(QdTask):
             output = self._function(inputs if self._wants_tensors else inputs.cpu().numpy())
         except Exception as error:
             raise UserError(
-                f"{self.name} raised {summarize_error(error)}", SIGNATURE_HINT
+                f"{self.name} raised {summarize_error(error)}", TASK_SIGNATURE_HINT
             ) from error
         if not isinstance(output, tuple | list) or len(output) != 2:
             raise UserError(
                 f"{self.name} returned {_describe_output(output)}; expected a (fitness, "
                 "descriptors) pair",
-                SIGNATURE_HINT,
+                TASK_SIGNATURE_HINT,
             )
         num = len(genomes_BD)
         return TaskEvaluation(
@@ -80,7 +80,7 @@ class CustomTask(QdTask):
             tensor = torch.as_tensor(values, dtype=like.dtype, device=like.device).detach()
         except (TypeError, ValueError, RuntimeError) as error:
             text = f"{self.name} returned non-numeric {label}: {summarize_error(error)}"
-            raise UserError(text, SIGNATURE_HINT) from None
+            raise UserError(text, TASK_SIGNATURE_HINT) from None
         if tensor.shape != shape:
             raise UserError(
                 f"{self.name} returned {label} of shape {tuple(tensor.shape)}, expected {shape}",
@@ -149,7 +149,7 @@ def _import_function(name: str) -> tuple[Callable[[Any], Any], ModuleType]:
         close = find_closest_match(attribute, functions)
         raise UserError(
             f"{module_name} has no function {attribute!r}",
-            f"did you mean {module_name}:{close}?" if close else SIGNATURE_HINT,
+            f"did you mean {module_name}:{close}?" if close else TASK_SIGNATURE_HINT,
         )
     return function, module
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, EliteVisualization, QdTask, TaskEvaluation
-from mlscale.rl.robots.motion import PLAYER_SCRIPT, PLAYER_STYLE, pack_motion
+from mlscale.rl.robots.motion import MOTION_PLAYER_SCRIPT, MOTION_PLAYER_STYLE, pack_motion
 from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen
 from mlscale.rl.robots.physics import CpuPhysics
 from mlscale.rl.robots.robot import CONTROL_STEP_S, NUM_FEET, NUM_JOINTS, load_default_robot
@@ -25,8 +25,12 @@ if TYPE_CHECKING:
     from mlscale.rl.robots.physics import RobotStates
 
 EPISODE_STEPS = 100
-NUM_INPUTS, HIDDEN_SIZE = 36, 32
-LAYER_SHAPES = ((NUM_INPUTS, HIDDEN_SIZE), (HIDDEN_SIZE, HIDDEN_SIZE), (HIDDEN_SIZE, NUM_JOINTS))
+CONTROLLER_INPUT_SIZE, CONTROLLER_HIDDEN_SIZE = 36, 32
+CONTROLLER_LAYER_SHAPES = (
+    (CONTROLLER_INPUT_SIZE, CONTROLLER_HIDDEN_SIZE),
+    (CONTROLLER_HIDDEN_SIZE, CONTROLLER_HIDDEN_SIZE),
+    (CONTROLLER_HIDDEN_SIZE, NUM_JOINTS),
+)
 ACTION_SCALE_RAD = 0.5
 """Maximum offset of a joint target from the standing pose, in radians."""
 CLOCK_SIGNAL_HZ = 2.0
@@ -36,7 +40,7 @@ MAX_DISPLACEMENT_M = 1.0
 MAX_MOTION_BYTES = 2_000_000
 """Size budget for all robot motions embedded in the HTML report."""
 BYTES_PER_FRAME = 140
-VIEWER_SCRIPT = """
+ELITE_VIEWER_SCRIPT = """
 function createViewer(element) {
   const player = robotPlayer(element);
   return ({ motion }) => player.show(motion, { title: "Motion of the selected elite" });
@@ -56,7 +60,7 @@ class QuadrupedTask(QdTask):
     """
 
     name = "quadruped"
-    num_genes = sum((num_in + 1) * num_out for num_in, num_out in LAYER_SHAPES)
+    num_genes = sum((num_in + 1) * num_out for num_in, num_out in CONTROLLER_LAYER_SHAPES)
     gene_bounds = None
     fitness = "fraction of time upright minus an action penalty"
 
@@ -82,7 +86,7 @@ class QuadrupedTask(QdTask):
         import torch
 
         layers = []
-        for num_in, num_out in LAYER_SHAPES:
+        for num_in, num_out in CONTROLLER_LAYER_SHAPES:
             weights_Bw = torch.randn(
                 num, num_in * num_out, generator=generator, device=generator.device
             )
@@ -121,7 +125,7 @@ class QuadrupedTask(QdTask):
         physics = self._physics
         physics.reset(np.arange(num), self._robot.home_19, np.zeros(18))
         home_12 = torch.from_numpy(self._robot.home_12).float()
-        layers = unpack_layers(genomes_BD)
+        layers = unpack_controller_layers(genomes_BD)
         for step in range(EPISODE_STEPS):
             clock = math.sin(2 * math.pi * CLOCK_SIGNAL_HZ * CONTROL_STEP_S * step)
             actions_B12 = compute_actions(layers, build_observations(physics.states, clock))
@@ -142,15 +146,17 @@ class QuadrupedTask(QdTask):
             pack_motion(self._robot, qpos_T19, contacts_T4, fps=1 / CONTROL_STEP_S / stride)
             for qpos_T19, contacts_T4 in zip(qpos_FT19, contacts_FT4, strict=True)
         ]
-        return EliteVisualization(PLAYER_SCRIPT + VIEWER_SCRIPT, PLAYER_STYLE, motions)
+        return EliteVisualization(
+            MOTION_PLAYER_SCRIPT + ELITE_VIEWER_SCRIPT, MOTION_PLAYER_STYLE, motions
+        )
 
 
-def unpack_layers(genomes_BD: Tensor) -> list[tuple[Tensor, Tensor]]:
+def unpack_controller_layers(genomes_BD: Tensor) -> list[tuple[Tensor, Tensor]]:
     """Split genomes into the weights (B, I, O) and biases (B, 1, O) of each layer."""
     import torch
 
     layers, start = [], 0
-    for num_in, num_out in LAYER_SHAPES:
+    for num_in, num_out in CONTROLLER_LAYER_SHAPES:
         middle, end = start + num_in * num_out, start + (num_in + 1) * num_out
         # Copy to contiguous memory, because the weights are read at every control step.
         weights_Bw = genomes_BD[:, start:middle].clone(memory_format=torch.contiguous_format)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.rl.walk.study.results import SplitRow
+    from mlscale.rl.walk.study.results import EnvCountRow
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -63,7 +63,7 @@ def write_report(run: Run, result: Result) -> None:
     write_html_report(run, build_report(run, result, title=title, cards=cards, sections=sections))
 
 
-def plot_tracking_rewards(figure: Figure, rows: Sequence[SplitRow]) -> None:
+def plot_tracking_rewards(figure: Figure, rows: Sequence[EnvCountRow]) -> None:
     """Plot the learning curves, and the final tracking reward against the rollout length."""
     left, right = figure.subplots(1, 2)
     handles = []
@@ -80,7 +80,7 @@ def plot_tracking_rewards(figure: Figure, rows: Sequence[SplitRow]) -> None:
     add_legend(figure, handles)
 
 
-def build_splits_table(rows: Sequence[SplitRow]) -> SortableTable:
+def build_splits_table(rows: Sequence[EnvCountRow]) -> SortableTable:
     """Build the table with one row per number of parallel environments."""
     return SortableTable(
         caption=(

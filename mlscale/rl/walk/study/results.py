@@ -29,7 +29,7 @@ NUM_FINAL_UPDATES = 5
 BASELINE_VERDICT = "best mean"
 
 
-class SplitRow(TypedDict):
+class EnvCountRow(TypedDict):
     """A row of the `splits` table: the batch collected as `robots` rollouts of `steps` steps.
 
     `exploring` is the tracking reward at the end of training, with exploration noise.
@@ -57,7 +57,7 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_splits(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
+def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
     """Compare the numbers of environments over the completed training runs in `run.records`."""
     sweep = make_sweep(config)
     rows = [
@@ -95,7 +95,7 @@ def compare_splits(config: StudyConfig, run: Run, *, status: RunStatus) -> Resul
     )
 
 
-def _build_row(num_envs: int, rollout_length: int, runs: RecordsBySeed) -> SplitRow:
+def _build_row(num_envs: int, rollout_length: int, runs: RecordsBySeed) -> EnvCountRow:
     """Summarize the metrics and learning curve of one number of environments over seeds."""
     outcomes = [records[-1] for records in runs.values()]
     curves = [records[:-1] for records in runs.values()]

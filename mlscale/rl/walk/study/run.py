@@ -18,7 +18,7 @@ from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import LocomotionConfig
 from mlscale.rl.walk.rollouts import VelocityCommand, evaluate_tracking, spawn_robots
 from mlscale.rl.walk.study.report import write_report
-from mlscale.rl.walk.study.results import compare_splits, make_sweep
+from mlscale.rl.walk.study.results import compare_env_counts, make_sweep
 from mlscale.rl.walk.trainer import PpoTrainer
 
 if TYPE_CHECKING:
@@ -28,23 +28,23 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.walk.config import StudyConfig
 
-WORK_FUNCTION = "mlscale.rl.walk.study.run:train_job"
+JOB_FUNCTION_PATH = "mlscale.rl.walk.study.run:train_job"
 NUM_EVAL_ENVS = 256
-EVAL_COMMAND = VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
+EVAL_VELOCITY_COMMAND = VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Run the missing training jobs and compare all numbers of environments.
+    """Run the unfinished PPO training jobs and compare the numbers of parallel environments.
 
     Raises:
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
-    grid = make_sweep(config).make_grid(WORK_FUNCTION, make_jobs(config))
+    grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     engine = make_engine(
         config.engine, num_workers=config.workers, threads_per_worker=1, preload=("torch", "mujoco")
     )
     outcome = run_sweep(run, grid, engine, unit="steps", job_size=config.samples)
-    result = compare_splits(config, run, status=outcome.status)
+    result = compare_env_counts(config, run, status=outcome.status)
     if run.path is not None and result.tables["splits"]:
         write_report(run, result)
     return outcome.raise_on_failure(result)
@@ -80,7 +80,7 @@ def train_job(
 
     # Evaluate with deterministic actions.
     envs = spawn_robots(load_default_robot(), NUM_EVAL_ENVS, [0.0])
-    metrics = evaluate_tracking(envs, trainer.networks.actor, EVAL_COMMAND)
+    metrics = evaluate_tracking(envs, trainer.networks.actor, EVAL_VELOCITY_COMMAND)
     yield {
         **job_fields,
         "outcome": "complete",

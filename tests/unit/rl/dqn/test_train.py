@@ -45,8 +45,8 @@ def run_training(configuration: TrainConfig, path: Path) -> Run:
 
 
 def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
-    folder = path / "checkpoints"
-    tensors, state = load_checkpoint(folder, list_checkpoint_steps(folder)[-1])
+    directory = path / "checkpoints"
+    tensors, state = load_checkpoint(directory, list_checkpoint_steps(directory)[-1])
     weights = {name: tensor.tolist() for name, tensor in tensors.items()}
     return read_records(path / "metrics.jsonl"), weights, state
 
@@ -64,7 +64,7 @@ def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
 def test_train_extended_run_equals_uninterrupted_run(
     agent: str, lanes: int, n_step: int, head: Any, replay: Any, tmp_path: Path
 ) -> None:
-    resumed, uninterrupted = tmp_path / "part", tmp_path / "whole"
+    resumed, uninterrupted = tmp_path / "part", tmp_path / "uninterrupted"
     learn = LearnConfig(
         hidden=(8,), batch=16, replay_steps=90, n_step=n_step, head=head, replay=replay
     )
@@ -82,7 +82,7 @@ def test_train_extended_run_equals_uninterrupted_run(
 def test_train_killed_run_resumes_to_same_final_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    killed, uninterrupted = tmp_path / "killed", tmp_path / "whole"
+    killed, uninterrupted = tmp_path / "killed", tmp_path / "uninterrupted"
     monkeypatch.setattr("mlscale.rl.dqn.training.loop.PROGRESS_INTERVAL_STEPS", 10)
     run = open_run("rl.train", make_config("dqn_mbe", 420), out=killed)
     run.reporter = InterruptingReporter(at=250)
@@ -115,7 +115,7 @@ def test_train_rounds_budget_up_to_multiple_of_num_envs(tmp_path: Path) -> None:
     before = read_final_state(tmp_path)
     run_training(make_config(steps=100, lanes=3), tmp_path)  # already complete
     assert read_final_state(tmp_path) == before
-    resumed, uninterrupted = tmp_path / "part", tmp_path / "whole"
+    resumed, uninterrupted = tmp_path / "part", tmp_path / "uninterrupted"
     run_training(make_config(steps=100, lanes=3), resumed)
     run_training(make_config(steps=302, lanes=3), resumed)
     run_training(make_config(steps=302, lanes=3), uninterrupted)
@@ -201,9 +201,9 @@ def test_train_nan_loss_fails_and_keeps_last_good_checkpoint(
         train(make_config(), run)
     assert caught.value.partial is not None
     assert caught.value.partial.status == "failed"
-    (kept,) = list_checkpoint_steps(tmp_path / "run" / "checkpoints")
-    tensors, _ = load_checkpoint(tmp_path / "run" / "checkpoints", kept)
-    assert kept == 100
+    (last_step,) = list_checkpoint_steps(tmp_path / "run" / "checkpoints")
+    tensors, _ = load_checkpoint(tmp_path / "run" / "checkpoints", last_step)
+    assert last_step == 100
     assert all(tensor.isfinite().all() for tensor in tensors.values())
 
 

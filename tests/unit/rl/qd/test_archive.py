@@ -9,7 +9,13 @@ from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
 from mlscale.rl.qd.archive import Archive
-from mlscale.rl.qd.cells import CentroidCells, GridCells, count_cells, make_cells, parse_cells
+from mlscale.rl.qd.cells import (
+    CentroidCells,
+    GridCells,
+    count_cells,
+    make_cell_partition,
+    parse_cells,
+)
 
 SHAPE = (3, 4)
 LOW, HIGH = torch.tensor([-1.0, 0.0]), torch.tensor([1.0, 2.0])
@@ -84,7 +90,7 @@ def test_grid_cells_map_cell_centers_to_own_index() -> None:
 
 def test_cvt_cells_map_to_nearest_centroid() -> None:
     low, high = torch.zeros(3), torch.tensor([1.0, 2.0, 4.0])
-    cells, same, other = (make_cells("cvt:50", low, high, seed=seed) for seed in (0, 0, 1))
+    cells, same, other = (make_cell_partition("cvt:50", low, high, seed=seed) for seed in (0, 0, 1))
     descriptors = torch.rand(500, 3) * high
     distances = (descriptors[:, None] - cells.centroids_CK).square().sum(dim=2)
     assert torch.equal(cells.index(descriptors), distances.argmin(dim=1))
@@ -108,4 +114,4 @@ def test_parse_cells_rejects_invalid_values(text: str) -> None:
 def test_cells_spec_is_counted_and_must_match_descriptor_count() -> None:
     assert (count_cells("8, 8,2"), count_cells("cvt:77")) == (128, 77)
     with pytest.raises(UserError, match="8,8,2: the task has 2 descriptors"):
-        make_cells("8,8,2", LOW, HIGH, seed=0)
+        make_cell_partition("8,8,2", LOW, HIGH, seed=0)

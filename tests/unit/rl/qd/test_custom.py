@@ -19,9 +19,9 @@ def solve(genomes):
     assert isinstance(genomes, np.ndarray)
     return -np.std(genomes, axis=1), genomes[:, :2]
 def some_nan(genomes):
-    fitness, places = solve(genomes)
+    fitness, descriptors = solve(genomes)
     fitness[::4] = np.nan
-    return fitness, places
+    return fitness, descriptors
 def all_nan(genomes): return np.full(len(genomes), np.nan), genomes[:, :2]
 def far(genomes): return solve(genomes)[0], genomes[:, :2] * 3
 def one_column(genomes): return np.ones((len(genomes), 1)), genomes[:, :2]
@@ -89,7 +89,7 @@ def test_custom_task_uses_given_gene_and_descriptor_bounds() -> None:
     assert "out-of-bounds" in run.notes[0]
 
 
-def test_dropped_and_clipped_solutions_produce_one_note() -> None:
+def test_qd_run_warns_once_about_dropped_and_clipped_solutions() -> None:
     _, run = run_custom_task("with_numpy:some_nan")
     (note,) = run.notes
     assert "1,000 of 4,000 solutions were dropped" in note

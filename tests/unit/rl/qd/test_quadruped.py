@@ -10,10 +10,10 @@ from mlscale.core.runs import open_run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.config import RunConfig
 from mlscale.rl.qd.tasks.quadruped import (
-    LAYER_SHAPES,
+    CONTROLLER_LAYER_SHAPES,
     QuadrupedTask,
     compute_actions,
-    unpack_layers,
+    unpack_controller_layers,
 )
 from mlscale.rl.robots.physics import RobotStates
 
@@ -22,10 +22,10 @@ def test_batched_controllers_match_per_genome_loop() -> None:
     task = QuadrupedTask()
     genomes = task.sample(5, torch.Generator().manual_seed(0)) + 0.1
     inputs = torch.randn(5, 36)
-    actions = compute_actions(unpack_layers(genomes), inputs)
+    actions = compute_actions(unpack_controller_layers(genomes), inputs)
     for genome, x, outputs in zip(genomes, inputs, actions, strict=True):
         start = 0
-        for num_in, num_out in LAYER_SHAPES:
+        for num_in, num_out in CONTROLLER_LAYER_SHAPES:
             weights = genome[start : start + num_in * num_out].reshape(num_in, num_out)
             start += num_in * num_out
             x = torch.tanh(x @ weights + genome[start : start + num_out])
@@ -89,5 +89,5 @@ def test_quadruped_report_embeds_one_motion_per_elite(
     result = runs.run(config, run)
     run.finish(result)
     num = round(result.metrics["coverage"].value * math.prod(map(int, cells.split(","))))
-    page = (tmp_path / "run" / "report.html").read_text()
-    assert page.count('"fps"') == num > 1
+    html = (tmp_path / "run" / "report.html").read_text()
+    assert html.count('"fps"') == num > 1

@@ -19,7 +19,7 @@ from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import GridCells
 from mlscale.rl.qd.config import RunConfig
 from mlscale.rl.qd.emitters.map_elites import IsoLineEmitter
-from mlscale.rl.qd.evolution import Evolution
+from mlscale.rl.qd.evolution import QdSearchLoop
 from mlscale.rl.qd.tasks.arm import ArmTask
 
 
@@ -90,7 +90,7 @@ def test_arm_coverage_and_qd_score_match_pyribs_and_qdax(
 ) -> None:
     # Reference coverage and QD-score: pyribs 0.806 and 3188-3193, QDax 0.804-0.809 and 3187-3206.
     settings = make_config(search=search, batch=batch, evaluations=8 * 131_072, cells="64,64")
-    evolution = runs.make_evolution(settings, "cpu")
+    evolution = runs.make_search_loop(settings, "cpu")
     while evolution.step < settings.evaluations:
         evolution.advance()
     assert evolution.archive.coverage == pytest.approx(coverage, abs=0.01)
@@ -110,33 +110,33 @@ def test_resumed_qd_run_matches_uninterrupted_run(
     changes: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = make_config(checkpoint_every_s=1e-9, **changes)
-    whole = run_search(settings, tmp_path / "whole")
+    uninterrupted = run_search(settings, tmp_path / "uninterrupted")
 
     class Killed(Exception):
         """Simulated crash that no code handles."""
 
-    def advance(evolution: Evolution) -> None:
+    def advance(evolution: QdSearchLoop) -> None:
         if evolution.step > 2_500:
             raise Killed
         original(evolution)
 
-    original = Evolution.advance
+    original = QdSearchLoop.advance
     with monkeypatch.context() as patched:
-        patched.setattr(Evolution, "advance", advance)
+        patched.setattr(QdSearchLoop, "advance", advance)
         run = open_run("qd.run", settings, out=tmp_path / "killed")
         with pytest.raises(Killed):
             runs.run(settings, run)
         run.finish(Result(study="qd.run", status="failed"))
     assert read_records(tmp_path / "killed" / "metrics.jsonl")
     resumed = run_search(settings, tmp_path / "killed")
-    assert resumed.metrics == whole.metrics
+    assert resumed.metrics == uninterrupted.metrics
     for name in ("archive.csv", "metrics.jsonl"):
-        texts = [(tmp_path / run / name).read_text() for run in ("whole", "killed")]
+        texts = [(tmp_path / run / name).read_text() for run in ("uninterrupted", "killed")]
         assert texts[0] == texts[1]
 
 
-def test_start_point_initializes_population_near_center() -> None:
-    evolution = runs.make_evolution(make_config(batch=100, evaluations=150, start="point"), "cpu")
+def test_qd_point_initialization_clusters_population_near_center() -> None:
+    evolution = runs.make_search_loop(make_config(batch=100, evaluations=150, start="point"), "cpu")
     evolution.advance()
     assert (evolution.archive.elites().genomes_FD - 0.5).abs().max() < 0.06
     evolution.advance()
@@ -150,11 +150,11 @@ def test_check_memory_hint_suggests_size_that_fits(
     monkeypatch.setattr(memory, "get_memory_bytes", lambda _: 10**9)
     while cells + batch > 10**8:
         with pytest.raises(UserError) as caught:
-            memory.check_memory(ArmTask(), cells, batch, "cpu")
+            memory.check_search_fits_memory(ArmTask(), cells, batch, "cpu")
         hint = caught.value.hint or ""
         fits = int(re.sub("[^0-9]", "", hint))
         cells, batch = (fits, batch) if "cells" in hint else (cells, fits)
-    memory.check_memory(ArmTask(), cells, batch, "cpu")
+    memory.check_search_fits_memory(ArmTask(), cells, batch, "cpu")
     assert 68 * cells + 244 * batch > 0.99 * 10**9
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
-from mlscale.rl.qd.config import StudyConfig, tiny_study_preset
+from mlscale.rl.qd.config import StudyConfig, make_tiny_study_preset
 from mlscale.rl.qd.study import run as study
 from mlscale.rl.qd.study.results import assess_equivalence, describe_findings, fit_cost_model
 
@@ -61,7 +61,7 @@ def test_describe_findings_names_differing_batch_sizes_and_cause() -> None:
 @pytest.mark.slow  # starts processes
 def test_qd_study_runs_each_search_once_across_resumes(tmp_path: Path) -> None:
     config = dataclasses.replace(
-        tiny_study_preset(), batches=(512, 2048), evaluations=8192, seeds=2, workers=1
+        make_tiny_study_preset(), batches=(512, 2048), evaluations=8192, seeds=2, workers=1
     )
     for num_seeds in (2, 3):
         config = dataclasses.replace(config, seeds=num_seeds)
@@ -87,6 +87,6 @@ def test_qd_study_config_rejects_invalid_batch_sizes() -> None:
 
 
 def test_qd_study_rejects_invalid_cells_before_starting_jobs() -> None:
-    config = dataclasses.replace(tiny_study_preset(), cells="32")
+    config = dataclasses.replace(make_tiny_study_preset(), cells="32")
     with pytest.raises(UserError, match=r"^[^/]*--cells.*32"):
         study.run(config, Run("qd.study", config))

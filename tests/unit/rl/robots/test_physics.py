@@ -3,7 +3,7 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.rl.robots.physics import GRAVITY, CpuPhysics, gravity_direction
+from mlscale.rl.robots.physics import GRAVITY, CpuPhysics, compute_gravity_direction
 
 
 def sample_joint_targets(robot, num_robots, num_steps, seed=0):
@@ -72,7 +72,7 @@ def test_tilted_gravity_matches_tilted_floor(robot):
 
 
 def test_gravity_direction_on_slope_rising_along_x():
-    assert gravity_direction([0.0, np.pi / 6]) == pytest.approx(
+    assert compute_gravity_direction([0.0, np.pi / 6]) == pytest.approx(
         np.array([[0, 0, -1], [-0.5, 0, -np.sqrt(0.75)]])
     )
     assert GRAVITY == 9.81

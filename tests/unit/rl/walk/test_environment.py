@@ -8,7 +8,7 @@ from mlscale.rl.walk.environment import (
     COMMAND_INTERVAL_STEPS,
     SLOPE_PER_LEVEL_RAD,
     LocomotionEnv,
-    check_diverged,
+    check_simulation_stable,
 )
 from mlscale.rl.walk.robot_batch import (
     OBSERVATION_TERMS,
@@ -120,8 +120,8 @@ def test_domain_randomization_differs_per_robot(robot):
     assert moved[0] > 0.1
 
 
-def test_check_diverged_raises_above_one_percent_of_robots():
-    check_diverged(1, 64)
-    check_diverged(5, 512)
+def test_check_simulation_stable_raises_if_over_one_percent_diverge():
+    check_simulation_stable(1, 64)
+    check_simulation_stable(5, 512)
     with pytest.raises(WorkFailed, match="diverged for 6 of 512 robots"):
-        check_diverged(6, 512)
+        check_simulation_stable(6, 512)

@@ -1,6 +1,6 @@
 from mlscale.core.runs import Run
 from mlscale.rl.walk.config import PpoConfig, StudyConfig
-from mlscale.rl.walk.study.results import compare_splits
+from mlscale.rl.walk.study.results import compare_env_counts
 from mlscale.rl.walk.study.run import make_jobs, train_job
 
 
@@ -13,7 +13,7 @@ def make_records(robots, seed, tracking):
     return [*curve, {**outcome, "fell": 0.0, "cpu_s": 1.0}]
 
 
-def test_compare_splits_pairs_each_split_with_best_by_seed():
+def test_compare_env_counts_pairs_each_count_with_best_by_seed():
     config = StudyConfig(batch=100, split=(10, 50, 100), samples=200, seeds=3)
     run = Run("walk.study", config)
     values = {10: (0.90, 0.91, 0.92), 50: (0.95, 0.97, 0.96), 100: (0.20, 0.21, 0.22)}
@@ -21,7 +21,7 @@ def test_compare_splits_pairs_each_split_with_best_by_seed():
         for seed, tracking in enumerate(rewards):
             for record in make_records(robots, seed, tracking):
                 run.log(record)
-    result = compare_splits(config, run, status="complete")
+    result = compare_env_counts(config, run, status="complete")
     rows = {row["robots"]: row for row in result.tables["splits"]}
     assert [row["steps"] for row in rows.values()] == [10, 2, 1]
     assert rows[50]["verdict"] == "best mean"

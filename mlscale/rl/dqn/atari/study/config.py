@@ -60,15 +60,19 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
                 f"{','.join(self.agents)!r}"
             )
 
-    def name_of(self, agent: str, game: str, seed: int) -> str:
+    def get_run_name(self, agent: str, game: str, seed: int) -> str:
         """Return the name of a training run, which is also its directory name."""
         return f"{game}-s{seed}" if len(self.agents) == 1 else f"{game}-{agent}-s{seed}"
 
-    def training(self, agent: AgentName, game: str, seed: int) -> AtariTrainConfig:
+    def make_train_config(self, agent: AgentName, game: str, seed: int) -> AtariTrainConfig:
         """Return the `mlscale atari train` config of one of the study's training runs."""
         return AtariTrainConfig(
             **{**get_shared_settings(self), "agent": agent, "game": game, "seed": seed}
         )
+
+    # Aliases for backward compatibility.
+    name_of = get_run_name
+    training = make_train_config
 
 
 def get_shared_settings(config: AtariAgentConfig) -> dict[str, Any]:

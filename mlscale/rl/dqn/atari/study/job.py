@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-POLL_INTERVAL_S = 1.0
+PROGRESS_POLL_INTERVAL_S = 1.0
 """Interval between progress checks of the training thread."""
 MIN_CURVE_POINTS = 50
 """Minimum number of points in a learning curve; the maximum is twice this."""
@@ -48,11 +48,11 @@ class BufferedReporter:
         self._notes: deque[str] = deque()
 
     def note(self, text: str) -> None:
-        """Buffer a note."""
+        """Buffer a note from the training run until the next `drain`."""
         self._notes.append(text)
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Record a progress update; those of other tasks, such as loading, are only a heartbeat."""
+        """Record training progress; updates from other tasks count only as a heartbeat."""
         self._has_update = True
         if total == self._total:
             self._frames = int(done)
@@ -92,7 +92,7 @@ def train_job(
     training_run = Run("atari.train", config, Path(payload["folder"]), reporter)
     with ThreadPoolExecutor(1) as pool:
         training = pool.submit(_train, config, training_run)
-        while wait([training], POLL_INTERVAL_S).not_done:
+        while wait([training], PROGRESS_POLL_INTERVAL_S).not_done:
             yield from reporter.drain()
     yield from reporter.drain()
     training.result()

@@ -27,7 +27,11 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.rl.dqn.atari.study.results import DifferenceRow, GameRow, ReferenceCurveRow
+    from mlscale.rl.dqn.atari.study.results import (
+        AgentDifferenceRow,
+        GameReturnRow,
+        ReferenceCurveRow,
+    )
 
 NUM_PANEL_COLUMNS = 3
 PANEL_HEIGHT_IN = 1.8
@@ -78,7 +82,7 @@ def _count_panel_rows(games: Sequence[str]) -> int:
 
 def plot_learning_curves(
     figure: Figure,
-    rows: Sequence[GameRow],
+    rows: Sequence[GameReturnRow],
     frames: Sequence[int],
     references: Sequence[ReferenceCurveRow],
 ) -> None:
@@ -130,7 +134,7 @@ def _plot_reference_curve(axes: Axes, row: ReferenceCurveRow, series: int) -> Li
     return line
 
 
-def build_games_table(rows: Sequence[GameRow]) -> SortableTable:
+def build_games_table(rows: Sequence[GameReturnRow]) -> SortableTable:
     """Build the table of final training returns, with one row per game and agent."""
     return SortableTable(
         caption="Mean return of the last 100 training episodes, averaged over seeds.",
@@ -152,7 +156,7 @@ def build_games_table(rows: Sequence[GameRow]) -> SortableTable:
     )
 
 
-def build_differences_table(rows: Sequence[DifferenceRow]) -> SortableTable:
+def build_differences_table(rows: Sequence[AgentDifferenceRow]) -> SortableTable:
     """Build the table of paired differences in final return between agents on each game."""
     return SortableTable(
         caption="Final return of agent A minus agent B, paired by seed.",

@@ -37,7 +37,7 @@ class CurveWithIntervals(TypedDict):
     ci95: list[Interval]
 
 
-class GameRow(TypedDict):
+class GameReturnRow(TypedDict):
     """A row of the `games` table: one agent on one game."""
 
     game: str
@@ -47,7 +47,7 @@ class GameRow(TypedDict):
     curve: CurveWithIntervals
 
 
-class DifferenceRow(MeanDifference):
+class AgentDifferenceRow(MeanDifference):
     """A row of the `differences` table: final return of agent `first` minus agent `second`."""
 
     game: str
@@ -75,7 +75,7 @@ def make_sweep(config: AtariStudyConfig, games: Sequence[str]) -> SeedSweep:
     return SeedSweep(
         axes={"game": games, "agent": config.agents},
         seeds=get_seeds(config),
-        format_key=config.name_of,
+        format_key=config.get_run_name,
         is_done=lambda _, records: get_trained_frames(records) == config.frames,
     )
 
@@ -138,12 +138,12 @@ def _collect_runs(
         if any("step" in record for record in records):
             runs[seed] = records
         else:
-            name = config.name_of(agent, game, seed)
+            name = config.get_run_name(agent, game, seed)
             run.note(f"{name}: excluded because no episode ended within {config.frames:,} frames")
     return runs
 
 
-def _build_row(game: str, agent: str, runs: RecordsBySeed, steps: Sequence[int]) -> GameRow:
+def _build_row(game: str, agent: str, runs: RecordsBySeed, steps: Sequence[int]) -> GameReturnRow:
     """Summarize the final returns and learning curves of an agent on a game over seeds."""
     returns, curves = [], []
     for records in runs.values():
@@ -166,9 +166,9 @@ def summarize_curves(curves_RK: ArrayLike) -> CurveWithIntervals:
     return {"mean": curve["mean"], "ci95": list(band)}
 
 
-def _compute_differences(rows: Sequence[GameRow]) -> list[DifferenceRow]:
+def _compute_differences(rows: Sequence[GameReturnRow]) -> list[AgentDifferenceRow]:
     """Compute each agent's final return minus that of each earlier agent, paired by seed."""
-    differences: list[DifferenceRow] = []
+    differences: list[AgentDifferenceRow] = []
     for second, first in itertools.combinations(rows, 2):
         if first["game"] != second["game"]:
             continue

@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
     from mlscale.rl.dqn.config import AgentName
 
-WORK_FUNCTION = "mlscale.rl.dqn.atari.study.job:train_job"
+JOB_FUNCTION_PATH = "mlscale.rl.dqn.atari.study.job:train_job"
 
 
 def run(config: AtariStudyConfig, run: Run) -> Result:
-    """Run the missing training jobs and compare all agents. `run` must have a directory.
+    """Run the unfinished Atari training jobs and compare the agents; `run` needs a directory.
 
     Raises:
         UserError: A game or device is unknown, `--compare-with` has no usable curves, or existing
@@ -53,7 +53,7 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
     devices = list_job_devices(run.device)
 
     jobs = make_jobs(config, games, run.path.absolute(), devices)
-    grid = make_sweep(config, games).make_grid(WORK_FUNCTION, jobs)
+    grid = make_sweep(config, games).make_grid(JOB_FUNCTION_PATH, jobs)
     grid = dataclasses.replace(grid, cleanup=lambda _: None)  # the checkpoints are the output
     _check_frame_budget(
         config, max(map(get_trained_frames, grid.group_records(run).values()), default=0), run
@@ -97,10 +97,10 @@ def make_jobs(
     """Create one job per seed, game and agent, in subdirectories of the absolute `study_dir`."""
 
     def make_payload(game: str, agent: AgentName, seed: int, device: str) -> dict[str, Any]:
-        training = config.training(agent, game, seed)
+        training = config.make_train_config(agent, game, seed)
         return {
             "config": {**to_dict(training), "device": device},
-            "folder": str(study_dir / config.name_of(agent, game, seed)),
+            "folder": str(study_dir / config.get_run_name(agent, game, seed)),
             "frames": count_training_frames(training),
         }
 

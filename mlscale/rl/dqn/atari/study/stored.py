@@ -30,9 +30,9 @@ def find_runs_by_game(path: Path) -> dict[str, Path] | None:
     config = from_dict(AtariStudyConfig, stored.config, where=str(path / "config.json"))
     games = [game.rom_id for game in parse_games(config.games)]
     if len(config.agents) > 1:
-        runs = [path / config.name_of(config.agents[0], game, config.seed) for game in games]
+        runs = [path / config.get_run_name(config.agents[0], game, config.seed) for game in games]
         raise UserError(
             f"{path} has runs of several agents: {', '.join(config.agents)}",
             f"pass the runs of one agent, e.g. --ckpt {','.join(map(str, runs))}",
         )
-    return {game: path / config.name_of(config.agents[0], game, config.seed) for game in games}
+    return {game: path / config.get_run_name(config.agents[0], game, config.seed) for game in games}

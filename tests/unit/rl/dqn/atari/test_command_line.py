@@ -10,7 +10,7 @@ import pytest
 from mlscale.core.config import SeededConfig, opt
 from mlscale.rl.atari.config import EVAL_PRESETS, EvalConfig
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
-from mlscale.rl.dqn.atari.ship import command_line
+from mlscale.rl.dqn.atari.ship import build_command_line
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,13 +37,13 @@ class OuterConfig(SeededConfig):
         ({"name": "two words", "limit": 7}, "--name 'two words' --limit 7"),
     ],
 )
-def test_command_line_emits_flags_for_non_default_fields(
+def test_build_command_line_emits_flags_for_non_default_fields(
     changes: dict[str, Any], flags: str
 ) -> None:
-    assert command_line("do", OuterConfig(**{"name": "x", **changes})) == f"do {flags}"
+    assert build_command_line("do", OuterConfig(**{"name": "x", **changes})) == f"do {flags}"
 
 
-def test_command_line_starts_from_closest_preset() -> None:
+def test_build_command_line_starts_from_closest_preset() -> None:
     presets = {
         "slow": lambda: OuterConfig(
             name="x", inner=InnerConfig(rate=0.01, hidden=9), some_steps=(7, 8)
@@ -51,14 +51,17 @@ def test_command_line_starts_from_closest_preset() -> None:
         "odd": lambda: OuterConfig(name="y", seed=5, limit=2),
     }
     config = OuterConfig(name="z", inner=InnerConfig(rate=0.01, hidden=9), some_steps=(7, 8))
-    assert command_line("do", config, presets) == "do --preset slow --name z"
-    assert command_line("do", OuterConfig(name="z"), presets) == "do --name z"
+    assert build_command_line("do", config, presets) == "do --preset slow --name z"
+    assert build_command_line("do", OuterConfig(name="z"), presets) == "do --name z"
 
 
-def test_command_line_is_none_if_field_without_flag_differs() -> None:
-    assert command_line("do", OuterConfig(name="x", inner=InnerConfig(hidden=4))) is None
+def test_build_command_line_is_none_if_field_without_flag_differs() -> None:
+    assert build_command_line("do", OuterConfig(name="x", inner=InnerConfig(hidden=4))) is None
     presets = {"some": lambda: OuterConfig(name="x", limit=3)}
-    assert command_line("do", OuterConfig(name="x", inner=InnerConfig(hidden=4)), presets) is None
+    assert (
+        build_command_line("do", OuterConfig(name="x", inner=InnerConfig(hidden=4)), presets)
+        is None
+    )
 
 
 @pytest.mark.parametrize(
@@ -76,7 +79,7 @@ def test_eval_command_line_round_trips_through_cli(
 
     parsed: list[Any] = []
     monkeypatch.setattr(execute, "run_and_print", lambda call, **_: parsed.append(call.config))
-    line = command_line("mlscale atari eval", config, EVAL_PRESETS)
+    line = build_command_line("mlscale atari eval", config, EVAL_PRESETS)
     assert line is not None
     assert main.run_command(shlex.split(line)[1:]) == 0
     assert parsed == [config]
@@ -91,7 +94,9 @@ def test_train_command_line_round_trips_through_cli(monkeypatch: pytest.MonkeyPa
         dataclasses.replace(TRAIN_PRESETS["parallel"](), frames=10_000_000, seed=2),
         dataclasses.replace(TRAIN_PRESETS["atari100k"](), agent="dqn", game="qbert"),
     ):
-        line = command_line("mlscale atari train", config, TRAIN_PRESETS, choose_default_preset({}))
+        line = build_command_line(
+            "mlscale atari train", config, TRAIN_PRESETS, choose_default_preset({})
+        )
         assert line is not None
         assert main.run_command(shlex.split(line)[1:]) == 0
         assert parsed.pop() == config

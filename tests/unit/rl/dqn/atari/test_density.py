@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 
 from mlscale.rl.dqn.atari.density import (
     KnnNovelty,
-    LatentWindow,
     LowRankGaussian,
     NoveltyEstimator,
+    RecentLatentBuffer,
     compute_knn_distance,
     compute_ridge_mahalanobis,
 )
@@ -36,8 +36,8 @@ def make_estimator(kind: str, window: int = 6, num_features: int = 3) -> Novelty
 ESTIMATOR_KINDS = ["low_rank", "neighbours"]
 
 
-def test_latent_window_keeps_most_recent_latents() -> None:
-    recent = LatentWindow(4, 1)
+def test_recent_latent_buffer_evicts_oldest_latents() -> None:
+    recent = RecentLatentBuffer(4, 1)
     recent.add(as_float32([[0], [1], [2]]))
     assert recent.latents.ravel().tolist() == [0, 1, 2]
     recent.add(as_float32([[3], [4], [5]]))

@@ -24,7 +24,7 @@ from mlscale.rl.dqn.atari.train import run as train
 PROTOCOL = EVAL_PROTOCOLS["atari100k"]
 
 
-def test_lost_life_ends_return_but_not_frame_stack() -> None:
+def test_frame_buffer_life_loss_ends_return_but_not_frame_stack() -> None:
     replay, no = FrameReplayBuffer(8, 1, discount=0.5, n_step=3), np.zeros(1, bool)
     stack = np.zeros((1, 4, 84, 84), np.uint8)
     for row in range(8):
@@ -42,7 +42,7 @@ def test_lost_life_ends_return_but_not_frame_stack() -> None:
 
 
 @pytest.mark.parametrize("lives_end", [False, True])
-def test_episode_continues_after_lost_life(lives_end: bool) -> None:
+def test_frame_collector_continues_episode_after_life_loss(lives_end: bool) -> None:
     emulators = AtariVectorEnv("breakout", PROTOCOL, 1, 0)
     replay = FrameReplayBuffer(2_000, 1)
     experience = FrameCollector(emulators, replay, lambda _d, _t: None, lives_end=lives_end)

@@ -133,7 +133,7 @@ def test_latent_explorer_fits_model_once_per_exploratory_action() -> None:
     assert len(dynamics.batches) == 4
 
 
-def test_latent_explorer_drops_updates_owed_before_fit_from_steps() -> None:
+def test_latent_explorer_skips_model_updates_during_warmup() -> None:
     dynamics = ShiftDynamics([0, 0, 0])
     mbe, buffer = make_explorer(dynamics), make_repeated_action_buffer()
     mbe.act(make_frames(100))

@@ -14,7 +14,7 @@ from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import AgentEntry, Task
 from mlscale.rl.atari.agents.registry import find_agent
 from mlscale.rl.dqn.atari import shipped
-from mlscale.rl.dqn.atari.ship import main, mean_score, ship, table
+from mlscale.rl.dqn.atari.ship import bundle_weights, compute_mean_score, format_score_table, main
 from mlscale.rl.dqn.atari.trained import read_trained_checkpoint
 
 MakeRun = Callable[..., Path]
@@ -39,11 +39,11 @@ def make_evaluation(eval_run: MakeRun, path: Path, name: str = "e", **settings: 
     )
 
 
-def test_ship_copies_manifest_values_from_runs(
+def test_bundle_weights_copies_manifest_values_from_runs(
     pong_run: Path, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     evaluation = make_evaluation(eval_run, pong_run)
-    (entry,) = ship([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"].values()
+    (entry,) = bundle_weights([pong_run], [evaluation], output_dir=weights_dir)["dqn_mbe"].values()
     document = json.loads((weights_dir / "manifest.json").read_text())
     assert document == {"schema": "mlscale.weights/1", "agents": {"dqn_mbe": {"pong": entry}}}
     data = (weights_dir / "dqn_mbe-pong.safetensors").read_bytes()
@@ -69,7 +69,7 @@ def test_ship_copies_manifest_values_from_runs(
         8,
         2,
     )
-    assert evaluation_entry["ci95"] == list(mean_score(np.array(SCORES, float))[1])  # type: ignore[arg-type]
+    assert evaluation_entry["ci95"] == list(compute_mean_score(np.array(SCORES, float))[1])  # type: ignore[arg-type]
     assert evaluation_entry["ci95"] == pytest.approx(
         list(stats.ttest_1samp(SCORES, 0).confidence_interval())
     )
@@ -78,12 +78,12 @@ def test_ship_copies_manifest_values_from_runs(
 
 def test_mean_score_interval_matches_normal_approximation() -> None:
     scores = np.random.default_rng(0).normal(100.0, 20.0, 400)
-    mean, interval = mean_score(scores)
+    mean, interval = compute_mean_score(scores)
     assert mean == pytest.approx(scores.mean())
     assert interval is not None
     half = 1.96 * scores.std() / 20
     assert interval == pytest.approx([mean - half, mean + half], abs=0.3)
-    assert mean_score(np.array([1.0]))[1] is None
+    assert compute_mean_score(np.array([1.0]))[1] is None
 
 
 def collect_actions(entry: AgentEntry) -> list[list[int]]:
@@ -100,7 +100,7 @@ def test_bundled_weights_act_like_their_training_run(
     train_run: MakeRun, eval_run: MakeRun, weights_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = train_run(scale=4.0)
-    ship([path], [make_evaluation(eval_run, path)], folder=weights_dir)
+    bundle_weights([path], [make_evaluation(eval_run, path)], output_dir=weights_dir)
     monkeypatch.setattr(
         shipped, "DQN_MBE", shipped.make_bundled_agent_entry("dqn_mbe", weights_dir)
     )
@@ -111,34 +111,34 @@ def test_bundled_weights_act_like_their_training_run(
     assert actions == collect_actions(find_agent("dqn_mbe", checkpoints=[path]))
 
 
-def test_ship_ignores_extra_games_in_evaluation(
+def test_bundle_weights_ignores_extra_games_in_evaluation(
     pong_run: Path, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     digests = {"alien": "f" * 64, "pong": read_trained_checkpoint(pong_run).sha256}
     wide = eval_run("wide", digests, {"pong": SCORES, "alien": [9] * 8}, seeds=2)
-    (entry,) = ship([pong_run], [wide], folder=weights_dir)["dqn_mbe"].values()
+    (entry,) = bundle_weights([pong_run], [wide], output_dir=weights_dir)["dqn_mbe"].values()
     assert entry["evaluation"]["mean"] == -18.0
     assert entry["evaluation"]["episodes"] == 8
 
 
-def test_ship_keeps_existing_games_unless_fresh(
+def test_bundle_weights_keeps_existing_games_unless_fresh(
     pong_run: Path, train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
-    ship([pong_run], [make_evaluation(eval_run, pong_run)], folder=weights_dir)
+    bundle_weights([pong_run], [make_evaluation(eval_run, pong_run)], output_dir=weights_dir)
     alien = train_run("alien", game="alien", agent="dqn")
     second = make_evaluation(eval_run, alien, "f")
-    both = ship([alien], [second], folder=weights_dir)
+    both = bundle_weights([alien], [second], output_dir=weights_dir)
     assert {agent: list(games) for agent, games in both.items()} == {
         "dqn": ["alien"],
         "dqn_mbe": ["pong"],
     }
     assert shipped.read_manifest(weights_dir) == both
     assert len(list(weights_dir.glob("*.safetensors"))) == 2
-    assert list(ship([alien], [second], folder=weights_dir, fresh=True)) == ["dqn"]
+    assert list(bundle_weights([alien], [second], output_dir=weights_dir, fresh=True)) == ["dqn"]
     assert [path.name for path in weights_dir.glob("*.safetensors")] == ["dqn-alien.safetensors"]
 
 
-def test_ship_records_emulator_build_of_each_run(
+def test_bundle_weights_records_emulator_build_of_each_run(
     pong_run: Path, train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     modified = {"ale_py": "0.12.1", "build": "modified", "sha256": "a" * 64}
@@ -146,7 +146,7 @@ def test_ship_records_emulator_build_of_each_run(
     evaluation = make_evaluation(eval_run, pong_run)
     (pong_run / "emulator.json").write_text(json.dumps([modified]))
     (evaluation / "emulator.json").write_text(json.dumps([official]))
-    entry = ship([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"]["pong"]
+    entry = bundle_weights([pong_run], [evaluation], output_dir=weights_dir)["dqn_mbe"]["pong"]
     assert (entry["training"]["emulator"], entry["evaluation"]["emulator"]) == (modified, official)
     assert (
         "not compared with the official wheel"
@@ -155,12 +155,12 @@ def test_ship_records_emulator_build_of_each_run(
 
     # Without a record, the same weights keep their build and other weights do not inherit it.
     (pong_run / "emulator.json").unlink()
-    entry = ship([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"]["pong"]
+    entry = bundle_weights([pong_run], [evaluation], output_dir=weights_dir)["dqn_mbe"]["pong"]
     assert entry["training"]["emulator"] == modified
     retrained = train_run("retrained", scale=4.0)
-    entry = ship([retrained], [make_evaluation(eval_run, retrained, "f")], folder=weights_dir)[
-        "dqn_mbe"
-    ]
+    entry = bundle_weights(
+        [retrained], [make_evaluation(eval_run, retrained, "f")], output_dir=weights_dir
+    )["dqn_mbe"]
     assert entry["pong"]["training"]["emulator"]["build"] == "unknown"
     assert "modified" not in shipped.make_bundled_agent_entry("dqn_mbe", weights_dir).note
 
@@ -182,74 +182,76 @@ def test_manifest_records_emulator_build_of_every_agent() -> None:
         )
 
 
-def get_ship_error(*arguments: Any, **settings: Any) -> str:
+def get_bundling_error(*arguments: Any, **settings: Any) -> str:
     with pytest.raises(UserError) as caught:
-        ship(*arguments, **settings)
-    assert not settings["folder"].exists()
+        bundle_weights(*arguments, **settings)
+    assert not settings["output_dir"].exists()
     return caught.value.message
 
 
-def test_ship_rejects_invalid_training_runs(
+def test_bundle_weights_rejects_invalid_training_runs(
     train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     half = train_run("half", status="interrupted")
-    assert "interrupted" in get_ship_error(
-        [half], [make_evaluation(eval_run, half)], folder=weights_dir
+    assert "interrupted" in get_bundling_error(
+        [half], [make_evaluation(eval_run, half)], output_dir=weights_dir
     )
     short = train_run("short", steps=(50,))
-    assert "200 of 400 frames" in get_ship_error(
-        [short], [make_evaluation(eval_run, short, "s")], folder=weights_dir
+    assert "200 of 400 frames" in get_bundling_error(
+        [short], [make_evaluation(eval_run, short, "s")], output_dir=weights_dir
     )
     rnd = train_run("rnd", agent="dqn_rnd")
-    assert "trained dqn_rnd" in get_ship_error(
-        [rnd], [make_evaluation(eval_run, rnd, "r")], folder=weights_dir
+    assert "trained dqn_rnd" in get_bundling_error(
+        [rnd], [make_evaluation(eval_run, rnd, "r")], output_dir=weights_dir
     )
     v5 = train_run("v5", protocol="v5")
     evaluation = make_evaluation(eval_run, v5, "v", protocol="v5")
-    assert f"{v5} uses protocol v5" in get_ship_error([v5], [evaluation], folder=weights_dir)
+    assert f"{v5} uses protocol v5" in get_bundling_error(
+        [v5], [evaluation], output_dir=weights_dir
+    )
 
 
-def test_ship_rejects_invalid_evaluations(
+def test_bundle_weights_rejects_invalid_evaluations(
     pong_run: Path, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     sha256 = read_trained_checkpoint(pong_run).sha256
     other = eval_run("o", {"pong": "f" * 64}, {"pong": SCORES}, seeds=2)
-    assert f"{other} evaluated weights that match none" in get_ship_error(
-        [pong_run], [other], folder=weights_dir
+    assert f"{other} evaluated weights that match none" in get_bundling_error(
+        [pong_run], [other], output_dir=weights_dir
     )
     old = eval_run("old", {"pong": "f" * 64, "alien": sha256}, {"pong": SCORES}, seeds=2)
-    assert f"{old} is missing episodes of alien" in get_ship_error(
-        [pong_run], [old], folder=weights_dir
+    assert f"{old} is missing episodes of alien" in get_bundling_error(
+        [pong_run], [old], output_dir=weights_dir
     )
-    assert get_ship_error([pong_run], [], folder=weights_dir).endswith("got 0")
+    assert get_bundling_error([pong_run], [], output_dir=weights_dir).endswith("got 0")
     twice = [make_evaluation(eval_run, pong_run, name) for name in "ab"]
-    assert get_ship_error([pong_run], twice, folder=weights_dir).endswith("got 2")
+    assert get_bundling_error([pong_run], twice, output_dir=weights_dir).endswith("got 2")
     capped = make_evaluation(eval_run, pong_run, "c", max_frames=400)
-    assert "--max-frames 400" in get_ship_error([pong_run], [capped], folder=weights_dir)
+    assert "--max-frames 400" in get_bundling_error([pong_run], [capped], output_dir=weights_dir)
     interrupted = make_evaluation(eval_run, pong_run, "i", status="interrupted")
-    assert f"{interrupted} is not complete" in get_ship_error(
-        [pong_run], [interrupted], folder=weights_dir
+    assert f"{interrupted} is not complete" in get_bundling_error(
+        [pong_run], [interrupted], output_dir=weights_dir
     )
     partial = eval_run("few", {"pong": sha256}, {"pong": SCORES[:7]}, seeds=2)
-    assert f"{partial} is missing episodes of pong" in get_ship_error(
-        [pong_run], [partial], folder=weights_dir
+    assert f"{partial} is missing episodes of pong" in get_bundling_error(
+        [pong_run], [partial], output_dir=weights_dir
     )
     machado = make_evaluation(eval_run, pong_run, "m", protocol="machado")
-    assert f"{machado} uses protocol machado" in get_ship_error(
-        [pong_run], [machado], folder=weights_dir
+    assert f"{machado} uses protocol machado" in get_bundling_error(
+        [pong_run], [machado], output_dir=weights_dir
     )
     bare = eval_run("bare", {}, {}, agent="random")
-    assert f"{bare} does not record which weights" in get_ship_error(
-        [pong_run], [bare], folder=weights_dir
+    assert f"{bare} does not record which weights" in get_bundling_error(
+        [pong_run], [bare], output_dir=weights_dir
     )
-    assert "atari.train, expected atari.eval" in get_ship_error(
-        [pong_run], [pong_run], folder=weights_dir
+    assert "atari.train, expected atari.eval" in get_bundling_error(
+        [pong_run], [pong_run], output_dir=weights_dir
     )
 
 
 @pytest.mark.parametrize("which", ["training", "evaluation"])
 @pytest.mark.parametrize("environment", [{"dirty": True}, {"git": ""}])
-def test_ship_rejects_uncommitted_code_unless_allowed(
+def test_bundle_weights_rejects_uncommitted_code_unless_allowed(
     pong_run: Path, eval_run: MakeRun, weights_dir: Path, which: str, environment: dict[str, Any]
 ) -> None:
     evaluation = make_evaluation(eval_run, pong_run)
@@ -257,52 +259,56 @@ def test_ship_rejects_uncommitted_code_unless_allowed(
     document = json.loads((dirty / "result.json").read_text())
     document["environment"] |= environment
     (dirty / "result.json").write_text(json.dumps(document))
-    assert f"{dirty} was not run from a clean" in get_ship_error(
-        [pong_run], [evaluation], folder=weights_dir
+    assert f"{dirty} was not run from a clean" in get_bundling_error(
+        [pong_run], [evaluation], output_dir=weights_dir
     )
-    entry = ship([pong_run], [evaluation], folder=weights_dir, allow_dirty=True)["dqn_mbe"]["pong"]
+    entry = bundle_weights([pong_run], [evaluation], output_dir=weights_dir, allow_dirty=True)[
+        "dqn_mbe"
+    ]["pong"]
     assert entry[which]["dirty"] == environment.get("dirty", False)
 
 
-def test_ship_rejects_weights_above_size_limit(
+def test_bundle_weights_rejects_weights_above_size_limit(
     pong_run: Path, eval_run: MakeRun, weights_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.rl.dqn.atari.ship.MAX_BYTES", 100_000)
-    message = get_ship_error([pong_run], [make_evaluation(eval_run, pong_run)], folder=weights_dir)
+    monkeypatch.setattr("mlscale.rl.dqn.atari.ship.MAX_BUNDLE_BYTES", 100_000)
+    message = get_bundling_error(
+        [pong_run], [make_evaluation(eval_run, pong_run)], output_dir=weights_dir
+    )
     assert message.endswith("100,000")
 
 
-def test_ship_rejects_two_runs_of_same_agent_and_game(
+def test_bundle_weights_rejects_two_runs_of_same_agent_and_game(
     pong_run: Path, train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     again = train_run("again", network_seed=9)
     runs = [make_evaluation(eval_run, pong_run), make_evaluation(eval_run, again, "f")]
-    assert "dqn_mbe on pong" in get_ship_error([pong_run, again], runs, folder=weights_dir)
+    assert "dqn_mbe on pong" in get_bundling_error([pong_run, again], runs, output_dir=weights_dir)
 
 
 def test_ship_main_prints_score_table_or_error(
     pong_run: Path, eval_run: MakeRun, weights_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = (
-        f"{pong_run} --evaluations {make_evaluation(eval_run, pong_run)} --folder {weights_dir}"
+        f"{pong_run} --evaluations {make_evaluation(eval_run, pong_run)} --output-dir {weights_dir}"
     )
     assert main(shlex.split(command)) == 0
     output = capsys.readouterr().out
-    assert output == table(shipped.read_manifest(weights_dir))
+    assert output == format_score_table(shipped.read_manifest(weights_dir))
     assert "| dqn_mbe | Pong | -18.0 | -20.1 to -15.9 " in output
     assert output.endswith("| 8 | -20.7 |\n")
     assert main(shlex.split(f"{command} --protocol v5")) == 2
     assert capsys.readouterr().err.startswith(f"error: {pong_run} uses protocol saber")
 
 
-def test_ship_stores_config_if_no_command_line_reproduces_it(
+def test_bundle_weights_stores_config_if_no_command_line_reproduces_it(
     train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     from mlscale.rl.dqn.atari.config import LatentMbeConfig
 
     path = train_run(mbe=LatentMbeConfig(window=77))
-    training = ship([path], [make_evaluation(eval_run, path)], folder=weights_dir)["dqn_mbe"][
-        "pong"
-    ]
+    training = bundle_weights([path], [make_evaluation(eval_run, path)], output_dir=weights_dir)[
+        "dqn_mbe"
+    ]["pong"]
     assert training["training"]["command"] == "mlscale atari train --config CONFIG.json"
     assert training["training"]["config"]["mbe"]["window"] == 77

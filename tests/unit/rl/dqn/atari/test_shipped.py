@@ -15,7 +15,7 @@ from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari import shipped
 from mlscale.rl.dqn.atari.agent import compute_sha256, serialize_weights
 from mlscale.rl.dqn.atari.networks import make_atari_q_network
-from mlscale.rl.dqn.atari.ship import MAX_BYTES
+from mlscale.rl.dqn.atari.ship import MAX_BUNDLE_BYTES
 from mlscale.rl.dqn.atari.shipped import make_bundled_agent_entry, read_manifest
 
 FULL_ACTION_IDS = tuple(range(18))
@@ -44,8 +44,10 @@ def weights_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def write_manifest(folder: Path, agents: dict[str, Any], schema: str = "mlscale.weights/1") -> None:
-    (folder / "manifest.json").write_text(json.dumps({"schema": schema, "agents": agents}))
+def write_manifest(
+    directory: Path, agents: dict[str, Any], schema: str = "mlscale.weights/1"
+) -> None:
+    (directory / "manifest.json").write_text(json.dumps({"schema": schema, "agents": agents}))
 
 
 def test_bundled_agent_covers_games_in_manifest(weights_dir: Path) -> None:
@@ -137,7 +139,7 @@ def test_bundled_weight_files_match_manifest() -> None:
     entries = [entry for games in read_manifest().values() for entry in games.values()]
     sizes = {path.name: path.stat().st_size for path in BUNDLED_WEIGHTS_DIR.glob("*.safetensors")}
     assert sizes == {entry["file"]: entry["bytes"] for entry in entries}
-    assert sum(sizes.values()) < MAX_BYTES
+    assert sum(sizes.values()) < MAX_BUNDLE_BYTES
     assert not any(entry["training"]["dirty"] or entry["evaluation"]["dirty"] for entry in entries)
     assert len({entry["protocol"] for entry in entries}) <= 1
 

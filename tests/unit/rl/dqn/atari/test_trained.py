@@ -12,14 +12,14 @@ from mlscale.rl.atari.agents.network_agent import SamplingAgent
 from mlscale.rl.atari.agents.registry import find_agent
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.jobs import make_eval_jobs, run_eval_job
-from mlscale.rl.dqn.atari.trained import agent_of_runs, read_trained_checkpoint
+from mlscale.rl.dqn.atari.trained import make_agent_from_runs, read_trained_checkpoint
 
 MakeRun = Callable[..., Path]
 
 
 def get_load_error(*paths: Path) -> tuple[str, str | None]:
     with pytest.raises(UserError) as caught:
-        agent_of_runs(paths)
+        make_agent_from_runs(paths)
     return caught.value.message, caught.value.hint
 
 
@@ -35,9 +35,9 @@ def test_read_trained_checkpoint_defaults_to_latest_step(train_run: MakeRun) -> 
     assert read_trained_checkpoint(path / "checkpoints" / "200").sha256 == newest.sha256
 
 
-def test_agent_of_runs_combines_runs_of_two_games(train_run: MakeRun) -> None:
+def test_make_agent_from_runs_combines_runs_of_two_games(train_run: MakeRun) -> None:
     pong, alien = train_run("p"), train_run("a", game="ALE/Alien-v5", steps=(50,), frames=800)
-    entry = agent_of_runs([pong, alien])
+    entry = make_agent_from_runs([pong, alien])
     assert (entry.name, entry.games, entry.uses_torch) == ("dqn_mbe", ("pong", "alien"), True)
     assert entry.train_frames is None  # they differ
     assert entry.note == (
@@ -54,20 +54,20 @@ def test_agent_of_runs_combines_runs_of_two_games(train_run: MakeRun) -> None:
         "step": 50,
         "frames": 200,
     }
-    assert agent_of_runs([pong]).train_frames == 400
+    assert make_agent_from_runs([pong]).train_frames == 400
     agent = entry.factory(Task(game="alien", action_ids=tuple(range(18))))
     assert isinstance(agent, SamplingAgent)
 
 
-def test_agent_of_runs_uses_action_set_of_training_protocol(train_run: MakeRun) -> None:
-    entry = agent_of_runs([train_run(protocol="v5")])
+def test_make_agent_from_runs_uses_action_set_of_training_protocol(train_run: MakeRun) -> None:
+    entry = make_agent_from_runs([train_run(protocol="v5")])
     entry.factory(Task(game="pong", action_ids=(0, 1, 3, 4, 11, 12)))
     with pytest.raises(UserError, match="were trained with 6 actions") as caught:
         entry.factory(Task(game="pong", action_ids=tuple(range(18))))
     assert caught.value.hint == "use --protocol nature or atari100k or v5"
 
 
-def test_agent_of_runs_rejects_conflicting_or_unreadable_runs(
+def test_make_agent_from_runs_rejects_conflicting_or_unreadable_runs(
     train_run: MakeRun, tmp_path: Path
 ) -> None:
     pong, again = train_run("p"), train_run("again")

@@ -71,16 +71,16 @@ def test_atari_resumed_run_equals_uninterrupted_run(
     agent: str, learn_overrides: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(emulators, "RESEED_INTERVAL_STEPS", 40)
-    whole = make_config(agent)
-    learn = dataclasses.replace(whole.learn, replay_steps=96, **learn_overrides)
-    whole = dataclasses.replace(whole, learn=learn)
-    unbroken = train_and_load_checkpoint(tmp_path / "unbroken", whole)
-    halves = dataclasses.replace(whole, frames=800)
+    config = make_config(agent)
+    learn = dataclasses.replace(config.learn, replay_steps=96, **learn_overrides)
+    config = dataclasses.replace(config, learn=learn)
+    uninterrupted = train_and_load_checkpoint(tmp_path / "uninterrupted", config)
+    halves = dataclasses.replace(config, frames=800)
     tensors, _, _ = train_and_load_checkpoint(tmp_path / "halves", halves)
     assert list_checkpoint_steps(tmp_path / "halves" / "checkpoints") == [200]
-    ring = FrameReplayBuffer(learn.replay_steps, whole.lanes, n_step=learn.n_step)
+    ring = FrameReplayBuffer(learn.replay_steps, config.lanes, n_step=learn.n_step)
     assert len(tensors["actions"]) > ring.num_rows  # the ring has wrapped
-    assert_runs_equal(train_and_load_checkpoint(tmp_path / "halves", whole), unbroken)
+    assert_runs_equal(train_and_load_checkpoint(tmp_path / "halves", config), uninterrupted)
 
 
 @pytest.mark.slow

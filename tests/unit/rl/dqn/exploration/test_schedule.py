@@ -7,12 +7,12 @@ from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_start_p
 
 
 @pytest.mark.parametrize("num_steps", [1, 4])
-def test_start_probability_is_exact_at_epsilon_zero_and_one(num_steps: int) -> None:
+def test_exploration_start_probability_is_exact_at_epsilon_zero_and_one(num_steps: int) -> None:
     assert compute_start_probability(0.0, num_steps) == 0.0
     assert compute_start_probability(1.0, num_steps) == 1.0
 
 
-def test_start_probability_equals_epsilon_without_repeats() -> None:
+def test_exploration_start_probability_equals_epsilon_without_action_repeat() -> None:
     assert compute_start_probability(0.3, 1) == pytest.approx(0.3)
 
 
@@ -28,7 +28,7 @@ def test_repeated_actions_explore_in_fraction_epsilon_of_steps(epsilon: float, l
     assert num_exploratory / (64 * num_steps) == pytest.approx(epsilon, rel=0.02)
 
 
-def test_repeated_action_continues_until_cancelled() -> None:
+def test_repeated_action_continues_until_canceled() -> None:
     holds = RepeatedActions(2, 50, np.random.default_rng(1))
     holds.start(np.array([True, True]), np.array([7, 9]))
     a_L = np.array([0, 0])

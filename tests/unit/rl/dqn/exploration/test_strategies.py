@@ -18,9 +18,9 @@ from mlscale.rl.dqn.exploration.dynamics import (
     make_oracle_dynamics,
 )
 from mlscale.rl.dqn.exploration.mbe import (
-    AccuracyGate,
+    DynamicsAccuracyGate,
     ModelBasedExplorer,
-    StateWindow,
+    RecentStateBuffer,
     compute_gaussian_nll,
     compute_squared_mahalanobis,
 )
@@ -94,8 +94,8 @@ def test_mbe_explorer_acts_randomly_before_observing_states() -> None:
     assert actions == {0, 1, 2}
 
 
-def test_state_window_keeps_most_recent_states() -> None:
-    window = StateWindow(3, 1)
+def test_recent_state_buffer_evicts_oldest_states() -> None:
+    window = RecentStateBuffer(3, 1)
     for value in range(5):
         window.add(np.array([[value]], np.float32))
     assert sorted(window.states.ravel()) == [2, 3, 4]
@@ -154,7 +154,7 @@ def test_difference_dynamics_are_more_accurate_than_direct_dynamics() -> None:
 
 
 def test_accuracy_gate_opens_at_first_passing_check_and_stays_open() -> None:
-    gate = AccuracyGate(0.1, every_steps=500)
+    gate = DynamicsAccuracyGate(0.1, every_steps=500)
     gate.check(499, lambda: 0.0)
     assert not gate.is_open
     gate.check(500, lambda: 0.2)
@@ -163,7 +163,7 @@ def test_accuracy_gate_opens_at_first_passing_check_and_stays_open() -> None:
     assert gate.is_open
     gate.check(1500, lambda: 9.0)
     assert gate.is_open
-    assert AccuracyGate(None, every_steps=500).is_open
+    assert DynamicsAccuracyGate(None, every_steps=500).is_open
 
 
 def test_running_mean_std_matches_numpy() -> None:

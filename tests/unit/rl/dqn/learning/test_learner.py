@@ -244,7 +244,7 @@ def test_numpy_network_matches_torch_and_sees_weight_updates(
                 parameter.add_(torch.linspace(0, 0.1, parameter.numel()).view_as(parameter))
 
 
-def test_spread_init_matches_torch_default_bounds() -> None:
+def test_make_mlp_fan_in_init_matches_torch_default_bounds() -> None:
     layer = make_mlp((400, 3_000), make_rng(), "spread")[0]
     bound = 1 / math.sqrt(400)
     for parameter in (layer.weight, layer.bias, nn.Linear(400, 3_000).weight):

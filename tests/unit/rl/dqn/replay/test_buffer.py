@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer
-from mlscale.rl.dqn.replay.step_ring import StepRing, compute_n_step_returns
+from mlscale.rl.dqn.replay.step_ring import StepRingBuffer, compute_n_step_returns
 
 GAMMA = 0.5
 
@@ -128,7 +128,7 @@ def test_replay_buffer_state_dict_round_trip_gives_same_samples() -> None:
 @pytest.mark.parametrize("num_rows", [6, 40, 137])
 def test_step_ring_is_single_action_matches_reference_loop(num_rows: int) -> None:
     rng = np.random.default_rng(num_rows)
-    steps = StepRing(60, 2, discount=0.9, n_step=3, bootstrap_at_limit=True)
+    steps = StepRingBuffer(60, 2, discount=0.9, n_step=3, bootstrap_at_limit=True)
     actions, ends = rng.integers(0, 2, (num_rows, 2)), rng.random((num_rows, 2)) < 0.05
     limits = rng.random((num_rows, 2)) < 0.05
     for a_L, end_L, limit_L in zip(actions, ends, limits, strict=True):

@@ -87,11 +87,11 @@ def test_report_formats_thousands_separator(tmp_path: Path) -> None:
     run = Run("rl.study", config, tmp_path)
     run.records += make_records("dqn", 0, 1)
     write_report(run, compare_agents(config, run, status="complete"))
-    page = (tmp_path / "report.html").read_text(encoding="utf-8")
-    assert "<dt>steps</dt><dd>1,000</dd>" in page
+    html = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert "<dt>steps</dt><dd>1,000</dd>" in html
 
 
-def test_compare_intervals_match_scipy() -> None:
+def test_compare_agents_confidence_intervals_match_scipy() -> None:
     config = StudyConfig(agents=("dqn", "dqn_mbe"), seeds=3, steps=1000)
     run = Run("rl.study", config)
     curves = []
@@ -112,7 +112,7 @@ def test_compare_intervals_match_scipy() -> None:
     assert (dqn["curve"]["low"][-1], dqn["curve"]["high"][-1]) == pytest.approx(last_point)
 
 
-def test_compare_has_no_interval_if_all_seeds_are_censored() -> None:
+def test_compare_agents_omits_ci_if_no_seed_succeeds() -> None:
     config = StudyConfig(agents=("dqn", "dqn_rnd"), seeds=8, steps=1000)
     run = Run("rl.study", config)
     for seed in range(8):
@@ -201,7 +201,7 @@ def trained_run_dir(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     return tmp_path / "trained"
 
 
-def test_eval_plays_requested_episodes_deterministically(trained_run_dir: Path) -> None:
+def test_rl_eval_runs_requested_episodes_deterministically(trained_run_dir: Path) -> None:
     def play(**changes: float) -> tuple:
         config = EvalConfig(run=trained_run_dir, episodes=3, **changes)
         run = Run("rl.eval", config)
@@ -224,7 +224,7 @@ def test_eval_rejects_non_training_run_and_missing_checkpoint(
     for file in (trained_run_dir / "checkpoints").rglob("*"):
         if file.is_file():
             file.unlink()
-    for folder in (trained_run_dir / "checkpoints").iterdir():
-        folder.rmdir()
+    for directory in (trained_run_dir / "checkpoints").iterdir():
+        directory.rmdir()
     with pytest.raises(UserError, match="no checkpoint"):
         evaluate.run(EvalConfig(run=trained_run_dir), Run("rl.eval", config))

@@ -66,8 +66,8 @@ def open_training_run(path: Path, configuration: TrainConfig) -> tuple[Run, Reco
 
 
 def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
-    folder = path / "checkpoints"
-    tensors, state = load_checkpoint(folder, list_checkpoint_steps(folder)[-1])
+    directory = path / "checkpoints"
+    tensors, state = load_checkpoint(directory, list_checkpoint_steps(directory)[-1])
     weights = {name: tensor.tolist() for name, tensor in tensors.items()}
     return read_records(path / "metrics.jsonl"), weights, state
 
@@ -75,7 +75,7 @@ def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
 def test_interrupt_saves_current_step_and_resumes_exactly(
     tmp_path: Path, learned_steps: list[int]
 ) -> None:
-    stopped, uninterrupted = tmp_path / "stopped", tmp_path / "whole"
+    stopped, uninterrupted = tmp_path / "stopped", tmp_path / "uninterrupted"
     run, reporter = open_training_run(stopped, make_config())
     with pytest.raises(KeyboardInterrupt):
         train(make_config(), run)

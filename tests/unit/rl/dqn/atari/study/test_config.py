@@ -16,12 +16,12 @@ from mlscale.rl.dqn.atari.study.config import (
 @pytest.mark.parametrize("name", sorted(set(TRAIN_PRESETS) - {"tiny"}))
 def test_study_preset_matches_train_preset(name: str) -> None:
     study, training = STUDY_PRESETS[name](), TRAIN_PRESETS[name]()
-    assert study.training(training.agent, training.game, training.seed) == training
+    assert study.make_train_config(training.agent, training.game, training.seed) == training
 
 
 def test_study_training_config_has_own_seed_and_game() -> None:
     study = AtariStudyConfig(games="pong,breakout", frames=800, lanes=3)
-    training = study.training("dqn", "breakout", 4)
+    training = study.make_train_config("dqn", "breakout", 4)
     assert (training.agent, training.game, training.seed) == ("dqn", "breakout", 4)
     assert (training.frames, training.lanes) == (800, 3)
 
@@ -29,8 +29,8 @@ def test_study_training_config_has_own_seed_and_game() -> None:
 def test_run_name_includes_agent_only_if_there_are_several() -> None:
     one = AtariStudyConfig(games="pong", agents=("dqn",))
     two = dataclasses.replace(one, agents=("dqn", "dqn_mbe"))
-    assert one.name_of("dqn", "ms_pacman", 2) == "ms_pacman-s2"
-    assert two.name_of("dqn", "ms_pacman", 2) == "ms_pacman-dqn-s2"
+    assert one.get_run_name("dqn", "ms_pacman", 2) == "ms_pacman-s2"
+    assert two.get_run_name("dqn", "ms_pacman", 2) == "ms_pacman-dqn-s2"
 
 
 @pytest.mark.parametrize("agents", [(), ("dqn", "dqn")])

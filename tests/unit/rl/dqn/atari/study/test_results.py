@@ -110,9 +110,9 @@ def test_study_renders_html_report_and_80_column_summary(
         for record in make_records(game, seed, -1234.5 * (seed + 1), agent)
     ]
     result, run = compute_result(records, tmp_path, games=games, agents=("dqn", "dqn_mbe"))
-    page = (tmp_path / "report.html").read_text(encoding="utf-8")
-    assert "<h1>dqn, dqn_mbe on 4 games</h1>" in page
-    assert "pointwise 95% t-intervals" in page
+    html = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert "<h1>dqn, dqn_mbe on 4 games</h1>" in html
+    assert "pointwise 95% t-intervals" in html
     document = build_result_document(
         result, seed=0, config={}, artifacts=run.artifacts, elapsed_s=0, environment={}
     )
