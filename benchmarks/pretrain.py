@@ -100,9 +100,9 @@ class ThroughputBenchmark:
         scale: Name of the model size.
         texts: The documents.
         tokenizer: The tokenizer.
-        folder: Directory for temporary files.
+        directory: Directory for temporary files.
         step_tokens: Approximate number of tokens per optimizer step.
-        number_format: The dtype of activations and matmuls.
+        dtype: The dtype of activations and matmuls.
     """
 
     def __init__(
@@ -150,12 +150,12 @@ class ThroughputBenchmark:
             passage_chars=MAX_CHARS,
             mask_frac=MASKING_RATE,
         )
-        folder = self._directory
-        if not (folder / "ids.json").is_file():
-            write_tokenized_documents(self._texts, self._tokenizer, "removed", folder)
+        directory = self._directory
+        if not (directory / "ids.json").is_file():
+            write_tokenized_documents(self._texts, self._tokenizer, "removed", directory)
         text = TokenizedCorpus(
-            ids=open_ids(folder / "ids.bin"),
-            chars_D=np.load(folder / "chars.npy"),
+            ids=open_ids(directory / "ids.bin"),
+            chars_D=np.load(directory / "chars.npy"),
             held_out=(),
             source=DataSource(name="", origin="", version="", licence="", sha256="", hashed=""),
         )
@@ -188,8 +188,8 @@ class ThroughputBenchmark:
         """Train with the `Trainer` on concatenated documents, split every 512 tokens."""
         begin, end = self._specials.begin, self._specials.end
         stream = np.concatenate([np.array([begin, *document, end]) for document in self._documents])
-        whole = len(stream) // SEQUENCE_LENGTH * SEQUENCE_LENGTH
-        rows = stream[:whole].reshape(-1, SEQUENCE_LENGTH).tolist()
+        usable_length = len(stream) // SEQUENCE_LENGTH * SEQUENCE_LENGTH
+        rows = stream[:usable_length].reshape(-1, SEQUENCE_LENGTH).tolist()
         return self._with_trainer(
             rows, self._step_tokens // SEQUENCE_LENGTH // TRAINER_MICRO_BATCH, num_steps
         )
@@ -211,9 +211,9 @@ class ThroughputBenchmark:
             return collate(features)
 
         timer = StepTimer(counted, max(1, num_batches))
-        with tempfile.TemporaryDirectory() as folder:
+        with tempfile.TemporaryDirectory() as directory:
             arguments = TrainingArguments(
-                output_dir=folder,
+                output_dir=directory,
                 per_device_train_batch_size=TRAINER_MICRO_BATCH,
                 gradient_accumulation_steps=max(1, num_batches),
                 max_steps=num_steps,
@@ -247,7 +247,7 @@ def compute_throughput(laps: StepTimings) -> float:
 
 
 def compare_throughput(
-    options: argparse.Namespace, tokenizer: Tokenizer, number_format: str, folder: str
+    options: argparse.Namespace, tokenizer: Tokenizer, dtype: str, directory: str
 ) -> None:
     """Print a throughput table for each model size."""
     texts = read_paragraphs(options.text, 2_000_000)
@@ -256,9 +256,9 @@ def compare_throughput(
             scale,
             texts,
             tokenizer,
-            Path(folder),
+            Path(directory),
             step_tokens=options.step_tokens,
-            dtype=number_format,
+            dtype=dtype,
         )
         methods: dict[str, Callable[[int], StepTimings]] = {
             "mlscale": benchmark.mlscale,
@@ -287,13 +287,13 @@ def benchmark_corpus_loading(path: Path, tokenizer: Tokenizer) -> None:
     print("| MB | million tokens | tokenization (CPU-s) | batching (us per token) |")
     print("| ---: | ---: | ---: | ---: |")
     for num_bytes in (10**6, 10**7, 10**8):
-        with tempfile.TemporaryDirectory() as folder:
-            part = Path(folder) / "text.txt"
+        with tempfile.TemporaryDirectory() as directory:
+            part = Path(directory) / "text.txt"
             part.write_bytes(path.read_bytes()[:num_bytes])
             config = RunConfig(corpus=(str(part),), errors="replace")
             start_s = time.process_time()
             text = load_tokenized_corpus(
-                config, tokenizer, "removed", Run("", config), Path(folder) / "ids"
+                config, tokenizer, "removed", Run("", config), Path(directory) / "ids"
             )
             tokenize_s = time.process_time() - start_s
             specials = find_special_token_ids(tokenizer)
@@ -305,7 +305,7 @@ def benchmark_corpus_loading(path: Path, tokenizer: Tokenizer) -> None:
                 text_ids=get_regular_token_ids(tokenizer),
             )
             start_s = time.process_time()
-            batches = [steps.make(number % steps.total) for number in range(20)]
+            batches = [steps.load_step(number % steps.total) for number in range(20)]
             per_token_s = (time.process_time() - start_s) / sum(step.num_tokens for step in batches)
             sizes = part.stat().st_size / 1e6, len(text.ids) / 1e6
             print(
@@ -331,9 +331,9 @@ def main() -> None:
     if options.reading:
         benchmark_corpus_loading(options.text, tokenizer)
         return
-    number_format = resolve_dtype(options.number_format, "cpu")
-    with tempfile.TemporaryDirectory() as folder:
-        compare_throughput(options, tokenizer, number_format, folder)
+    dtype = resolve_dtype(options.number_format, "cpu")
+    with tempfile.TemporaryDirectory() as directory:
+        compare_throughput(options, tokenizer, dtype, directory)
 
 
 if __name__ == "__main__":

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 
 from mlscale.batching.noise import (
-    MicroBatchSums,
+    MicroBatchGradientSums,
     NoiseEstimate,
+    compute_squared_grad_norm,
     estimate_gradient_noise,
-    squared_norm,
 )
 from mlscale.core.errors import UserError, WorkFailed
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.batching.ranks import RankReducer
+    from mlscale.batching.ranks import GradientReducer
 
 MAX_CONSECUTIVE_SKIPPED_STEPS = 30
 """A `GradScaler` skips several steps at the start of training to find its scale."""
@@ -34,7 +34,7 @@ FLOAT16_MAX = torch.finfo(torch.float16).max
 
 
 class BatchGradient(NamedTuple):
-    """Summary of the gradient that `Accumulator.reduce` wrote to `.grad`, equal on all ranks.
+    """Summary of a batch's reduced gradient in `.grad`, which is equal on all ranks.
 
     Attributes:
         samples: Number of samples on all ranks.
@@ -53,7 +53,7 @@ class BatchGradient(NamedTuple):
     is_last: bool
 
 
-class Accumulator:
+class GradientAccumulator:
     """Computes the gradient of the mean loss over a batch from its micro-batches.
 
     Args:
@@ -63,7 +63,7 @@ class Accumulator:
         num_micro_batches: Number of micro-batches added on this rank since the last reset.
     """
 
-    def __init__(self, ranks: RankReducer | None) -> None:
+    def __init__(self, ranks: GradientReducer | None) -> None:
         self._ranks = ranks
         self.reset()
 
@@ -106,7 +106,7 @@ class Accumulator:
         self._samples.append(samples)
         weight = samples / loss_scale
         if measure and samples and grads:
-            self._squared_norms.append((squared_norm(list(grads.values())), weight))
+            self._squared_norms.append((compute_squared_grad_norm(list(grads.values())), weight))
         self._accumulate(grads, weight)
         clear_gradients(grads)
 
@@ -163,7 +163,7 @@ class Accumulator:
             self._ranks.broadcast_buffers()
         squared_parts, samples, squared_samples, num_micro_batches, num_active = totals
 
-        squared_sum = float(squared_norm(list(grads.values())))
+        squared_sum = float(compute_squared_grad_norm(list(grads.values())))
         if self._ranks is not None:  # rounding differences would make clipping differ by rank
             squared_sum = self._ranks.broadcast_scalar(squared_sum)
         norm = math.sqrt(squared_sum) / (samples or 1)
@@ -178,21 +178,23 @@ class Accumulator:
         is_finite = norm * loss_scale < FLOAT16_MAX or has_finite_gradients(params)
         measured = None
         if measure and is_finite:
-            norms = MicroBatchSums(squared_parts, samples, squared_samples, samples, samples)
+            norms = MicroBatchGradientSums(
+                squared_parts, samples, squared_samples, samples, samples
+            )
             measured = estimate_gradient_noise(norms, squared_sum)
         return BatchGradient(
             samples, int(num_micro_batches), norm, is_finite, measured, not num_active
         )
 
 
-class SkippedSteps:
+class SkippedStepCounter:
     """Counts consecutive steps that were skipped because of a non-finite gradient."""
 
     def __init__(self) -> None:
         self._count = 0
 
     def update(self, step: int, *, is_finite: bool, warn: bool) -> None:
-        """Record the outcome of a step, and warn at the first of a series of skipped steps.
+        """Record whether an optimizer step was skipped, warning at the first consecutive skip.
 
         Raises:
             WorkFailed: Too many consecutive steps were skipped.

@@ -25,7 +25,7 @@ class TrainingRecipe:
 
     task: str = opt(
         "digits-cnn",
-        help="Task to train, e.g. digits-cnn, fashion_mnist or text-gpt.",
+        help="Built-in task to train on, e.g. digits-cnn, fashion_mnist or text-gpt.",
         section="Task",
     )
     data_dir: Path | None = opt(
@@ -211,7 +211,7 @@ class StudyConfig(TrainingRecipe, JobSettings, SeededConfig):
     )
     lrs: tuple[float, ...] = opt(
         (0.02, 0.05, 0.15),
-        help="Comma-separated peak learning rates to try for each method.",
+        help="Comma-separated peak learning rates to try for each fixed batch size and controller.",
         metavar="X,X",
         gt=0,
         section="Optimization",
@@ -237,7 +237,7 @@ class StudyConfig(TrainingRecipe, JobSettings, SeededConfig):
     )
 
     def __post_init__(self) -> None:
-        """Validate the fields and reject empty or duplicate lists."""
+        """Validate the fields and reject lists that are empty or contain duplicates."""
         validate_fields(self)
         check_device_name(self.device)
         for flag, values in (("fixed-batch-sizes", self.fixed), ("lrs", self.lrs)):

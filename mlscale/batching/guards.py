@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
     from torch.utils.hooks import RemovableHandle
 
-    from mlscale.batching.ranks import RankReducer
+    from mlscale.batching.ranks import GradientReducer
 
 _GUARDS: weakref.WeakSet[LoopGuard] = weakref.WeakSet()
 
 
-def get_params(optimizers: Iterable[Optimizer]) -> list[Tensor]:
+def get_optimizer_params(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     """Return the parameters that the optimizers currently hold, each once."""
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
     return list(dict.fromkeys(param for group in groups for param in group["params"]))
@@ -56,16 +56,16 @@ def check_optimizers(optimizers: Sequence[Any]) -> None:
             )
     if len(set(map(id, optimizers))) < len(optimizers):
         raise UserError("the same optimizer was passed twice")
-    if not any(param.requires_grad for param in get_params(optimizers)):
+    if not any(param.requires_grad for param in get_optimizer_params(optimizers)):
         raise UserError("the optimizer has no trainable parameter")
 
 
 class LoopGuard:
-    """Owns the hooks of one `Batching`. A new guard for the same parameters closes the old one.
+    """Detects misuse of `Batching` through hooks; replaces older guards of the same parameters.
 
     Args:
         model: The trained model.
-        optimizers: Optimizers that may step only within `stepping`.
+        optimizers: Optimizers that may step only within `allow_step`.
 
     Attributes:
         is_closed: Whether `close` was called.
@@ -76,9 +76,9 @@ class LoopGuard:
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         self._model, self._optimizers = model, optimizers
-        params = get_params(optimizers)
+        params = get_optimizer_params(optimizers)
         for other in list(_GUARDS):
-            if not set(params).isdisjoint(get_params(other._optimizers)):
+            if not set(params).isdisjoint(get_optimizer_params(other._optimizers)):
                 if other.has_pending:
                     warnings.warn(
                         "the previous Batching's incomplete batch is discarded; call its finish() "
@@ -88,7 +88,7 @@ class LoopGuard:
                 other.close()
         _GUARDS.add(self)
         self.is_closed = self.has_pending = self._is_stepping = self._has_warned = False
-        self._ranks: RankReducer | None = None
+        self._ranks: GradientReducer | None = None
         self._hooks = [opt.register_step_pre_hook(self._reject_step) for opt in optimizers]
         self._watched: set[Tensor] = set()
         self._versions: dict[Tensor, int] = {}
@@ -97,13 +97,13 @@ class LoopGuard:
         self._num_params = 0
         clear_gradients(params)
 
-    def own_ranks(self, ranks: RankReducer) -> None:
-        """Release `ranks` on `close`, and until then reject other optimizers of its model."""
+    def attach_reducer(self, ranks: GradientReducer) -> None:
+        """Hold the gradient reducer until `close`, and reject the model's other optimizers."""
         self._ranks = ranks
         self._hooks.append(register_optimizer_step_pre_hook(self._reject_unreduced_step))
 
     def close(self) -> None:
-        """Remove all hooks."""
+        """Remove the guard's gradient and optimizer hooks."""
         self.is_closed = True
         _GUARDS.discard(self)
         for hook in (*self._hooks, *self._stale_hooks):
@@ -112,8 +112,8 @@ class LoopGuard:
             self._ranks.release()
 
     @contextmanager
-    def stepping(self) -> Iterator[None]:
-        """Allow the optimizers to step."""
+    def allow_step(self) -> Iterator[None]:
+        """Permit `optimizer.step()` calls within the block."""
         self._is_stepping = True
         try:
             yield
@@ -121,10 +121,10 @@ class LoopGuard:
             self._is_stepping = False
 
     def begin_batch(self) -> None:
-        """Watch the gradients of the next batch. Those of the optimizers must be cleared."""
+        """Start tracking the next batch's gradients. Clear the optimizers' gradients first."""
         self.has_pending = False
         self._versions.clear()
-        params: list[Any] = get_params(self._optimizers)
+        params: list[Any] = get_optimizer_params(self._optimizers)
         for param in params:
             if param not in self._watched and param.requires_grad and not is_lazy(param):
                 self._watched.add(param)
@@ -195,7 +195,7 @@ class LoopGuard:
         if (
             param in self._stale
             and self._count_params() != self._num_params
-            and param in set(get_params(self._optimizers))
+            and param in set(get_optimizer_params(self._optimizers))
         ):
             del self._stale[param]
             param.grad = None
@@ -217,7 +217,7 @@ class LoopGuard:
             return
         if optimizer in self._optimizers:
             self._reject_step()
-        if not self._ranks.wrapped_params.isdisjoint(get_params([optimizer])):
+        if not self._ranks.wrapped_params.isdisjoint(get_optimizer_params([optimizer])):
             raise UserError(
                 "another optimizer steps the DistributedDataParallel model, and its gradients are "
                 "not reduced across ranks",

@@ -27,24 +27,24 @@ from transformers.trainer_utils import has_length
 
 from mlscale.batching.accumulation import (
     FLOAT16_MAX,
-    Accumulator,
     BatchGradient,
-    SkippedSteps,
+    GradientAccumulator,
+    SkippedStepCounter,
     clear_gradients,
     has_finite_gradients,
 )
 from mlscale.batching.controllers.registry import make_controller
-from mlscale.batching.guards import get_params
+from mlscale.batching.guards import get_optimizer_params
 from mlscale.batching.loss_terms import (
     count_examples,
     count_labels,
-    find_denominators,
-    find_mean_size,
+    find_cross_entropy_denominators,
+    find_mean_denominator,
     is_causal_lm,
 )
 from mlscale.batching.plan import BatchPlan, get_lr
-from mlscale.batching.ranks import RankReducer, find_ddp_modules
-from mlscale.batching.validation import check_positive_int, parse_samples
+from mlscale.batching.ranks import GradientReducer, find_ddp_modules
+from mlscale.batching.validation import check_positive_int, parse_sample_count
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -56,13 +56,13 @@ if TYPE_CHECKING:
     from mlscale.batching.config import LrRule
     from mlscale.batching.controllers.base import Controller
 
-STATE_FILE = "batching.json"
-METRIC_SCHEDULERS = ("ReduceLROnPlateau", "GreedyLR")
+BATCHING_STATE_FILE = "batching.json"
+METRIC_BASED_LR_SCHEDULERS = ("ReduceLROnPlateau", "GreedyLR")
 """Schedulers that the `Trainer` steps after an evaluation."""
 
 
 @dataclass
-class _Batch:
+class _PendingBatch:
     """The batch in progress on this rank.
 
     Attributes:
@@ -131,10 +131,10 @@ class BatchingTrainer(Trainer):
         self.plan = self._make_plan(micro_batch=self.args.train_batch_size)
         self.decisions: list[dict[str, Any]] = []
         self._measure_every = measure_every
-        self._batch = _Batch()
+        self._batch = _PendingBatch()
         self._epoch_iterator: Iterator[Any] | None = None
-        self._accumulator = Accumulator(None)
-        self._skipped = SkippedSteps()
+        self._accumulator = GradientAccumulator(None)
+        self._skipped = SkippedStepCounter()
         self._shifts_labels = False
         # Overrides that last for one train() call, one batch and one optimizer step
         self._train_scope, self._batch_scope = ExitStack(), ExitStack()
@@ -168,28 +168,30 @@ class BatchingTrainer(Trainer):
         micro_batch = batch_size or self.args.train_batch_size
         if self.plan.steps or self.plan.samples_per_round != micro_batch * self.args.world_size:
             self.plan = self._make_plan(micro_batch=micro_batch)
-        self.decisions, self._skipped = [], SkippedSteps()
+        self.decisions, self._skipped = [], SkippedStepCounter()
         with self._train_scope, self._batch_scope, self._step_scope:
             try:
                 return super()._inner_training_loop(batch_size, *args, **kwargs)
             finally:
-                self._epoch_iterator, self._accumulator = None, Accumulator(None)
+                self._epoch_iterator, self._accumulator = None, GradientAccumulator(None)
 
     def _begin_training(self) -> None:
         """Set up accumulation, once the `Trainer` has wrapped the model."""
         wrappers = find_ddp_modules(self.model_wrapped)
         if self.args.world_size > 1 and not wrappers:
             raise UserError("BatchingTrainer needs DistributedDataParallel for several processes")
-        ranks = RankReducer(wrappers, self._get_params()) if wrappers else None
+        ranks = GradientReducer(wrappers, self._get_params()) if wrappers else None
         if ranks is not None:
             self._train_scope.callback(ranks.release)
-        self._accumulator = Accumulator(ranks)
+        self._accumulator = GradientAccumulator(ranks)
         self._shifts_labels = is_causal_lm(self.model_wrapped)
 
     def _get_params(self) -> list[Tensor]:
-        """Return the optimizer's parameters and the model's, which the `Trainer` clips."""
+        """Return the optimizer and model parameters; the `Trainer` clips the model's gradients."""
         optimizer: Any = self.optimizer
-        return list(dict.fromkeys([*self.model_wrapped.parameters(), *get_params([optimizer])]))
+        return list(
+            dict.fromkeys([*self.model_wrapped.parameters(), *get_optimizer_params([optimizer])])
+        )
 
     def get_batch_samples(
         self, epoch_iterator: Iterator[Any], num_batches: int, device: Any
@@ -210,7 +212,7 @@ class BatchingTrainer(Trainer):
         remaining = min(max(1, self.state.max_steps - self.state.global_step), epoch_length - start)
         indices = range(min(self.plan.parts, remaining))
         batches = [inputs for _, inputs in zip(indices, epoch_iterator, strict=False)]
-        self._batch = _Batch(start, len(batches))
+        self._batch = _PendingBatch(start, len(batches))
         if batches:
             self._accumulator.reset()
             clear_gradients(self._get_params())
@@ -219,11 +221,11 @@ class BatchingTrainer(Trainer):
             args = copy.copy(self.args)
             args.gradient_accumulation_steps = start + len(batches)
             args.average_tokens_across_devices = False
-            self._batch_scope.enter_context(_override(self, "args", args))
+            self._batch_scope.enter_context(_override_attribute(self, "args", args))
         return batches, None
 
     def training_step(self, model: nn.Module, *args: Any, **kwargs: Any) -> Tensor:
-        """Accumulate a micro-batch's gradient. After the last one, write the batch's to `.grad`.
+        """Accumulate a micro-batch's gradient; after the last one, write the total to `.grad`.
 
         Returns:
             This rank's contribution to the logged loss after the last micro-batch, otherwise 0.
@@ -264,19 +266,19 @@ class BatchingTrainer(Trainer):
         counts, backward = [], self.accelerator.backward
 
         def count_and_backward(loss: Tensor, **kwargs: Any) -> None:
-            counts.append(parse_samples(self.count_loss_terms(inputs, loss)))
+            counts.append(parse_sample_count(self.count_loss_terms(inputs, loss)))
             backward(loss, **kwargs)
 
         with (
-            _override(self, "current_gradient_accumulation_steps", 1),
-            _override(self.accelerator, "backward", count_and_backward),
+            _override_attribute(self, "current_gradient_accumulation_steps", 1),
+            _override_attribute(self.accelerator, "backward", count_and_backward),
         ):
             # compute_loss pops the labels from its inputs
             loss = super().training_step(model, copy.copy(inputs), num_items)
         return loss, counts[0]
 
     def count_loss_terms(self, inputs: dict[str, Any], loss: Tensor) -> float:
-        """Return the number of terms that a micro-batch's loss is the mean of: its weight.
+        """Return a micro-batch's weight: the number of terms that its loss averages over.
 
         This is the denominator of the mean in the loss's autograd graph, otherwise the number of
         labels, otherwise the number of examples. Override it for a loss normalized differently.
@@ -284,7 +286,7 @@ class BatchingTrainer(Trainer):
         Raises:
             UserError: The loss is not a mean, or sums means that need different weights.
         """
-        denominators = find_denominators(loss)
+        denominators = find_cross_entropy_denominators(loss)
         total = sum(denominators)
         if total:
             proportions = [denominator / total for denominator in denominators]
@@ -300,7 +302,7 @@ class BatchingTrainer(Trainer):
         if denominators:
             return total / len(denominators)
         count = count_labels(inputs, shift=self._shifts_labels)
-        size = find_mean_size(loss, is_masked=count == 0)
+        size = find_mean_denominator(loss, is_masked=count == 0)
         if size is not None:
             return size
         if count is None:
@@ -335,23 +337,25 @@ class BatchingTrainer(Trainer):
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)
         if self.args.should_save:
-            Path(output_dir, STATE_FILE).write_text(json.dumps(self.plan.state_dict()), "utf-8")
+            Path(output_dir, BATCHING_STATE_FILE).write_text(
+                json.dumps(self.plan.state_dict()), "utf-8"
+            )
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
-        file = None if checkpoint is None else Path(checkpoint, STATE_FILE)
+        file = None if checkpoint is None else Path(checkpoint, BATCHING_STATE_FILE)
         if file is not None and file.is_file():
             self.plan.load_state_dict(json.loads(file.read_text("utf-8")))
 
 
 class _StepCallback(TrainerCallback):
-    """Counts an optimizer step as one step per micro-batch."""
+    """Advances the `Trainer`'s step count by the number of micro-batches in each optimizer step."""
 
     def __init__(self, trainer: BatchingTrainer) -> None:
         self._trainer = trainer
 
     def on_pre_optimizer_step(self, *_args: Any, **_kwargs: Any) -> None:
-        """Prepare the optimizer step."""
+        """Record the batch's gradient and scale the learning rate before the optimizer step."""
         self._trainer._before_optimizer_step()
 
     def on_optimizer_step(
@@ -365,9 +369,9 @@ class _StepCallback(TrainerCallback):
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Advance the scheduler, and log, evaluate or save if the step count passed a multiple."""
+        """Advance the scheduler, and trigger logging, evaluation or saving if they are due."""
         size, scheduler = self._trainer._batch.size, kwargs["lr_scheduler"]
-        if not any(cls.__name__ in METRIC_SCHEDULERS for cls in type(scheduler).__mro__):
+        if not any(cls.__name__ in METRIC_BASED_LR_SCHEDULERS for cls in type(scheduler).__mro__):
             for _ in range(size - 1):
                 scheduler.step()
         previous = state.global_step - size
@@ -384,7 +388,7 @@ class _StepCallback(TrainerCallback):
 
 
 @contextmanager
-def _override(obj: object, name: str, value: object) -> Iterator[None]:
+def _override_attribute(obj: object, name: str, value: object) -> Iterator[None]:
     """Temporarily set an instance attribute."""
     attributes = vars(obj)
     saved = {name: attributes[name]} if name in attributes else {}

@@ -19,17 +19,17 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 import torch
 from torch import nn
 
-from mlscale.batching.accumulation import Accumulator, SkippedSteps, clear_gradients
+from mlscale.batching.accumulation import GradientAccumulator, SkippedStepCounter, clear_gradients
 from mlscale.batching.controllers.registry import make_controller
-from mlscale.batching.guards import LoopGuard, check_optimizers, get_params
+from mlscale.batching.guards import LoopGuard, check_optimizers, get_optimizer_params
 from mlscale.batching.noise import NoiseEstimate
 from mlscale.batching.plan import BatchPlan, get_lr
-from mlscale.batching.ranks import RankReducer, check_not_wrapped, find_ddp_modules
+from mlscale.batching.ranks import GradientReducer, check_no_hidden_ddp_wrapper, find_ddp_modules
 from mlscale.batching.validation import (
     check_positive,
     check_positive_int,
     check_type,
-    parse_samples,
+    parse_sample_count,
 )
 from mlscale.core.errors import UserError
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from mlscale.batching.config import LrRule
     from mlscale.batching.controllers.base import Controller
 
-CLIP_EPS = 1e-6
+GRAD_CLIP_EPS = 1e-6
 """Added to the gradient norm when clipping, as in `torch.nn.utils.clip_grad_norm_`."""
 
 
@@ -54,7 +54,7 @@ class DecentralizedOptimizer(Protocol):
     optimizer: Optimizer
 
     def check_accumulation(self) -> None:
-        """Raise a `UserError` if gradients cannot be accumulated outside this object."""
+        """Raise a `UserError` if gradients cannot be accumulated outside `Gossip`."""
 
     def step_accumulated(self, max_grad_norm: float | None) -> None:
         """Step on the gradients in `.grad`, if any, and exchange parameters."""
@@ -125,7 +125,7 @@ class Batching:
             list(given) if isinstance(given, list | tuple) else [given]
         )
         check_optimizers(self._optimizers)
-        params = get_params(self._optimizers)
+        params = get_optimizer_params(self._optimizers)
         trainable = {param for param in model.parameters() if param.requires_grad}
         if trainable and trainable.isdisjoint(params):
             raise UserError(
@@ -138,7 +138,7 @@ class Batching:
             if wrappers:
                 raise UserError("Gossip cannot be combined with DistributedDataParallel")
         elif not wrappers:
-            check_not_wrapped(params)
+            check_no_hidden_ddp_wrapper(params)
         self._num_ranks = wrappers[0].process_group.size() if wrappers else 1
         self.plan = BatchPlan(
             make_controller(controller) if isinstance(controller, str) else controller,
@@ -156,10 +156,10 @@ class Batching:
         # The hooks do not refer to this object, so that dropping it removes them.
         self._guard = LoopGuard(model, self._optimizers)
         weakref.finalize(self, self._guard.close)
-        ranks = RankReducer(wrappers, params) if wrappers else None
+        ranks = GradientReducer(wrappers, params) if wrappers else None
         if ranks is not None:
-            self._guard.own_ranks(ranks)
-        self._accumulator, self._skipped = Accumulator(ranks), SkippedSteps()
+            self._guard.attach_reducer(ranks)
+        self._accumulator, self._skipped = GradientAccumulator(ranks), SkippedStepCounter()
         for member in self._optimizers:
             # A scheduler steps after every micro-batch and would warn before the first full batch.
             member._opt_called = True  # type: ignore[attr-defined]
@@ -180,10 +180,10 @@ class Batching:
             WorkFailed: The gradient has not been finite for many steps.
         """
         self._check_open()
-        count = float(self._micro_batch) if samples is None else parse_samples(samples)
+        count = float(self._micro_batch) if samples is None else parse_sample_count(samples)
         if self._gossip is not None:
             self._gossip.check_accumulation()
-        params = get_params(self._optimizers)
+        params = get_optimizer_params(self._optimizers)
         self._guard.check_micro_batch(params, count)
         self._accumulator.add(params, count, loss_scale=self._loss_scale, measure=self._measures)
         if self._accumulator.num_micro_batches < self.plan.parts:
@@ -224,7 +224,7 @@ class Batching:
             )
 
     def _complete_batch(self, *, is_last: bool) -> BatchGradient:
-        params, lr = get_params(self._optimizers), get_lr(self._optimizers[0])
+        params, lr = get_optimizer_params(self._optimizers), get_lr(self._optimizers[0])
         shared = {**self.plan.get_shared_values(lr), "measure_every": self._measure_every}
         shared["max_grad_norm"] = self._max_grad_norm or 0
         batch = self._accumulator.reduce(
@@ -258,7 +258,7 @@ class Batching:
             self._scaler.update()
         should_step = batch.is_finite and batch.samples > 0
         with ExitStack() as stack:
-            stack.enter_context(self._guard.stepping())
+            stack.enter_context(self._guard.allow_step())
             for optimizer in self._optimizers:
                 stack.enter_context(self.plan.scale_optimizer(optimizer))
             if self._gossip is not None:  # the neighbors wait for the exchange in any case
@@ -266,14 +266,17 @@ class Batching:
                     clear_gradients(params)
                 self._gossip.step_accumulated(self._max_grad_norm)
             elif should_step:
-                if self._max_grad_norm is not None and batch.norm + CLIP_EPS > self._max_grad_norm:
+                if (
+                    self._max_grad_norm is not None
+                    and batch.norm + GRAD_CLIP_EPS > self._max_grad_norm
+                ):
                     grads = [param.grad for param in params if param.grad is not None]
-                    torch._foreach_mul_(grads, self._max_grad_norm / (batch.norm + CLIP_EPS))
+                    torch._foreach_mul_(grads, self._max_grad_norm / (batch.norm + GRAD_CLIP_EPS))
                 for optimizer in self._optimizers:
                     optimizer.step()
 
     def _get_statistics(self, batch: BatchGradient) -> tuple[float, NoiseEstimate | None]:
-        """Return the controller's inputs. Gossip ranks average them to keep stepping together."""
+        """Return the controller's inputs, averaged over Gossip ranks so that batch sizes agree."""
         if self._gossip is None:
             return batch.samples, batch.measured
         samples, fraction, *means = self._gossip.mean_scalars(
@@ -305,7 +308,7 @@ class Batching:
                 stacklevel=2,
             )
         self._accumulator.reset()
-        clear_gradients(get_params(self._optimizers))
+        clear_gradients(get_optimizer_params(self._optimizers))
         self._guard.begin_batch()
 
 

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 IGNORE_INDEX = -100
 MEAN_REDUCTION, SUM_REDUCTION = 1, 2
 """Values of ATen's `Reduction` enum."""
-ELEMENTWISE_LOSS_NODES = (
+ELEMENTWISE_LOSS_AUTOGRAD_NODES = (
     "MseLossBackward",
     "SmoothL1LossBackward",
     "HuberLossBackward",
     "BinaryCrossEntropy",
 )
-NLL_NODES = ("NllLossBackward", "NllLoss2DBackward")
-LINEAR_NODES = (
+NLL_AUTOGRAD_NODES = ("NllLossBackward", "NllLoss2DBackward")
+LINEAR_AUTOGRAD_NODES = (
     "AddBackward",
     "SubBackward",
     "MulBackward",
@@ -36,7 +36,7 @@ LINEAR_NODES = (
 """Autograd nodes that can lie between a cross-entropy term and the total loss."""
 
 
-def find_denominators(loss: Tensor) -> list[float]:
+def find_cross_entropy_denominators(loss: Tensor) -> list[float]:
     """Return the denominator of each mean-reduced cross-entropy term of a loss.
 
     The denominators are read from the autograd graph, so they reflect label shifting, any
@@ -50,15 +50,15 @@ def find_denominators(loss: Tensor) -> list[float]:
         if node is None or node in visited:
             continue
         visited.add(node)
-        if node.name().startswith(NLL_NODES):
+        if node.name().startswith(NLL_AUTOGRAD_NODES):
             if node._saved_reduction == MEAN_REDUCTION:
                 denominators.append(float(node._saved_total_weight))
-        elif node.name().startswith(LINEAR_NODES):
+        elif node.name().startswith(LINEAR_AUTOGRAD_NODES):
             stack.extend(parent for parent, _ in node.next_functions)
     return denominators
 
 
-def find_mean_size(loss: Tensor, *, is_masked: bool) -> float | None:
+def find_mean_denominator(loss: Tensor, *, is_masked: bool) -> float | None:
     """Return the denominator of a loss that is one `x.mean()` or `x.sum() / count`, else None.
 
     Args:
@@ -73,18 +73,20 @@ def find_mean_size(loss: Tensor, *, is_masked: bool) -> float | None:
     while node is not None:
         name = node.name()
         parents = [parent for parent, _ in node.next_functions if parent is not None]
-        if name.startswith(NLL_NODES + ELEMENTWISE_LOSS_NODES):
+        if name.startswith(NLL_AUTOGRAD_NODES + ELEMENTWISE_LOSS_AUTOGRAD_NODES):
             if node._saved_reduction == SUM_REDUCTION and is_root:
                 raise UserError(
                     "the loss is a sum, but BatchingTrainer needs a mean",
                     'use reduction="mean", or divide the loss by num_items_in_batch',
                 )
-            is_mean = node._saved_reduction == MEAN_REDUCTION and not name.startswith(NLL_NODES)
+            is_mean = node._saved_reduction == MEAN_REDUCTION and not name.startswith(
+                NLL_AUTOGRAD_NODES
+            )
             return float(node._saved_self.numel()) if is_mean else None
         if name == "MeanBackward0":
             if node._saved_self_sym_sizes:
                 return float(math.prod(node._saved_self_sym_sizes))
-        elif len(parents) != 1 or not name.startswith(LINEAR_NODES):
+        elif len(parents) != 1 or not name.startswith(LINEAR_AUTOGRAD_NODES):
             return None
         elif name == "DivBackward0" and parents[0].name() == "SumBackward0":
             if node.next_functions[1][0] is not None:  # the sum is the denominator

@@ -48,7 +48,7 @@ class NoiseEstimate(NamedTuple):
         )
 
 
-class MicroBatchSums(NamedTuple):
+class MicroBatchGradientSums(NamedTuple):
     """Sums over the weighted micro-batch gradients of one step.
 
     Attributes:
@@ -66,7 +66,9 @@ class MicroBatchSums(NamedTuple):
     samples: float
 
 
-def estimate_gradient_noise(sums: MicroBatchSums, squared_sum: float) -> NoiseEstimate | None:
+def estimate_gradient_noise(
+    sums: MicroBatchGradientSums, squared_sum: float
+) -> NoiseEstimate | None:
     """Estimate gradient noise; return None for a single micro-batch or non-finite gradients.
 
     With normalized weights a_i and n_i samples in micro-batch i, the expected squared norm of its
@@ -181,7 +183,7 @@ class GradientNoise:
         if not self._is_on or not parts:
             return None
         gradients = [param.grad for param in self.parameters if param.grad is not None]
-        squared_total = squared_norm(gradients).to(self.parameters[0].device)
+        squared_total = compute_squared_grad_norm(gradients).to(self.parameters[0].device)
         norms = torch.stack([norm for norm, _, _ in parts]).sum().to(squared_total.device)
         local_sums = [
             sum(weight for _, _, weight in parts),
@@ -197,7 +199,7 @@ class GradientNoise:
         reduced_squared_total, *sums = totals.tolist()
         # Every rank holds the mean gradient, so the all-reduce summed its squared norm.
         return estimate_gradient_noise(
-            MicroBatchSums(*sums), reduced_squared_total * self.num_ranks
+            MicroBatchGradientSums(*sums), reduced_squared_total * self.num_ranks
         )
 
     def remove(self) -> None:
@@ -205,7 +207,7 @@ class GradientNoise:
         self.is_on = False
 
 
-def squared_norm(gradients: Sequence[Tensor]) -> Tensor:
+def compute_squared_grad_norm(gradients: Sequence[Tensor]) -> Tensor:
     """Return the squared L2 norm of all gradients together, in at least float32 precision."""
     if not gradients:
         return torch.zeros(())

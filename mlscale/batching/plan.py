@@ -208,9 +208,9 @@ class BatchPlan:
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the checkpoint state as plain numbers."""
+        """Return the batch plan's checkpoint state as plain numbers."""
         return {
-            **{name: getattr(self, name) for name in STATE_ATTRIBUTES},
+            **{name: getattr(self, name) for name in BATCH_PLAN_STATE_ATTRIBUTES},
             "num_ranks": self._num_ranks,
         }
 
@@ -219,10 +219,12 @@ class BatchPlan:
 
         If the world size differs, the global batch size is kept and redistributed.
         """
-        missing = [name for name in (*STATE_ATTRIBUTES, "num_ranks") if name not in state]
+        missing = [
+            name for name in (*BATCH_PLAN_STATE_ATTRIBUTES, "num_ranks") if name not in state
+        ]
         if missing:
             raise UserError(f"invalid Batching state: missing {', '.join(missing)}")
-        for name in STATE_ATTRIBUTES:
+        for name in BATCH_PLAN_STATE_ATTRIBUTES:
             setattr(self, name, state[name])
         return int(state["num_ranks"])
 
@@ -242,4 +244,12 @@ def _parse_lr_rule(name: str) -> str:
     return "root" if name == "sqrt" else name
 
 
-STATE_ATTRIBUTES = ("batch", "steps", "samples", "_trace", "_squared", "_largest_lr", "_first")
+BATCH_PLAN_STATE_ATTRIBUTES = (
+    "batch",
+    "steps",
+    "samples",
+    "_trace",
+    "_squared",
+    "_largest_lr",
+    "_first",
+)

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-BUCKET_BYTES = 25 * 2**20
-SHARDED_PARAMETERS = ("DTensor", "FlatParameter")
-SHARDED_MODULES = ("FullyShardedDataParallel", "FSDPModule")
+ALL_REDUCE_BUCKET_BYTES = 25 * 2**20
+SHARDED_PARAMETER_CLASS_NAMES = ("DTensor", "FlatParameter")
+SHARDED_MODULE_CLASS_NAMES = ("FullyShardedDataParallel", "FSDPModule")
 DENSE_LAYOUT_CODE = 255
 """Layout code of a dense gradient. A sparse one has its `sparse_dim`, a missing one has 0."""
 
@@ -40,8 +40,8 @@ def find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
         UserError: The model is sharded, or its wrappers use different process groups.
     """
     classes = {cls for module in model.modules() for cls in type(module).__mro__}
-    if any(cls.__name__ in SHARDED_MODULES for cls in classes) or any(
-        type(param).__name__ in SHARDED_PARAMETERS for param in model.parameters()
+    if any(cls.__name__ in SHARDED_MODULE_CLASS_NAMES for cls in classes) or any(
+        type(param).__name__ in SHARDED_PARAMETER_CLASS_NAMES for param in model.parameters()
     ):
         raise UserError(
             "sharded parameters (FSDP, DTensor) are not supported", "use DistributedDataParallel"
@@ -57,7 +57,7 @@ def find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
     return wrappers
 
 
-def check_not_wrapped(params: Iterable[Tensor]) -> None:
+def check_no_hidden_ddp_wrapper(params: Iterable[Tensor]) -> None:
     """Reject parameters of a DDP model that was passed without its wrapper.
 
     A module has no reference to its wrapper, so the live objects are searched.
@@ -86,7 +86,7 @@ def check_not_wrapped(params: Iterable[Tensor]) -> None:
             )
 
 
-class RankReducer:
+class GradientReducer:
     """Takes over gradient reduction from DDP wrappers until `release` is called.
 
     Args:
@@ -181,7 +181,7 @@ class RankReducer:
         return [sum(column) for column in columns[len(shared) :]]
 
     def sum_gradients(self, params: Sequence[Tensor], grads: dict[Tensor, Tensor]) -> None:
-        """Sum gradients across ranks in place. A gradient that no rank has stays missing."""
+        """Sum gradients across ranks in place. Gradients missing on all ranks stay missing."""
         codes = [_layout_code(grads.get(param)) for param in params]
         layouts = torch.tensor(codes, dtype=torch.int32, device=self._device)
         dist.all_reduce(layouts, dist.ReduceOp.MAX, group=self._group)
@@ -202,7 +202,7 @@ class RankReducer:
             for tensor in tensors:
                 bucket.append(tensor)
                 num_bytes += tensor.nbytes
-                if num_bytes >= BUCKET_BYTES or tensor is tensors[-1]:
+                if num_bytes >= ALL_REDUCE_BUCKET_BYTES or tensor is tensors[-1]:
                     self._sum_bucket(bucket)
                     bucket, num_bytes = [], 0
 
@@ -226,7 +226,7 @@ class RankReducer:
         ).coalesce()
 
     def broadcast_scalar(self, value: float) -> float:
-        """Return rank 0's value."""
+        """Broadcast a scalar from rank 0 to all ranks."""
         tensor = torch.tensor(value, dtype=torch.float64, device=self._device)
         dist.broadcast(tensor, dist.get_global_rank(self._group, 0), group=self._group)
         return float(tensor)

@@ -28,7 +28,7 @@ def check_type(name: str, value: object, expected: type, description: str) -> No
         raise UserError(f"{name} must be {description}, got {type(value).__name__}")
 
 
-def parse_samples(samples: object) -> float:
+def parse_sample_count(samples: object) -> float:
     """Return a sample count, given as a number or a one-element tensor.
 
     Raises:

@@ -46,12 +46,12 @@ class BoundaryEmbedding:
 
     Attributes:
         rows: Number of rows in the embedding table.
-        row_of: Returns the (N,) embedding row of each token.
+        get_ids: Returns the (N,) embedding row of each token.
         special: Embedding row used for special tokens.
     """
 
     rows: int
-    row_of: Callable[[WordAlignment], NDArray[np.int64]]
+    get_ids: Callable[[WordAlignment], NDArray[np.int64]]
     special: int = 0
 
 
@@ -59,8 +59,8 @@ def sample_token_mask(
     words: WordAlignment, frac: float, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
     """Sample an (N,) mask that selects each non-space token with probability `frac`."""
-    chosen_N: NDArray[np.bool_] = (rng.random(len(words.word_N)) < frac) & (words.word_N >= 0)
-    return chosen_N
+    selected_N: NDArray[np.bool_] = (rng.random(len(words.word_N)) < frac) & (words.word_N >= 0)
+    return selected_N
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,8 +72,8 @@ class BoundaryMethod:
         needs: Tokenizer requirement.
         stream: Whether space tokens are kept or removed.
         table: Boundary embedding added to the inputs in pretraining.
-        tuned_table: Zero-initialized boundary embedding that is added only from fine-tuning on.
-        choose: Samples the mask of tokens to predict.
+        finetune_table: Zero-initialized boundary embedding that is added only from fine-tuning on.
+        sample_mask: Samples the mask of tokens to predict.
         has_head: Whether an auxiliary head predicts which tokens start a word.
     """
 
@@ -81,8 +81,8 @@ class BoundaryMethod:
     needs: TokenizerRequirement = "neither"
     stream: TokenStream = "removed"
     table: BoundaryEmbedding | None = None
-    tuned_table: BoundaryEmbedding | None = None
-    choose: Callable[[WordAlignment, float, np.random.Generator], NDArray[np.bool_]] = (
+    finetune_table: BoundaryEmbedding | None = None
+    sample_mask: Callable[[WordAlignment, float, np.random.Generator], NDArray[np.bool_]] = (
         sample_token_mask
     )
     has_head: bool = False
@@ -113,11 +113,11 @@ def sample_whole_word_mask(
     """
     starts_N = words.in_word_N == 0
     word_selected = rng.random(int(starts_N.sum()) + 1) < frac
-    chosen_N: NDArray[np.bool_] = word_selected[np.cumsum(starts_N)] & (words.word_N >= 0)
-    return chosen_N
+    selected_N: NDArray[np.bool_] = word_selected[np.cumsum(starts_N)] & (words.word_N >= 0)
+    return selected_N
 
 
-WORD_START_EMBEDDING = BoundaryEmbedding(rows=2, row_of=get_word_start_ids)
+WORD_START_EMBEDDING = BoundaryEmbedding(rows=2, get_ids=get_word_start_ids)
 _METHODS = (
     # No boundary information: no markers and no space tokens
     BoundaryMethod(name="none"),
@@ -130,19 +130,19 @@ _METHODS = (
     # In the input: an embedding of the word's index
     BoundaryMethod(
         name="word-index",
-        table=BoundaryEmbedding(rows=MAX_WORD_INDEX + 2, row_of=get_word_index_ids),
+        table=BoundaryEmbedding(rows=MAX_WORD_INDEX + 2, get_ids=get_word_index_ids),
     ),
     # In the input: an embedding of the token's position within its word
     BoundaryMethod(
         name="subword-index",
-        table=BoundaryEmbedding(rows=MAX_SUBWORD_INDEX + 2, row_of=get_subword_index_ids),
+        table=BoundaryEmbedding(rows=MAX_SUBWORD_INDEX + 2, get_ids=get_subword_index_ids),
     ),
     # In the loss: an auxiliary head predicts word starts, which are not part of the input
     BoundaryMethod(name="wb-head", has_head=True),
     # In the masking: whole word masking
-    BoundaryMethod(name="wwm", choose=sample_whole_word_mask),
+    BoundaryMethod(name="wwm", sample_mask=sample_whole_word_mask),
     # Like `none` in pretraining and like `binary` in fine-tuning, with zero-initialized embeddings
-    BoundaryMethod(name="finetune-only", tuned_table=WORD_START_EMBEDDING),
+    BoundaryMethod(name="finetune-only", finetune_table=WORD_START_EMBEDDING),
 )
 BOUNDARY_METHODS = {boundary.name: boundary for boundary in _METHODS}
 

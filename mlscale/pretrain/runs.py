@@ -54,7 +54,7 @@ def resolve_run_dtype(name: str, run: Run) -> str:
 
 
 def has_legacy_tokenization(run: Run) -> bool:
-    """Return whether an earlier version began this fine-tuning run, with `AutoTokenizer`'s IDs."""
+    """Return whether this fine-tuning run started with legacy `AutoTokenizer` tokenization."""
     if run.path is None or (run.path / TOKENIZATION_FILE).is_file():
         return False
     return bool(run.records) or (run.path / DTYPE_FILE).is_file()

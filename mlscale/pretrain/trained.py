@@ -74,14 +74,14 @@ class LoadedEncoder:
     notes: tuple[str, ...] = ()
 
     @property
-    def most_tokens(self) -> int:
+    def max_length(self) -> int:
         """Maximum sequence length, including special tokens."""
         model_limit = get_max_sequence_length(self.model)
-        return model_limit if self.library is None else min(model_limit, self.library.most_tokens)
+        return model_limit if self.library is None else min(model_limit, self.library.max_length)
 
-    def for_tuning(self) -> LoadedEncoder:
+    def for_finetuning(self) -> LoadedEncoder:
         """Return the encoder to fine-tune, adding the boundary embedding of `finetune-only`."""
-        table = self.boundary.tuned_table
+        table = self.boundary.finetune_table
         if table is None:
             return self
         extended: Any = add_boundary_embedding(self.model, table.rows)
@@ -89,7 +89,9 @@ class LoadedEncoder:
             self, model=extended.eval(), boundary=activate_finetune_embedding(self.boundary)
         )
 
-    def read(self, texts: Sequence[Sequence[str]], *, length: int = 512) -> list[TokenizedInput]:
+    def tokenize(
+        self, texts: Sequence[Sequence[str]], *, length: int = 512
+    ) -> list[TokenizedInput]:
         """Tokenize single texts or text pairs and add special tokens.
 
         Args:
@@ -98,9 +100,9 @@ class LoadedEncoder:
             length: Maximum sequence length, including special tokens. Sequences are truncated to
                 this or to the model's limit, whichever is lower.
         """
-        length = min(length, self.most_tokens)
+        length = min(length, self.max_length)
         if self.library is not None:
-            return self.library.frame_all(texts, length)
+            return self.library.tokenize_batch(texts, length)
         normalized = [collapse_whitespace(text) for example in texts for text in example]
         encoded = iter(self.tokenizer.encode_all(normalized, stream=self.boundary.stream))
         return [
@@ -110,15 +112,15 @@ class LoadedEncoder:
             for example in texts
         ]
 
-    def batch(self, texts: Sequence[TokenizedInput], *, multiple: int = 1) -> dict[str, Tensor]:
+    def collate(self, texts: Sequence[TokenizedInput], *, multiple: int = 1) -> dict[str, Tensor]:
         """Pad tokenized texts into the keyword arguments of `model(**batch)`.
 
         Args:
-            texts: Output of `read`.
+            texts: Output of `tokenize`.
             multiple: Pad to a multiple of this length, reduced if necessary to divide the model's
                 maximum sequence length.
         """
-        multiple = math.gcd(multiple, self.most_tokens)
+        multiple = math.gcd(multiple, self.max_length)
         has_types = self.library is not None and self.library.has_types
         return pad_inputs(
             texts, self.specials, self.boundary.table, has_types=has_types, multiple=multiple
@@ -134,7 +136,7 @@ class LoadedEncoder:
         Returns:
             (B, T) `input_ids` and `attention_mask`, plus `boundary_ids` if the model uses them.
         """
-        return self.batch(self.read([[text] for text in texts], length=length))
+        return self.collate(self.tokenize([[text] for text in texts], length=length))
 
 
 def collapse_whitespace(text: str) -> str:
@@ -144,8 +146,8 @@ def collapse_whitespace(text: str) -> str:
 
 def activate_finetune_embedding(boundary: BoundaryMethod) -> BoundaryMethod:
     """Return the word-boundary method with its fine-tuning embedding activated."""
-    table = boundary.tuned_table or boundary.table
-    return dataclasses.replace(boundary, table=table, tuned_table=None)
+    table = boundary.finetune_table or boundary.table
+    return dataclasses.replace(boundary, table=table, finetune_table=None)
 
 
 def load_trained(path: Path | str, *, legacy: bool = False) -> LoadedEncoder:

@@ -13,9 +13,9 @@ SCRIPT = Path(__file__).with_name("batching_ranks.py")
 def test_batching_result_is_independent_of_world_size() -> None:
     results = {}
     for ranks in (1, 2, 3):
-        done = run_python(SCRIPT, ranks)
-        assert done.returncode == 0, done.stderr
-        results[ranks] = json.loads(done.stdout)
+        process = run_python(SCRIPT, ranks)
+        assert process.returncode == 0, process.stderr
+        results[ranks] = json.loads(process.stdout)
         growing = [record["batch"] for record in results[ranks]["growing"]["records"]]
         assert growing[0] == 24
         assert growing[-1] > 24
@@ -32,9 +32,9 @@ def test_batching_result_is_independent_of_world_size() -> None:
 
 
 def run_batch_command(*arguments: str, **options) -> dict:
-    done = run_mlscale("batch", *arguments, "--json", **options)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    process = run_mlscale("batch", *arguments, "--json", **options)
+    assert process.returncode == 0, process.stderr
+    return json.loads(process.stdout)
 
 
 def test_batch_commands_run_tiny_presets_and_write_reports(tmp_path: Path) -> None:

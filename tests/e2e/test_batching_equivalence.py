@@ -23,13 +23,13 @@ SIZES = {"vocab_size": VOCAB, "hidden_size": 8, "num_hidden_layers": 1, "num_att
 
 
 @pytest.mark.parametrize(("entry", "world_size"), [("loop", 2), ("loop", 3), ("trainer", 2)])
-def test_ranks_match_plain_loop(entry: str, world_size: int) -> None:
-    done = run_python(SCRIPT, entry, world_size)
-    assert done.returncode == 0, done.stderr
+def test_distributed_batching_matches_plain_training_loop(entry: str, world_size: int) -> None:
+    process = run_python(SCRIPT, entry, world_size)
+    assert process.returncode == 0, process.stderr
 
 
 @pytest.mark.parametrize("case", [*make_cases("trainer"), Case(wrappers=("compile",), sizes=(4,))])
-def test_single_process_matches_plain_loop(case: Case) -> None:
+def test_single_process_batching_matches_plain_training_loop(case: Case) -> None:
     check_case(case)
 
 
@@ -116,7 +116,9 @@ def assert_matches_plain_loop(
         ("BertForQuestionAnswering", "span", {}),
     ],
 )
-def test_trainer_matches_plain_loop(tmp_path: Path, name: str, labels: str, options: dict) -> None:
+def test_batching_trainer_matches_plain_training_loop(
+    tmp_path: Path, name: str, labels: str, options: dict
+) -> None:
     assert_matches_plain_loop(tmp_path, make_model(name, **options), make_rows(labels))
 
 
@@ -146,12 +148,12 @@ def selected_loss(outputs, labels, num_items_in_batch=None) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("loss_fn", [per_sequence_loss, masked_loss, selected_loss])
-def test_trainer_finds_custom_mean(tmp_path: Path, loss_fn) -> None:
+def test_batching_trainer_detects_denominator_of_custom_mean_loss(tmp_path: Path, loss_fn) -> None:
     rows, model = make_rows("tokens"), make_model("LlamaForCausalLM")
     assert_matches_plain_loop(tmp_path, model, rows, compute_loss_func=loss_fn, loss_fn=loss_fn)
 
 
-def test_trainer_rejects_summed_loss(tmp_path: Path) -> None:
+def test_batching_trainer_rejects_summed_loss(tmp_path: Path) -> None:
     trainer = make_trainer(
         tmp_path,
         make_model("LlamaForCausalLM"),
@@ -183,11 +185,13 @@ class WeightedTrainer(BatchingTrainer):
         },
     ],
 )
-def test_trainer_weights_custom_loss(tmp_path: Path, name: str, options: dict) -> None:
+def test_batching_trainer_weights_micro_batches_of_custom_loss(
+    tmp_path: Path, name: str, options: dict
+) -> None:
     assert_matches_plain_loop(tmp_path, make_model(name), make_rows("tokens"), **options)
 
 
-def test_trainer_supports_lora(tmp_path: Path) -> None:
+def test_batching_trainer_supports_lora(tmp_path: Path) -> None:
     peft = pytest.importorskip("peft")
     config = peft.LoraConfig(task_type="CAUSAL_LM", r=2, init_lora_weights=False)
     model = peft.get_peft_model(make_model("LlamaForCausalLM"), config)
@@ -199,7 +203,7 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(make_rows("tokens"))
 
 
-def test_trainer_streams_and_resumes(tmp_path: Path) -> None:
+def test_batching_trainer_resumes_with_streaming_dataset(tmp_path: Path) -> None:
     arguments = {"max_steps": 8, "save_strategy": "steps", "save_steps": 3}
     model, resumed = make_model("LlamaForCausalLM"), make_model("LlamaForCausalLM")
     assert_matches_plain_loop(
@@ -211,7 +215,7 @@ def test_trainer_streams_and_resumes(tmp_path: Path) -> None:
     torch.testing.assert_close(resumed.state_dict(), model.state_dict())
 
 
-def test_trainer_trains_twice_without_mutating_arguments(tmp_path: Path) -> None:
+def test_batching_trainer_trains_twice_without_mutating_arguments(tmp_path: Path) -> None:
     trainer, events = (
         make_trainer(tmp_path, make_model("LlamaForCausalLM"), make_rows("tokens")),
         [],
@@ -230,7 +234,7 @@ def test_trainer_trains_twice_without_mutating_arguments(tmp_path: Path) -> None
     assert args.to_dict() == before
 
 
-def test_trainer_rejects_loss_with_incompatible_means(tmp_path: Path) -> None:
+def test_batching_trainer_rejects_loss_terms_with_different_denominators(tmp_path: Path) -> None:
     trainer = make_trainer(tmp_path, make_model("BertForPreTraining"), make_rows("pretraining"))
     with pytest.raises(UserError, match="different numbers of labels"):
         trainer.train()

@@ -112,9 +112,9 @@ def test_batching_trainer_resumes_mid_epoch(tmp_path: Path) -> None:
     shutil.copytree(checkpoints[0], tmp_path / "again" / checkpoints[0].name)
     resumed = make_trainer(tmp_path / "again")
     resumed.train(resume_from_checkpoint=True)
-    done = len(uninterrupted.decisions) - len(resumed.decisions)
-    assert 0 < done < len(uninterrupted.decisions)
-    assert resumed.decisions == uninterrupted.decisions[done:]
+    num_steps_before_resume = len(uninterrupted.decisions) - len(resumed.decisions)
+    assert 0 < num_steps_before_resume < len(uninterrupted.decisions)
+    assert resumed.decisions == uninterrupted.decisions[num_steps_before_resume:]
     for actual, expected in zip(
         resumed.model.parameters(), uninterrupted.model.parameters(), strict=True
     ):

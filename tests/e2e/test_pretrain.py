@@ -38,12 +38,12 @@ def read_untimed_records(run_dir: Path) -> list[dict[str, Any]]:
     return [{k: v for k, v in record.items() if k not in TIMING_KEYS} for record in logged]
 
 
-def get_last_checkpoint_step(folder: Path) -> int:
-    return max(list_checkpoint_steps(folder / "checkpoints"), default=0)
+def get_last_checkpoint_step(directory: Path) -> int:
+    return max(list_checkpoint_steps(directory / "checkpoints"), default=0)
 
 
-def load_weights(folder: Path) -> dict[str, torch.Tensor]:
-    return load_file(folder / "model" / "model.safetensors")
+def load_weights(directory: Path) -> dict[str, torch.Tensor]:
+    return load_file(directory / "model" / "model.safetensors")
 
 
 def test_pretrain_resumes_exactly_after_sigkill_and_sigint(tmp_path: Path) -> None:

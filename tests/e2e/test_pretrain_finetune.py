@@ -14,7 +14,7 @@ def test_finetune_command_evaluates_pretrained_encoder_and_baseline(tmp_path: Pa
     model, table, out = tmp_path / "model", tmp_path / "words.csv", tmp_path / "tuned"
     text = "".join(f"to {verb} is to {verb} again\n" for verb in ("read", "write", "count")) * 400
     (tmp_path / "text.txt").write_text(text)
-    done = run_mlscale(
+    process = run_mlscale(
         "pretrain",
         "run",
         "--preset",
@@ -26,9 +26,9 @@ def test_finetune_command_evaluates_pretrained_encoder_and_baseline(tmp_path: Pa
         "--out",
         model,
     )
-    assert done.returncode == 0, done.stderr
+    assert process.returncode == 0, process.stderr
     table.write_text("text,label\n" + "to read,1\nto write,0\n" * 40)
-    done = run_mlscale(
+    process = run_mlscale(
         "pretrain",
         "finetune",
         model,
@@ -44,8 +44,8 @@ def test_finetune_command_evaluates_pretrained_encoder_and_baseline(tmp_path: Pa
         out,
         "--json",
     )
-    assert done.returncode == 0, done.stderr
-    result = json.loads(done.stdout)
+    assert process.returncode == 0, process.stderr
+    result = json.loads(process.stdout)
     assert result["status"] == "complete"
     assert result["metrics"]["trained/accuracy"]["n"] == 2
     assert result["metrics"]["bag-of-words/accuracy"]["value"] == 1.0

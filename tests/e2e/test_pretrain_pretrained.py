@@ -23,12 +23,15 @@ PAIRS = [("A man.", "He left."), ("word " * 99, "He left."), ("it's   fine", "mo
 def test_text_pair_encoding_matches_transformers_tokenizer(
     name: str, pretrained: Callable[[str], Path]
 ) -> None:
-    folder = pretrained(name)
+    directory = pretrained(name)
     with torch.device("meta"):
-        model = AutoModel.from_config(AutoConfig.from_pretrained(folder))
-    adapter, reference = TransformersTokenizer(folder, model), AutoTokenizer.from_pretrained(folder)
+        model = AutoModel.from_config(AutoConfig.from_pretrained(directory))
+    adapter, reference = (
+        TransformersTokenizer(directory, model),
+        AutoTokenizer.from_pretrained(directory),
+    )
     for length in (512, 21, 20):
-        for pair, tokenized in zip(PAIRS, adapter.frame_all(PAIRS, length), strict=True):
+        for pair, tokenized in zip(PAIRS, adapter.tokenize_batch(PAIRS, length), strict=True):
             expected = reference(*pair, truncation=True, max_length=length)
             assert tokenized.ids_T.tolist() == expected["input_ids"]
             if adapter.has_types:
@@ -38,31 +41,31 @@ def test_text_pair_encoding_matches_transformers_tokenizer(
 def test_predict_reranker_score_matches_transformers_pipeline(
     pretrained: Callable[[str], Path], here: Callable[..., Any]
 ) -> None:
-    folder = pretrained("cross-encoder/ms-marco-MiniLM-L6-v2")
+    directory = pretrained("cross-encoder/ms-marco-MiniLM-L6-v2")
     pair = {"text": "how old is Rome?", "text_pair": "Rome is a city."}
-    done = here(
-        "pretrain", "predict", str(folder), pair["text"], "--pair", pair["text_pair"], "--json"
+    process = here(
+        "pretrain", "predict", str(directory), pair["text"], "--pair", pair["text_pair"], "--json"
     )
-    assert done.returncode == 0, done.stderr
-    (prediction,) = json.loads(done.stdout)["tables"]["predictions"]
-    classifier: Any = pipeline("text-classification", str(folder))
+    assert process.returncode == 0, process.stderr
+    (prediction,) = json.loads(process.stdout)["tables"]["predictions"]
+    classifier: Any = pipeline("text-classification", str(directory))
     assert prediction["predicted"] == pytest.approx(classifier(pair)["score"], abs=1e-5)
 
 
 def test_finetuned_hub_model_predictions_match_transformers_pipeline(
     pretrained: Callable[[str], Path], here: Callable[..., Any], tmp_path: Path
 ) -> None:
-    folder, table = pretrained("sentence-transformers/all-MiniLM-L6-v2"), tmp_path / "films.csv"
+    directory, table = pretrained("sentence-transformers/all-MiniLM-L6-v2"), tmp_path / "films.csv"
     rows = [
         f"a {word} film no. {n},{label}"
         for n in range(30)
         for word, label in (("charming", "good"), ("dreadful", "bad"))
     ]
     table.write_text("\n".join(["text,label", *rows]))
-    done = here(
+    process = here(
         "pretrain",
         "finetune",
-        str(folder),
+        str(directory),
         "--task",
         str(table),
         "--epochs",
@@ -76,10 +79,10 @@ def test_finetuned_hub_model_predictions_match_transformers_pipeline(
         "--out",
         "tuned",
     )
-    assert done.returncode == 0, done.stderr
+    assert process.returncode == 0, process.stderr
     classifier: Any = pipeline("text-classification", "tuned/model")
-    done = here("pretrain", "predict", "tuned", "films.csv", "--json")
-    predictions = json.loads(done.stdout)["tables"]["predictions"]
+    process = here("pretrain", "predict", "tuned", "films.csv", "--json")
+    predictions = json.loads(process.stdout)["tables"]["predictions"]
     assert [row["predicted"] for row in predictions] == [
         row["label"] for row in classifier([row["text"] for row in predictions])
     ]

@@ -10,9 +10,9 @@ pytestmark = pytest.mark.slow
 
 
 def run_study(*arguments: object) -> dict[str, object]:
-    done = run_mlscale("pretrain", "study", *arguments)
-    assert done.returncode == 0, done.stderr
-    document: dict[str, object] = json.loads(done.stdout)
+    process = run_mlscale("pretrain", "study", *arguments)
+    assert process.returncode == 0, process.stderr
+    document: dict[str, object] = json.loads(process.stdout)
     return document
 
 
@@ -46,7 +46,7 @@ def test_study_command_extends_grid_and_writes_report(tmp_path: Path) -> None:
     tables: dict[str, list[dict[str, object]]] = more["tables"]  # type: ignore[assignment]
     none, marker = tables["cells"]
     assert (none["to_none"] is None, marker["to_none"] is None) == (True, False)
-    page = (tmp_path / "grid" / "report.html").read_text()
-    assert "Do encoders need word boundaries?" in page
+    html = (tmp_path / "grid" / "report.html").read_text()
+    assert "Do encoders need word boundaries?" in html
     assert (tmp_path / "grid" / "figures" / "curves-very-low.svg").is_file()
     assert not list(tmp_path.rglob("checkpoints"))

@@ -40,11 +40,11 @@ class NoiseScale(Controller):
         See Bollapragada et al. 2018 (arXiv 1710.11258), in which the batch size only grows.
         """
         if not 0 < eta < 1:
-            raise UserError(f"eta of the norm test must be between 0 and 1, got {eta:g}")
+            raise UserError(f"the norm test threshold eta must be between 0 and 1, got {eta:g}")
         return cls((1 - eta**2) / eta**2)
 
     def next_batch(self, state: ControllerInput) -> float:
-        """Move the batch size toward the target multiple, within the per-step limit."""
+        """Move the batch size toward the target multiple of the noise scale, by at most 10%."""
         if state.noise_scale is None:
             return state.batch
         target = self.multiple * state.noise_scale

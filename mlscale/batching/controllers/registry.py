@@ -28,7 +28,7 @@ CONTROLLERS: dict[str, Callable[..., Controller]] = {
 
 
 def make_controller(spec: str) -> Controller:
-    """Create a controller from a name with an optional parameter, e.g. "noise-scale:2".
+    """Create a batch size controller from a name with an optional parameter, e.g. "noise-scale:2".
 
     Raises:
         UserError: The name is unknown or the parameter is invalid.

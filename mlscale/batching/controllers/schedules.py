@@ -10,7 +10,7 @@ from mlscale.batching.validation import check_positive
 if TYPE_CHECKING:
     from mlscale.batching.controllers.base import ControllerInput
 
-MAX_DOUBLINGS = 64
+MAX_BATCH_DOUBLINGS = 64
 """Exceeds any batch size limit, and keeps long runs from overflowing a float."""
 
 
@@ -45,7 +45,9 @@ class DoublingBatchSchedule(Controller):
 
     def next_batch(self, state: ControllerInput) -> float:
         """Return the initial batch size, doubled once per completed interval."""
-        return float(state.first_batch * 2 ** min(int(state.samples / self.every), MAX_DOUBLINGS))
+        return float(
+            state.first_batch * 2 ** min(int(state.samples / self.every), MAX_BATCH_DOUBLINGS)
+        )
 
 
 class SeesawBatchSchedule(Controller):

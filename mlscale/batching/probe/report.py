@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-    from mlscale.batching.probe.results import BranchRow, ForecastRow, NoiseRow
+    from mlscale.batching.probe.results import (
+        BatchSizeBranchRow,
+        BatchSizeForecastRow,
+        NoiseScaleRow,
+    )
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
 
@@ -62,7 +66,7 @@ def write_report(run: Run, result: Result) -> None:
     )
 
 
-def plot_noise_scale(figure: Figure, rows: Sequence[NoiseRow]) -> None:
+def plot_noise_scale(figure: Figure, rows: Sequence[NoiseScaleRow]) -> None:
     """Plot the gradient noise scale against the number of training samples."""
     axes = figure.add_subplot()
     measured = [(row, scale) for row in rows if (scale := row["noise_scale"])]
@@ -83,7 +87,7 @@ def _count_column(name: str) -> Column:
     return Column(name, "number", 0, short=name)
 
 
-def build_noise_table(rows: Sequence[NoiseRow]) -> SortableTable:
+def build_noise_table(rows: Sequence[NoiseScaleRow]) -> SortableTable:
     """Build the table of the gradient noise scale in each segment of training."""
     return SortableTable(
         caption=(
@@ -97,7 +101,7 @@ def build_noise_table(rows: Sequence[NoiseRow]) -> SortableTable:
     )
 
 
-def build_forecast_table(rows: Sequence[ForecastRow]) -> SortableTable:
+def build_forecast_table(rows: Sequence[BatchSizeForecastRow]) -> SortableTable:
     """Build the table of steps and samples that other batch sizes need to reach the same loss."""
     return SortableTable(
         caption=(
@@ -109,7 +113,7 @@ def build_forecast_table(rows: Sequence[ForecastRow]) -> SortableTable:
     )
 
 
-def build_branches_table(rows: Sequence[BranchRow]) -> SortableTable:
+def build_branches_table(rows: Sequence[BatchSizeBranchRow]) -> SortableTable:
     """Build the table of test losses of the batch sizes branched from one checkpoint."""
     return SortableTable(
         caption=(

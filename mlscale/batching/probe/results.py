@@ -42,7 +42,7 @@ class BranchVerdict(StrEnum):
 
     @property
     def label(self) -> str:
-        """Display text of the verdict."""
+        """Human-readable label of the branch verdict."""
         return self.name.lower().replace("_", " ")
 
 
@@ -54,13 +54,13 @@ class NoiseScaleInterval(TypedDict):
     high: float | None
 
 
-class NoiseRow(NoiseScaleInterval):
+class NoiseScaleRow(NoiseScaleInterval):
     """The noise scale of the training segment that ends at sample `until`."""
 
     until: int
 
 
-class ForecastRow(TypedDict):
+class BatchSizeForecastRow(TypedDict):
     """Predicted steps and samples that a batch size needs to reach the probe's loss."""
 
     batch: int
@@ -68,7 +68,7 @@ class ForecastRow(TypedDict):
     samples: float
 
 
-class BranchRow(TypedDict):
+class BatchSizeBranchRow(TypedDict):
     """A branch's mean test loss, and the 95% CI of its relative difference from the baseline."""
 
     batch: int
@@ -78,7 +78,7 @@ class BranchRow(TypedDict):
 
 
 def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
-    """Summarize the probe's log records as a result."""
+    """Summarize the probe's log records as noise scale, forecast and branch tables."""
     measured = [record for record in run.records if record.get("trace") is not None]
     noise = estimate_noise_by_segment(measured)
     overall = estimate_noise_scale(measured)
@@ -108,12 +108,12 @@ def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
             "noise": noise,
             "forecast": rows,
             "branches": branches,
-            "found": describe_findings(scale, branches),
+            "found": describe_probe_findings(scale, branches),
         },
     )
 
 
-def estimate_noise_by_segment(records: Records) -> list[NoiseRow]:
+def estimate_noise_by_segment(records: Records) -> list[NoiseScaleRow]:
     """Estimate the gradient noise scale in each segment of training."""
     segments = [
         segment
@@ -145,14 +145,14 @@ def estimate_noise_scale(records: Records) -> NoiseScaleInterval:
     }
 
 
-def forecast_batch_sizes(batch: int, steps: int, noise: float) -> list[ForecastRow]:
+def forecast_batch_sizes(batch: int, steps: int, noise: float) -> list[BatchSizeForecastRow]:
     """Predict the steps and samples that other batch sizes need to reach the same loss.
 
     Relative to their minimums, steps scale as 1 + noise / batch and samples as 1 + batch / noise
     (McCandlish et al. 2018, arXiv 1812.06162, equation 2.11).
     """
     min_steps = steps / (1 + noise / batch)
-    rows: list[ForecastRow] = []
+    rows: list[BatchSizeForecastRow] = []
     for factor in FORECAST_BATCH_FACTORS:
         size = max(1, round(batch * factor))
         needed = min_steps * (1 + noise / size)
@@ -160,12 +160,12 @@ def forecast_batch_sizes(batch: int, steps: int, noise: float) -> list[ForecastR
     return rows
 
 
-def compare_branches(records: Records, batch: int) -> list[BranchRow]:
+def compare_branches(records: Records, batch: int) -> list[BatchSizeBranchRow]:
     """Compare each branch's test loss with the original batch size's, paired by data order."""
     losses: dict[int, dict[int, float]] = {}
     for record in records:
         losses.setdefault(record["branch"], {})[record["order"]] = record["test_loss"]
-    rows: list[BranchRow] = []
+    rows: list[BatchSizeBranchRow] = []
     for size, loss_by_order in sorted(losses.items()):
         comparison = (
             compute_paired_difference(loss_by_order, losses[batch]) if size != batch else None
@@ -192,7 +192,9 @@ def _classify_branch(relative_ci: Sequence[float] | None) -> BranchVerdict:
     return BranchVerdict.DEGRADATION if relative_ci[0] > 0 else BranchVerdict.INCONCLUSIVE
 
 
-def describe_findings(noise: float | None, branches: Sequence[BranchRow]) -> dict[str, str]:
+def describe_probe_findings(
+    noise: float | None, branches: Sequence[BatchSizeBranchRow]
+) -> dict[str, str]:
     """Summarize the noise scale and the branch results in sentences, keyed by topic."""
     if noise is None:
         return {

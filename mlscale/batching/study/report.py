@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-    from mlscale.batching.study.results import MethodRow
+    from mlscale.batching.study.results import MethodSummaryRow
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
 
-CurveKey = Literal["step", "steps", "batch", "test_loss"]
-PANEL_AXES: tuple[tuple[CurveKey, CurveKey], ...] = (
+TrainingCurveKey = Literal["step", "steps", "batch", "test_loss"]
+PANEL_AXES: tuple[tuple[TrainingCurveKey, TrainingCurveKey], ...] = (
     ("step", "test_loss"),
     ("steps", "test_loss"),
     ("step", "batch"),
@@ -44,7 +44,9 @@ AXIS_LABELS = {
 def write_report(run: Run, result: Result) -> None:
     """Plot the training curves and write `report.html` to the run directory."""
     rows, protocol = result.tables["contenders"], result.protocol
-    svg = render_figure(run, "contenders", lambda figure: plot_curves(figure, rows), height_in=3.4)
+    svg = render_figure(
+        run, "contenders", lambda figure: plot_training_curves(figure, rows), height_in=3.4
+    )
     caption = "Means over seeds, with each method at its best learning rate."
     block = FigureBlock(svg=svg, caption=caption, alt="Test loss and batch size during training")
     cards = tuple(
@@ -65,7 +67,7 @@ def write_report(run: Run, result: Result) -> None:
     write_html_report(run, build_report(run, result, title=title, cards=cards, sections=sections))
 
 
-def plot_curves(figure: Figure, rows: Sequence[MethodRow]) -> None:
+def plot_training_curves(figure: Figure, rows: Sequence[MethodSummaryRow]) -> None:
     """Plot the test loss against samples and steps, and the batch size against samples."""
     for axes, (x, y) in zip(figure.subplots(1, len(PANEL_AXES)), PANEL_AXES, strict=True):
         lines = [
@@ -81,7 +83,7 @@ def plot_curves(figure: Figure, rows: Sequence[MethodRow]) -> None:
     add_legend(figure, lines)
 
 
-def build_methods_table(rows: Sequence[MethodRow]) -> SortableTable:
+def build_methods_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
     """Build the table with one row per fixed batch size or controller."""
     return SortableTable(
         caption="Each method at its best learning rate. The target is the final loss of the best "

@@ -44,7 +44,7 @@ SINGLE_WORKER_CAVEAT = (
 
 
 class TrainingCurve(TypedDict):
-    """Means over seeds at each evaluation; `step` counts samples and `steps` optimizer steps."""
+    """A seed-averaged training curve; `step` counts samples and `steps` optimizer steps."""
 
     step: list[float]
     steps: list[float]
@@ -52,7 +52,7 @@ class TrainingCurve(TypedDict):
     test_loss: list[float]
 
 
-class MethodRow(LearningRateRow):
+class MethodSummaryRow(LearningRateRow):
     """A row of the `contenders` table: a fixed batch size or controller at its best learning rate.
 
     The optional fields are present if any fixed batch size completed.
@@ -71,7 +71,7 @@ class MethodRow(LearningRateRow):
     projected_s: NotRequired[dict[str, float]]
 
 
-def make_sweep(config: StudyConfig) -> SeedSweep:
+def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
     """Define the sweep over learning rates and methods (fixed batch sizes, then controllers)."""
     methods = [
         *(f"{FIXED_BATCH_NAME_PREFIX}{batch}" for batch in config.fixed),
@@ -85,8 +85,8 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
 
 
 def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
-    """Compare the methods over the completed training runs in `run.records`."""
-    sweep = make_sweep(config)
+    """Compare fixed batch sizes and controllers over the completed runs in `run.records`."""
+    sweep = make_batch_size_sweep(config)
     rows = []
     for method in sweep.axes["contender"]:
         runs = {
@@ -109,7 +109,7 @@ def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Resu
     if fixed_rows:
         baseline = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
         _add_baseline_comparison(rows, baseline, config.tolerance)
-        findings = describe_findings(rows, baseline)
+        findings = describe_controller_findings(rows, baseline)
     return Result(
         study=run.study,
         metrics={
@@ -131,7 +131,7 @@ def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Resu
 
 def summarize_at_best_lr(
     method: str, config: StudyConfig, runs: dict[tuple[str, float, int], list[dict[str, Any]]]
-) -> MethodRow | None:
+) -> MethodSummaryRow | None:
     """Summarize a method at its best learning rate; return None if it has no completed run.
 
     `runs` maps (method, learning rate, seed) to the records of a completed training run.
@@ -143,7 +143,7 @@ def summarize_at_best_lr(
     )
 
 
-def _build_row(method: str, lr: float, runs: RecordsBySeed) -> MethodRow:
+def _build_row(method: str, lr: float, runs: RecordsBySeed) -> MethodSummaryRow:
     seeds = sorted(runs)
     curves = [runs[seed][:-1] for seed in seeds]
     outcomes = [runs[seed][-1] for seed in seeds]
@@ -186,7 +186,7 @@ def _average_curves(curves: list[list[dict[str, Any]]]) -> TrainingCurve:
 
 
 def _add_baseline_comparison(
-    rows: Sequence[MethodRow], baseline: MethodRow, tolerance: float
+    rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow, tolerance: float
 ) -> None:
     """Add each row's paired loss difference, cost to reach the target loss and projected times."""
     target_loss = baseline["test_loss"]["mean"] * (1 + tolerance)
@@ -209,7 +209,9 @@ def _add_baseline_comparison(
         }
 
 
-def describe_findings(rows: Sequence[MethodRow], baseline: MethodRow) -> dict[str, str]:
+def describe_controller_findings(
+    rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow
+) -> dict[str, str]:
     """Describe each controller's cost and final loss relative to the best fixed batch size."""
     loss = format_fixed(baseline["test_loss"]["mean"], 3)
     findings = {BASELINE_VERDICT: f"{baseline['contender']}, test loss {loss}"}

@@ -11,7 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import TrainConfig
 from mlscale.batching.study.report import write_report
-from mlscale.batching.study.results import FIXED_BATCH_NAME_PREFIX, compare_methods, make_sweep
+from mlscale.batching.study.results import (
+    FIXED_BATCH_NAME_PREFIX,
+    compare_methods,
+    make_batch_size_sweep,
+)
 from mlscale.batching.training.trainer import (
     PROJECTED_WORKER_COUNTS,
     AdaptiveBatchTrainer,
@@ -34,15 +38,15 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.core.tasks.base import Task
 
-WORK_FUNCTION = "mlscale.batching.study.run:train_job"
-SHARED_SETTINGS = (
+TRAINING_JOB_FUNCTION = "mlscale.batching.study.run:run_training_job"
+SHARED_CONFIG_FIELDS = (
     "task", "data_dir", "max_train", "epochs", "micro_batch", "optimizer", "momentum",
     "weight_decay", "schedule", "warmup", "lr_rule", "max_grad_norm", "evaluations",
 )  # fmt: skip
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Run the missing training jobs and compare all methods.
+    """Run the missing training jobs and compare the controllers with the fixed batch sizes.
 
     Raises:
         UserError: A controller is unknown, or the task's data cannot be loaded.
@@ -55,8 +59,10 @@ def run(config: StudyConfig, run: Run) -> Result:
     num_samples = count_training_samples(
         TrainConfig(**_get_shared_settings(config)), _make_task(config)
     )
-    sweep = make_sweep(config)
-    grid = sweep.make_grid(WORK_FUNCTION, sweep.make_jobs(partial(_make_payload, config), devices))
+    sweep = make_batch_size_sweep(config)
+    grid = sweep.make_grid(
+        TRAINING_JOB_FUNCTION, sweep.make_jobs(partial(_make_payload, config), devices)
+    )
     engine = make_engine_from_settings(config, devices, ("torch",))
     outcome = run_sweep(run, grid, engine, unit="samples", job_size=num_samples)
     result = compare_methods(config, run, status=outcome.status)
@@ -82,7 +88,7 @@ def _make_payload(config: StudyConfig, *, device: str, **point: Any) -> dict[str
 
 
 def _get_shared_settings(config: StudyConfig) -> dict[str, Any]:
-    return {name: getattr(config, name) for name in SHARED_SETTINGS}
+    return {name: getattr(config, name) for name in SHARED_CONFIG_FIELDS}
 
 
 def _make_task(config: StudyConfig | TrainConfig) -> Task:
@@ -91,7 +97,7 @@ def _make_task(config: StudyConfig | TrainConfig) -> Task:
     )
 
 
-def train_job(
+def run_training_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Train one model and yield the test evaluations that are not yet logged; see `Work`."""

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 PROJECTED_WORKER_COUNTS = (1, 8, 64)
 """Data-parallel worker counts for which training time is projected."""
-DEFAULT_NUM_DOUBLINGS = 3
+DEFAULT_NUM_BATCH_DOUBLINGS = 3
 """Number of batch size doublings per run if `doubling` is given without an interval."""
 BUFFER_KEY_PREFIX = "buffer"
 
@@ -208,7 +208,7 @@ def count_training_samples(config: TrainConfig, task: Task) -> int:
 def resolve_controller(name: str, last_step: int) -> Controller:
     """Create the named controller. Without an interval, `doubling` spaces its doublings evenly."""
     return (
-        DoublingBatchSchedule(last_step / (DEFAULT_NUM_DOUBLINGS + 1))
+        DoublingBatchSchedule(last_step / (DEFAULT_NUM_BATCH_DOUBLINGS + 1))
         if name == "doubling"
         else make_controller(name)
     )

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 CORPUS_DIR_NAME = "text"
-HELD_OUT_EVERY = 50
+VALIDATION_DOCUMENT_INTERVAL = 50
 """One in this many documents is a candidate for the validation set."""
 DOCUMENTS_PER_CHUNK = 1_000
 TOKEN_IDS_STEM, CHAR_COUNTS_FILE, CORPUS_METADATA_FILE = "ids", "chars.npy", "text.json"
@@ -132,7 +132,7 @@ class TokenizedCorpus:
 
 
 @contextmanager
-def corpus_directory(run: Run) -> Iterator[Path]:
+def open_corpus_directory(run: Run) -> Iterator[Path]:
     """Yield the directory for the tokenized corpus: in the run directory, or a temporary one."""
     if run.path is None:
         with TemporaryDirectory() as temporary:
@@ -154,7 +154,7 @@ def has_tokenized_corpus(directory: Path) -> bool:
 
 
 def has_legacy_corpus(directory: Path) -> bool:
-    """Return whether a directory holds a corpus that an earlier version encoded."""
+    """Return whether a directory holds a corpus that an earlier mlscale version tokenized."""
     return has_tokenized_corpus(directory) and TOKENIZER_AS_WRITTEN_KEY not in json.loads(
         (directory / CORPUS_METADATA_FILE).read_bytes()
     )
@@ -185,7 +185,7 @@ def load_tokenized_corpus(
 def write_tokenized_corpus(
     config: RunConfig, tokenizer: Tokenizer, stream: TokenStream, run: Run, directory: Path
 ) -> None:
-    """Read the corpus, hold out validation documents, and write the tokenized rest to disk."""
+    """Read the corpus, hold out validation documents, and write the rest to disk as token IDs."""
     corpus = open_configured_corpus(config, run)
     held_out: list[str] = []
     documents = iter_documents(corpus.blocks(run.reporter.progress), config.passage_chars)
@@ -213,14 +213,15 @@ def _split_off_validation(
 ) -> Iterator[str]:
     """Yield the training documents, then append the validation documents to `held_out`.
 
-    Every `HELD_OUT_EVERY`-th document is a candidate. If the candidates exceed `max_chars`
+    Every `VALIDATION_DOCUMENT_INTERVAL`-th document is a candidate. If the candidates exceed
+    `max_chars`
     characters, those with the smallest hashes are held out, and the others are yielded as they are
     evicted.
     """
     heap: list[tuple[int, int, str]] = []  # largest hash first
     size = 0
     for number, text in enumerate(texts, 1):
-        if number % HELD_OUT_EVERY or len(text) > max_chars:
+        if number % VALIDATION_DOCUMENT_INTERVAL or len(text) > max_chars:
             yield text
             continue
         digest = hashlib.sha256(f"{number} {text}".encode()).digest()

@@ -31,7 +31,7 @@ def load_tokenizer_and_corpus(
     """Load the tokenizer and tokenized corpus. Rank 0 writes them, and the other ranks open them.
 
     Args:
-        config: Names the corpus and the tokenizer.
+        config: Specifies the corpus and the tokenizer.
         boundary: The word-boundary method that the tokenizer must support.
         run: Receives progress updates.
         group: The process group.
@@ -64,7 +64,7 @@ def _load_on_all_ranks(
 
     Args:
         load: Opens the tokenizer and tokenized corpus in a directory, creating them if needed.
-        config: Names the corpus and the tokenizer.
+        config: Specifies the corpus and the tokenizer.
         run: Receives progress updates.
         group: The process group.
         directory: This rank's directory, which it uses unless it can access that of rank 0.

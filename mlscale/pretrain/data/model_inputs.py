@@ -45,7 +45,7 @@ class TokenizedInput:
         spans_T2: (T, 2) start and end character offsets of each token; 0 for special tokens.
         word_T: (T,) index of each token's word in its text; -1 for tokens outside words.
         text_T: (T,) token type IDs: 0 for the first text and 1 for the second.
-        is_cut: Whether the input was truncated.
+        is_truncated: Whether the input was truncated.
     """
 
     ids_T: IntArray
@@ -53,7 +53,7 @@ class TokenizedInput:
     spans_T2: IntArray
     word_T: IntArray
     text_T: IntArray
-    is_cut: bool = False
+    is_truncated: bool = False
 
 
 def build_model_input(
@@ -81,7 +81,7 @@ def build_model_input(
         words += [encoded.word_T[:size], no_word]
         if table:
             rows.append(
-                table.row_of(WordAlignment(encoded.word_T[:size], encoded.in_word_T[:size]))
+                table.get_ids(WordAlignment(encoded.word_T[:size], encoded.in_word_T[:size]))
             )
         rows.append(_special_boundary_id(table))
     return TokenizedInput(
@@ -92,7 +92,9 @@ def build_model_input(
         text_T=np.repeat(
             np.arange(len(sizes)), [size + 1 + (index == 0) for index, size in enumerate(sizes)]
         ),
-        is_cut=any(len(encoded.ids_T) > size for encoded, size in zip(texts, sizes, strict=True)),
+        is_truncated=any(
+            len(encoded.ids_T) > size for encoded, size in zip(texts, sizes, strict=True)
+        ),
     )
 
 
@@ -155,21 +157,21 @@ class TransformersTokenizer:
     """Adapter for the Transformers tokenizer of a third-party model.
 
     Args:
-        folder: Directory that contains the tokenizer files.
+        directory: Directory that contains the tokenizer files.
         model: The model that the tokenizer belongs to.
         legacy: Keep `AutoTokenizer`'s IDs instead of those of `tokenizer.json`.
 
     Attributes:
         tokenizer: The wrapped tokenizer.
         has_types: Whether the model takes `token_type_ids`.
-        most_tokens: The tokenizer's maximum sequence length, including special tokens.
+        max_length: The tokenizer's maximum sequence length, including special tokens.
     """
 
-    def __init__(self, folder: Path, model: Any, *, legacy: bool = False) -> None:
-        self.tokenizer: Any = load_transformers_tokenizer(folder, legacy=legacy)
+    def __init__(self, directory: Path, model: Any, *, legacy: bool = False) -> None:
+        self.tokenizer: Any = load_transformers_tokenizer(directory, legacy=legacy)
         takes_types = TYPE_IDS_KEY in inspect.signature(model.forward).parameters
         self.has_types = takes_types and TYPE_IDS_KEY in self.tokenizer.model_input_names
-        self.most_tokens = int(self.tokenizer.model_max_length)
+        self.max_length = int(self.tokenizer.model_max_length)
 
     @property
     def specials(self) -> SpecialTokenIds:
@@ -184,7 +186,7 @@ class TransformersTokenizer:
             pad=first("pad"), begin=first("cls", "bos"), end=first("sep", "eos"), mask=first("mask")
         )
 
-    def frame_all(self, texts: Sequence[Sequence[str]], length: int) -> list[TokenizedInput]:
+    def tokenize_batch(self, texts: Sequence[Sequence[str]], length: int) -> list[TokenizedInput]:
         """Tokenize single texts or text pairs, truncating longest first to `length` tokens."""
         if not texts:
             return []
@@ -214,7 +216,7 @@ def _convert_encoding(
         spans_T2=np.array(encoding.offsets if encoding else [(0, 0)] * len(ids), np.int64),
         word_T=_array_or_zeros([-1 if word is None else word for word in words], len(ids)),
         text_T=_array_or_zeros(types, len(ids)),
-        is_cut=bool(encoding and encoding.overflowing),
+        is_truncated=bool(encoding and encoding.overflowing),
     )
 
 

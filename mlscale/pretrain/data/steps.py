@@ -67,7 +67,7 @@ class DocumentSampler:
         self._order_D: NDArray[np.int64] = np.zeros(0, np.int64)
         self._step_offsets: NDArray[np.int64] = np.zeros(0, np.int64)
 
-    def documents(self, step: int) -> NDArray[np.int64]:
+    def get_documents(self, step: int) -> NDArray[np.int64]:
         """Return the document indices of a step, in order."""
         epoch, step_in_epoch = divmod(step, self.steps_per_epoch)
         if epoch != self._epoch:
@@ -87,7 +87,7 @@ class DocumentSampler:
 
 def apply_mlm_masking(
     ids_N: NDArray[np.int64],
-    chosen_N: NDArray[np.bool_],
+    selected_N: NDArray[np.bool_],
     rng: np.random.Generator,
     *,
     mask: int,
@@ -97,19 +97,19 @@ def apply_mlm_masking(
 
     Args:
         ids_N: (N,) original token IDs.
-        chosen_N: (N,) whether each token is selected for prediction.
+        selected_N: (N,) whether each token is selected for prediction.
         rng: Random number generator.
         mask: ID of the mask token.
         text_ids: Token IDs from which random replacements are sampled.
     """
-    num_chosen = int(chosen_N.sum())
-    uniform = rng.random(num_chosen)
-    random_ids = text_ids[rng.integers(0, len(text_ids), num_chosen)]
+    num_selected = int(selected_N.sum())
+    uniform = rng.random(num_selected)
+    random_ids = text_ids[rng.integers(0, len(text_ids), num_selected)]
     corrupted_N = ids_N.copy()
-    corrupted_N[chosen_N] = np.where(
+    corrupted_N[selected_N] = np.where(
         uniform < MASK_TOKEN_PROB,
         mask,
-        np.where(uniform < MASK_TOKEN_PROB + RANDOM_TOKEN_PROB, random_ids, ids_N[chosen_N]),
+        np.where(uniform < MASK_TOKEN_PROB + RANDOM_TOKEN_PROB, random_ids, ids_N[selected_N]),
     )
     return corrupted_N
 
@@ -159,23 +159,23 @@ class StepLoader:
         self.per_epoch = self._order.steps_per_epoch
         self.total = max(1, round(config.epochs * self.per_epoch))
 
-    def make(self, step: int, *, rank: int = 0, world_size: int = 1) -> StepBatches:
+    def load_step(self, step: int, *, rank: int = 0, world_size: int = 1) -> StepBatches:
         """Build one rank's micro-batches for a zero-based step index.
 
         The union of all ranks' micro-batches does not depend on `world_size`.
         """
         config, table = self._config, self._boundary.table
-        documents = self._order.documents(step)
+        documents = self._order.get_documents(step)
         doc_tokens = self._text.read(documents)
         ids_N, words = doc_tokens.ids_N, doc_tokens.words
         rng = make_rng(config.seed, "masks", step)
-        chosen_N = self._boundary.choose(words, config.mask_frac, rng)
+        selected_N = self._boundary.sample_mask(words, config.mask_frac, rng)
         tokens = MaskedTokens(
             ids_N=apply_mlm_masking(
-                ids_N, chosen_N, rng, mask=self._specials.mask, text_ids=self._text_ids
+                ids_N, selected_N, rng, mask=self._specials.mask, text_ids=self._text_ids
             ),
-            targets_N=np.where(chosen_N, ids_N, -1),
-            boundary_ids_N=table.row_of(words) if table else None,
+            targets_N=np.where(selected_N, ids_N, -1),
+            boundary_ids_N=table.get_ids(words) if table else None,
             starts_N=np.where(words.word_N < 0, -1, words.in_word_N == 0),
             sizes=doc_tokens.sizes,
         )
@@ -190,6 +190,6 @@ class StepLoader:
             ),
             num_tokens=len(ids_N),
             num_chars=int(self._text.chars_D[documents].sum()),
-            num_masked=int(chosen_N.sum()),
+            num_masked=int(selected_N.sum()),
             num_word_tokens=int((words.word_N >= 0).sum()),
         )

@@ -186,11 +186,11 @@ class PairedPredictions(Protocol):
     """The predictions of two models on the same examples, ready for resampling.
 
     Attributes:
-        num: Number of resampling units, N.
+        num_units: Number of resampling units, N.
         max_draws: Budget of units drawn across all resamples, which bounds the running time.
     """
 
-    num: int
+    num_units: int
     max_draws: int
 
     def bootstrap_differences(self, repeats_BN: IntArray) -> FloatArray:
@@ -198,7 +198,7 @@ class PairedPredictions(Protocol):
         ...
 
     def permutation_differences(self, is_swapped_BN: IntArray) -> FloatArray:
-        """Return the (B,) score differences when the models swap predictions on the given units."""
+        """Return the (B,) score differences when the models swap predictions on some examples."""
         ...
 
 
@@ -247,16 +247,18 @@ def resample_difference(
         if task.kind == "number"
         else _PairedCounts(task, first, second)
     )
-    num_resamples = max(MIN_RESAMPLES, min(MAX_RESAMPLES, pair.max_draws // pair.num))
+    num_resamples = max(MIN_RESAMPLES, min(MAX_RESAMPLES, pair.max_draws // pair.num_units))
     bootstrapped, permuted = [], []
-    for repeats_BN, is_swapped_BN in zip(*_sample_resamples(pair.num, num_resamples), strict=True):
+    for repeats_BN, is_swapped_BN in zip(
+        *_sample_resamples(pair.num_units, num_resamples), strict=True
+    ):
         bootstrapped.append(pair.bootstrap_differences(repeats_BN))
         permuted.append(pair.permutation_differences(is_swapped_BN))
-    observed = pair.bootstrap_differences(np.ones((1, pair.num), np.int64))[0]
+    observed = pair.bootstrap_differences(np.ones((1, pair.num_units), np.int64))[0]
     is_as_large = np.abs(np.concatenate(permuted)) >= abs(observed) - 1e-9
     return ResamplingResult(
         variance=float(np.concatenate(bootstrapped).var(ddof=1)),
-        num_texts=pair.num,
+        num_texts=pair.num_units,
         p=float((1 + is_as_large.sum()) / (1 + len(is_as_large))),
     )
 
@@ -297,11 +299,12 @@ class _PairedCounts:
     def __init__(
         self, task: Task, first: Sequence[ExampleStatistics], second: Sequence[ExampleStatistics]
     ) -> None:
-        self.num = len(first[0])
+        self.num_units = len(first[0])
         self._task = task
         self._shape = len(first), *first[0].shape[1:]
         self._first_Nx, self._second_Nx = (
-            np.stack(runs, 1).reshape(self.num, -1).astype(np.float64) for runs in (first, second)
+            np.stack(runs, 1).reshape(self.num_units, -1).astype(np.float64)
+            for runs in (first, second)
         )
 
     def _difference(self, first_Bx: FloatArray, second_Bx: FloatArray) -> FloatArray:
@@ -319,7 +322,7 @@ class _PairedCounts:
         return self._difference(repeats @ self._first_Nx, repeats @ self._second_Nx)
 
     def permutation_differences(self, is_swapped_BN: IntArray) -> FloatArray:
-        """Return the (B,) score differences after swapping the given units between the models."""
+        """Return the (B,) score differences after swapping some examples' counts between models."""
         moved_Bx = is_swapped_BN.astype(np.float64) @ (self._second_Nx - self._first_Nx)
         return self._difference(self._first_Nx.sum(0) + moved_Bx, self._second_Nx.sum(0) - moved_Bx)
 
@@ -332,7 +335,7 @@ class _PairedRanks:
     def __init__(
         self, true: Sequence[float], first: Sequence[FloatArray], second: Sequence[FloatArray]
     ) -> None:
-        self.num = len(true)
+        self.num_units = len(true)
         self._true_N = np.array(true)
         self._first, self._second = first, second
 
@@ -355,7 +358,7 @@ class _PairedRanks:
 
     def permutation_differences(self, is_swapped_BN: IntArray) -> FloatArray:
         """Return the (B,) Spearman differences after swapping ranks between the models."""
-        once_1N = np.ones((1, self.num), np.int64)
+        once_1N = np.ones((1, self.num_units), np.int64)
         true_1N = _weighted_ranks(self._true_N, once_1N)
         total_B = np.zeros(len(is_swapped_BN))
         for first, second in zip(self._first, self._second, strict=True):
@@ -380,9 +383,9 @@ def _weighted_ranks(x_N: FloatArray, repeats_BN: IntArray) -> FloatArray:
 
 def _weighted_correlation(x_BN: FloatArray, y_BN: FloatArray, repeats_BN: IntArray) -> FloatArray:
     """Return (B,) Pearson correlations weighted by repeat counts; 0 if a variable is constant."""
-    num = repeats_BN.shape[1]
+    num_units = repeats_BN.shape[1]
     x_BN, y_BN = (
-        values_BN - (repeats_BN * values_BN).sum(1, keepdims=True) / num
+        values_BN - (repeats_BN * values_BN).sum(1, keepdims=True) / num_units
         for values_BN in (x_BN, y_BN)
     )
     norm_B = np.sqrt((repeats_BN * x_BN**2).sum(1) * (repeats_BN * y_BN**2).sum(1))

@@ -153,7 +153,7 @@ class FinetuneConfig(SeededConfig, JobSettings):
 
 
 def make_tiny_config() -> FinetuneConfig:
-    """Return the preset that finishes in seconds, with a placeholder model and task."""
+    """Return the `tiny` preset of `pretrain finetune`, with a placeholder model and task."""
     return FinetuneConfig(ckpt=Path("run"), task="movies", epochs=1, seeds=2, train_texts=256)
 
 

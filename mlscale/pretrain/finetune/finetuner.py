@@ -73,7 +73,7 @@ def tokenize_examples(
         [example.text] if example.pair is None else [example.text, example.pair]
         for example in examples
     ]
-    texts = trained.read(inputs, length=length)
+    texts = trained.tokenize(inputs, length=length)
     first_token_indices = (
         [
             find_first_token_indices(example.text, text)
@@ -109,7 +109,7 @@ class Finetuner:
         task: The task to fine-tune on.
         examples: The training examples.
         seed: Seed of the head initialization, batch order and dropout.
-        keeps: Whether to start from the pretrained weights instead of random ones.
+        use_pretrained: Whether to start from the pretrained weights instead of random ones.
         device: The device to train on.
     """
 
@@ -125,7 +125,7 @@ class Finetuner:
         device: str,
     ) -> None:
         self._config, self._task, self._seed, self._device = config, task, seed, device
-        self._trained = trained.for_tuning()
+        self._trained = trained.for_finetuning()
         self._train_data = self.tokenize(examples)
         self._length_N = np.array([len(text.ids_T) for text in self._train_data.texts])
         values = self._train_data.targets if task.kind == "number" else [0.0]
@@ -205,7 +205,7 @@ class Finetuner:
 
     def _logits(self, texts: TokenizedExamples, indices_B: IntArray) -> Tensor:
         selected = [texts.texts[index] for index in indices_B]
-        batch = self._trained.batch(selected, multiple=PAD_TO_MULTIPLE)
+        batch = self._trained.collate(selected, multiple=PAD_TO_MULTIPLE)
         inputs = {key: tensor.to(self._device) for key, tensor in batch.items()}
         device_type, use_bfloat16 = (
             self._device.partition(":")[0],

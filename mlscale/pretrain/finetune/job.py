@@ -1,4 +1,4 @@
-"""The job that runs one fine-tuning or baseline and yields per-epoch and final records."""
+"""The job that trains one model or baseline and yields per-epoch and final records."""
 
 from __future__ import annotations
 
@@ -46,9 +46,8 @@ def run_finetune_job(
 
     Args:
         payload: Contains `names` (the model and seed, added to every record), `config`, `device`,
-            `data` (the dataset hash), `checkpoint_dir` (checkpoint directory or None) and
-            optionally `kept`
-            (the directory to save the model to).
+            `data` (the dataset hash), `folder` (checkpoint directory or None) and optionally
+            `kept` (the directory to save the model to).
         finished: Records from earlier attempts of this job.
 
     Raises:
@@ -110,7 +109,7 @@ def _save_best_model(tuner: Finetuner, task: Task, outcome: Record, model_dir: P
 
 
 def load_configured_task(config: FinetuneConfig) -> Task:
-    """Load the task that a fine-tuning config names."""
+    """Load the task that a fine-tuning config specifies."""
     columns = ColumnSelection(config.text, config.pair, config.label)
     return load_task(config.task, config.data, columns, kind=config.kind)
 

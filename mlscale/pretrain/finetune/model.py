@@ -47,7 +47,7 @@ PROBLEM_TYPES: dict[TaskType, str | None] = {
     "tags": None,
 }
 """The Transformers `problem_type` of each task type, which selects the loss and activation."""
-CANDIDATES_DIR_NAME = "kept"
+CANDIDATE_MODELS_DIR_NAME = "kept"
 FINETUNE_METADATA_KEY = "mlscale_finetuned"
 """Model config key that stores the task, seed, epoch and validation score of the fine-tuning."""
 MODEL_README_TEMPLATE = """# {task}
@@ -59,7 +59,7 @@ epoch {epoch}). In the code below, `MODEL_DIR` is the path of this directory.
 {code}
 ```
 """
-LOAD_SNIPPET = """from transformers import AutoModelFor{head}, AutoTokenizer
+MODEL_LOAD_SNIPPET = """from transformers import AutoModelFor{head}, AutoTokenizer
 
 model = AutoModelFor{head}.from_pretrained(MODEL_DIR)
 tokenizer = AutoTokenizer.from_pretrained(MODEL_DIR)"""
@@ -88,7 +88,7 @@ def make_task_model(
     For a given seed, the head has the same initial weights with and without pretrained weights.
 
     Args:
-        trained: The encoder, as returned by `LoadedEncoder.for_tuning`.
+        trained: The encoder, as returned by `LoadedEncoder.for_finetuning`.
         task: Determines the head and its labels.
         dropout: Dropout probability for activations and attention weights.
         seed: Seed of all randomly initialized weights.
@@ -140,9 +140,9 @@ def get_output_layer_name(model: nn.Module) -> str:
     return names[-1]
 
 
-def get_candidate_dir(run_dir: Path, seed: int) -> Path:
+def get_candidate_model_dir(run_dir: Path, seed: int) -> Path:
     """Return the directory in which a seed's fine-tuning run saves its model."""
-    return run_dir / CANDIDATES_DIR_NAME / f"seed-{seed}"
+    return run_dir / CANDIDATE_MODELS_DIR_NAME / f"seed-{seed}"
 
 
 def save_finetuned_model(
@@ -170,14 +170,14 @@ def save_finetuned_model(
         WorkFailed: The disk is full.
     """
     setattr(model.config, FINETUNE_METADATA_KEY, dict(metadata))
-    code = (LOAD_SNIPPET if trained.boundary.table is None else BOUNDARY_LOAD_SNIPPET).format(
+    code = (MODEL_LOAD_SNIPPET if trained.boundary.table is None else BOUNDARY_LOAD_SNIPPET).format(
         head=head
     )
     with staged_directory(directory) as staging_dir:
         write_model(model, staging_dir, head, _rescale_output_layer(model, scale, shift))
         if trained.library is None:
             stream = trained.boundary.stream
-            write_tokenizer(trained.tokenizer, stream, staging_dir, trained.most_tokens)
+            write_tokenizer(trained.tokenizer, stream, staging_dir, trained.max_length)
         else:
             save_transformers_tokenizer(trained.library.tokenizer, staging_dir)
         (staging_dir / "README.md").write_text(
@@ -210,14 +210,14 @@ def select_best_model(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[s
     target = run.path / MODEL_DIR_NAME
     previous = _read_finetune_metadata(target)
     for outcome in sorted(outcomes, key=lambda outcome: (-outcome["dev"], outcome["seed"])):
-        candidate_dir = get_candidate_dir(run.path, outcome["seed"])
+        candidate_dir = get_candidate_model_dir(run.path, outcome["seed"])
         if candidate_dir.is_dir():
             with translate_write_errors(target):
                 move_files(candidate_dir, target)
         elif previous is None or previous["seed"] != outcome["seed"]:
             run.note(f"no saved model found for seed {outcome['seed']}")
             continue
-        shutil.rmtree(run.path / CANDIDATES_DIR_NAME, ignore_errors=True)
+        shutil.rmtree(run.path / CANDIDATE_MODELS_DIR_NAME, ignore_errors=True)
         run.artifacts += [
             name
             for name in sorted(f"{MODEL_DIR_NAME}/{file.name}" for file in target.iterdir())

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.pretrain.finetune.results import BaselineRow, ClassRow
+    from mlscale.pretrain.finetune.results import BaselineComparisonRow, ClassMetricsRow
 
 SCORE_DECIMALS = 3
 
@@ -79,7 +79,7 @@ def _score_column(name: str) -> Column:
     return Column(title, "number", SCORE_DECIMALS, short=title)
 
 
-def build_baselines_table(rows: Sequence[BaselineRow]) -> SortableTable:
+def build_baselines_table(rows: Sequence[BaselineComparisonRow]) -> SortableTable:
     """Build the table of the pretrained model's improvement over each baseline."""
     has_p = all(row.get("p_texts") is not None for row in rows)  # missing in older runs
     return SortableTable(
@@ -109,7 +109,7 @@ def build_baselines_table(rows: Sequence[BaselineRow]) -> SortableTable:
     )
 
 
-def build_classes_table(rows: Sequence[ClassRow]) -> SortableTable:
+def build_classes_table(rows: Sequence[ClassMetricsRow]) -> SortableTable:
     """Build the table of per-class precision, recall, F1 and support."""
     titles = ("precision", "recall", "F1")
     return SortableTable(

@@ -37,7 +37,7 @@ MAX_CONFUSION_CLASSES = 20
 """Largest number of classes for which a confusion matrix is computed."""
 
 
-class ModelRow(TypedDict):
+class ModelScoresRow(TypedDict):
     """A model's completed and diverged seeds, and each of its metrics over the completed ones."""
 
     model: str
@@ -46,14 +46,14 @@ class ModelRow(TypedDict):
     scores: dict[str, SeedSummary]
 
 
-class BaselineRow(ScoreDifference):
+class BaselineComparisonRow(ScoreDifference):
     """The pretrained model's improvement over the baseline `floor` in the metric `score`."""
 
     floor: str
     score: str
 
 
-class ClassRow(ClassMetrics):
+class ClassMetricsRow(ClassMetrics):
     """One model's metrics for one class."""
 
     model: str
@@ -66,17 +66,17 @@ class ConfusionMatrices(TypedDict, total=False):
     counts: dict[str, list[list[float]]]
 
 
-class ClassTables(TypedDict):
+class PerClassTables(TypedDict):
     """The per-class tables of a fine-tuning result."""
 
-    classes: list[ClassRow]
+    classes: list[ClassMetricsRow]
     confusion: ConfusionMatrices
 
 
 def build_finetune_result(
     run: Run, config: FinetuneConfig, task: Task, trained: LoadedEncoder, *, status: RunStatus
 ) -> Result:
-    """Summarize the fine-tuning log records as a result."""
+    """Summarize the fine-tuning log records as scores, baseline comparisons and class tables."""
     rows = build_model_rows(run.records, (PRETRAINED_MODEL, *config.floors))
     predicted = collect_predictions(run.records)
     differences = compare_with_baselines(task, run.records, config.floors)
@@ -129,7 +129,7 @@ def build_finetune_result(
 
 
 def note_diverged_runs(run: Run, num_diverged: int) -> None:
-    """Report training runs that the means and intervals exclude."""
+    """Report the number of diverged runs, which the means and confidence intervals exclude."""
     if num_diverged:
         run.note(
             f"{format_count(num_diverged, 'training run')} diverged; scores and intervals exclude "
@@ -137,12 +137,14 @@ def note_diverged_runs(run: Run, num_diverged: int) -> None:
         )
 
 
-def build_model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]) -> list[ModelRow]:
+def build_model_rows(
+    records: Sequence[Mapping[str, Any]], models: Sequence[str]
+) -> list[ModelScoresRow]:
     """Return a row per model with its completed seeds, diverged seeds and scores over seeds.
 
     If a seed has several final records, the last one is used.
     """
-    rows: list[ModelRow] = []
+    rows: list[ModelScoresRow] = []
     for model in models:
         final_by_seed = {
             record["seed"]: record
@@ -174,10 +176,10 @@ def build_model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]
 
 def compare_with_baselines(
     task: Task, records: Sequence[Mapping[str, Any]], baselines: Sequence[str]
-) -> list[BaselineRow]:
+) -> list[BaselineComparisonRow]:
     """Return the pretrained model's improvement over each baseline."""
     task_scores = TaskScores(task, records)
-    rows: list[BaselineRow] = []
+    rows: list[BaselineComparisonRow] = []
     for name in baselines:
         difference = task_scores.compute_difference(
             [(task_scores.get_scores({}, PRETRAINED_MODEL), task_scores.get_scores({}, name))]
@@ -187,9 +189,11 @@ def compare_with_baselines(
     return rows
 
 
-def make_baseline_row(baseline: str, metric: str, difference: ScoreDifference) -> BaselineRow:
+def make_baseline_row(
+    baseline: str, metric: str, difference: ScoreDifference
+) -> BaselineComparisonRow:
     """Build the result row for the pretrained model's improvement over one baseline."""
-    row: BaselineRow = {
+    row: BaselineComparisonRow = {
         "floor": baseline,
         "score": metric,
         "values": difference["values"],
@@ -201,7 +205,7 @@ def make_baseline_row(baseline: str, metric: str, difference: ScoreDifference) -
     return row
 
 
-def build_class_tables(task: Task, predicted: Predictions) -> ClassTables:
+def build_class_tables(task: Task, predicted: Predictions) -> PerClassTables:
     """Return the per-class metrics and the confusion matrices.
 
     There are confusion matrices only for single-label classification with at most
@@ -211,7 +215,7 @@ def build_class_tables(task: Task, predicted: Predictions) -> ClassTables:
     if task.kind == "number" or not runs_by_model:
         return {"classes": [], "confusion": {}}
     true = task.targets(task.eval_split)
-    classes: list[ClassRow] = [
+    classes: list[ClassMetricsRow] = [
         {"model": model, **row}
         for model, runs in runs_by_model.items()
         for row in compute_class_metrics(
@@ -226,7 +230,7 @@ def build_class_tables(task: Task, predicted: Predictions) -> ClassTables:
     return {"classes": classes, "confusion": {"labels": list(task.labels), "counts": counts}}
 
 
-def describe_baseline_comparison(differences: Sequence[BaselineRow]) -> str:
+def describe_baseline_comparison(differences: Sequence[BaselineComparisonRow]) -> str:
     """Describe whether the pretrained model beats its baselines; "" if there are no baselines."""
     if not differences:
         return ""

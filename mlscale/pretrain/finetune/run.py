@@ -22,7 +22,7 @@ from mlscale.pretrain.finetune.job import (
     make_paths_absolute,
     select_train_examples,
 )
-from mlscale.pretrain.finetune.model import get_candidate_dir, select_best_model
+from mlscale.pretrain.finetune.model import get_candidate_model_dir, select_best_model
 from mlscale.pretrain.finetune.report import write_report
 from mlscale.pretrain.finetune.results import build_finetune_result
 from mlscale.pretrain.runs import (
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.pretrain.finetune.config import FinetuneConfig
 
-JOB_FUNCTION = "mlscale.pretrain.finetune.job:run_finetune_job"
+FINETUNE_JOB_FUNCTION = "mlscale.pretrain.finetune.job:run_finetune_job"
 PRELOADED_MODULES = ("torch._dynamo", "sklearn.metrics")
 JOB_CHECKPOINTS_DIR_NAME = "unfinished"
 """Directory for the checkpoints of fine-tuning runs in progress."""
@@ -78,7 +78,9 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         run_dir=run.path,
         legacy=legacy,
     )
-    grid = retrain_legacy_heads(run, Grid(work=JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key))
+    grid = retrain_legacy_heads(
+        run, Grid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key)
+    )
     # Run the unfinished jobs.
     engine = make_engine_from_settings(config, devices, PRELOADED_MODULES)
     steps = config.epochs * -(-len(select_train_examples(task, config)) // config.batch)
@@ -106,13 +108,13 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         run, [record for record in run.records if is_best_model_candidate(record)]
     )
     result = replace(result, protocol={**result.protocol, "model": best_model})
-    if best_model and trained.for_tuning().boundary.table:
+    if best_model and trained.for_finetuning().boundary.table:
         run.note("the model takes boundary_ids in addition to input_ids; see model/README.md")
     return grid_result.raise_on_failure(result)
 
 
 def retrain_legacy_heads(run: Run, grid: Grid) -> Grid:
-    """Return a grid that retrains the models that an earlier version fine-tuned with another head.
+    """Return a grid that retrains the models that were fine-tuned with the legacy task head.
 
     Their scores would otherwise be averaged with those of the current head. A finished grid is
     returned unchanged.
@@ -147,7 +149,7 @@ def _identify_model(record: Mapping[str, Any]) -> tuple[object, ...]:
 
 
 def is_best_model_candidate(record: Mapping[str, Any]) -> bool:
-    """Return whether a record belongs to a completed fine-tuning of the pretrained model."""
+    """Return whether a record belongs to a completed fine-tuning run of the pretrained model."""
     return record["model"] == PRETRAINED_MODEL and record.get("outcome") == "trained"
 
 
@@ -189,7 +191,7 @@ def make_finetune_jobs(
                 else str((checkpoint_dir / subdir).absolute()),
                 "kept": None
                 if run_dir is None or model != PRETRAINED_MODEL
-                else str(get_candidate_dir(run_dir, seed)),
+                else str(get_candidate_model_dir(run_dir, seed)),
             }
             jobs.append(Job(get_job_key(names), payload))
     return jobs

@@ -82,8 +82,10 @@ def count_outcomes(task: Task, true: Sequence[Any], predicted: Sequence[Any]) ->
     else:
         text_W = np.arange(len(true))
         true_W, predicted_W = (np.array(labels, np.int64) for labels in (true, predicted))
-    is_right_W = true_W == predicted_W
-    np.add.at(counts_TC3[..., TRUE_POSITIVE_COLUMN], (text_W[is_right_W], true_W[is_right_W]), 1)
+    is_correct_W = true_W == predicted_W
+    np.add.at(
+        counts_TC3[..., TRUE_POSITIVE_COLUMN], (text_W[is_correct_W], true_W[is_correct_W]), 1
+    )
     np.add.at(
         counts_TC3[..., SUPPORT_COLUMN], (text_W, true_W), 1
     )  # -1 (unseen class) is the last column

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-LengthGroups = tuple[tuple[int, int], ...]
+SequenceLengthGroups = tuple[tuple[int, int], ...]
 HEAD_DIM_MULTIPLE = 8
 """The variable-length kernel requires a head dimension that is a multiple of this."""
 VARLEN_KERNEL_DTYPES = (torch.bfloat16, torch.float16)
@@ -59,7 +59,7 @@ def varlen_attention(
     k_PHD: Tensor,
     v_PHD: Tensor,
     *,
-    groups: LengthGroups,
+    groups: SequenceLengthGroups,
     scaling: float | None,
     sliding_window: int | None,
 ) -> Tensor:
@@ -99,7 +99,7 @@ def varlen_attention(
 
 
 @lru_cache(maxsize=8)  # reused by all layers for a batch
-def _cumulative_lengths(groups: LengthGroups, device: torch.device) -> Tensor:
+def _cumulative_lengths(groups: SequenceLengthGroups, device: torch.device) -> Tensor:
     """Return the (S + 1,) cumulative sequence lengths, starting at 0."""
     lengths = chain.from_iterable(repeat(length, count) for count, length in groups)
     return torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device)

@@ -238,7 +238,7 @@ class PretrainingObjective(nn.Module):
         )
 
     @torch.no_grad()
-    def scores(self, inputs: PackedTensors) -> tuple[Tensor, Tensor]:
+    def score_tokens(self, inputs: PackedTensors) -> tuple[Tensor, Tensor]:
         """Return each masked token's (M,) loss in nats and top-1 correctness."""
         x_MD = self._masked_features(self._encode(inputs), inputs)
         output = self._output_layer()

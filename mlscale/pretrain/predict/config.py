@@ -100,6 +100,6 @@ class FillConfig(SeededConfig):
         for text in self.texts:
             if not any(mask in text for mask in MASK_SPELLINGS):
                 raise UserError(
-                    f"{text!r} contains no {MASK_PLACEHOLDER}",
+                    f"the text {text!r} contains no {MASK_PLACEHOLDER}",
                     f'mark the token to predict, e.g. "un{MASK_PLACEHOLDER}able"',
                 )

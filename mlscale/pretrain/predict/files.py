@@ -24,7 +24,11 @@ from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.files import to_json, translate_write_errors
 from mlscale.core.results import to_jsonable
 from mlscale.core.safe_text import escape_csv_cell
-from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, TEXT_COLUMNS, TEXT_PAIR_COLUMNS
+from mlscale.pretrain.finetune.tasks.columns import (
+    KNOWN_COLUMN_NAMES,
+    TEXT_COLUMNS,
+    TEXT_PAIR_COLUMNS,
+)
 
 if TYPE_CHECKING:
     from typing import TextIO
@@ -84,7 +88,7 @@ def open_prediction_inputs(config: PredictConfig) -> Iterator[PredictionInputs]:
         if _has_one_text_per_line(path, name, config):
             yield _read_lines(path, name)
             return
-        with open_table(path, known=KNOWN_COLUMNS) as table:
+        with open_table(path, known=KNOWN_COLUMN_NAMES) as table:
             yield _read_table_column(table, config)
 
 
@@ -127,7 +131,7 @@ def _has_one_text_per_line(path: Path, name: str, config: PredictConfig) -> bool
         return False
     with text_file.open() as stream:
         first = stream.readline()
-    known = {normalize_column_name(column) for column in KNOWN_COLUMNS}
+    known = {normalize_column_name(column) for column in KNOWN_COLUMN_NAMES}
     return not any(
         normalize_column_name(cell) in known for cell in first.replace("\t", ",").split(",")
     )

@@ -93,11 +93,11 @@ def _encode_after_mask(part: str, tokenizer: Tokenizer, stream: TokenStream) -> 
     A letter or a bracket, whichever cannot merge with the text, is prepended and then dropped.
     """
     encoded = tokenizer.encode(("]" if part[0].isalnum() else "a") + part, stream=stream)
-    kept_T = encoded.offsets_T2[:, 1] > 1
+    keep_T = encoded.offsets_T2[:, 1] > 1
     ids_T, word_T, in_word_T = (
-        encoded.ids_T[kept_T],
-        encoded.word_T[kept_T],
-        encoded.in_word_T[kept_T],
+        encoded.ids_T[keep_T],
+        encoded.word_T[keep_T],
+        encoded.in_word_T[keep_T],
     )
     if part[0].isalnum() and tokenizer.marker == CONTINUATION_PREFIX and len(ids_T):
         token = CONTINUATION_PREFIX + tokenizer.id_to_text(int(ids_T[0]))
@@ -124,7 +124,9 @@ def run(config: FillConfig, run: Run) -> Result:
     for note in trained.notes:
         run.note(note)
     model_mask = _get_mask_token(trained)
-    id_to_token = {number: piece for piece, number in trained.tokenizer.vocabulary.items()}
+    id_to_token = {
+        number: token_text for token_text, number in trained.tokenizer.vocabulary.items()
+    }
     rows = []
     for text in config.texts:
         user_mask = next(mask for mask in MASK_SPELLINGS if mask in text)
@@ -158,10 +160,12 @@ def _append_token(before: str, token: int, trained: LoadedEncoder) -> str:
     If the tokenizer has no boundary markers, the spacing of the text is kept.
     """
     tokenizer = trained.tokenizer
-    piece, surface = tokenizer.backend.id_to_token(token) or "", tokenizer.id_to_text(token)
+    token_text, surface = tokenizer.backend.id_to_token(token) or "", tokenizer.id_to_text(token)
     if not tokenizer.marker:
         return before + surface
-    continues_word = piece.startswith(tokenizer.marker) is (tokenizer.marker == CONTINUATION_PREFIX)
+    continues_word = token_text.startswith(tokenizer.marker) is (
+        tokenizer.marker == CONTINUATION_PREFIX
+    )
     if continues_word:
         return before.rstrip(" ") + surface
     is_separated = not (before[-1:].isalnum() and surface[:1].isalnum())
@@ -175,10 +179,10 @@ def compute_mask_logits(trained: LoadedEncoder, text: str) -> Tensor:
         UserError: The text exceeds the model's maximum sequence length.
     """
     tokenized = _tokenize_with_masks(trained, text)
-    if tokenized.is_cut:
-        max_length = trained.most_tokens - 2
+    if tokenized.is_truncated:
+        max_length = trained.max_length - 2
         raise UserError(f"the text is longer than the model's limit of {max_length:,} tokens")
-    batch: dict[str, Any] = trained.batch([tokenized])
+    batch: dict[str, Any] = trained.collate([tokenized])
     model: Any = trained.model
     logits_TV: Tensor = model(**batch).logits[0]
     return logits_TV[batch["input_ids"][0] == trained.specials.mask]
@@ -186,13 +190,13 @@ def compute_mask_logits(trained: LoadedEncoder, text: str) -> Tensor:
 
 def _tokenize_with_masks(trained: LoadedEncoder, text: str) -> TokenizedInput:
     """Build the model input for a text that contains masks."""
-    specials, boundary, max_length = trained.specials, trained.boundary, trained.most_tokens
+    specials, boundary, max_length = trained.specials, trained.boundary, trained.max_length
     if trained.library is not None:
         tokenizer = trained.library.tokenizer
         if tokenizer.mask_token not in tokenizer.get_added_vocab():
             # tokenizer.json may list the mask as a regular token, which text never matches.
             tokenizer.add_tokens(tokenizer.mask_token, special_tokens=True)
         model_text = text.replace(MASK_PLACEHOLDER, tokenizer.mask_token)
-        return trained.library.frame_all([[model_text]], max_length)[0]
+        return trained.library.tokenize_batch([[model_text]], max_length)[0]
     encoded = encode_masked_text(text, trained.tokenizer, specials.mask, boundary.stream)
     return build_model_input([encoded], specials, boundary.table, max_length)

@@ -74,7 +74,7 @@ def decode_logits(logits_C: FloatArray, kind: PredictionType, config: Any) -> Pr
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TextWindow:
-    """A part of a long text that fits in the model's maximum sequence length.
+    """A window of a long text that fits in the model's maximum sequence length.
 
     Attributes:
         tokenized: The window's tokens.
@@ -105,15 +105,15 @@ def split_into_windows(
     windows, begin, first, end = [], 0, 0, len(text)
     while True:
         starts = _word_start_offsets(tokenized)
-        if (end == len(text) and not tokenized.is_cut) or len(starts) < 2:
+        if (end == len(text) and not tokenized.is_truncated) or len(starts) < 2:
             windows.append(TextWindow(tokenized, begin, first, len(text)))
             return windows
         step = starts[int((1 - WINDOW_OVERLAP_FRACTION) * len(starts))]
         last = begin + starts[int((1 - WINDOW_OVERLAP_FRACTION / 2) * len(starts))]
         windows.append(TextWindow(tokenized, begin, first, last))
         begin, first = begin + step, last
-        end = min(len(text), begin + MAX_CHARS_PER_TOKEN * trained.most_tokens)
-        (tokenized,) = trained.read([[text[begin:end]]], length=trained.most_tokens)
+        end = min(len(text), begin + MAX_CHARS_PER_TOKEN * trained.max_length)
+        (tokenized,) = trained.tokenize([[text[begin:end]]], length=trained.max_length)
 
 
 def _word_start_offsets(tokenized: TokenizedInput) -> list[int]:
@@ -190,7 +190,7 @@ class Predictor:
 
     Attributes:
         kind: The prediction type.
-        num_cut: Number of texts truncated so far.
+        num_truncated: Number of texts truncated so far.
     """
 
     def __init__(self, tuned: LoadedEncoder, *, device: str, batch: int) -> None:
@@ -203,10 +203,10 @@ class Predictor:
 
     def predict(self, texts: Sequence[tuple[str, ...]]) -> list[Prediction]:
         """Return the prediction for each text or text pair."""
-        tokenized = self._tuned.read(texts, length=self._tuned.most_tokens)
+        tokenized = self._tuned.tokenize(texts, length=self._tuned.max_length)
         if self.kind == "spans":
             return self._predict_spans([example[0] for example in texts], tokenized)
-        self.num_truncated += sum(item.is_cut for item in tokenized)
+        self.num_truncated += sum(item.is_truncated for item in tokenized)
         predictions: list[Prediction] = [{}] * len(texts)
         for index, logits_C in self._iter_logits(tokenized):
             predictions[index] = decode_logits(logits_C, self.kind, self._model_config)
@@ -244,7 +244,7 @@ class Predictor:
     def _iter_logits(self, texts: Sequence[TokenizedInput]) -> Iterator[tuple[int, FloatArray]]:
         """Yield each text's index and its logits, of shape (C,) or (T, C)."""
         for indices in self._iter_batches([len(text.ids_T) for text in texts]):
-            batch = self._tuned.batch([texts[index] for index in indices])
+            batch = self._tuned.collate([texts[index] for index in indices])
             with torch.inference_mode():
                 inputs = {name: tensor.to(self._device) for name, tensor in batch.items()}
                 logits = self._model(**inputs).logits.float().cpu().numpy()

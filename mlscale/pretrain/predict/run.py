@@ -56,15 +56,17 @@ def run(config: PredictConfig, run: Run) -> Result:
             write = stack.enter_context(open_prediction_writer(config.file, texts.columns, keys))
         shown: list[dict[str, Any]] = []
         label_counts: Counter[str] = Counter()
-        for done, (row, prediction) in enumerate(_iter_predictions(model, texts.rows()), 1):
+        for num_predicted, (row, prediction) in enumerate(
+            _iter_predictions(model, texts.rows()), 1
+        ):
             label_counts.update(_get_predicted_labels(prediction))
             if write is not None:
                 write(row.cells, prediction)
             elif len(shown) < MAX_RESULT_PREDICTIONS:
                 shown.append({**dict(zip(("text", "pair"), row.texts, strict=False)), **prediction})
-            if done % config.batch == 0:
-                run.reporter.progress(done, texts.total, "texts")
-    _note_truncation(run, model, texts.total, tuned.most_tokens, has_output_file=write is not None)
+            if num_predicted % config.batch == 0:
+                run.reporter.progress(num_predicted, texts.total, "texts")
+    _note_truncation(run, model, texts.total, tuned.max_length, has_output_file=write is not None)
     return Result(
         study=run.study,
         metrics={"texts": Metric(texts.total, "texts", 1)},

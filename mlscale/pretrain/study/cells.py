@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.study.config import StudyConfig
     from mlscale.tokenize.tokenizer.splitting import SpaceTreatment
 
-CELL_KEYS = ("scale", "tokenizer", "boundary")
+GRID_CELL_KEYS = ("scale", "tokenizer", "boundary")
 """Record keys that identify a grid cell."""
 GENERATED_FILE_PATTERNS = (
     "tokenizer.json",
@@ -78,7 +78,7 @@ class GridCell:
 
 
 def make_grid_cells(config: StudyConfig) -> list[GridCell]:
-    """Return all cells of the grid, with `none` first for each model size and tokenizer."""
+    """Return all grid cells, with `--boundary none` first for each model size and tokenizer."""
     boundaries = sorted(config.boundaries, key=lambda name: name != "none")
     return [
         GridCell(scale=scale, tokenizer=tokenizer, boundary=boundary)
@@ -90,7 +90,7 @@ def make_grid_cells(config: StudyConfig) -> list[GridCell]:
 
 def get_cell_key(record: Mapping[str, object]) -> tuple[object, ...]:
     """Return the (scale, tokenizer, boundary) key of a record or result row."""
-    return tuple(record[name] for name in CELL_KEYS)
+    return tuple(record[name] for name in GRID_CELL_KEYS)
 
 
 def get_tokenizer_dir(corpus_dir: Path, cell: GridCell) -> Path:

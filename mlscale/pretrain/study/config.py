@@ -182,7 +182,7 @@ def parse_task_spec(task: str) -> tuple[str, Path | None]:
 
 
 def make_tiny_config() -> StudyConfig:
-    """Return the preset that finishes in about a minute. Its task is a placeholder."""
+    """Return the `tiny` study preset, which takes about a minute. Its task is a placeholder."""
     return StudyConfig(
         corpus=("docstrings:numpy",),
         tasks=("movies",),
@@ -198,7 +198,7 @@ def make_tiny_config() -> StudyConfig:
 
 
 def make_laptop_config() -> StudyConfig:
-    """Return the preset that takes about three hours on two cores with a 20 MB corpus."""
+    """Return the `laptop` study preset: about three hours on two cores with a 20 MB corpus."""
     return StudyConfig(
         tasks=("movies",),
         boundaries=("none", "marker", "space-token", "binary"),

@@ -30,11 +30,11 @@ from mlscale.pretrain.finetune.job import (
     select_train_examples,
 )
 from mlscale.pretrain.finetune.tasks.base import Task
-from mlscale.pretrain.study.cells import CELL_KEYS, GridCell, get_tokenizer_dir
+from mlscale.pretrain.study.cells import GRID_CELL_KEYS, GridCell, get_tokenizer_dir
 from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.pretrain.training.run import run
-from mlscale.pretrain.training.trainer import DivergedError
+from mlscale.pretrain.training.trainer import TrainingDivergedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -53,7 +53,7 @@ LEARNING_CURVE_KEYS = (
 )
 """Keys of the pretraining records that are copied into the study's log."""
 OUTCOME_PRETRAINED, OUTCOME_DIVERGED = "pretrained", "diverged"
-JOB_ID_KEYS = (*CELL_KEYS, "seed")
+JOB_ID_KEYS = (*GRID_CELL_KEYS, "seed")
 MODELS_DIR_NAME, FINETUNE_CHECKPOINTS_DIR_NAME = "models", "tuning"
 """Directory names: the study's encoders, and each encoder's fine-tuning checkpoints."""
 
@@ -69,7 +69,7 @@ class ProgressTracker(SilentReporter):
         self.fraction = 0.0
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Update the completed fraction."""
+        """Record the fraction of the training run that is complete."""
         self.fraction = done / total if total else self.fraction
 
 
@@ -101,12 +101,12 @@ def run_cell_job(
         if outcome == OUTCOME_DIVERGED:
             return
     # Fine-tune on every task, from pretrained and from random weights.
-    for tuning in payload["tunings"]:
-        previous = filter_records(tuning["names"], finished)
+    for finetune_payload in payload["tunings"]:
+        previous = filter_records(finetune_payload["names"], finished)
         if not any("outcome" in record for record in previous):
-            for item in run_finetune_job(tuning, previous):
+            for item in run_finetune_job(finetune_payload, previous):
                 yield None if isinstance(item, Progress) else item
-        done_chars += tuning["chars"]
+        done_chars += finetune_payload["chars"]
         yield Progress({"chars": done_chars})
 
 
@@ -142,7 +142,7 @@ def _pretrain(
         result = training.result()
     except WorkFailed as error:
         pretrain_run.finish(error.partial or Result(study=pretrain_run.study, status="failed"))
-        if not isinstance(error.__cause__, DivergedError):
+        if not isinstance(error.__cause__, TrainingDivergedError):
             raise
         yield {**names, "outcome": OUTCOME_DIVERGED, "why": error.message}
         return
@@ -181,7 +181,7 @@ class StudySetup:
         tasks: Fine-tuning tasks, keyed by their `--tasks` entry.
         devices: Devices, assigned to the jobs round-robin.
         number_format: Activation dtype.
-        folder: Absolute path of the run directory.
+        run_dir: Absolute path of the run directory.
     """
 
     config: StudyConfig
@@ -190,9 +190,9 @@ class StudySetup:
     tasks: Mapping[str, Task]
     devices: Sequence[str]
     number_format: str
-    folder: Path
+    run_dir: Path
 
-    def jobs(self) -> list[Job]:
+    def make_jobs(self) -> list[Job]:
         """Return the bag-of-words job, then one job per seed and cell, in seed-major order."""
         seeds = range(self.config.seed, self.config.seed + self.config.seeds)
         runs = enumerate(itertools.product(seeds, self.cells))
@@ -207,44 +207,51 @@ class StudySetup:
 
     def _make_bag_of_words_job(self) -> Job:
         names: Record = dict.fromkeys(JOB_ID_KEYS) | {"seed": self.config.seed}
-        tunings = [
-            self._make_finetune_payload(names, self.folder, task, BAG_OF_WORDS_BASELINE, "cpu")
+        finetune_payloads = [
+            self._make_finetune_payload(names, self.run_dir, task, BAG_OF_WORDS_BASELINE, "cpu")
             for task in self.tasks
         ]
-        return Job(get_job_key(names), {"names": names, "pretraining": None, "tunings": tunings})
+        return Job(
+            get_job_key(names), {"names": names, "pretraining": None, "tunings": finetune_payloads}
+        )
 
     def _make_cell_job(self, cell: GridCell, seed: int, device: str) -> Job:
         names: Record = {**cell.to_record(), "seed": seed}
-        folder = (
-            self.folder / MODELS_DIR_NAME / f"{cell.scale}-{cell.tokenizer}-{cell.boundary}-s{seed}"
+        directory = (
+            self.run_dir
+            / MODELS_DIR_NAME
+            / f"{cell.scale}-{cell.tokenizer}-{cell.boundary}-s{seed}"
         )
-        texts = self.folder / CORPUS_DIR_NAME
+        texts = self.run_dir / CORPUS_DIR_NAME
         settings = self.config.pretraining(
             cell.boundary, cell.scale, seed=seed, tokenizer=get_tokenizer_dir(texts, cell)
         )
         pretraining = {
             "config": to_dict(settings) | {"number_format": self.number_format, "device": device},
-            "folder": str(folder),
+            "folder": str(directory),
             "text": str(texts / cell.corpus_name),
             "chars": int(settings.epochs * self.texts[cell.corpus_name].chars_D.sum()),
         }
-        tunings = [
-            self._make_finetune_payload(names, folder, task, model, device)
+        finetune_payloads = [
+            self._make_finetune_payload(names, directory, task, model, device)
             for task in self.tasks
             for model in (PRETRAINED_MODEL, RANDOM_INIT_BASELINE)
         ]
         return Job(
-            get_job_key(names), {"names": names, "pretraining": pretraining, "tunings": tunings}
+            get_job_key(names),
+            {"names": names, "pretraining": pretraining, "tunings": finetune_payloads},
         )
 
     def _make_finetune_payload(
-        self, names: Record, folder: Path, name: str, model: str, device: str
+        self, names: Record, directory: Path, name: str, model: str, device: str
     ) -> dict[str, Any]:
         """Build the payload of `run_finetune_job`, with the number of characters it trains on."""
         task, seed = self.tasks[name], int(str(names["seed"]))
-        settings = make_paths_absolute(self.config.tuning(name, seed=seed, ckpt=folder))
+        settings = make_paths_absolute(self.config.tuning(name, seed=seed, ckpt=directory))
         checkpoints = (
-            folder / FINETUNE_CHECKPOINTS_DIR_NAME / f"{task.name}-{model}-{task.source.sha256[:8]}"
+            directory
+            / FINETUNE_CHECKPOINTS_DIR_NAME
+            / f"{task.name}-{model}-{task.source.sha256[:8]}"
         )
         return {
             "names": {**names, "task": task.name, "model": model},
@@ -266,7 +273,9 @@ def count_job_chars(job: Job) -> int:
     pretraining = job.payload["pretraining"]
     pretraining_chars = int(pretraining["chars"]) if pretraining else 0
     return max(
-        1, pretraining_chars + sum(int(tuning["chars"]) for tuning in job.payload["tunings"])
+        1,
+        pretraining_chars
+        + sum(int(finetune_payload["chars"]) for finetune_payload in job.payload["tunings"]),
     )
 
 
@@ -275,8 +284,8 @@ def is_job_done(job: Job, records: Sequence[Record]) -> bool:
     if get_pretraining_outcome(records) == OUTCOME_DIVERGED:
         return True
     return all(
-        any("outcome" in record for record in filter_records(tuning["names"], records))
-        for tuning in job.payload["tunings"]
+        any("outcome" in record for record in filter_records(finetune_payload["names"], records))
+        for finetune_payload in job.payload["tunings"]
     )
 
 

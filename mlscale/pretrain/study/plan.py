@@ -49,8 +49,12 @@ def run(config: StudyConfig, run: Run) -> Result:
         block, head = count_matmul_weights(scale, config.vocab_size)
         settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
         pretraining = config.epochs * num_chars * (block + settings.mask_frac * head)
-        tuning = 2 * config.tune_epochs * task_chars * block  # from pretrained and random weights
-        flops = num_runs * 2 * FORWARD_PASSES_PER_STEP * (pretraining + tuning) / CHARS_PER_TOKEN
+        finetuning = (
+            2 * config.tune_epochs * task_chars * block
+        )  # from pretrained and random weights
+        flops = (
+            num_runs * 2 * FORWARD_PASSES_PER_STEP * (pretraining + finetuning) / CHARS_PER_TOKEN
+        )
         rows.append(
             {
                 "scale": scale,

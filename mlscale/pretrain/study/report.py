@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.pretrain.study.rows import CellRow, FindingRow, PretrainingRow
+    from mlscale.pretrain.study.rows import BoundaryFindingRow, GridCellScoresRow, PretrainingRow
 
 FOREST_ROW_HEIGHT_IN, FOREST_MARGIN_IN = 0.27, 0.9
 MAX_X_TICKS = 6
@@ -50,8 +50,8 @@ SEED_ONLY_CI_NOTE = (
 )
 
 
-def plot_difference_forest(figure: Figure, rows: Sequence[CellRow], xlabel: str) -> None:
-    """Plot each cell's difference from `none`: the mean with its CI, and the individual seeds.
+def plot_difference_forest(figure: Figure, rows: Sequence[GridCellScoresRow], xlabel: str) -> None:
+    """Plot each grid cell's score difference from `--boundary none`, per seed and with its CI.
 
     Every row must have a `to_none` value. Rows are colored by tokenizer.
     """
@@ -114,8 +114,8 @@ def write_report(run: Run, result: Result) -> None:
 
     tables = result.tables
     findings = {f"{finding['task']}, {finding['scale']}": finding for finding in tables["answers"]}
-    facts = {name: finding["answer"] for name, finding in findings.items()}
-    sections = [Section("Findings", (KeyValueList(facts),))]
+    summary = {name: finding["answer"] for name, finding in findings.items()}
+    sections = [Section("Findings", (KeyValueList(summary),))]
     for name, rows in itertools.groupby(
         tables["cells"], lambda row: f"{row['task']}, {row['scale']}"
     ):
@@ -130,7 +130,7 @@ def write_report(run: Run, result: Result) -> None:
 
 
 def _build_task_section(
-    run: Run, name: str, rows: Sequence[CellRow], finding: FindingRow
+    run: Run, name: str, rows: Sequence[GridCellScoresRow], finding: BoundaryFindingRow
 ) -> Section:
     caption = SEED_AND_EXAMPLE_CI_NOTE if finding["over_texts"] else SEED_ONLY_CI_NOTE
     return Section(
@@ -142,8 +142,8 @@ def _build_task_section(
     )
 
 
-def build_cells_table(rows: Sequence[CellRow], caption: str = "") -> SortableTable:
-    """Build the table of each grid cell's task score and its difference from `none`."""
+def build_cells_table(rows: Sequence[GridCellScoresRow], caption: str = "") -> SortableTable:
+    """Build the table of each grid cell's task score and its difference from `--boundary none`."""
     return SortableTable(
         caption=f"{rows[0]['score'].replace('_', ' ')}, means over seeds. {caption}",
         columns=(
@@ -230,9 +230,9 @@ def _build_pretraining_section(run: Run, scale: str, rows: Sequence[PretrainingR
 
 
 def _build_forest_figure(
-    run: Run, name: str, rows: Sequence[CellRow], finding: str
+    run: Run, name: str, rows: Sequence[GridCellScoresRow], finding: str
 ) -> tuple[FigureBlock, ...]:
-    """Return the forest plot of the differences from `none`, if there are any."""
+    """Return the forest plot of the score differences from `--boundary none`, if there are any."""
     compared = [row for row in rows if row["to_none"]]
     if not compared:
         return ()

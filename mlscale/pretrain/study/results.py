@@ -22,11 +22,11 @@ from mlscale.pretrain.finetune.results import (
     note_diverged_runs,
 )
 from mlscale.pretrain.finetune.scores import METRIC_UNITS
-from mlscale.pretrain.study.cells import CELL_KEYS
+from mlscale.pretrain.study.cells import GRID_CELL_KEYS
 from mlscale.pretrain.study.summary import (
     build_pretraining_rows,
     build_task_rows,
-    pair_with_no_boundary,
+    pair_scores_with_no_boundary_baseline,
 )
 from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.pretrain.finetune.comparison import PairedDifference
     from mlscale.pretrain.study.jobs import StudySetup
-    from mlscale.pretrain.study.rows import CellRow, FindingRow, PretrainingRow
+    from mlscale.pretrain.study.rows import BoundaryFindingRow, GridCellScoresRow, PretrainingRow
 
 PROTOCOL_DEFINITIONS = {
     "difference to none": "between encoders with the same tokenization algorithm, size and seed",
@@ -72,18 +72,20 @@ PROTOCOL_DEFINITIONS = {
 """Definitions of the study's statistics, stored in the result's protocol."""
 
 
-def build_findings(
-    rows: Sequence[CellRow], scores_by_task: Mapping[str, TaskScores]
-) -> list[FindingRow]:
-    """Return the study's finding for every task and model size."""
-    groups: dict[tuple[str, str], list[CellRow]] = {}
+def build_boundary_findings(
+    rows: Sequence[GridCellScoresRow], scores_by_task: Mapping[str, TaskScores]
+) -> list[BoundaryFindingRow]:
+    """Summarize the effect of word boundaries for every task and model size."""
+    groups: dict[tuple[str, str], list[GridCellScoresRow]] = {}
     for row in rows:
         groups.setdefault((row["task"], row["scale"]), []).append(row)
     return [_build_finding(group, scores_by_task[task]) for (task, _), group in groups.items()]
 
 
-def _build_finding(rows: Sequence[CellRow], task_scores: TaskScores) -> FindingRow:
-    """Return the finding for the cells of one task and model size."""
+def _build_finding(
+    rows: Sequence[GridCellScoresRow], task_scores: TaskScores
+) -> BoundaryFindingRow:
+    """Summarize the effect of word boundaries for one task and model size."""
     trained = dict.fromkeys(row["tokenizer"] for row in rows if row["seeds"])
     above = {
         name: _compare_with_baselines(
@@ -123,7 +125,7 @@ def _build_finding(rows: Sequence[CellRow], task_scores: TaskScores) -> FindingR
 
 
 def _compare_with_baselines(
-    rows: Sequence[CellRow], task_scores: TaskScores
+    rows: Sequence[GridCellScoresRow], task_scores: TaskScores
 ) -> dict[str, PairedDifference | None]:
     """Return the improvement of the given cells' pretrained encoders over each baseline."""
     return {
@@ -141,13 +143,17 @@ def _compare_with_baselines(
 
 
 def _compute_boundary_effects(
-    rows: Sequence[CellRow], task_scores: TaskScores
+    rows: Sequence[GridCellScoresRow], task_scores: TaskScores
 ) -> dict[str, PairedDifference | None]:
     """Return each word-boundary method's difference from `none`, averaged over tokenizers."""
     names = dict.fromkeys(row["boundary"] for row in rows if row["boundary"] != "none")
     return {
         name: task_scores.compute_difference(
-            [pair_with_no_boundary(task_scores, row) for row in rows if row["boundary"] == name]
+            [
+                pair_scores_with_no_boundary_baseline(task_scores, row)
+                for row in rows
+                if row["boundary"] == name
+            ]
         )
         for name in names
     }
@@ -165,9 +171,9 @@ def _beats_baselines(differences: Mapping[str, PairedDifference | None]) -> bool
 
 
 def _explain_missing_finding(
-    rows: Sequence[CellRow], above: Sequence[Mapping[str, PairedDifference | None]]
+    rows: Sequence[GridCellScoresRow], above: Sequence[Mapping[str, PairedDifference | None]]
 ) -> str:
-    """Explain why a task and model size have no finding."""
+    """Explain why no word-boundary effect can be reported for a task and model size."""
     if above:
         return describe_baseline_comparison(
             [
@@ -207,7 +213,7 @@ def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Res
     tasks = {task.name: task for task in setup.tasks.values()}
     task_scores = {
         name: TaskScores(
-            task, [entry for entry in run.records if entry.get("task") == name], CELL_KEYS
+            task, [entry for entry in run.records if entry.get("task") == name], GRID_CELL_KEYS
         )
         for name, task in tasks.items()
     }
@@ -239,7 +245,7 @@ def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Res
         metrics=_collect_metrics(rows, pretrained),
         protocol=protocol,
         tables={
-            "answers": build_findings(rows, task_scores),
+            "answers": build_boundary_findings(rows, task_scores),
             "cells": rows,
             "pretraining": pretrained,
         },
@@ -252,12 +258,14 @@ def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Res
     return result
 
 
-def format_cell_name(row: CellRow | PretrainingRow) -> str:
+def format_cell_name(row: GridCellScoresRow | PretrainingRow) -> str:
     """Return a row's grid cell as "scale/tokenizer/boundary"."""
     return f"{row['scale']}/{row['tokenizer']}/{row['boundary']}"
 
 
-def _collect_metrics(rows: list[CellRow], pretrained: list[PretrainingRow]) -> dict[str, Metric]:
+def _collect_metrics(
+    rows: list[GridCellScoresRow], pretrained: list[PretrainingRow]
+) -> dict[str, Metric]:
     metrics = {
         f"{format_cell_name(row)}/{VALIDATION_NLL_KEY}": Metric(
             nll["mean"], "nats a character of whole masked words", len(row["seeds"]), nll["ci95"]

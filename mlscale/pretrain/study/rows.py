@@ -15,7 +15,7 @@ _BaselineScores = TypedDict(
 )
 
 
-class CellRow(_BaselineScores):
+class GridCellScoresRow(_BaselineScores):
     """The scores of one grid cell on one task. None marks a missing value.
 
     Attributes:
@@ -64,7 +64,7 @@ class PretrainingRow(TypedDict):
     to_none: MeanDifference | None
 
 
-class FindingRow(TypedDict):
+class BoundaryFindingRow(TypedDict):
     """The effect of word boundaries for one task and model size.
 
     Attributes:

@@ -20,7 +20,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.training.loop import CHECKPOINTS_DIR
-from mlscale.pretrain.data.corpus import corpus_directory
+from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.steps import DocumentSampler
 from mlscale.pretrain.export import MODEL_DIR_NAME
 from mlscale.pretrain.finetune.job import check_dataset_unchanged, load_configured_task
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.finetune.tasks.base import Task
     from mlscale.pretrain.study.config import StudyConfig
 
-JOB_FUNCTION = "mlscale.pretrain.study.jobs:run_cell_job"
+GRID_CELL_JOB_FUNCTION = "mlscale.pretrain.study.jobs:run_cell_job"
 PRELOADED_MODULES = ("torch._dynamo", "sklearn.metrics")
 
 
@@ -62,8 +62,8 @@ def run(config: StudyConfig, run: Run) -> Result:
     run.device = resolve_device(config.device)
     tasks = load_study_tasks(config, run)
     cells = make_grid_cells(config)
-    with corpus_directory(run) as folder:
-        texts = prepare_corpora(config, cells, run, folder)
+    with open_corpus_directory(run) as directory:
+        texts = prepare_corpora(config, cells, run, directory)
         for scale in config.scales:  # fail if the corpus is smaller than one batch
             settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
             DocumentSampler(next(iter(texts.values())).chars_D, settings.step_chars, config.seed)
@@ -76,13 +76,13 @@ def run(config: StudyConfig, run: Run) -> Result:
         tasks=tasks,
         devices=list_job_devices(run.device),
         number_format=number_format,
-        folder=run.path.absolute(),
+        run_dir=run.path.absolute(),
     )
-    jobs = setup.jobs()
+    jobs = setup.make_jobs()
     grid = retrain_legacy_heads(
         run,
         Grid(
-            work=JOB_FUNCTION,
+            work=GRID_CELL_JOB_FUNCTION,
             jobs=jobs,
             get_job_key=get_job_key,
             is_done=is_job_done,
@@ -127,9 +127,9 @@ def load_study_tasks(config: StudyConfig, run: Run) -> dict[str, Task]:
 
 def _adapt_kind_advice(advice: str) -> str:
     """Rewrite advice about `--kind`, which this command accepts only in a `--config` file."""
-    value = re.fullmatch(r"--kind (\w+)", advice)
+    value = re.fullmatch(r"use --kind (\w+)", advice)
     if value:
-        return f'"kind": "{value[1]}" in a --config file'
+        return f'set "kind": "{value[1]}" in a --config file'
     return advice.replace("--kind", '"kind" in a --config file')
 
 

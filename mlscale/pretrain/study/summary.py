@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
     from mlscale.pretrain.finetune.comparison import ScoresBySeed, TaskScores
     from mlscale.pretrain.study.cells import GridCell
-    from mlscale.pretrain.study.rows import CellRow, LearningCurve, PretrainingRow
+    from mlscale.pretrain.study.rows import GridCellScoresRow, LearningCurve, PretrainingRow
 
 COMPARED_MODELS = (PRETRAINED_MODEL, RANDOM_INIT_BASELINE, BAG_OF_WORDS_BASELINE)
 
 
-def pair_with_no_boundary(
+def pair_scores_with_no_boundary_baseline(
     task_scores: TaskScores, cell: Mapping[str, Any]
 ) -> tuple[ScoresBySeed, ScoresBySeed]:
     """Return the scores of a cell's encoders and of the matching encoders without boundaries."""
@@ -41,9 +41,9 @@ def build_task_rows(
     cells: Sequence[GridCell],
     primary_metrics: Mapping[str, str],
     task_scores: Mapping[str, TaskScores],
-) -> list[CellRow]:
+) -> list[GridCellScoresRow]:
     """Return a row per task and cell, with its scores and differences from baselines and `none`."""
-    rows: list[CellRow] = []
+    rows: list[GridCellScoresRow] = []
     for task, score in primary_metrics.items():
         task_records = [record for record in records if record.get("task") == task]
         bag_records = [
@@ -83,7 +83,7 @@ def build_task_rows(
                     "to_none": None
                     if cell.boundary == "none"
                     else task_scores[task].compute_difference(
-                        [pair_with_no_boundary(task_scores[task], cell.to_record())]
+                        [pair_scores_with_no_boundary_baseline(task_scores[task], cell.to_record())]
                     ),
                 }
             )
@@ -113,7 +113,7 @@ def build_pretraining_rows(
             if "task" not in record and get_cell_key(record) == get_cell_key(cell.to_record())
         ]
         outcomes = {record["seed"]: record for record in cell_records if "outcome" in record}
-        done = sorted(
+        completed_seeds = sorted(
             seed for seed, record in outcomes.items() if record["outcome"] == "pretrained"
         )
         steps = {
@@ -121,23 +121,27 @@ def build_pretraining_rows(
                 (record for record in cell_records if record["seed"] == seed and "step" in record),
                 key=lambda record: record["step"],
             )
-            for seed in done
+            for seed in completed_seeds
         }
-        final_validations = {seed: steps[seed][-1] for seed in done if steps[seed]}
+        final_validations = {seed: steps[seed][-1] for seed in completed_seeds if steps[seed]}
         rows.append(
             {
                 "scale": cell.scale,
                 "tokenizer": cell.tokenizer,
                 "boundary": cell.boundary,
                 "task": None,
-                "seeds": done,
-                "diverged": sorted(outcomes.keys() - set(done)),
-                "parameters": outcomes[done[0]]["parameters"] if done else None,
-                "tokens": final_validations[done[0]]["tokens"] if final_validations else None,
+                "seeds": completed_seeds,
+                "diverged": sorted(outcomes.keys() - set(completed_seeds)),
+                "parameters": outcomes[completed_seeds[0]]["parameters"]
+                if completed_seeds
+                else None,
+                "tokens": final_validations[completed_seeds[0]]["tokens"]
+                if final_validations
+                else None,
                 "validation_nll_per_char": summarize_seeds(
                     [record[VALIDATION_NLL_KEY] for record in final_validations.values()]
                 ),
-                "curve": _mean_curve([steps[seed] for seed in done]),
+                "curve": _mean_curve([steps[seed] for seed in completed_seeds]),
                 "to_none": None,
             }
         )

@@ -98,7 +98,7 @@ class RunConfig(CorpusConfig):
         section="Model",
     )
     architecture: ArchitectureName = opt(
-        "modernbert", help="Encoder architecture.", section="Model"
+        "modernbert", help="Transformer architecture of the encoder.", section="Model"
     )
     epochs: float = opt(
         1.0, help="Number of training epochs; can be fractional.", gt=0, section="Training"
@@ -271,7 +271,7 @@ class RunConfig(CorpusConfig):
 
 
 def make_tiny_config() -> RunConfig:
-    """Return the preset that finishes in seconds."""
+    """Return the `tiny` preset of `pretrain run`, which finishes in seconds."""
     return RunConfig(corpus=("docstrings:numpy",), vocab_size=1_000, epochs=0.1)
 
 

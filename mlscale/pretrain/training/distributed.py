@@ -67,7 +67,7 @@ class TrainingGroup:
         return list(values)
 
     def broadcast(self, text: str) -> str:
-        """Return rank 0's string."""
+        """Broadcast a string from rank 0 to all ranks."""
         return text
 
     def heartbeat(self) -> contextlib.AbstractContextManager[Any]:
@@ -81,7 +81,7 @@ class TrainingGroup:
     def check_inputs(self, digests: Iterable[tuple[str, str]]) -> None:
         """Raise `UserError` unless all ranks have the same digests, given as (name, digest)."""
 
-    def explain(self, error: WorkFailed) -> WorkFailed:
+    def find_root_cause(self, error: WorkFailed) -> WorkFailed:
         """Replace an error with its root cause, if another rank has reported one."""
         return error
 
@@ -93,7 +93,7 @@ class TrainingGroup:
         """Copy rank 0's `value` into the model tensor `target` on all ranks."""
         target.copy_(value)
 
-    def watching(self) -> contextlib.AbstractContextManager[Any]:
+    def translate_comm_errors(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context that reports a communication failure as a missing rank."""
         return contextlib.nullcontext()
 
@@ -125,7 +125,7 @@ class DdpGroup(TrainingGroup):
         return summed
 
     def broadcast(self, text: str) -> str:
-        """Return rank 0's string."""
+        """Broadcast a string from rank 0 to all ranks."""
         return str(self._session.broadcast(text))
 
     def heartbeat(self) -> contextlib.AbstractContextManager[Any]:
@@ -140,7 +140,7 @@ class DdpGroup(TrainingGroup):
         """Raise `UserError` unless all ranks have the same digests, given as (name, digest)."""
         self._session.check_inputs(digests)
 
-    def explain(self, error: WorkFailed) -> WorkFailed:
+    def find_root_cause(self, error: WorkFailed) -> WorkFailed:
         """Replace an error with its root cause, if another rank has reported one."""
         if not isinstance(error, MissingRankError):
             return error
@@ -153,7 +153,7 @@ class DdpGroup(TrainingGroup):
         target.copy_(value)
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
+    def translate_comm_errors(self) -> Iterator[None]:
         """Convert PyTorch communication errors into an error that names the missing rank.
 
         Raises:

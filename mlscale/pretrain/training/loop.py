@@ -16,7 +16,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.interrupts import InterruptState, defer_interrupts
 from mlscale.core.torchrun import AlreadyReportedError
 from mlscale.core.training.loop import CHECKPOINTS_DIR, CheckpointManager, add_step_context
-from mlscale.pretrain.training.trainer import DivergedError
+from mlscale.pretrain.training.trainer import TrainingDivergedError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class RunningTotals:
+class RunningTrainingStats:
     """Training statistics since the last log record, and cumulative token and character counts.
 
     The field names are checkpoint keys.
@@ -55,7 +55,7 @@ class RunningTotals:
     all_chars: int = 0
 
     def add(self, stats: StepStats, seconds: float) -> None:
-        """Add one step's statistics."""
+        """Add one training step's statistics to the totals."""
         self.loss_sum += stats.loss_sum
         self.num_right += stats.num_correct
         self.num_asked += stats.num_masked
@@ -65,7 +65,7 @@ class RunningTotals:
         self.all_tokens += stats.num_tokens
         self.all_chars += stats.num_chars
 
-    def record(
+    def pop_record(
         self, stats: StepStats, step: int, steps_per_epoch: int, peak_flops: float
     ) -> dict[str, Any]:
         """Return the log record for the interval ending at `step`, and reset the interval's sums.
@@ -103,7 +103,7 @@ class PretrainingLoop:
         steps: The training data.
         validation: The validation set, or None if this rank does not validate.
         run: Receives log records and checkpoints.
-        peak: Peak FLOP/s of all devices combined.
+        peak_flops: Peak FLOP/s of all devices combined.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class PretrainingLoop:
     ) -> None:
         self._config, self._trainer, self._steps = config, trainer, steps
         self._validation, self._run, self._peak_flops = validation, run, peak_flops
-        self._totals = RunningTotals()
+        self._totals = RunningTrainingStats()
         self._record_every = max(1, -(-steps.total // config.num_records))
         self._checkpoints = CheckpointManager(run)
         self._saved_at = 0  # equal on all ranks; only rank 0 has the checkpoints
@@ -129,7 +129,7 @@ class PretrainingLoop:
 
     @property
     def step(self) -> int:
-        """Number of completed steps."""
+        """Number of completed optimizer steps."""
         return self._trainer.step
 
     def train(self) -> None:
@@ -145,14 +145,14 @@ class PretrainingLoop:
                 self._take_steps()
         except WorkFailed as error:
             group = self._trainer.group
-            if isinstance(error, DivergedError):
+            if isinstance(error, TrainingDivergedError):
                 self._delete_checkpoint(self.step)
                 if 0 < group.rank == group.local_rank:  # all ranks diverge in the same step
                     raise AlreadyReportedError(error.message) from None
             if group.rank:  # only rank 0 knows which checkpoints exist
                 raise
             raise add_step_context(
-                group.explain(error), self.step + 1, self._checkpoints
+                group.find_root_cause(error), self.step + 1, self._checkpoints
             ) from error
 
     def _take_steps(self) -> None:
@@ -193,12 +193,14 @@ class PretrainingLoop:
     def _record(self, stats: StepStats) -> None:
         """Log the statistics since the last record, with validation metrics if they are due."""
         step, total = self.step, self._steps.total
-        record = self._totals.record(stats, step, self._steps.per_epoch, self._peak_flops)
-        done = step * self._config.num_validations // total
-        before = max(0, step - self._record_every) * self._config.num_validations // total
+        record = self._totals.pop_record(stats, step, self._steps.per_epoch, self._peak_flops)
+        num_validations_due = step * self._config.num_validations // total
+        num_validations_before = (
+            max(0, step - self._record_every) * self._config.num_validations // total
+        )
         score = None
-        if self._validation is not None and done > before:
-            score = self._validation.score(self._trainer)
+        if self._validation is not None and num_validations_due > num_validations_before:
+            score = self._validation.evaluate(self._trainer)
         if score is not None:
             record |= {
                 "validation_nll_per_char": score.nll_per_char,
@@ -216,7 +218,7 @@ class PretrainingLoop:
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the trainer and the running totals from a checkpoint."""
         self._trainer.load_state_dict(tensors, self._saved_at)
-        self._totals = RunningTotals(**state["tally"])
+        self._totals = RunningTrainingStats(**state["tally"])
 
     def _save(self) -> None:
         """Save a checkpoint, unless this step already has one."""

@@ -15,7 +15,7 @@ from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.boundaries import get_boundary_method
-from mlscale.pretrain.data.corpus import corpus_directory
+from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.distributed import load_tokenizer_and_corpus
 from mlscale.pretrain.data.steps import StepLoader
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
@@ -67,7 +67,7 @@ def run(config: RunConfig, run: Run) -> Result:
     _check_sizes(config, world.size if world else 1)
     set_torch_threads(config.threads or count_cores_per_rank(world))
     keep_freed_memory()
-    with join_training_group(config) as group, corpus_directory(run) as corpus_dir:
+    with join_training_group(config) as group, open_corpus_directory(run) as corpus_dir:
         run.device = group.device
         number_format = group.broadcast(resolve_run_dtype(config.number_format, run))
         # Tokenize the corpus and set up the batches.
@@ -143,9 +143,10 @@ def _check_sizes(config: RunConfig, world_size: int) -> None:
     max_length = MAX_SEQUENCE_LENGTHS[config.architecture]
     if config.length > max_length:
         raise UserError(
-            f"length {config.length:,} exceeds the {config.architecture} limit of {max_length:,} "
+            f"sequence length {config.length:,} exceeds the {config.architecture} limit of "
+            f"{max_length:,} "
             "tokens",
-            f"set length to {max_length} or less"
+            f"set length to {max_length} or less in a --config file"
             + (", or use --architecture modernbert" if config.architecture == "roberta" else ""),
         )
     if config.step_chars < 2 * world_size * config.passage_chars:

@@ -91,7 +91,7 @@ def measure_peak_flops(device: str, dtype: torch.dtype) -> float:
     return best
 
 
-class DivergedError(WorkFailed):
+class TrainingDivergedError(WorkFailed):
     """The loss or the gradient became NaN or infinite."""
 
 
@@ -131,8 +131,8 @@ class MaskedLMTrainer:
         config: Optimizer and schedule settings.
         objective: The model and its loss, already on the device.
         steps: The training data.
-        team: The data-parallel process group.
-        number_format: The dtype of activations and matmuls.
+        group: The data-parallel process group.
+        dtype: The dtype of activations and matmuls.
 
     Attributes:
         device: The model's device.
@@ -181,14 +181,14 @@ class MaskedLMTrainer:
                 with all ranks.
 
         Raises:
-            DivergedError: The loss or the gradient is NaN or infinite. The weights are unchanged.
+            TrainingDivergedError: The loss or gradient is not finite. The weights are unchanged.
             MissingRankError: Another rank has exited or timed out. The weights are unchanged.
         """
         # Compute this rank's gradients and reduce the statistics.
-        step = self._steps.make(self.step, rank=self.group.rank, world_size=self.group.size)
+        step = self._steps.load_step(self.step, rank=self.group.rank, world_size=self.group.size)
         torch.manual_seed(derive_seed(self._config.seed, "dropout", self.step, self.group.rank))
         self.objective.train()
-        with self.group.watching():
+        with self.group.translate_comm_errors():
             sums = self._accumulate_gradients(step)
             loss_sum, num_correct, flops, num_saving, num_stopped = self.group.all_reduce(
                 [*sums, wants_save, is_stopped()]
@@ -197,7 +197,7 @@ class MaskedLMTrainer:
         # Fail before a non-finite step can change the weights.
         for name, value in (("loss", loss_sum), ("gradient", norm)):
             if not math.isfinite(value):
-                raise DivergedError(
+                raise TrainingDivergedError(
                     f"training diverged: the {name} became {value}", "try a lower --lr"
                 )
         lr = compute_learning_rate(self._config, (self.step + 1) / (self._steps.total + 1))

@@ -86,7 +86,7 @@ class WholeWordValidator:
     ) -> None:
         self._masked = _mask_texts(texts, tokenizer, boundary, specials, config)
 
-    def score(self, trainer: MaskedLMTrainer) -> ValidationMetrics | None:
+    def evaluate(self, trainer: MaskedLMTrainer) -> ValidationMetrics | None:
         """Evaluate the trainer's model, or return None if no words are masked."""
         if not len(self._masked.word_M):
             return None
@@ -94,7 +94,9 @@ class WholeWordValidator:
         losses, correct = [], []
         for batch in self._masked.batches:
             with trainer.autocast():
-                nll_M, correct_M = objective.scores(move_batch_to_device(batch, trainer.device))
+                nll_M, correct_M = objective.score_tokens(
+                    move_batch_to_device(batch, trainer.device)
+                )
             losses.append(nll_M.cpu().numpy())
             correct.append(correct_M.cpu().numpy())
         tokens_W = np.bincount(self._masked.word_M)
@@ -136,7 +138,7 @@ def _mask_texts(
     tokens = MaskedTokens(
         ids_N=np.where(word_index_N >= 0, specials.mask, ids_N),
         targets_N=np.where(word_index_N >= 0, ids_N, -1),
-        boundary_ids_N=boundary.table.row_of(words) if boundary.table else None,
+        boundary_ids_N=boundary.table.get_ids(words) if boundary.table else None,
         starts_N=word_index_N,  # reuses this field to carry word indices through packing
         sizes=sizes,
     )
@@ -156,7 +158,7 @@ def sample_masked_words(text: str, text_index: int) -> list[tuple[int, int]]:
     """
     spans = [match.span() for match in WORD_PATTERN.finditer(text)]
     selected = make_rng(0, "validation", text_index).random(len(spans)) < VALIDATION_MASK_PROB
-    return [span for span, is_chosen in zip(spans, selected, strict=True) if is_chosen]
+    return [span for span, is_selected in zip(spans, selected, strict=True) if is_selected]
 
 
 def map_tokens_to_spans(

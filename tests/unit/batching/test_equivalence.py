@@ -72,7 +72,7 @@ def test_batching_matches_plain_loop(case: Case) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.complex64, torch.complex128])
-def test_batching_supports_dtype(dtype: torch.dtype) -> None:
+def test_batching_supports_each_parameter_dtype(dtype: torch.dtype) -> None:
     assert_matches_plain_loop(
         make_model(dtype), lambda model: sgd(model.parameters()), max_grad_norm=0.1
     )
@@ -136,7 +136,7 @@ def test_batching_trains_parameter_outside_model() -> None:
 
 
 @pytest.mark.parametrize("starts_frozen", [True, False])
-def test_batching_follows_added_and_frozen_parameters(starts_frozen: bool) -> None:
+def test_batching_handles_added_and_frozen_parameters(starts_frozen: bool) -> None:
     def before_step(step, model, optimizers):
         if step == 2:
             optimizers[0].add_param_group({"params": model[0].requires_grad_().parameters()})

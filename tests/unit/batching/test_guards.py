@@ -49,7 +49,7 @@ def test_batching_rejects_invalid_argument(model, optimizer, name: str, value: o
 
 
 @pytest.mark.parametrize("samples", [-1, math.nan, "4", torch.ones(2), lambda: 0.0])
-def test_step_rejects_invalid_samples(model, optimizer, samples: object) -> None:
+def test_batching_step_rejects_invalid_sample_count(model, optimizer, samples: object) -> None:
     backward(model)
     with pytest.raises(UserError, match="samples"):
         Batching(model, optimizer).step(samples)
@@ -67,7 +67,7 @@ def test_batching_rejects_unsupported_optimizers(model, optimizer) -> None:
             Batching(model, given)
 
 
-def test_lr_rule_sqrt_is_root(model, optimizer) -> None:
+def test_lr_rule_sqrt_is_alias_of_root(model, optimizer) -> None:
     batching = Batching(model, optimizer, first_batch=2, lr_rule="sqrt")
     batching.plan.batch = 8
     assert batching.plan.lr_factor() == 2
@@ -82,7 +82,9 @@ def test_lr_rule_sqrt_is_root(model, optimizer) -> None:
         (lambda model, optimizer: nn.utils.clip_grad_norm_(model.parameters(), 0.1), "modified"),
     ],
 )
-def test_step_rejects_leftover_call(model, optimizer, leftover, cause: str) -> None:
+def test_batching_rejects_calls_left_over_from_plain_training_loop(
+    model, optimizer, leftover, cause: str
+) -> None:
     batching = Batching(model, optimizer)
     backward(model)
     with pytest.raises(UserError, match=cause):  # noqa: PT012
@@ -90,7 +92,7 @@ def test_step_rejects_leftover_call(model, optimizer, leftover, cause: str) -> N
         batching.step()
 
 
-def test_step_rejects_unfreezing_within_batch(model, optimizer) -> None:
+def test_batching_step_rejects_unfreezing_parameter_mid_batch(model, optimizer) -> None:
     model.bias.requires_grad_(False)
     batching = Batching(model, optimizer)
     backward(model)
@@ -101,7 +103,7 @@ def test_step_rejects_unfreezing_within_batch(model, optimizer) -> None:
         batching.step()
 
 
-def test_second_batching_replaces_first(model, optimizer) -> None:
+def test_new_batching_instance_replaces_previous_one(model, optimizer) -> None:
     first = Batching(model, optimizer)
     second, before = Batching(model, optimizer, controller="fixed"), model.bias.item()
     backward(model)
@@ -121,7 +123,7 @@ def test_batching_accepts_lazy_module() -> None:
     assert batching.step()
 
 
-def test_state_dict_warns_within_batch(model, optimizer) -> None:
+def test_batching_state_dict_warns_mid_batch(model, optimizer) -> None:
     batching = Batching(model, optimizer)
     backward(model)
     batching.step()

@@ -140,7 +140,7 @@ def test_batching_fails_after_30_consecutive_non_finite_steps() -> None:
         assert torch.equal(actual, initial)
 
 
-def test_load_state_dict_warns_when_world_size_differs() -> None:
+def test_batching_load_state_dict_warns_when_world_size_differs() -> None:
     model = make_network()
     batching = Batching(model, torch.optim.SGD(model.parameters(), lr=0.1), max_batch=64)
     state = {**batching.state_dict(), "num_ranks": 4, "batch": 24.0}

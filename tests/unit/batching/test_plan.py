@@ -14,7 +14,7 @@ from mlscale.batching.controllers.schedules import (
     SeesawBatchSchedule,
 )
 from mlscale.batching.controllers.simigrad import SimiGradController
-from mlscale.batching.noise import MicroBatchSums, NoiseEstimate, estimate_gradient_noise
+from mlscale.batching.noise import MicroBatchGradientSums, NoiseEstimate, estimate_gradient_noise
 from mlscale.batching.plan import BatchPlan
 from mlscale.core.errors import UserError
 
@@ -27,7 +27,7 @@ def sample_noise_estimate(
     gradient_D[0] = 1
     deviation = math.sqrt(noise_scale / dimensions / size)
     parts_ND = (gradient_D + deviation * rng.standard_normal((parts, dimensions))) / parts
-    norms = MicroBatchSums(
+    norms = MicroBatchGradientSums(
         squared=float((parts_ND**2).sum()),
         weights=1,
         squared_weights=1 / parts,
@@ -66,7 +66,7 @@ def test_noise_scale_controller_converges_with_low_dimensional_noise() -> None:
     assert actual == pytest.approx(0.5 * 200, rel=0.15)
 
 
-def test_simigrad_follows_released_update_rule() -> None:
+def test_simigrad_matches_reference_implementation_update_rule() -> None:
     """Growing from 128 to 78,000 takes 68 updates, and shrinking removes 10%."""
     plan, measured = (
         BatchPlan(SimiGradController(0.8), first_batch=128, max_batch=10**6),

@@ -35,8 +35,8 @@ def test_example_order_visits_each_example_once_per_epoch() -> None:
 
 
 def test_adaptive_batch_trainer_resumes_exactly() -> None:
-    whole, first, second = [], [], []
-    uninterrupted = make_trainer(CONFIG, whole)
+    uninterrupted_records, first, second = [], [], []
+    uninterrupted = make_trainer(CONFIG, uninterrupted_records)
     while uninterrupted.step < uninterrupted.last_step:
         uninterrupted.advance()
     before = make_trainer(CONFIG, first)
@@ -46,10 +46,10 @@ def test_adaptive_batch_trainer_resumes_exactly() -> None:
     after.load_state_dict(*before.state_dict())
     while after.step < after.last_step:
         after.advance()
-    assert first + second == whole
-    assert whole[-1]["step"] == 400
-    assert {record["batch"] for record in whole} != {16}
-    assert sum("test_loss" in record for record in whole) == 4
+    assert first + second == uninterrupted_records
+    assert uninterrupted_records[-1]["step"] == 400
+    assert {record["batch"] for record in uninterrupted_records} != {16}
+    assert sum("test_loss" in record for record in uninterrupted_records) == 4
     for actual, expected in zip(
         after.model.parameters(), uninterrupted.model.parameters(), strict=True
     ):

@@ -65,11 +65,11 @@ def make_tokenizer() -> Callable[[str], Tokenizer]:
 @pytest.fixture(scope="session")
 def write_tokenizer_dir(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     def write(spaces: str) -> Path:
-        folder = tmp_path_factory.mktemp("tokenizer") / f"bpe-{spaces}"
-        folder.mkdir()
+        directory = tmp_path_factory.mktemp("tokenizer") / f"bpe-{spaces}"
+        directory.mkdir()
         for name, content in serialize_tokenizer(*train_bpe(spaces)).items():  # type: ignore[arg-type]
-            (folder / name).write_text(content, encoding="utf-8")
-        return folder
+            (directory / name).write_text(content, encoding="utf-8")
+        return directory
 
     return write
 

@@ -34,19 +34,19 @@ ALIGNMENT = WordAlignment(
 def test_boundary_embedding_ids_match_word_alignment(name: str, rows: list[int]) -> None:
     table = get_boundary_method(name).table
     assert table is not None
-    assert table.row_of(ALIGNMENT).tolist() == rows
+    assert table.get_ids(ALIGNMENT).tolist() == rows
     far = WordAlignment(word_N=np.array([10**6]), in_word_N=np.array([10**6]))
-    assert int(table.row_of(far)[0]) < table.rows
+    assert int(table.get_ids(far)[0]) < table.rows
 
 
 def test_whole_word_masking_has_same_rate_as_token_masking() -> None:
     index = np.arange(90_000)
     words = WordAlignment(word_N=index // 3, in_word_N=index % 3)
-    for choose in (sample_token_mask, sample_whole_word_mask):
-        chosen_N = choose(words, 0.15, np.random.default_rng(1))
-        assert chosen_N.mean() == pytest.approx(0.15, abs=0.01)
-        whole = chosen_N.reshape(-1, 3).sum(1) % 3 == 0
-        assert whole.all() == (choose is sample_whole_word_mask)
+    for sample_mask in (sample_token_mask, sample_whole_word_mask):
+        selected_N = sample_mask(words, 0.15, np.random.default_rng(1))
+        assert selected_N.mean() == pytest.approx(0.15, abs=0.01)
+        is_whole_word = selected_N.reshape(-1, 3).sum(1) % 3 == 0
+        assert is_whole_word.all() == (sample_mask is sample_whole_word_mask)
     spaces = WordAlignment(word_N=np.full(9, -1), in_word_N=np.full(9, -1))
     assert not sample_token_mask(spaces, 0.9, np.random.default_rng(1)).any()
     assert not sample_whole_word_mask(spaces, 0.9, np.random.default_rng(1)).any()
@@ -65,8 +65,8 @@ def test_boundary_methods_accept_only_compatible_tokenizers(
 
 def test_tokenizer_with_multiword_tokens_is_rejected(tmp_path: Path) -> None:
     merges = [("d", " "), ("d ", "b")]
-    pieces = [*"Wordbunaies,gvt:hm. ", "d ", "d b"]
-    backend = Backend(models.BPE({piece: n for n, piece in enumerate(pieces)}, merges))
+    tokens = [*"Wordbunaies,gvt:hm. ", "d ", "d b"]
+    backend = Backend(models.BPE({token: n for n, token in enumerate(tokens)}, merges))
     backend.save(str(tmp_path / "tokenizer.json"))
     tokenizer = load_tokenizer(tmp_path / "tokenizer.json")
     with pytest.raises(UserError, match="span several words"):

@@ -17,11 +17,11 @@ from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 TEXT = "to read numbers"
 
 
-def export_and_reload(tokenizer: Tokenizer, folder: Path) -> Any:
+def export_and_reload(tokenizer: Tokenizer, directory: Path) -> Any:
     """Export a tokenizer for a 64-token model and load it with `AutoTokenizer`."""
-    folder.mkdir()
-    write_tokenizer(tokenizer, "kept", folder, 64)
-    return AutoTokenizer.from_pretrained(folder)
+    directory.mkdir()
+    write_tokenizer(tokenizer, "kept", directory, 64)
+    return AutoTokenizer.from_pretrained(directory)
 
 
 def test_write_tokenizer_exports_custom_named_file_as_tokenizer_json(
@@ -38,12 +38,16 @@ def test_write_tokenizer_exports_custom_named_file_as_tokenizer_json(
 
 
 def test_write_tokenizer_adds_implicit_special_tokens(tmp_path: Path) -> None:
-    pieces = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "to", "read", "number", "##s"]
-    (tmp_path / "vocab.txt").write_text("\n".join(pieces))
-    read = export_and_reload(load_tokenizer(tmp_path), tmp_path / "model")
-    assert read.encode(TEXT) == [2, 5, 6, 7, 8, 3]  # with [CLS] and [SEP], as in training
-    assert (read.mask_token, read.pad_token, read.unk_token) == ("[MASK]", "[PAD]", "[UNK]")
-    assert read.model_max_length == 64
+    tokens = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "to", "read", "number", "##s"]
+    (tmp_path / "vocab.txt").write_text("\n".join(tokens))
+    reloaded = export_and_reload(load_tokenizer(tmp_path), tmp_path / "model")
+    assert reloaded.encode(TEXT) == [2, 5, 6, 7, 8, 3]  # with [CLS] and [SEP], as in training
+    assert (reloaded.mask_token, reloaded.pad_token, reloaded.unk_token) == (
+        "[MASK]",
+        "[PAD]",
+        "[UNK]",
+    )
+    assert reloaded.model_max_length == 64
 
 
 def test_write_tokenizer_keeps_adjacent_tokenizer_config(
@@ -53,8 +57,8 @@ def test_write_tokenizer_keeps_adjacent_tokenizer_config(
     file.write_text((write_tokenizer_dir("default") / "tokenizer.json").read_text())
     settings = {"model_max_length": 32, "tokenizer_class": "BertTokenizer"}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
-    read = export_and_reload(load_tokenizer(tmp_path), tmp_path / "model")
-    assert (read.model_max_length, read.mask_token) == (32, "[MASK]")
+    reloaded = export_and_reload(load_tokenizer(tmp_path), tmp_path / "model")
+    assert (reloaded.model_max_length, reloaded.mask_token) == (32, "[MASK]")
 
 
 def test_staged_directory_keeps_existing_model_when_disk_is_full(tmp_path: Path) -> None:

@@ -34,12 +34,12 @@ def get_ids(trained):
     return trained.inputs([TEXT])["input_ids"][0].tolist()
 
 
-def save_model(folder, **settings):
-    oracle = write_tokenizer(folder)
+def save_model(directory, **settings):
+    oracle = write_tokenizer(directory)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
     config = RobertaConfig(vocab_size=263, num_hidden_layers=1, **sizes, **settings)
-    RobertaForMaskedLM(config).save_pretrained(folder)
-    auto_ids = AutoTokenizer.from_pretrained(folder).encode(TEXT)
+    RobertaForMaskedLM(config).save_pretrained(directory)
+    auto_ids = AutoTokenizer.from_pretrained(directory).encode(TEXT)
     assert auto_ids != oracle.encode(TEXT).ids
     return oracle, auto_ids
 
@@ -47,8 +47,8 @@ def save_model(folder, **settings):
 def test_load_trained_follows_tokenizer_json(tmp_path):
     oracle, _ = save_model(tmp_path)
     trained = load_trained(tmp_path)
-    framed = trained.read([[text] for text in TEXTS])
-    assert [text.ids_T.tolist() for text in framed] == encode(oracle)
+    tokenized = trained.tokenize([[text] for text in TEXTS])
+    assert [text.ids_T.tolist() for text in tokenized] == encode(oracle)
     assert len(trained.notes) == 1
 
 
@@ -61,12 +61,12 @@ def test_pretrain_exports_training_tokenization(legacy, config, tmp_path):
     )
     run = open_run("pretrain.run", config, out=tmp_path / "run")
     if legacy:  # interrupted after encoding the corpus
-        folder = tmp_path / "run" / corpus.CORPUS_DIR_NAME
+        directory = tmp_path / "run" / corpus.CORPUS_DIR_NAME
         tokenizer = load_tokenizer(config.tokenizer, legacy=True)
-        corpus.write_tokenized_corpus(config, tokenizer, "kept", run, folder)
-        stored = json.loads((folder / corpus.CORPUS_METADATA_FILE).read_text())
+        corpus.write_tokenized_corpus(config, tokenizer, "kept", run, directory)
+        stored = json.loads((directory / corpus.CORPUS_METADATA_FILE).read_text())
         del stored[corpus.TOKENIZER_AS_WRITTEN_KEY]
-        (folder / corpus.CORPUS_METADATA_FILE).write_text(json.dumps(stored))
+        (directory / corpus.CORPUS_METADATA_FILE).write_text(json.dumps(stored))
     run.finish(pretrain.run(config, run))
     expected = auto_ids if legacy else oracle.encode(TEXT).ids
     assert get_ids(load_trained(tmp_path / "run")) == expected

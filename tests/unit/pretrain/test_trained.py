@@ -62,7 +62,7 @@ def test_loaded_encoder_hidden_states_match_packed_training_inputs(
     )
     table = trained.boundary.table
     ids_N = np.concatenate([one.ids_T, other.ids_T])
-    rows_N = table.row_of(words) if table else None
+    rows_N = table.get_ids(words) if table else None
     tokens = MaskedTokens(ids_N, np.full(len(ids_N), -1), rows_N, np.zeros(len(ids_N), int), sizes)
     batch = pack_sequences(tokens, *split_into_sequences(sizes, 99), trained.specials, table)
     enable_packed_attention(trained.model)
@@ -74,7 +74,9 @@ def test_loaded_encoder_hidden_states_match_packed_training_inputs(
     torch.testing.assert_close(packed[short : short + long], hidden[0])
 
 
-def load_third_party_bert(folder: Path, tokenizer: Path, *, positions: int = 512) -> LoadedEncoder:
+def load_third_party_bert(
+    directory: Path, tokenizer: Path, *, positions: int = 512
+) -> LoadedEncoder:
     config = BertConfig(
         vocab_size=500,
         hidden_size=16,
@@ -83,9 +85,9 @@ def load_third_party_bert(folder: Path, tokenizer: Path, *, positions: int = 512
         intermediate_size=16,
         max_position_embeddings=positions,
     )
-    BertForMaskedLM(config).save_pretrained(folder)
-    shutil.copy(tokenizer / "tokenizer.json", folder)
-    return load_trained(folder)
+    BertForMaskedLM(config).save_pretrained(directory)
+    shutil.copy(tokenizer / "tokenizer.json", directory)
+    return load_trained(directory)
 
 
 def test_loaded_encoder_truncates_to_model_max_length(
@@ -93,7 +95,7 @@ def test_loaded_encoder_truncates_to_model_max_length(
 ) -> None:
     trained = load_third_party_bert(tmp_path, write_tokenizer_dir("default"), positions=20)
     for text in ("word " * 99, "word " * 8):
-        batch = trained.batch(trained.read([[text]]), multiple=16)
+        batch = trained.collate(trained.tokenize([[text]]), multiple=16)
         assert trained.model(**batch).logits.shape[1] <= 20
 
 
@@ -101,8 +103,8 @@ def test_third_party_encoder_receives_token_type_ids_for_pairs(
     write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:
     trained = load_third_party_bert(tmp_path, write_tokenizer_dir("default"))
-    (pair,) = trained.read([["one text", "the other"]])
-    batch = trained.batch([pair, *trained.read([["one text"]])])
+    (pair,) = trained.tokenize([["one text", "the other"]])
+    batch = trained.collate([pair, *trained.tokenize([["one text"]])])
     first = int(batch["attention_mask"][1].sum())
     assert (batch["token_type_ids"][0] == 0).sum() == first
     assert (batch["token_type_ids"][0, first:] == 1).all()
@@ -126,7 +128,7 @@ def test_pair_truncation_matches_exported_tokenizer(
         encoded = tokenizer.encode_all([first, second], stream="removed")
         tokenized = build_model_input(encoded, specials, None, 20)
         assert tokenized.ids_T.tolist() == reference(first, second, truncation=True)["input_ids"]
-        assert tokenized.is_cut is (sum(sizes) > 17)
+        assert tokenized.is_truncated is (sum(sizes) > 17)
 
 
 def test_load_trained_never_runs_or_prompts_for_remote_code(

@@ -36,7 +36,7 @@ TAG_LIST_COLUMNS = ("ner_tags", "tags", "labels", "pos_tags", "upos", "label")
 WORD_COLUMNS, WORD_TAG_COLUMNS = ("word", "token"), ("tag", "ner_tag", "ner", "label", "pos")
 SENTENCE_ID_COLUMNS = ("sentence #", "sentence_id", "sentence_number", "sentence_idx", "sent_id")
 """Conventional names of the sentence ID column in tables with one word per row."""
-KNOWN_COLUMNS = frozenset(
+KNOWN_COLUMN_NAMES = frozenset(
     (
         *TEXT_COLUMNS,
         *LABEL_COLUMNS,
@@ -222,7 +222,7 @@ def _note_guessed_columns(what: str, names: Sequence[str]) -> tuple[str, ...]:
 
 
 def _match_column(wanted: Collection[str], names: Sequence[str]) -> str | None:
-    """Return the column matching the first possible wanted name, ignoring case and spacing."""
+    """Return the column that matches the earliest candidate name, ignoring case and spacing."""
     folded = {normalize_column_name(name): name for name in reversed(names)}
     exact = next((name for name in wanted if name in names), None)
     return exact or next(

@@ -68,7 +68,7 @@ def find_split_files(path: Path) -> dict[SplitName, Path]:
 
 
 def find_split_directories(path: Path) -> dict[SplitName, Path]:
-    """Return the directory of each split in a directory-per-class dataset, or {} if it is none.
+    """Return the directory of each split in a directory-per-class dataset, or {} otherwise.
 
     `path` contains either the split directories or the class directories themselves.
     """

@@ -26,7 +26,7 @@ HUB_SPLIT_NAMES: dict[SplitName, tuple[str, ...]] = {
     "dev": ("validation", "dev", "validation_matched"),
     "test": ("test",),
 }
-OFFLINE_HINT = (
+HUB_OFFLINE_HINT = (
     "download the dataset on a machine with network access, or pass a local file with --task "
     "FILE.csv"
 )
@@ -68,7 +68,7 @@ def load_hub_task(
     Raises:
         UserError: The dataset is unavailable or has no labeled examples.
     """
-    loaded = load_hub_split(dataset.repository, dataset.config, dataset.split, OFFLINE_HINT)
+    loaded = load_hub_split(dataset.repository, dataset.config, dataset.split, HUB_OFFLINE_HINT)
     if dataset.split is not None:
         loaded = {"train": loaded}
     splits = {

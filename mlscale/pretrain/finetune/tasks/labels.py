@@ -130,7 +130,7 @@ def resolve_labels(
     reader = _LabelNormalizer(
         kind=task_type,
         separator=_detect_separator([label for label in labeled if isinstance(label, str)]),
-        are_whole=are_numbers and all(float(label).is_integer() for label in present),
+        are_integers=are_numbers and all(float(label).is_integer() for label in present),
     )
     examples = {
         part: [
@@ -156,14 +156,14 @@ def _drop_empty_texts(
     parts: Mapping[SplitName, Sequence[RawExample]],
 ) -> tuple[dict[SplitName, list[RawExample]], list[str]]:
     """Drop rows with an empty text, and return a note with their count."""
-    kept = {
+    nonempty = {
         part: [row for row in rows if row.text.strip() or (row.pair or "").strip()]
         for part, rows in parts.items()
     }
-    num_rows, num_kept = (sum(map(len, splits.values())) for splits in (parts, kept))
-    if num_kept == num_rows:
-        return kept, []
-    return kept, [f"skipped {num_rows - num_kept:,} of {num_rows:,} rows that have no text"]
+    num_rows, num_nonempty = (sum(map(len, splits.values())) for splits in (parts, nonempty))
+    if num_nonempty == num_rows:
+        return nonempty, []
+    return nonempty, [f"skipped {num_rows - num_nonempty:,} of {num_rows:,} rows that have no text"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,12 +173,12 @@ class _LabelNormalizer:
     Attributes:
         kind: The task type.
         separator: Separator of multiple labels, or None for whitespace.
-        are_whole: Whether all labels are integers, possibly written like "1.0".
+        are_integers: Whether all labels are integers, possibly written like "1.0".
     """
 
     kind: TaskType
     separator: str | None
-    are_whole: bool
+    are_integers: bool
 
     def build_example(self, row: RawExample, value: str | list[str], name: str) -> Example:
         """Build an example with a normalized label. `name` is the file name for error messages."""
@@ -194,11 +194,11 @@ class _LabelNormalizer:
         if not isinstance(value, str):
             preview = ", ".join(value[:5]) or "none"
             raise UserError(
-                f"{where}: expected one label, got several: {preview}", "--kind multilabel"
+                f"{where}: expected one label, got several: {preview}", "use --kind multilabel"
             )
         if self.kind == "number" and not is_finite_number(value):
-            raise UserError(f"{where}: {value!r} is not a number", "--kind classes")
-        is_class_number = self.kind == "classes" and self.are_whole
+            raise UserError(f"{where}: the label {value!r} is not a number", "use --kind classes")
+        is_class_number = self.kind == "classes" and self.are_integers
         label = str(int(float(value))) if is_class_number else value
         return Example(row.text, label, row.pair, row.group)
 

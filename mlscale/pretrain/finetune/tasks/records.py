@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.finetune.tasks.base import Example, SplitName, Task, TaskType
     from mlscale.pretrain.finetune.tasks.columns import ColumnSelection, ResolvedColumns
 
-NUM_SAMPLE_ROWS = 1_000
+NUM_TYPE_DETECTION_ROWS = 1_000
 """Number of rows inspected to detect column types."""
 HIDDEN_LABEL_ID = -1
 """Class index of examples whose label is not public."""
@@ -48,7 +48,7 @@ class SplitTable:
 
     def sample(self) -> list[Sequence[Any]]:
         """Return the cells of the first rows, for column type detection."""
-        return [cells for _, cells in itertools.islice(self.rows(), NUM_SAMPLE_ROWS)]
+        return [cells for _, cells in itertools.islice(self.rows(), NUM_TYPE_DETECTION_ROWS)]
 
 
 class TaskOptions(NamedTuple):

@@ -21,7 +21,7 @@ from mlscale.pretrain.finetune.tasks.brown import (
     load_brown_names,
     load_brown_pos_tags,
 )
-from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, ColumnSelection
+from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMN_NAMES, ColumnSelection
 from mlscale.pretrain.finetune.tasks.conll import load_conll
 from mlscale.pretrain.finetune.tasks.files import find_split_directories, find_split_files
 from mlscale.pretrain.finetune.tasks.hub import GLUE_PRIMARY_METRICS, load_glue, load_hub_task
@@ -42,12 +42,12 @@ if TYPE_CHECKING:
 DatasetFileFormat = Literal["table", "words", "fasttext", "label first"]
 
 TABLE_SUFFIXES = frozenset((".csv", ".tsv", ".tab"))
-NUM_SAMPLE_LINES = 1_000
+NUM_FORMAT_DETECTION_LINES = 1_000
 MIN_LINES_FOR_LABEL_DETECTION = 20
 """Minimum number of lines needed to detect that each line starts with a label."""
 MAX_WORDS_PER_SENTENCE = 200
 """A longer run of nonblank lines is not treated as one sentence in CoNLL format."""
-NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMNS))
+NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
 OFFLINE_TASK_LOADERS = {
     "movies": load_movie_sentiment,
     "rotten": load_rotten_tomatoes,
@@ -70,7 +70,9 @@ def detect_file_format(path: Path) -> DatasetFileFormat:
     if is_json(text):
         return "table"
     with text.open() as stream:
-        lines = [line.strip("\r\n") for line in itertools.islice(stream, NUM_SAMPLE_LINES)]
+        lines = [
+            line.strip("\r\n") for line in itertools.islice(stream, NUM_FORMAT_DETECTION_LINES)
+        ]
     nonblank = [line for line in lines if line.strip()]
     if sum(line.startswith(FASTTEXT_LABEL_PREFIX) for line in nonblank) > len(nonblank) / 2:
         return "fasttext"
@@ -90,7 +92,7 @@ def detect_file_format(path: Path) -> DatasetFileFormat:
 
 
 def _begin_with_labels(lines: Sequence[str]) -> bool:
-    """Return whether the first words look like labels: few, and fewer than the last words."""
+    """Return whether the lines seem to start with labels: few of their first words differ."""
     first, last = ({line.split()[index] for line in lines} for index in (0, -1))
     return (
         len(lines) >= MIN_LINES_FOR_LABEL_DETECTION

@@ -15,10 +15,10 @@ from mlscale.core.data.binary_tables import is_parquet
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import open_table
 from mlscale.pretrain.finetune.tasks.base import is_finite_number
-from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, ColumnSelection
+from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMN_NAMES, ColumnSelection
 from mlscale.pretrain.finetune.tasks.files import find_split_files
 from mlscale.pretrain.finetune.tasks.records import (
-    NUM_SAMPLE_ROWS,
+    NUM_TYPE_DETECTION_ROWS,
     SplitTable,
     TaskOptions,
     build_task_from_tables,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from mlscale.core.data.tables import Table
     from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
 
-NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMNS))
+NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
 
 
 def load_table_task(
@@ -62,7 +62,7 @@ def load_table_task(
     """
     files = {part: file for part, file in find_split_files(path).items() if part in labeled_splits}
     known = {
-        *KNOWN_COLUMNS,
+        *KNOWN_COLUMN_NAMES,
         *(column for column in (columns.text, columns.pair, columns.label) if column),
     }
     with contextlib.ExitStack() as stack:
@@ -114,7 +114,10 @@ def _guess_headerless_columns(
         normalize_column_name(name) in NORMALIZED_KNOWN_COLUMNS for name in table.names
     ):
         return None
-    rows = [table.names, *(cells for _, cells in itertools.islice(table.rows(), NUM_SAMPLE_ROWS))]
+    rows = [
+        table.names,
+        *(cells for _, cells in itertools.islice(table.rows(), NUM_TYPE_DETECTION_ROWS)),
+    ]
     values = [[str(cell or "").strip() for cell in column] for column in zip(*rows, strict=True)]
     requested = [name for name in (columns.text, columns.pair, columns.label) if name is not None]
     if any(name in table.names for name in requested) or not any(map(_starts_with_data, values)):

@@ -28,16 +28,18 @@ def test_tokenized_corpus_round_trips_documents(
     assert 0 < held_out < 0.05 * len(corpus)
     assert np.diff(text.ids.begin_D).min() > 0
     indices = np.array([5, 0, 17])
-    read = text.read(indices)
+    doc_tokens = text.read(indices)
     begin = 0
-    for number, size in zip(indices, read.sizes, strict=True):
+    for number, size in zip(indices, doc_tokens.sizes, strict=True):
         span = slice(begin, begin + size)
-        letters = "".join(tokenizer.id_to_text(token_id) for token_id in read.ids_N[span].tolist())
+        letters = "".join(
+            tokenizer.id_to_text(token_id) for token_id in doc_tokens.ids_N[span].tolist()
+        )
         assert len(letters) == text.chars_D[number]
         encoded = tokenizer.encode(letters, stream="kept")
-        assert encoded.ids_T.tolist() == read.ids_N[span].tolist()
-        assert encoded.word_T.tolist() == read.words.word_N[span].tolist()
-        assert encoded.in_word_T.tolist() == read.words.in_word_N[span].tolist()
+        assert encoded.ids_T.tolist() == doc_tokens.ids_N[span].tolist()
+        assert encoded.word_T.tolist() == doc_tokens.words.word_N[span].tolist()
+        assert encoded.in_word_T.tolist() == doc_tokens.words.in_word_N[span].tolist()
         begin += size
     Path(config.corpus[0]).unlink()  # the tokenized copy must suffice
     assert load_tokenized_corpus(
@@ -56,8 +58,8 @@ def test_validation_documents_are_spread_across_corpus(
     assert len(text.held_out) == 20  # out of 200 candidates
     assert np.histogram([int(doc) for doc in text.held_out], 4, (10_000, 20_000))[0].min() > 0
     assert list(text.held_out) == sorted(text.held_out)
-    read = text.read(np.arange(len(text.chars_D)))
-    letters = "".join(tokenizer.id_to_text(token) for token in read.ids_N.tolist())
+    doc_tokens = text.read(np.arange(len(text.chars_D)))
+    letters = "".join(tokenizer.id_to_text(token) for token in doc_tokens.ids_N.tolist())
     trained = [letters[begin : begin + 5] for begin in range(0, len(letters), 5)]
     assert sorted([*trained, *text.held_out]) == lines
 

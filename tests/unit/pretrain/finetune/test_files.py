@@ -39,19 +39,21 @@ def test_read_archive_members_supports_zip_and_tar(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "whole",
+    "archive_bytes",
     [
         *(make_zip("x.txt", TEXT, method) for method in (0, 8, 12, 14)),
         make_tar("x.txt"),
     ],
 )
 def test_read_archive_members_raises_user_error_for_corrupt_archive(
-    tmp_path: Path, whole: bytes
+    tmp_path: Path, archive_bytes: bytes
 ) -> None:
     path = tmp_path / "data"
-    middle = len(whole) // 3
-    damaged = whole[:middle] + bytes(byte ^ 0xFF for byte in whole[middle : middle + 9])
-    path.write_bytes(damaged + whole[middle + 9 :])
+    middle = len(archive_bytes) // 3
+    corrupted = archive_bytes[:middle] + bytes(
+        byte ^ 0xFF for byte in archive_bytes[middle : middle + 9]
+    )
+    path.write_bytes(corrupted + archive_bytes[middle + 9 :])
     with pytest.raises(UserError, match=f"^cannot read {path}: "):
         read_archive_members(path, r"x\.txt")
 

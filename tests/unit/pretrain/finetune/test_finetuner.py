@@ -142,10 +142,10 @@ def test_finetuned_logits_are_independent_of_batch_padding(
 ) -> None:
     encoder = make_encoder("binary")
     model = make_finetuner(encoder, make_synthetic_task("classes")).model.eval()
-    short, long = encoder.read([["a value"], ["return a number of a list of values"]])
+    short, long = encoder.tokenize([["a value"], ["return a number of a list of values"]])
     with torch.no_grad():
         unpadded, padded = (
-            model(**encoder.batch(texts)).logits[0] for texts in ([short], [short, long])
+            model(**encoder.collate(texts)).logits[0] for texts in ([short], [short, long])
         )
     torch.testing.assert_close(unpadded, padded)
 
@@ -187,14 +187,14 @@ def test_finetune_only_method_adds_and_trains_boundary_embedding(
 ) -> None:
     encoder = make_encoder("finetune-only")
     assert "boundary_ids" not in encoder.inputs(["two words"])
-    assert encoder.for_tuning().inputs(["two words"])["boundary_ids"].max() == 1
+    assert encoder.for_finetuning().inputs(["two words"])["boundary_ids"].max() == 1
     finetuner = make_finetuner(encoder, make_synthetic_task("classes"))
     assert not finetuner.model.boundary_embeddings.weight.any()
     finetuner.advance()
     finetuner.advance()
     assert finetuner.model.boundary_embeddings.weight.any()
     plain = make_encoder("none")
-    assert plain.for_tuning() is plain
+    assert plain.for_finetuning() is plain
 
 
 def test_head_initialization_depends_only_on_seed(

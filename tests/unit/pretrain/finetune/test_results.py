@@ -10,7 +10,7 @@ from mlscale.pretrain.finetune.results import (
 from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks.base import Example, make_task
 
-TEXTS = [Example(str(place), "ab"[place % 2]) for place in range(80)]
+TEXTS = [Example(str(index), "ab"[index % 2]) for index in range(80)]
 TASK = make_task("x", {"train": TEXTS, "dev": TEXTS}, origin="x")
 MODELS = ("trained", "random-start", "bag-of-words")
 

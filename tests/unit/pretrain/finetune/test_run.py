@@ -24,7 +24,7 @@ from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.finetune import run as study
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.job import make_paths_absolute, run_finetune_job
-from mlscale.pretrain.finetune.model import get_candidate_dir, select_best_model
+from mlscale.pretrain.finetune.model import get_candidate_model_dir, select_best_model
 
 EXECUTED_JOBS: list[str] = []
 
@@ -95,10 +95,10 @@ def test_select_best_model_skips_seeds_without_saved_model(
     run = open_run("pretrain.finetune", config, out=tmp_path / "tuned")
     outcomes = [{"seed": seed, "dev": dev} for seed, dev in enumerate((0.5, 0.9, 0.9, 0.95))]
     for seed in range(3):  # the best seed has no saved model, as in earlier versions
-        folder = get_candidate_dir(tmp_path / "tuned", seed)
-        folder.mkdir(parents=True)
-        facts = {"mlscale_finetuned": {"seed": seed}}
-        (folder / "config.json").write_text(json.dumps(facts))
+        directory = get_candidate_model_dir(tmp_path / "tuned", seed)
+        directory.mkdir(parents=True)
+        metadata = {"mlscale_finetuned": {"seed": seed}}
+        (directory / "config.json").write_text(json.dumps(metadata))
     assert select_best_model(run, outcomes) == {"seed": 1}
     assert run.notes == ["no saved model found for seed 3"]
     assert select_best_model(run, outcomes) == {"seed": 1}
@@ -145,7 +145,7 @@ def test_make_paths_absolute_leaves_task_names_unchanged(
         assert make_paths_absolute(dataclasses.replace(config, task=task)).task == expected
 
 
-def test_models_with_legacy_head_are_retrained_only_in_unfinished_grid() -> None:
+def test_finetune_retrains_legacy_head_models_only_in_unfinished_run() -> None:
     old, new = (
         {"model": "trained", "seed": seed, "outcome": "trained", **head}
         for seed, head in ((0, {}), (1, {"head": "Classifier"}))

@@ -52,10 +52,10 @@ def test_span_metrics_are_zero_without_spans() -> None:
     assert set(compute_span_metrics([["O"]], [["O"]]).values()) == {0.0}
 
 
-def write_files(folder: Path, files: dict[str, str]) -> Path:
+def write_files(directory: Path, files: dict[str, str]) -> Path:
     for name, content in files.items():
-        (folder / name).write_text(content, encoding="utf-8")
-    return folder
+        (directory / name).write_text(content, encoding="utf-8")
+    return directory
 
 
 @pytest.mark.parametrize(
@@ -125,11 +125,11 @@ def test_unknown_conllu_column_suggests_closest_name(tmp_path: Path) -> None:
 
 def test_load_task_reads_conll_2003_splits(tmp_path: Path) -> None:
     train = "-DOCSTART- -X- O O\n\nU.N. NNP I-NP B-ORG\nheads VBZ I-VP O\n\n\nto TO O O\n"
-    folder = write_files(
+    directory = write_files(
         tmp_path,
         {"eng.train": train, "eng.testa": "Oslo NNP O B-LOC\n", "eng.testb": "it PRP O O\n"},
     )
-    task = load_task(str(folder))
+    task = load_task(str(directory))
     assert task.train == (
         Example("U.N. heads", "B-ORG O", group="document at line 1"),
         Example("to", "O", group="document at line 1"),

@@ -28,13 +28,13 @@ def get_text_label_pairs(task: Task) -> set[tuple[str, str]]:
     return {(example.text, example.label) for example in (*task.train, *task.dev, *task.test)}
 
 
-def write_class_directories(folder: Path) -> None:
+def write_class_directories(directory: Path) -> None:
     for part in ("train", "test"):
         for number, (text, label) in enumerate(EXAMPLES):
-            (folder / part / label).mkdir(parents=True, exist_ok=True)
-            (folder / part / label / f"{number}.txt").write_text(text)
-    (folder / "train" / "unsup").mkdir()
-    (folder / "train" / "unsup" / "0.txt").write_text("nobody knows")
+            (directory / part / label).mkdir(parents=True, exist_ok=True)
+            (directory / part / label / f"{number}.txt").write_text(text)
+    (directory / "train" / "unsup").mkdir()
+    (directory / "train" / "unsup" / "0.txt").write_text("nobody knows")
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_explicit_task_type_overrides_inference(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("text,label\n" + "a,1.5\nb,2.5\n" * 20)
     assert load_task(str(tmp_path / "a.csv"), kind="classes").labels == ("1.5", "2.5")
     (tmp_path / "a.csv").write_text("text,label\n" + "a,good\nb,bad\n" * 20)
-    with pytest.raises(UserError, match=r"a\.csv, line 2: 'good' is not a number"):
+    with pytest.raises(UserError, match=r"a\.csv, line 2: the label 'good' is not a number"):
         load_task(str(tmp_path / "a.csv"), kind="regression")
 
 

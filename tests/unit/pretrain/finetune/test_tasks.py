@@ -20,10 +20,10 @@ from mlscale.pretrain.finetune.tasks.registry import load_task
 POSITIVE_TEXT, NEGATIVE_TEXT = "such a fine film", "dull, dull"
 
 
-def write_files(folder: Path, files: dict[str, str]) -> Path:
+def write_files(directory: Path, files: dict[str, str]) -> Path:
     for name, content in files.items():
-        (folder / name).write_text(content, encoding="utf-8")
-    return folder
+        (directory / name).write_text(content, encoding="utf-8")
+    return directory
 
 
 def repeat_rows(*rows: str, times: int = 10) -> str:
@@ -170,16 +170,16 @@ def test_hub_class_labels_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> N
     assert compute_metrics(task, [1, 0, 1], [1, 1, 1])["f1"] == pytest.approx(0.8)
 
 
-def test_hub_label_minus_one_is_class_unless_all_are_hidden(
+def test_hub_task_treats_label_minus_one_as_class_unless_all_labels_are_minus_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def split_of(labels: list[int]) -> datasets.Dataset:
+    def get_split(labels: list[int]) -> datasets.Dataset:
         return datasets.Dataset.from_dict({"text": ["x"] * len(labels), "label": labels})
 
     splits = {
-        "train": split_of([-1, 0, 1]),
-        "validation": split_of([0]),
-        "test": split_of([-1, -1]),
+        "train": get_split([-1, 0, 1]),
+        "validation": get_split([0]),
+        "test": get_split([-1, -1]),
     }
     monkeypatch.setattr(hub, "load_hub_split", lambda *given: splits)
     task = load_task("hf:some/set")
@@ -247,7 +247,7 @@ def test_brown_tasks_load_genres_names_and_pos_tags(tmp_path: Path) -> None:
     ]
 
 
-def test_split_keeps_duplicate_texts_together() -> None:
+def test_data_split_keeps_duplicate_texts_together() -> None:
     texts = [Example(str(n % 50), "xy"[n % 2], str(n % 25)) for n in range(200)]
     parts = [
         {(example.text, example.pair) for example in part}
@@ -258,7 +258,7 @@ def test_split_keeps_duplicate_texts_together() -> None:
     assert make_task("x", {"train": texts}, origin="x").notes == ()
 
 
-def test_split_notes_leakage_when_texts_are_too_few() -> None:
+def test_data_split_reports_leakage_with_too_few_distinct_texts() -> None:
     one_group = [Example(str(n), "xy"[n % 2], group="one") for n in range(10)]
     assert [len(part) for part in split_examples(one_group, has_test=False)] == [7, 1, 2]
     two_texts = [Example("xy"[n % 2], "xy"[n % 2]) for n in range(10)]
@@ -266,7 +266,7 @@ def test_split_notes_leakage_when_texts_are_too_few() -> None:
     assert task.notes == ("3 of 3 held-out examples also occur in the training split",)
 
 
-def test_split_creates_no_test_split_if_one_exists() -> None:
+def test_data_split_preserves_existing_test_split() -> None:
     texts = [Example(str(number), "x") for number in range(100)]
     train, dev, test = split_examples(texts, has_test=True)
     assert (len(train), len(dev), len(test)) == (90, 10, 0)

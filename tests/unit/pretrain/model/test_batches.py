@@ -58,13 +58,13 @@ def test_all_ranks_get_same_number_of_micro_batches(
 ) -> None:
     length_S = np.sort(np.array(sizes))
     slices = slice_micro_batches_for_ranks(length_S, max_tokens, num_processes)
-    read: list[int] = []
+    packed_ids: list[int] = []
     for rank in range(num_processes):
         rank_batches = [length_S[rank::num_processes][span].tolist() for span in slices]
         assert all(rank_batches)
         assert all(sum(lengths) <= max_tokens or len(lengths) == 1 for lengths in rank_batches[:-1])
-        read += [length for lengths in rank_batches for length in lengths]
-    assert sorted(read) == length_S.tolist()
+        packed_ids += [length for lengths in rank_batches for length in lengths]
+    assert sorted(packed_ids) == length_S.tolist()
     if num_processes == 1:
         assert [length_S[span].tolist() for span in slices] == [
             length_S[span].tolist() for span in slice_micro_batches(length_S, max_tokens)

@@ -47,7 +47,9 @@ def test_encode_masked_text_matches_unmasked_tokenization(
     assert num_tried > 8
 
 
-def test_adjacent_masks_belong_to_one_word(make_tokenizer: Callable[[str], Tokenizer]) -> None:
+def test_encode_masked_text_treats_adjacent_masks_as_one_word(
+    make_tokenizer: Callable[[str], Tokenizer],
+) -> None:
     encoded = encode_masked_text("a [MASK][MASK]s [MASK]", make_tokenizer("prime"), 4, "removed")
     assert encoded.word_T.tolist() == [0, 1, 1, 1, 2]
     assert encoded.in_word_T.tolist() == [0, 0, 1, 2, 0]
@@ -58,8 +60,8 @@ def test_encode_masked_text_adds_no_standalone_marker_before_mask(
 ) -> None:
     tokenizer = make_tokenizer("default")
     encoded = encode_masked_text("the [MASK] [MASK] of [MASK]", tokenizer, 4, "kept")
-    the, of = (tokenizer.vocabulary[f"\u2581{word}"] for word in ("the", "of"))
-    assert encoded.ids_T.tolist() == [the, 4, 4, of, 4]
+    the, of_id = (tokenizer.vocabulary[f"\u2581{word}"] for word in ("the", "of"))
+    assert encoded.ids_T.tolist() == [the, 4, 4, of_id, 4]
     assert encoded.word_T.tolist() == [0, 1, 2, 3, 4]
 
 
@@ -68,8 +70,8 @@ def model(write_model_dir: Callable[[str], Path]) -> Path:
     return write_model_dir("none")
 
 
-def fill_masks(folder: Path | None, text: str) -> list[dict[str, object]]:
-    config = FillConfig(texts=(text,), ckpt=folder, top=3)
+def fill_masks(directory: Path | None, text: str) -> list[dict[str, object]]:
+    config = FillConfig(texts=(text,), ckpt=directory, top=3)
     return list(run(config, Run("pretrain.fill", config)).tables["fillings"])
 
 

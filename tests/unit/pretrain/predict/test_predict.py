@@ -54,8 +54,8 @@ def model(tmp_path: Path) -> Callable[..., Path]:
     return build
 
 
-def predict_texts(folder: Path, texts: list[tuple[str, ...]]) -> list[dict[str, Any]]:
-    return Predictor(load_tuned(folder), device="cpu", batch=3).predict(texts)
+def predict_texts(directory: Path, texts: list[tuple[str, ...]]) -> list[dict[str, Any]]:
+    return Predictor(load_tuned(directory), device="cpu", batch=3).predict(texts)
 
 
 @pytest.mark.parametrize(
@@ -70,10 +70,12 @@ def predict_texts(folder: Path, texts: list[tuple[str, ...]]) -> list[dict[str, 
 def test_sequence_predictions_match_transformers_pipeline(
     names: tuple[str, ...], problem: str | None, model: Callable[..., Path]
 ) -> None:
-    folder = model("texts", names, problem)
-    classifier: Any = pipeline("text-classification", str(folder), top_k=None)
+    directory = model("texts", names, problem)
+    classifier: Any = pipeline("text-classification", str(directory), top_k=None)
     pairs = list(zip(TEXTS, reversed(TEXTS), strict=True))
-    predictions = predict_texts(folder, [(text,) for text in TEXTS]) + predict_texts(folder, pairs)
+    predictions = predict_texts(directory, [(text,) for text in TEXTS]) + predict_texts(
+        directory, pairs
+    )
     expected = [classifier({"text": text}, truncation=True) for text in TEXTS]
     expected += [
         classifier({"text": first, "text_pair": second}, truncation=True) for first, second in pairs
@@ -89,10 +91,10 @@ def test_sequence_predictions_match_transformers_pipeline(
 
 
 def test_span_predictions_match_transformers_pipeline(model: Callable[..., Path]) -> None:
-    folder = model("words", ("O", "B-PER", "I-PER", "B-LOC", "I-LOC"))
-    tagger: Any = pipeline("token-classification", str(folder), aggregation_strategy="first")
+    directory = model("words", ("O", "B-PER", "I-PER", "B-LOC", "I-LOC"))
+    tagger: Any = pipeline("token-classification", str(directory), aggregation_strategy="first")
     for text, prediction in zip(
-        TEXTS, predict_texts(folder, [(text,) for text in TEXTS]), strict=True
+        TEXTS, predict_texts(directory, [(text,) for text in TEXTS]), strict=True
     ):
         spans = [(span["entity_group"], span["start"], span["end"]) for span in tagger(text)]
         assert [
@@ -109,26 +111,26 @@ def test_tagging_covers_text_longer_than_model_limit(model: Callable[..., Path])
     assert [span["text"] for span in prediction["predicted"]] == words
 
 
-def run_predict(texts: object, folder: Path, **settings: Any) -> dict[str, Any]:
-    config = PredictConfig(model=folder, texts=str(texts), device="cpu", batch=2, **settings)
+def run_predict(texts: object, directory: Path, **settings: Any) -> dict[str, Any]:
+    config = PredictConfig(model=directory, texts=str(texts), device="cpu", batch=2, **settings)
     return dict(run(config, Run("pretrain.predict", config)).tables)
 
 
 def test_prediction_files_keep_input_columns(model: Callable[..., Path], tmp_path: Path) -> None:
-    folder = model("texts", ("bad", "good"))
+    directory = model("texts", ("bad", "good"))
     table = tmp_path / "reviews.csv"
     table.write_text("id,Review,predicted\n1,read it,=1+1\n2,unread,\n3,ten numbers,x\n")
     (tmp_path / "plain.txt").write_text("read it\n\nunread\nten numbers")
     labels = [
-        row["predicted"] for row in run_predict(tmp_path / "plain.txt", folder)["predictions"]
+        row["predicted"] for row in run_predict(tmp_path / "plain.txt", directory)["predictions"]
     ]
     out = tmp_path / "labels.csv"
-    assert run_predict(table, folder, file=out)["predictions"] == []
+    assert run_predict(table, directory, file=out)["predictions"] == []
     header, *rows = [line.split(",") for line in out.read_text().splitlines()]
     assert header == ["id", "Review", "predicted", "predicted_2", "probability"]
     assert rows[0][:3] == ["1", "read it", "'=1+1"]
     assert [row[3] for row in rows] == labels
-    run_predict(table, folder, file=tmp_path / "labels.jsonl")
+    run_predict(table, directory, file=tmp_path / "labels.jsonl")
     lines = (tmp_path / "labels.jsonl").read_text().splitlines()
     assert [json.loads(line)["predicted_2"] for line in lines] == labels
     assert json.loads(lines[0])["predicted"] == "=1+1"
@@ -137,7 +139,7 @@ def test_prediction_files_keep_input_columns(model: Callable[..., Path], tmp_pat
 def test_predict_rejects_invalid_inputs_and_corrupt_model(
     model: Callable[..., Path], tmp_path: Path
 ) -> None:
-    folder = model("texts", ("bad", "good"))
+    directory = model("texts", ("bad", "good"))
     table = tmp_path / "reviews.csv"
     table.write_text("id,what\n1,read\n")
     for texts, settings, message in (
@@ -146,9 +148,9 @@ def test_predict_rejects_invalid_inputs_and_corrupt_model(
         (table, {"text": "waht"}, "column 'waht' not found"),
     ):
         with pytest.raises(UserError, match=message):
-            run_predict(texts, folder, **settings)
+            run_predict(texts, directory, **settings)
     with pytest.raises(UserError, match=r"out\.xls has an unsupported file extension"):
-        run_predict("read", folder, file=tmp_path / "out.xls")
-    (folder / "model.safetensors").write_bytes(b"cut short")
+        run_predict("read", directory, file=tmp_path / "out.xls")
+    (directory / "model.safetensors").write_bytes(b"cut short")
     with pytest.raises(UserError, match="cannot load"):
-        run_predict("read", folder)
+        run_predict("read", directory)

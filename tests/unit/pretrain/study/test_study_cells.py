@@ -24,7 +24,7 @@ def test_grid_cells_pair_each_method_with_its_tokenizer_variant() -> None:
     ]
 
 
-def test_only_marker_and_space_token_need_their_own_corpus() -> None:
+def test_grid_cells_share_corpus_except_marker_and_space_token_methods() -> None:
     config = StudyConfig(tasks=("t",), tokenizers=("bpe",), boundaries=tuple(BOUNDARY_METHODS))  # type: ignore[arg-type]
     texts = {cell.boundary: cell.corpus_name for cell in make_grid_cells(config)}
     assert texts.pop("marker") == "bpe-default-kept"
@@ -47,7 +47,7 @@ def test_prepare_corpora_uses_same_documents_for_all_cells(tmp_path: Path, text:
     assert len({int(corpus.ids.end_D[-1]) for corpus in corpora.values()}) == 9
 
 
-def test_study_config_requires_none_and_distinct_values() -> None:
+def test_study_config_requires_no_boundary_baseline_and_distinct_values() -> None:
     with pytest.raises(UserError, match="must include none"):
         StudyConfig(tasks=("t",), boundaries=("marker",))
     with pytest.raises(UserError, match="distinct"):

@@ -26,7 +26,7 @@ from mlscale.pretrain.study import run as grid
 from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.study.jobs import run_cell_job
 from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale
-from mlscale.pretrain.training.trainer import DivergedError
+from mlscale.pretrain.training.trainer import TrainingDivergedError
 
 FINISHED_RUNS: list[Any] = []
 BOUNDARIES = ("none", "marker")
@@ -101,7 +101,7 @@ def test_study_resumes_exactly_after_crash(
     uninterrupted = run_study(config, tmp_path / "whole")
     assert (
         len(FINISHED_RUNS) == 1 + 2 * 3
-    )  # bag of words; per cell, pretraining and two fine-tunings
+    )  # bag of words; per cell, pretraining and two fine-tuning runs
     with monkeypatch.context() as patch:
         # Crash within the second cell's pretraining records.
         patch.setattr(grid, "make_engine_from_settings", lambda *_, **__: InlineEngine(9))
@@ -144,7 +144,7 @@ def test_study_hints_refer_to_kind_config_field(config: StudyConfig, tmp_path: P
     (tmp_path / "words.csv").write_text("text,label\n" + "to read,good\nto write,bad\n" * 20)
     with pytest.raises(UserError, match="is not a number") as caught:
         grid.load_study_tasks(numbers, run)
-    assert caught.value.hint == '"kind": "classes" in a --config file'
+    assert caught.value.hint == 'set "kind": "classes" in a --config file'
 
 
 @pytest.fixture
@@ -153,9 +153,9 @@ def submitted_jobs(monkeypatch: pytest.MonkeyPatch) -> list[Job]:
     jobs: list[Job] = []
 
     class Engine:
-        def run(self, work: str, asked: list[Job], finished: object) -> Iterator[JobRecorded]:
-            jobs.extend(asked)
-            yield JobRecorded(asked[0], asked[0].payload["names"])
+        def run(self, work: str, submitted: list[Job], finished: object) -> Iterator[JobRecorded]:
+            jobs.extend(submitted)
+            yield JobRecorded(submitted[0], submitted[0].payload["names"])
 
     monkeypatch.setattr(grid, "make_engine_from_settings", lambda *_, **__: Engine())
     return jobs
@@ -165,12 +165,12 @@ def test_study_rejects_new_cells_after_corpus_changes(
     config: StudyConfig, submitted_jobs: list[Job], tmp_path: Path
 ) -> None:
     run_study(dataclasses.replace(config, boundaries=("none",)), tmp_path / "study")
-    kept = set((tmp_path / "study" / "text").iterdir())
+    corpus_files = set((tmp_path / "study" / "text").iterdir())
     with Path(config.corpus[0]).open("a") as corpus:
         corpus.write("and one more line\n")
     with pytest.raises(UserError, match="the corpus has changed"):
         run_study(config, tmp_path / "study")
-    assert set((tmp_path / "study" / "text").iterdir()) == kept
+    assert set((tmp_path / "study" / "text").iterdir()) == corpus_files
     assert len(submitted_jobs) == 2
 
 
@@ -197,9 +197,9 @@ def test_study_job_payloads_use_absolute_paths(
     monkeypatch.chdir(tmp_path)
     run_study(dataclasses.replace(config, tasks=("words.csv",)), Path("study"))
     for job in submitted_jobs:
-        for tuning in job.payload["tunings"]:
-            assert tuning["config"]["task"] == str(tmp_path / "words.csv")
-            assert Path(tuning["config"]["ckpt"]).is_relative_to(tmp_path / "study")
+        for finetune_payload in job.payload["tunings"]:
+            assert finetune_payload["config"]["task"] == str(tmp_path / "words.csv")
+            assert Path(finetune_payload["config"]["ckpt"]).is_relative_to(tmp_path / "study")
         if job.payload["pretraining"]:
             tokenizer = Path(job.payload["pretraining"]["config"]["tokenizer"])
             assert tokenizer.is_relative_to(tmp_path / "study")
@@ -223,7 +223,7 @@ def test_study_records_diverged_pretraining_as_result(
     def diverge(_: object, run: Run) -> None:
         assert run.path is not None
         (run.path / "checkpoints" / "2").mkdir(parents=True, exist_ok=True)
-        raise WorkFailed("step 3: the loss became nan") from DivergedError("nan")
+        raise WorkFailed("step 3: the loss became nan") from TrainingDivergedError("nan")
 
     monkeypatch.setattr("mlscale.pretrain.study.jobs.run", diverge)
     result = run_study(config, tmp_path / "study")
@@ -264,7 +264,7 @@ def test_hung_pretraining_sends_no_heartbeats(
             run.reporter.progress(step, 4, "")
             for _ in range(20):
                 polls.acquire()
-        raise WorkFailed("step 3: the loss became nan") from DivergedError("nan")
+        raise WorkFailed("step 3: the loss became nan") from TrainingDivergedError("nan")
 
     monkeypatch.setattr("mlscale.pretrain.study.jobs.wait", counting_wait)
     monkeypatch.setattr("mlscale.pretrain.study.jobs.run", hang)

@@ -42,7 +42,8 @@ def test_study_report_captions_state_caveats(monkeypatch: pytest.MonkeyPatch) ->
     reports: list[Report] = []
     monkeypatch.setattr(report, "render_figure", lambda *_, **__: "<svg/>")
     monkeypatch.setattr(
-        "mlscale.core.report.build.write_html_report", lambda _, page: reports.append(page)
+        "mlscale.core.report.build.write_html_report",
+        lambda _, html_report: reports.append(html_report),
     )
     report.write_report(Run("pretrain.study", make_tiny_config()), Result(study="s", tables=tables))
     _, task, pretraining, _ = reports[0].sections

@@ -7,8 +7,8 @@ import pytest
 from mlscale.pretrain.finetune.comparison import TaskScores
 from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks.base import Example, make_task
-from mlscale.pretrain.study.cells import CELL_KEYS, GridCell
-from mlscale.pretrain.study.results import build_findings
+from mlscale.pretrain.study.cells import GRID_CELL_KEYS, GridCell
+from mlscale.pretrain.study.results import build_boundary_findings
 from mlscale.pretrain.study.summary import build_pretraining_rows, build_task_rows
 from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
@@ -18,7 +18,7 @@ CELLS = [
     for boundary in ("none", "binary")
 ]
 NONE, BINARY, UNIGRAM_NONE, UNIGRAM_BINARY = CELLS
-TEXTS = [Example(str(place), "ab"[place % 2]) for place in range(80)]
+TEXTS = [Example(str(index), "ab"[index % 2]) for index in range(80)]
 TASK = make_task("t", {"train": TEXTS, "dev": TEXTS}, origin="t")
 
 
@@ -27,11 +27,13 @@ def make_task_rows(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[
 
 
 def make_task_scores(logged: list[dict[str, Any]]) -> TaskScores:
-    return TaskScores(TASK, [record for record in logged if record.get("task") == "t"], CELL_KEYS)
+    return TaskScores(
+        TASK, [record for record in logged if record.get("task") == "t"], GRID_CELL_KEYS
+    )
 
 
 def make_findings(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[dict[str, Any]]:
-    return build_findings(make_task_rows(logged, cells), {"t": make_task_scores(logged)})
+    return build_boundary_findings(make_task_rows(logged, cells), {"t": make_task_scores(logged)})
 
 
 def make_finetune_records(cell: GridCell, model: str, *values: float) -> list[dict[str, Any]]:
@@ -79,7 +81,7 @@ def test_task_row_differences_are_paired_by_seed_and_tokenizer() -> None:
     assert rows[0]["above"]["bag-of-words"]["values"] == pytest.approx([0.30, 0.32])
 
 
-def test_finding_averages_over_tokenizers_before_seeds() -> None:
+def test_boundary_effect_averages_over_tokenizers_before_seeds() -> None:
     (finding,) = make_findings(make_grid_records(0.4), CELLS)
     assert finding["discriminates"] is True
     assert finding["effects"]["binary"]["values"] == pytest.approx([0.11, 0.10])
@@ -88,7 +90,7 @@ def test_finding_averages_over_tokenizers_before_seeds() -> None:
     assert finding["answer"] == "better: binary (+0.105)"
 
 
-def test_finding_is_withheld_when_baselines_are_not_beaten() -> None:
+def test_boundary_effect_is_omitted_when_baselines_are_not_beaten() -> None:
     (finding,) = make_findings(make_grid_records(0.9), CELLS)
     assert finding["discriminates"] is False
     assert finding["answer"].startswith("this task cannot discriminate")
@@ -97,7 +99,7 @@ def test_finding_is_withheld_when_baselines_are_not_beaten() -> None:
     assert finding["answer"] == "not trained yet"
 
 
-def test_finding_excludes_tokenizer_that_does_not_beat_baselines() -> None:
+def test_boundary_effect_excludes_tokenizer_that_does_not_beat_baselines() -> None:
     # CI lower bounds: bpe 0.76 - 0.127, unigram 0.665 - 0.064, and all cells together 0.7125 -
     # 0.095
     (finding,) = make_findings(make_grid_records(0.61), CELLS)
@@ -108,7 +110,7 @@ def test_finding_excludes_tokenizer_that_does_not_beat_baselines() -> None:
     )
 
 
-def test_finding_groups_methods_by_significance() -> None:
+def test_study_finding_groups_boundary_methods_by_significance() -> None:
     scores = {"binary": (0.801, 0.819), "wwm": (0.601, 0.619), "wb-head": (0.60, 0.84)}
     others = [GridCell(scale="low", tokenizer="bpe", boundary=method) for method in scores]  # type: ignore[arg-type]
     cells = [NONE, *others]
@@ -132,7 +134,7 @@ def test_finding_groups_methods_by_significance() -> None:
     )
 
 
-def test_finding_distinguishes_diverged_from_unpaired_runs() -> None:
+def test_study_finding_distinguishes_diverged_from_unpaired_runs() -> None:
     diverged = [
         {**cell.to_record(), "seed": 0, "outcome": "diverged", "why": "nan"} for cell in CELLS
     ]
@@ -148,7 +150,7 @@ def test_finding_distinguishes_diverged_from_unpaired_runs() -> None:
     assert finding["answer"].startswith("no seed has both")
 
 
-def test_finding_is_undetermined_with_one_seed() -> None:
+def test_study_finding_is_undetermined_with_one_seed() -> None:
     first = [record for record in make_grid_records(0.4) if record["seed"] == 0]
     (finding,) = make_findings(first, CELLS)
     assert finding["discriminates"] is None
@@ -162,7 +164,7 @@ def make_record_with_errors(num: int, **names: Any) -> dict[str, Any]:
     return {"task": "t", "outcome": "trained", **names, **compute_metrics(TASK, true, predicted)}
 
 
-def test_finding_uses_example_variance_when_predictions_are_stored() -> None:
+def test_boundary_effect_uses_example_variance_when_predictions_are_stored() -> None:
     """All seeds agree, so the confidence intervals come only from the variance over examples."""
     binary, wwm = (
         GridCell(scale="low", tokenizer="bpe", boundary=way) for way in ("binary", "wwm")

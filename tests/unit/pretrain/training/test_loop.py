@@ -2,7 +2,7 @@ from dataclasses import asdict
 
 import pytest
 
-from mlscale.pretrain.training.loop import RunningTotals
+from mlscale.pretrain.training.loop import RunningTrainingStats
 from mlscale.pretrain.training.trainer import StepStats
 
 
@@ -21,15 +21,15 @@ def make_step_stats(loss_sum: float, num_correct: float, num_masked: int) -> Ste
     )
 
 
-def test_running_totals_record_covers_steps_since_last_record() -> None:
-    totals = RunningTotals()
+def test_training_log_record_covers_steps_since_previous_record() -> None:
+    totals = RunningTrainingStats()
     totals.add(make_step_stats(9.0, 9.0, 9), 9.0)
-    totals.record(make_step_stats(9.0, 9.0, 9), 1, 4, 1e10)
+    totals.pop_record(make_step_stats(9.0, 9.0, 9), 1, 4, 1e10)
     totals.add(make_step_stats(30.0, 2.0, 10), 1.0)
-    totals = RunningTotals(**asdict(totals))  # round trip through a checkpoint
+    totals = RunningTrainingStats(**asdict(totals))  # round trip through a checkpoint
     last = make_step_stats(60.0, 1.0, 20)
     totals.add(last, 3.0)
-    assert totals.record(last, 3, 4, 1e10) == {
+    assert totals.pop_record(last, 3, 4, 1e10) == {
         "step": 3,
         "epoch": 0.75,
         "chars": 1_200,

@@ -40,13 +40,13 @@ def _small_model(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def read_untimed_records(folder: Path) -> list[dict[str, Any]]:
-    lines = (folder / "metrics.jsonl").read_text().splitlines()
+def read_untimed_records(directory: Path) -> list[dict[str, Any]]:
+    lines = (directory / "metrics.jsonl").read_text().splitlines()
     return [{k: v for k, v in json.loads(line).items() if k not in TIMING_KEYS} for line in lines]
 
 
-def train(config: RunConfig, folder: Path) -> None:
-    opened = open_run("pretrain.run", config, out=folder)
+def train(config: RunConfig, directory: Path) -> None:
+    opened = open_run("pretrain.run", config, out=directory)
     result = Result(study="pretrain.run", status="unfinished")
     try:
         result = run(config, opened)
@@ -129,15 +129,15 @@ def test_resumed_pretraining_keeps_original_dtype(
 def test_pretraining_rejects_finished_run_without_checkpoints(
     config: RunConfig, tmp_path: Path
 ) -> None:
-    config, folder = dataclasses.replace(config, epochs=0.2), tmp_path / "run"
-    train(config, folder)
-    shutil.rmtree(folder / "checkpoints")
-    before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-    opened = open_run("pretrain.run", config, out=folder)
+    config, directory = dataclasses.replace(config, epochs=0.2), tmp_path / "run"
+    train(config, directory)
+    shutil.rmtree(directory / "checkpoints")
+    before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+    opened = open_run("pretrain.run", config, out=directory)
     with pytest.raises(UserError, match="already finished"):
         run(config, opened)
     opened.withdraw()
-    assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
+    assert {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()} == before
 
 
 @pytest.mark.parametrize("boundary", BOUNDARY_METHODS)
@@ -150,12 +150,12 @@ def test_every_boundary_method_trains_and_loads_with_transformers(
     tokenizer = write_tokenizer_dir("default" if boundary == "marker" else "prime")
     config = dataclasses.replace(config, boundary=boundary, tokenizer=tokenizer, epochs=0.2)
     train(config, tmp_path / "run")
-    folder = tmp_path / "run" / "model"
+    directory = tmp_path / "run" / "model"
     has_table = BOUNDARY_METHODS[boundary].table is not None
-    model = AutoModelForMaskedLM.from_pretrained(folder, trust_remote_code=has_table)
+    model = AutoModelForMaskedLM.from_pretrained(directory, trust_remote_code=has_table)
     assert hasattr(model, "boundary_embeddings") == has_table
     assert model.config.mlscale_boundary == boundary
-    encoded = AutoTokenizer.from_pretrained(folder)("one two", return_tensors="pt")
+    encoded = AutoTokenizer.from_pretrained(directory)("one two", return_tensors="pt")
     assert (encoded.tokens()[0], encoded.tokens()[-1]) == ("[CLS]", "[SEP]")
     assert (" " in encoded.tokens()) == (boundary == "space-token")
     assert model(encoded.input_ids).logits.shape[-1] == 500
@@ -169,12 +169,14 @@ def test_modernbert_with_boundary_embedding_loads_with_transformers(
 ) -> None:
     config = dataclasses.replace(config, architecture="modernbert", boundary="binary", epochs=0.2)
     train(config, tmp_path / "run")
-    folder = tmp_path / "run" / "model"
-    model = AutoModelForMaskedLM.from_pretrained(folder, trust_remote_code=True)
+    directory = tmp_path / "run" / "model"
+    model = AutoModelForMaskedLM.from_pretrained(directory, trust_remote_code=True)
     assert (model.config.model_type, model.config.boundary_rows) == ("modernbert", 2)
-    read = load_trained(tmp_path / "run").inputs(["one two"])
-    assert torch.equal(model.eval()(**read).logits, load_trained(folder).model(**read).logits)
-    plain = AutoModelForMaskedLM.from_pretrained(folder, trust_remote_code=False)
+    inputs = load_trained(tmp_path / "run").inputs(["one two"])
+    assert torch.equal(
+        model.eval()(**inputs).logits, load_trained(directory).model(**inputs).logits
+    )
+    plain = AutoModelForMaskedLM.from_pretrained(directory, trust_remote_code=False)
     assert not hasattr(plain, "boundary_embeddings")
 
 
@@ -186,9 +188,9 @@ def test_all_tokenizers_train_on_same_characters_per_step(
         config = dataclasses.replace(
             config, boundary=boundary, tokenizer=write_tokenizer_dir(spaces), epochs=0.5
         )
-        folder = tmp_path / boundary
-        train(config, folder)
-        logs.append(read_untimed_records(folder))
+        directory = tmp_path / boundary
+        train(config, directory)
+        logs.append(read_untimed_records(directory))
     assert len({tuple(record["chars"] for record in log) for log in logs}) == 1
     assert len({log[-1]["tokens"] for log in logs}) == 3
 
@@ -201,13 +203,15 @@ def test_pretraining_trains_tokenizer_when_none_is_given(
         config, tokenizer=None, vocab_size=300, boundary=boundary, epochs=0.1
     )
     train(config, tmp_path / "run")
-    kept = tmp_path / "run" / "text"
-    folder = kept / ("bpe-default" if boundary == "marker" else "bpe-prime")
-    assert len(load_tokenizer(folder).vocabulary) == 300
+    corpus_dir = tmp_path / "run" / "text"
+    directory = corpus_dir / ("bpe-default" if boundary == "marker" else "bpe-prime")
+    assert len(load_tokenizer(directory).vocabulary) == 300
     Path(config.corpus[0]).unlink()  # the stored tokenizer must be reused
     assert (
-        load_or_train_tokenizer(config, get_boundary_method(boundary), Run("", config), kept).path
-        == folder
+        load_or_train_tokenizer(
+            config, get_boundary_method(boundary), Run("", config), corpus_dir
+        ).path
+        == directory
     )
 
 

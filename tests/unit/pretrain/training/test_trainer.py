@@ -20,9 +20,9 @@ from mlscale.pretrain.model.objective import PretrainingObjective
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.pretrain.training.distributed import TrainingGroup
 from mlscale.pretrain.training.trainer import (
-    DivergedError,
     FlopCounter,
     MaskedLMTrainer,
+    TrainingDivergedError,
     compute_learning_rate,
     measure_peak_flops,
 )
@@ -58,10 +58,10 @@ def test_flop_counter_matches_matmul_formula() -> None:
 
 
 def make_trainer(
-    config: RunConfig, tokenizer: Tokenizer, folder: Path
+    config: RunConfig, tokenizer: Tokenizer, directory: Path
 ) -> tuple[MaskedLMTrainer, StepLoader]:
     method, specials = get_boundary_method("none"), find_special_token_ids(tokenizer)
-    text = load_tokenized_corpus(config, tokenizer, method.stream, Run("", config), folder)
+    text = load_tokenized_corpus(config, tokenizer, method.stream, Run("", config), directory)
     steps = StepLoader(
         text, config, method, specials=specials, text_ids=get_regular_token_ids(tokenizer)
     )
@@ -80,8 +80,8 @@ def test_dropout_is_seeded_per_step_and_enabled_after_validation(
 ) -> None:
     config = dataclasses.replace(config, lr=1e-12, dropout=0.5)  # the weights barely change
     trainer, steps = make_trainer(config, make_tokenizer("prime"), tmp_path / "text")
-    first = steps.make(0)
-    monkeypatch.setattr(steps, "make", lambda *_, **__: first)
+    first = steps.load_step(0)
+    monkeypatch.setattr(steps, "load_step", lambda *_, **__: first)
     trainer.objective.eval()
     losses = [trainer.advance().loss_sum for _ in range(2)]
     trainer.step = 0
@@ -95,7 +95,7 @@ def test_non_finite_gradient_leaves_weights_unchanged(
     trainer, _ = make_trainer(config, make_tokenizer("prime"), tmp_path / "text")
     before = {name: weight.clone() for name, weight in trainer.gather_weights().items()}
     next(trainer.objective.parameters()).register_hook(lambda g: g * float("inf"))
-    with pytest.raises(DivergedError, match="training diverged: the gradient became"):
+    with pytest.raises(TrainingDivergedError, match="training diverged: the gradient became"):
         trainer.advance()
     assert all(
         torch.equal(weight, before[name]) for name, weight in trainer.gather_weights().items()

@@ -99,7 +99,7 @@ def test_validation_metrics_are_per_character_and_per_word(
     validator = WholeWordValidator(
         texts, tokenizer, get_boundary_method("none"), specials=specials, config=config
     )
-    score = validator.score(trainer)
+    score = validator.evaluate(trainer)
 
     words = [one[a:b] for n, one in enumerate(texts) for a, b in sample_masked_words(one, n)]
     ids = [tokenizer.encode(word, stream="removed").ids_T for word in words]
