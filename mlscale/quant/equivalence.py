@@ -20,7 +20,7 @@ EQUIVALENCE_TOLERANCE = 1e-4
 the error of int8 rounding."""
 MASKED_LOGIT_MAGNITUDE = 1e30
 """Models mask logits with -inf or the lowest float32; such values would dominate a norm."""
-NUM_TEST_INPUTS = 4
+NUM_EQUIVALENCE_TEST_INPUTS = 4
 
 
 def relative_error(actual: Tensor, expected: Tensor, *, min_rms: float = 0.0) -> float:
@@ -49,7 +49,9 @@ def l2_norm(values: Tensor) -> float:
 
 def make_test_inputs(num_features: int) -> Tensor:
     """Return fixed standard normal inputs (T, I) without touching the global random state."""
-    return torch.randn(NUM_TEST_INPUTS, num_features, generator=torch.Generator().manual_seed(0))
+    return torch.randn(
+        NUM_EQUIVALENCE_TEST_INPUTS, num_features, generator=torch.Generator().manual_seed(0)
+    )
 
 
 def preserves_layer_output(

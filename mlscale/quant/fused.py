@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.linears import Linear
 
-PACKED_MODULES = (
+VLLM_FUSED_MODULE_NAMES = (
     # Attention; gated and linear attention add further projections to q/k/v
     ("q_proj", "k_proj", "v_proj", "g_proj", "b_proj", "f_a_proj", "g_a_proj", "output_gate_proj"),
     ("query", "key", "value"),
@@ -40,7 +40,9 @@ Group = tuple[str, ...]
 
 
 def find_fused_groups(linears: Sequence[Linear], same_input_as: Mapping[str, str]) -> list[Group]:
-    """Return the disjoint groups of at least two layer names, each in model order.
+    """Find the groups of linear layers that vLLM fuses, such as q/k/v, each in model order.
+
+    The groups are disjoint and have at least two layers.
 
     Args:
         linears: All linear layers of the model.
@@ -51,7 +53,7 @@ def find_fused_groups(linears: Sequence[Linear], same_input_as: Mapping[str, str
         if linear.kind != "linear":
             continue
         parent, _, attribute = linear.name.rpartition(".")
-        keys: list[object] = [names for names in PACKED_MODULES if attribute in names]
+        keys: list[object] = [names for names in VLLM_FUSED_MODULE_NAMES if attribute in names]
         for key in keys or [same_input_as.get(linear.name, linear.name)]:
             members.setdefault((parent, linear.weight.shape[1], key), []).append(linear.name)
 
@@ -68,13 +70,13 @@ def find_fused_groups(linears: Sequence[Linear], same_input_as: Mapping[str, str
 
 
 def split_into_units(names: Iterable[str], groups: Sequence[Group]) -> list[Group]:
-    """Return each name's whole group, or the name by itself, in order of first appearance."""
+    """Map layer names to their fused groups, or to singletons, in order of first appearance."""
     group_by_name = {name: group for group in groups for name in group}
     return list(dict.fromkeys(group_by_name.get(name, (name,)) for name in names))
 
 
 def expand_to_groups(names: Iterable[str], groups: Sequence[Group]) -> list[str]:
-    """Return the names in their order, followed by the other members of their groups."""
+    """Return the layer names, followed by the missing members of their fused groups."""
     given = list(names)
     members = (name for unit in split_into_units(given, groups) for name in unit)
     return list(dict.fromkeys([*given, *members]))

@@ -90,7 +90,7 @@ class ExcludedWeight:
 
     name: str
     num_weights: int
-    why: ExclusionReason
+    reason: ExclusionReason
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class Coverage:
         return sum(
             weight.num_weights
             for weight in self.excluded
-            if weight.why not in EMBEDDING_AND_HEAD_REASONS
+            if weight.reason not in EMBEDDING_AND_HEAD_REASONS
         )
 
     @property

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def replay_outputs(outputs: Mapping[nn.Module, Any]) -> Iterator[None]:
-    """Make each module return its given output without computing anything, in this context."""
+    """Temporarily make each module return a cached output instead of running its forward pass."""
     for module, output in outputs.items():
         module.forward = lambda *args, output=output, **kwargs: output
     try:
@@ -32,7 +32,7 @@ def replay_outputs(outputs: Mapping[nn.Module, Any]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def capture_outputs(modules: Sequence[nn.Module], outputs: dict[nn.Module, Any]) -> Iterator[None]:
-    """Store each module's most recent output in `outputs`, in this context."""
+    """Temporarily record each module's most recent forward output in `outputs`."""
 
     def store_output(module: nn.Module, inputs: Any, output: Any) -> None:
         outputs[module] = output
@@ -46,7 +46,7 @@ def capture_outputs(modules: Sequence[nn.Module], outputs: dict[nn.Module, Any])
 
 
 def can_skip_blocks(stacks: Sequence[Sequence[nn.Module]], run: Callable[[], Any]) -> bool:
-    """Return whether replaying each stack's last output leaves the model's output unchanged.
+    """Return whether replaying each block stack's cached output preserves the model's output.
 
     Args:
         stacks: Sequences of blocks that run consecutively.

@@ -27,7 +27,7 @@ from mlscale.quant.metrics.values import (
     kurtosis_per_token,
     make_deviation_rule,
     make_magnitude_rule,
-    predicted_a8_db,
+    predict_int8_activation_sqnr,
     std_per_token,
 )
 from mlscale.quant.schemes.quantizers import absmax
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.quant.analysis.intercept import MatmulCall
-    from mlscale.quant.analysis.rows import InputMetrics, MassiveActivationRow, ResidualRow
+    from mlscale.quant.analysis.rows import InputMetrics, MassiveActivationRow, ResidualMaximumRow
     from mlscale.quant.analysis.wiring import LayerConnectivity
 
 
@@ -109,7 +109,7 @@ class InputStatistics:
         outlier_fraction_I = self.outliers_I / self.num_sampled
         return {
             "crest": crest,
-            "predicted_a8_db": predicted_a8_db(crest),
+            "predicted_a8_db": predict_int8_activation_sqnr(crest),
             "relative_rmse": self.error.relative,
             "rmse": self.error.rmse,
             "token_std": self.std_sum / self.num_sampled,
@@ -183,7 +183,7 @@ def _find_outlier_sites(wiring: LayerConnectivity, features_in: dict[str, int]) 
     return tuple(name for name in leaders if features_in[name] == widths.most_common(1)[0][0])
 
 
-MAX_REPORTED_POSITIONS = 8
+MAX_REPORTED_MASSIVE_POSITIONS = 8
 """Maximum number of token positions listed for a massive activation."""
 
 
@@ -264,14 +264,14 @@ class ResidualMonitor:
                 "feature": feature,
                 "hits": record.hits,
                 "sequences": len(record.sequences),
-                "positions": sorted(record.positions)[:MAX_REPORTED_POSITIONS],
+                "positions": sorted(record.positions)[:MAX_REPORTED_MASSIVE_POSITIONS],
                 "value": record.value,
                 "times_median": record.times_median,
             }
             for (site, feature), record in self._massive.items()
         ]
 
-    def largest(self) -> list[ResidualRow]:
+    def largest(self) -> list[ResidualMaximumRow]:
         """Return the `residual` table: the maximum magnitude in each block's output."""
         return [
             {"site": _strip_single_call_suffix(site, self._calls), "max_abs": value}
@@ -284,7 +284,7 @@ def _strip_single_call_suffix(site: str, calls: dict[str, int]) -> str:
     return name if calls[name] == 1 else site
 
 
-LARGEST_ROWS_FRACTION = 0.25
+LARGEST_ROWS_SAMPLE_FRACTION = 0.25
 """Fraction of a stratified sample that is reserved for the rows with the largest norms."""
 
 
@@ -324,7 +324,7 @@ def sample_rows_stratified(x_RI: Tensor, max_rows: int, seed: int) -> WeightedSa
     num_rows = len(x_RI)
     if num_rows <= max_rows:
         return WeightedSample(torch.arange(num_rows), torch.ones(num_rows))
-    num_largest = int(LARGEST_ROWS_FRACTION * max_rows)
+    num_largest = int(LARGEST_ROWS_SAMPLE_FRACTION * max_rows)
     norm_R = torch.linalg.vector_norm(x_RI, dim=1).nan_to_num_(float("inf"))
     order_R = norm_R.argsort(descending=True, stable=True)
     largest, others = order_R[:num_largest], order_R[num_largest:].sort().values

@@ -56,7 +56,7 @@ class MatmulHandler(Protocol):
     """Callback that computes the result of an intercepted matmul."""
 
     def __call__(self, product: MatmulCall) -> Tensor:
-        """Return the result that the model continues with."""
+        """Return the tensor that replaces the intercepted matmul's result."""
 
 
 @contextlib.contextmanager
@@ -224,7 +224,7 @@ def _memory_key(tensor: Tensor) -> tuple[int, int]:
 
 
 def _get_layout(matrix: Tensor) -> list[tuple[int, int]]:
-    """Return sizes and strides; the stride of a dimension of size 1 is arbitrary."""
+    """Return a tensor's sizes and strides, ignoring the strides of dimensions of size 1."""
     sides = zip(matrix.shape, matrix.stride(), strict=True)
     return [(size, stride if size > 1 else 0) for size, stride in sides]
 

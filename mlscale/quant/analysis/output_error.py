@@ -34,7 +34,7 @@ from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
     SqnrAccumulator,
     kl_divergence_per_position,
-    mean_interval,
+    mean_confidence_interval,
     nll_per_position,
     perplexity_change,
     top1_agreement_per_position,
@@ -153,7 +153,7 @@ class LogitsComparison(KLDivergenceAccumulator):
         metrics = _make_empty_metrics()
         metrics |= {
             "kl": self.quantization_error,
-            "kl_ci95": mean_interval(self._kl, log_scale=True),
+            "kl_ci95": mean_confidence_interval(self._kl, log_scale=True),
             "top1": float(torch.cat(self._agrees).double().mean()),
             "damage": self.quantization_error,
         }
@@ -251,7 +251,7 @@ def compute_example_nll(logits_NV: Tensor, batch: CalibrationBatch, index: int) 
     return nll_per_position(logits_NV[has_target_N], targets_N[has_target_N])
 
 
-GRADIENT_RANKING = "quantization error predicted from one backward pass"
+GRADIENT_RANKING_DESCRIPTION = "quantization error predicted from one backward pass"
 MAX_GRADIENT_SEQ_LEN = 128
 """Sequence length to which text is truncated for the backward pass."""
 GRADIENT_TOKEN_BUDGET = 512
@@ -319,7 +319,7 @@ class SensitivityEstimator:
         return {name: total / self._scale for name, total in self._sums.items()}
 
     def _project(self, output: ForwardOutput) -> Tensor:
-        """Project the output onto a random vector and return the scalar result."""
+        """Project the model output onto a random vector, giving a scalar to backpropagate."""
         values_RV = output.rows
         reference_RV = values_RV.detach()
         random_RV = torch.randn(reference_RV.shape, generator=self._rng)

@@ -65,10 +65,10 @@ class ProgressCounter:
     def __init__(self, run: Run) -> None:
         self._reporter, self._done, self.total = run.reporter, 0, 0
 
-    def __call__(self, work: str) -> None:
-        """Report one completed step, described by `work`."""
+    def __call__(self, description: str) -> None:
+        """Report one completed step, with a description of it."""
         self._done += 1
-        self._reporter.progress(min(self._done, self.total), self.total, work)
+        self._reporter.progress(min(self._done, self.total), self.total, description)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ class Prober:
         model: Model in evaluation mode.
         examples: Calibration data.
         batch_tokens: Maximum number of tokens, or their equivalent, per batch.
-        tell: Progress callback, called after each batch with a description of the work.
+        on_progress: Progress callback, called after each batch with a description of the work.
         forward: Runs the model on a batch. Default: call it as a Transformers model.
 
     Attributes:
@@ -115,7 +115,7 @@ class Prober:
         examples: CalibrationData,
         *,
         batch_tokens: int = 1024,
-        on_progress: Callable[[str], None] = lambda work: None,
+        on_progress: Callable[[str], None] = lambda description: None,
         forward: Callable[[ModelInputs], ForwardOutput] | None = None,
     ) -> None:
         self.model, self.examples, self._batch_tokens = model, examples, batch_tokens

@@ -80,7 +80,7 @@ class OutputMetrics(TypedDict):
     damage: float | None
 
 
-class SchemeRow(OutputMetrics):
+class SchemeErrorRow(OutputMetrics):
     """A row of the `model` table: the end-to-end error under one quantization scheme."""
 
     scheme: str
@@ -116,7 +116,7 @@ class MassiveActivationRow(TypedDict):
     times_median: float
 
 
-class ResidualRow(TypedDict):
+class ResidualMaximumRow(TypedDict):
     """A row of the `residual` table: the maximum magnitude in one block's output."""
 
     site: str
@@ -137,7 +137,7 @@ class ActivationHeatmapRow(ActivationHeatmap):
     name: str
 
 
-class WeightRow(TypedDict):
+class WeightStatsRow(TypedDict):
     """A row of the `weights` table: one weight matrix's SQNR by scheme, and its norms."""
 
     name: str
@@ -148,7 +148,7 @@ class WeightRow(TypedDict):
     max_abs: float
 
 
-class GainRow(TypedDict):
+class NormGainRow(TypedDict):
     """A row of the `gains` table: the standard deviation of one normalization layer's gains."""
 
     name: str
@@ -168,7 +168,7 @@ class CoverageTable(TypedDict):
     unseen_weights: int
 
 
-class AdditivityTable(TypedDict):
+class ErrorAdditivityTable(TypedDict):
     """The `additivity` table: single-layer errors compared with the fully quantized model's."""
 
     sequences: int

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.intercept import MatmulHandler
     from mlscale.quant.analysis.output_error import ErrorAccumulator
     from mlscale.quant.analysis.prober import CalibrationStats, Prober
-    from mlscale.quant.analysis.rows import AdditivityTable, LayerRow
+    from mlscale.quant.analysis.rows import ErrorAdditivityTable, LayerRow
     from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
     from mlscale.quant.linears import Linear
 
@@ -38,7 +38,7 @@ def run_sensitivity_sweep(
     rows: Sequence[LayerRow],
     run: Run,
     num_sequences: int,
-) -> AdditivityTable:
+) -> ErrorAdditivityTable:
     """Measure the error of quantizing each layer on its own and store it in its row as `kl`.
 
     Layers that already have a record in the run are not measured again.
@@ -48,7 +48,9 @@ def run_sensitivity_sweep(
         quantizing all layers.
     """
     # Load earlier measurements and prepare the batches.
-    done = {record["linear"]: record["damage"] for record in run.records if "linear" in record}
+    error_by_layer = {
+        record["linear"]: record["damage"] for record in run.records if "linear" in record
+    }
     subset, _ = prober.examples.split(num_sequences)
     runners = [
         SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
@@ -65,19 +67,19 @@ def run_sensitivity_sweep(
     # Quantize each layer on its own, then all layers together.
     for number, row in enumerate(rows, start=1):
         name = row["name"]
-        if name not in done:
-            done[name] = measure_error([prober.linears[name]])
-            run.log({"linear": name, "damage": done[name]})
+        if name not in error_by_layer:
+            error_by_layer[name] = measure_error([prober.linears[name]])
+            run.log({"linear": name, "damage": error_by_layer[name]})
         run.reporter.progress(number, len(rows), f"sweep: {name}")
-        row["kl"] = done[name]
-    together = measure_error(prober.coverage.linears)
+        row["kl"] = error_by_layer[name]
+    joint_error = measure_error(prober.coverage.linears)
     measured = [row for row in rows if row["calls"]]
     scores = [row["rank_score"] for row in measured]
-    errors = [done[row["name"]] for row in measured]
+    errors = [error_by_layer[row["name"]] for row in measured]
     return {
         "sequences": len(subset.inputs),
-        "sum_alone": sum(done[row["name"]] for row in rows),
-        "together": together,
+        "sum_alone": sum(error_by_layer[row["name"]] for row in rows),
+        "together": joint_error,
         "rank_correlation": spearman(scores, errors),
         "reuses_layers": all(runner.replays_blocks for runner in runners),
     }

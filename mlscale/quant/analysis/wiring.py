@@ -53,7 +53,7 @@ class LayerConnectivity:
 
     @property
     def blocks(self) -> tuple[str, ...]:
-        """Names of the blocks in the longest stack."""
+        """Module names of the model's longest stack of repeated blocks."""
         return max(self.stacks, key=len, default=())
 
     def groups(self) -> list[list[str]]:
@@ -90,13 +90,13 @@ def trace_connectivity(
     def record_norm_output(module: nn.Module, inputs: Any, output: Any) -> None:
         if isinstance(output, Tensor):
             norm_outputs.append((names[module], output))
-            written[_identify(output)] = names[module]
+            written[_get_feature_view_key(output)] = names[module]
 
     def handler(product: MatmulCall) -> Tensor:
         x, name = product.x, product.linear.name
         calls[name] += 1
         order[name] = None
-        fed_by[name] = fed_by[name] or written.get(_identify(x), "")
+        fed_by[name] = fed_by[name] or written.get(_get_feature_view_key(x), "")
         if not fed_by[name] and norm_outputs and torch.equal(x, norm_outputs[-1][1]):
             fed_by[name] = norm_outputs[-1][0]
         if id(x) not in first_readers or first_readers[id(x)][0]() is not x:  # IDs are reused
@@ -126,8 +126,8 @@ def trace_connectivity(
     )
 
 
-def _identify(x: Tensor) -> tuple[int, int, int]:
-    """Return a key shared by views with the same features; a transposed view has other features."""
+def _get_feature_view_key(x: Tensor) -> tuple[int, int, int]:
+    """Return a key that a tensor shares with its reshaped views, but not its transposed ones."""
     return x.data_ptr(), x.numel(), x.shape[-1] * x.stride(-1) if x.dim() else 0
 
 

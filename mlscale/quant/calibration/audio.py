@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 MAX_AUDIO_SECONDS = 10
 """Audio is truncated to this duration. Spectrogram models pad the remainder with silence."""
-TONE_SECONDS = 5
+SYNTHETIC_TONE_SECONDS = 5
 WAV_SUFFIXES = frozenset({".wav", ".wave"})
 UNSUPPORTED_AUDIO_SUFFIXES = frozenset(
     {".mp3", ".flac", ".ogg", ".opus", ".m4a", ".aac", ".wma", ".aiff", ".aif"}
@@ -146,7 +146,7 @@ def _to_mono_float(samples: NDArray[Any]) -> Waveform:
 
 def synthesize_tone(rate: int, rng: np.random.Generator) -> Waveform:
     """Synthesize a voice-like waveform (S,): harmonics with varying pitch and amplitude."""
-    time_S = np.arange(TONE_SECONDS * rate) / rate
+    time_S = np.arange(SYNTHETIC_TONE_SECONDS * rate) / rate
     pitch_S = 140 + 40 * np.sin(2 * np.pi * (rng.uniform(0.2, 1) * time_S + rng.uniform()))
     phase_S = 2 * np.pi * np.cumsum(pitch_S) / rate
     envelope_S = np.clip(np.sin(2 * np.pi * rng.uniform(1, 3) * time_S), 0, None)

@@ -28,7 +28,7 @@ INPUT_IDS_KEY, DECODER_INPUT_IDS_KEY = "input_ids", "decoder_input_ids"
 """Argument names of the input token IDs and the decoder's token IDs."""
 IGNORE_INDEX = -100
 """Target value of positions that are not predicted, as in PyTorch's loss functions."""
-VALUES_PER_TOKEN = {
+INPUT_VALUES_PER_TOKEN = {
     INPUT_IDS_KEY: 1,
     DECODER_INPUT_IDS_KEY: 1,
     "pixel_values": 3 * 16 * 16,
@@ -130,9 +130,9 @@ class CalibrationBatch:
 def estimate_num_tokens(inputs: ModelInputs) -> int:
     """Estimate the compute cost of model inputs as an equivalent number of tokens."""
     return sum(
-        max(1, tensor.numel() // VALUES_PER_TOKEN.get(name, AUDIO_SAMPLES_PER_TOKEN))
+        max(1, tensor.numel() // INPUT_VALUES_PER_TOKEN.get(name, AUDIO_SAMPLES_PER_TOKEN))
         for name, tensor in inputs.items()
-        if name in VALUES_PER_TOKEN or tensor.is_floating_point()
+        if name in INPUT_VALUES_PER_TOKEN or tensor.is_floating_point()
     )
 
 

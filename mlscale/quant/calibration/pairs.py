@@ -53,11 +53,11 @@ def load_text_pairs(
     if tokenizer is None or not text or not is_table_file(path) or not path.is_file():
         return None
     with open_table(path, known=(*SOURCE_COLUMN_NAMES, *TARGET_COLUMN_NAMES)) as table:
-        places = table.find_columns({"text": SOURCE_COLUMN_NAMES, "answer": TARGET_COLUMN_NAMES})
-        if len(places) < 2:
+        columns = table.find_columns({"text": SOURCE_COLUMN_NAMES, "answer": TARGET_COLUMN_NAMES})
+        if len(columns) < 2:
             return None
         rows = (row for _, row in table.rows())
-        cells = ((row[places["text"]], row[places["answer"]]) for row in rows)
+        cells = ((row[columns["text"]], row[columns["answer"]]) for row in rows)
         pairs = [(str(text), str(answer)) for text, answer in cells if text and answer]
         notes = [*table.notes]
     selected = pairs[:num_examples]

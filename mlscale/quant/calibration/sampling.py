@@ -70,7 +70,7 @@ def sample_sequences(
 
 
 def _generate(model: Any, first_B1: torch.Tensor, length: int, reporter: Reporter) -> torch.Tensor:
-    """Continue each first token to `length` tokens (B, N); an end-of-text token does not stop."""
+    """Sample sequences (B, N) of `length` tokens from start tokens, continuing past EOS."""
 
     def report_progress(ids_BN: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
         reporter.progress(ids_BN.shape[1] + 1, length, "sampling tokens")

@@ -331,5 +331,7 @@ def _load_id_array(path: Path) -> NDArray[Any]:
 
 def _strip_padding(row_N: NDArray[Any], pad_id: int | None) -> NDArray[Any]:
     """Remove leading and trailing padding from a row of token IDs."""
-    (kept,) = np.nonzero((row_N >= 0) & (row_N != (-1 if pad_id is None else pad_id)))
-    return row_N[kept[0] : kept[-1] + 1] if len(kept) else row_N[:0]
+    (token_positions,) = np.nonzero((row_N >= 0) & (row_N != (-1 if pad_id is None else pad_id)))
+    return (
+        row_N[token_positions[0] : token_positions[-1] + 1] if len(token_positions) else row_N[:0]
+    )

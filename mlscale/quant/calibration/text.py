@@ -173,7 +173,7 @@ def get_special_token_ids(tokenizer: Any) -> tuple[list[int], list[int]]:
 
 
 MIN_PARAGRAPH_WORDS = 30
-MIN_LETTER_FRACTION = 0.93
+MIN_PROSE_LETTER_FRACTION = 0.93
 """Minimum fraction of letters and spaces for a paragraph to count as prose."""
 
 
@@ -221,7 +221,9 @@ def _is_prose(text: str) -> bool:
     if not text or not text[0].isupper() or not text.endswith("."):
         return False
     letters = sum(char.isalpha() or char == " " for char in text)
-    return len(text.split()) >= MIN_PARAGRAPH_WORDS and letters >= MIN_LETTER_FRACTION * len(text)
+    return len(text.split()) >= MIN_PARAGRAPH_WORDS and letters >= MIN_PROSE_LETTER_FRACTION * len(
+        text
+    )
 
 
 def _hash(text: str) -> str:

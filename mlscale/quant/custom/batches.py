@@ -73,11 +73,11 @@ class UserBatches(CalibrationData):
 
     @property
     def num_positions(self) -> int:
-        """Number of examples, since positions within them are unknown."""
+        """Number of positions, counted as one per example because lengths are unknown."""
         return self.num_examples
 
     def get_call(self, inputs: ModelInputs) -> ForwardArguments:
-        """Return the batch that an entry of `inputs` refers to."""
+        """Return the forward arguments of the user batch that an entry of `inputs` indexes."""
         return self.calls[int(inputs[BATCH_INDEX_KEY])]
 
     def batches(self, max_positions: int) -> Iterator[CalibrationBatch]:
@@ -112,8 +112,8 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
     is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__getitem__")
     if not is_iterable or isinstance(batches, str):
         raise UserError(
-            f"{label} returned {type(batches).__name__} as its batches",
-            "expected a list, DataLoader or generator of batches",
+            f"{label} returned {type(batches).__name__} as its batches, expected an iterable",
+            "return a list, DataLoader or generator of batches",
         )
     with translate_user_errors(f"reading the batches of {label}"):
         items = list(itertools.islice(batches, max_batches))

@@ -84,12 +84,14 @@ def _unpack(returned: Any, label: str) -> tuple[nn.Module, Any]:
     """Validate the factory's return value; the module is returned in float32 on the CPU."""
     if not isinstance(returned, tuple | list) or len(returned) != 2:
         raise UserError(
-            f"{label} returned {type(returned).__name__}, not a pair", FACTORY_RETURN_HINT
+            f"{label} returned {type(returned).__name__}, not a pair (module, batches)",
+            FACTORY_RETURN_HINT,
         )
     model, batches = returned
     if not isinstance(model, nn.Module):
         raise UserError(
-            f"{label} returned {type(model).__name__} as its module", FACTORY_RETURN_HINT
+            f"{label} returned {type(model).__name__} as its module, expected an nn.Module",
+            FACTORY_RETURN_HINT,
         )
     model = getattr(model, "_orig_mod", model)  # torch.compile
     if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):

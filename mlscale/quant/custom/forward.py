@@ -140,7 +140,7 @@ def _is_distribution(values: Tensor) -> bool:
 
 
 def _flatten(values: Tensor) -> Tensor:
-    """Return (B, C) or (B, positions, C); images and volumes are assumed to be channels first."""
+    """Reshape an output to (B, C) or (B, positions, C); images and volumes are channels first."""
     if values.dim() < 2:
         return values.reshape(-1, 1)
     return values.flatten(2).transpose(1, 2) if values.dim() > 3 else values

@@ -15,7 +15,7 @@ from mlscale.quant.loading.build import ConfigMismatchError, NoModelClassError, 
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.contents import locate_checkpoint, read_weights, validate_weights
 from mlscale.quant.loading.formatting import sanitize_for_display
-from mlscale.quant.loading.identify.catalog import find_by_name
+from mlscale.quant.loading.identify.catalog import find_base_model_by_name
 from mlscale.quant.loading.identify.hub_files import HubFiles
 from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
 from mlscale.quant.loading.identify.resolve import identify_model
@@ -105,7 +105,7 @@ def _get_base_name(source: WeightsFile, adapter: LoraAdapter, like: str) -> str:
         raise UserError(f"the adapter {source.path} does not name its base model", BASE_MODEL_HINT)
     if Path(name).exists() or parse_hub_model_id(name):
         return name
-    if known := find_by_name(name):
+    if known := find_base_model_by_name(name):
         return known.repo
     raise UserError(
         f"the base model {sanitize_for_display(name)} of {source.path} was not found",

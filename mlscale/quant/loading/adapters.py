@@ -71,14 +71,16 @@ def find_adapter(source: WeightsFile, state: Mapping[str, Tensor]) -> LoraAdapte
         raise UserError(f"{source.file} contains no LoRA weights")
     lora, full, adapter_names = {}, {}, set[str]()
     for name, tensor in state.items():
-        plain = name.partition(PEFT_PREFIX)[2] or name
-        if match := LORA_TENSOR_PATTERN.fullmatch(plain):
+        base_name = name.partition(PEFT_PREFIX)[2] or name
+        if match := LORA_TENSOR_PATTERN.fullmatch(base_name):
             parts = (match[2] or "").split(".")[1:]
             adapter_names.update(part for part in parts if part not in ("weight", "bias"))
-            kept = [part for part in parts if part in ("weight", "bias") and "vector" not in plain]
-            lora[".".join([match[1], *kept])] = tensor
-        elif ".original_module." not in plain:
-            full[SAVED_MODULE_PATTERN.sub("", plain).replace(".base_layer.", ".")] = tensor
+            suffixes = [
+                part for part in parts if part in ("weight", "bias") and "vector" not in base_name
+            ]
+            lora[".".join([match[1], *suffixes])] = tensor
+        elif ".original_module." not in base_name:
+            full[SAVED_MODULE_PATTERN.sub("", base_name).replace(".base_layer.", ".")] = tensor
     if len(adapter_names) > 1:
         raise UserError(
             f"{source.file} contains several adapters: {format_name_list(sorted(adapter_names))}",
@@ -125,19 +127,19 @@ def overlay_weights(
         prefix: The model's `base_model_prefix`, which either set of names may lack.
     """
     replaced = {name.removeprefix(f"{prefix}.") for name in adapter.full}
-    kept = {
+    base_tensors = {
         name: tensor
         for name, tensor in base.items()
         if name.removeprefix(f"{prefix}.") not in replaced
     }
-    return {**kept, **adapter.full}
+    return {**base_tensors, **adapter.full}
 
 
 def merge_adapter(checkpoint: Checkpoint, adapter: LoraAdapter) -> Checkpoint:
     """Add an adapter's low-rank updates to the weights of a checkpoint's model.
 
     Raises:
-        UserError: There is no model, or the adapter does not fit it.
+        UserError: No model could be built, or the adapter is incompatible with it.
     """
     hint = "pass the adapter's base model to --base-model"
     model: Any = checkpoint.model
@@ -185,8 +187,9 @@ def _merge(model: Any, adapter: LoraAdapter) -> None:
     report: Any = peft.set_peft_model_state_dict(wrapped, state)
     if report.unexpected_keys:
         raise ValueError(
-            f"the model has no layer for {format_name_list(report.unexpected_keys, 2)}"
+            "the model has no layer for the adapter weights "
+            f"{format_name_list(report.unexpected_keys, 2)}"
         )
     if missing := [name for name in report.missing_keys if LORA_TENSOR_PATTERN.fullmatch(name)]:
-        raise ValueError(f"the adapter lacks {format_name_list(missing, 2)}")
+        raise ValueError(f"the adapter is missing the LoRA weights {format_name_list(missing, 2)}")
     wrapped.merge_and_unload(safe_merge=True)

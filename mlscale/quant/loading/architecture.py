@@ -28,7 +28,7 @@ from mlscale.quant.loading.formatting import format_name_list, sanitize_for_disp
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checks import PartitionedTensors
-    from mlscale.quant.loading.configs import ConfigInfo
+    from mlscale.quant.loading.configs import ModelConfigInfo
 
 
 UNKNOWN_ARCHITECTURE_REASON = (
@@ -57,7 +57,7 @@ class Architecture:
         source: Description of where the config came from.
         is_inferred: Whether the config was inferred from names and shapes. If so, every tensor must
             match.
-        spare: Pattern of tensor names that the model may leave unused.
+        unused_tensor_pattern: Pattern of tensor names that the model may leave unused.
         failure_reason: Why there is no config; "" if there is one.
         notes: Assumptions to report to the user.
     """
@@ -67,13 +67,13 @@ class Architecture:
     tensors: Mapping[str, Tensor]
     source: str
     is_inferred: bool = False
-    spare: str = ""
+    unused_tensor_pattern: str = ""
     failure_reason: str = ""
     notes: tuple[str, ...] = ()
 
 
 def find_architecture(
-    config_info: ConfigInfo, tensors: PartitionedTensors, heads: int | None
+    config_info: ModelConfigInfo, tensors: PartitionedTensors, heads: int | None
 ) -> Architecture:
     """Determine the architecture of a checkpoint's tensors, preferring its config if it has one."""
     hints = _drop_unknown_activation(parse_architecture_hints(config_info.settings, heads))
@@ -117,25 +117,25 @@ def _convert_layout(
     if match is None or match.family.name != model_type:
         return weights
     try:
-        deduced = match.family.deduce(match.parts)
+        inferred = match.family.infer_config(match.parts)
     except ConfigInferenceError:
         return weights
-    if not deduced.layout:
+    if not inferred.layout:
         return weights
     unused = {name: weights[name] for name in match.unused}
-    return {**deduced.convert(match.get_named_tensors()), **unused}
+    return {**inferred.convert(match.get_named_tensors()), **unused}
 
 
 def _infer_architecture(
-    config_info: ConfigInfo,
+    config_info: ModelConfigInfo,
     match: FamilyMatch,
     weights: Mapping[str, Tensor],
     heads: int | None,
     notes: list[str],
 ) -> Architecture:
     try:
-        deduced = match.family.deduce(match.parts)
-        tensors = deduced.convert(match.get_named_tensors())
+        inferred = match.family.infer_config(match.parts)
+        tensors = inferred.convert(match.get_named_tensors())
     except ConfigInferenceError as error:
         return _make_unknown_architecture(match.family.name, weights, str(error), notes)
     explicit = {
@@ -145,18 +145,18 @@ def _infer_architecture(
         and value is not None
         and key not in ("architectures", "model_type")
     }
-    config = {**deduced.config, **explicit}
+    config = {**inferred.config, **explicit}
     source = "the tensor names and shapes"
-    layout = f", in {deduced.layout}'s layout" if deduced.layout else ""
+    layout = f", in {inferred.layout}'s layout" if inferred.layout else ""
     notes.append(f"architecture from {source}: {config['architectures'][0]}{layout}")
     if not heads and parse_architecture_hints(config_info.settings, None) != ArchitectureHints():
         notes.append(
             f"hyperparameters that tensor shapes do not determine are from {config_info.source}"
         )
-    if deduced.assumed:
+    if inferred.assumed:
         notes.append(
             "assumed defaults for values that the checkpoint does not store: "
-            f"{', '.join(deduced.assumed)}"
+            f"{', '.join(inferred.assumed)}"
         )
     if not match.has_lm_head and config["architectures"][0].endswith(LM_HEAD_CLASS_SUFFIXES):
         notes.append("the checkpoint has no LM head weight, so it is tied to the input embeddings")
@@ -169,7 +169,7 @@ def _infer_architecture(
         tensors=tensors,
         source=config_info.source if explicit else source,
         is_inferred=not explicit,
-        spare=match.family.spare,
+        unused_tensor_pattern=match.family.unused_tensor_pattern,
         notes=tuple(notes),
     )
 
@@ -237,7 +237,7 @@ def match_family(
         hints: Hyperparameters from the checkpoint or the user.
 
     Raises:
-        CannotDeduceError: The checkpoint contains several models.
+        ConfigInferenceError: The checkpoint contains several models.
     """
     for family in MODEL_FAMILIES:
         prefixes = _find_model_prefixes(family, weights)
@@ -316,7 +316,7 @@ def _check_no_unknown_lm_head(
     """Avoid assuming a tied LM head when an unused tensor could be that head.
 
     Raises:
-        CannotDeduceError: An unused tensor has the shape of the embedding table.
+        ConfigInferenceError: An unused tensor has the shape of the embedding table.
     """
     embedding = tensors.get(family.embedding)
     if embedding is None or any(name in tensors for name in family.outputs):

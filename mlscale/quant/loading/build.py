@@ -21,7 +21,7 @@ from transformers import PreTrainedConfig, PreTrainedModel
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.report.numbers import format_count
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.configs import CONFIG_FILE_NAMES, drop_ignored_keys
+from mlscale.quant.loading.configs import CONFIG_FILE_NAMES, drop_ignored_config_keys
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 
 if TYPE_CHECKING:
@@ -37,12 +37,12 @@ TRAINING_ONLY_TENSOR_PATTERN = re.compile(r"(?:.*\.)?(?:num_batches_tracked|mask
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BuildResult:
+class ModelBuildResult:
     """A built model, or the reason why none could be built.
 
     Args:
         model: The model in float32 and evaluation mode, or None.
-        failure_reason: Why there is no model; "" if there is one.
+        failure_reason: Why the model could not be built; "" on success.
         notes: Notes on unused tensors and fallback classes.
         has_foreign_config: Whether the config next to the weights belongs to another model.
     """
@@ -53,22 +53,22 @@ class BuildResult:
     has_foreign_config: bool = False
 
 
-def build_model(architecture: Architecture, path: Path) -> BuildResult:
+def build_model(architecture: Architecture, path: Path) -> ModelBuildResult:
     """Build the Transformers model for an architecture and load its weights.
 
     Raises:
         UserError: An explicit config contradicts the tensors.
     """
     if architecture.config is None:
-        return BuildResult(model=None, failure_reason=architecture.failure_reason)
+        return ModelBuildResult(model=None, failure_reason=architecture.failure_reason)
     try:
         with quiet_transformers():
             return _build_first_matching_class(architecture)
     except NoModelClassError as error:
-        return BuildResult(model=None, failure_reason=str(error))
+        return ModelBuildResult(model=None, failure_reason=str(error))
     except ConfigMismatchError as error:
         if architecture.is_inferred:
-            return BuildResult(
+            return ModelBuildResult(
                 model=None,
                 failure_reason=(
                     f"the tensor names resemble {architecture.family}, but {error}; pass the base "
@@ -78,7 +78,7 @@ def build_model(architecture: Architecture, path: Path) -> BuildResult:
         if (
             path.is_file() and architecture.source in CONFIG_FILE_NAMES
         ):  # it may belong to another file
-            return BuildResult(
+            return ModelBuildResult(
                 model=None,
                 failure_reason=(
                     f"the {architecture.source} next to the checkpoint belongs to another model "
@@ -92,7 +92,7 @@ def build_model(architecture: Architecture, path: Path) -> BuildResult:
         ) from None
 
 
-def _build_first_matching_class(architecture: Architecture) -> BuildResult:
+def _build_first_matching_class(architecture: Architecture) -> ModelBuildResult:
     config = make_config(architecture.config or {})
     first_error: ConfigMismatchError | None = None
     classes = list_candidate_classes(config)
@@ -111,7 +111,7 @@ def _build_first_matching_class(architecture: Architecture) -> BuildResult:
                 f"{cls.__name__}: "
                 f"{format_name_list(unused)}"
             )
-        return BuildResult(model=model, notes=tuple(notes))
+        return ModelBuildResult(model=model, notes=tuple(notes))
     raise first_error or NoModelClassError(
         f"Transformers has no model class for {config.model_type}"
     )
@@ -123,7 +123,7 @@ def load_model_as_class(
     """Load the tensors into a model of class `cls`; return it and the unused tensor names.
 
     Raises:
-        UnfitError: A tensor is missing or has the wrong shape.
+        ConfigMismatchError: A tensor is missing or has the wrong shape.
     """
     expected = build_meta_state_dict(cls, config)
     tensors = strip_wrapper_prefix(architecture.tensors, expected, cls.base_model_prefix)
@@ -139,7 +139,11 @@ def load_model_as_class(
             f"{format_name_list(missing, 3)}"
         )
     if architecture.is_inferred:
-        disallowed = [name for name in unexpected if not re.fullmatch(architecture.spare, name)]
+        disallowed = [
+            name
+            for name in unexpected
+            if not re.fullmatch(architecture.unused_tensor_pattern, name)
+        ]
     else:
         disallowed = _find_extra_layers(unexpected, expected)
     if disallowed:
@@ -268,8 +272,8 @@ def make_config(settings: Mapping[str, Any]) -> PreTrainedConfig:
     """Create a Transformers config from a dict, ignoring keys that refer to custom code.
 
     Raises:
-        NoClassError: The model type is unknown or the values are invalid.
-        UnfitError: The config asks for an implausible number of layers.
+        NoModelClassError: The model type is unknown or the values are invalid.
+        ConfigMismatchError: The config asks for an implausible number of layers.
     """
     model_type = settings["model_type"]
     if model_type not in transformers.CONFIG_MAPPING:
@@ -279,7 +283,7 @@ def make_config(settings: Mapping[str, Any]) -> PreTrainedConfig:
             f"{sanitize_for_display(model_type)!r}"
         )
     try:
-        safe = _decode_floats(drop_ignored_keys(dict(settings)))
+        safe = _decode_floats(drop_ignored_config_keys(dict(settings)))
         names = safe.get("architectures")
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             safe.pop("architectures", None)  # some versions of transformers validate it
@@ -308,7 +312,7 @@ def list_candidate_classes(config: PreTrainedConfig) -> list[type[PreTrainedMode
     """List the model classes to try: the config's own, then those with a head, then the backbone.
 
     Raises:
-        NoClassError: No class takes only text, only images or only audio.
+        NoModelClassError: No class takes only text, only images or only audio.
     """
     config_class = type(config)
     names = config.architectures if isinstance(config.architectures, list) else []
@@ -353,7 +357,7 @@ ENCODER_DECODER_TASKS = (
     "FOR_OBJECT_DETECTION_",
     "",
 )
-SUPPORTED_INPUT_NAMES = ("input_ids", "pixel_values", "input_features", "input_values")
+SUPPORTED_MODEL_INPUT_NAMES = ("input_ids", "pixel_values", "input_features", "input_values")
 """Values of `main_input_name` for which calibration data can be built."""
 
 
@@ -363,14 +367,14 @@ def _is_supported_class(candidate: Any, config_class: type) -> bool:
         and issubclass(candidate, PreTrainedModel)
         and candidate.config_class is config_class
         and candidate.__name__ != EXCLUDED_MODEL_CLASS
-        and candidate.main_input_name in SUPPORTED_INPUT_NAMES
+        and candidate.main_input_name in SUPPORTED_MODEL_INPUT_NAMES
     )
 
 
 def _is_multimodal(candidate: type) -> bool:
     """Return whether a model class takes more than one input modality."""
     accepted = inspect.signature(getattr(candidate, "forward", dict)).parameters
-    return sum(name in accepted for name in SUPPORTED_INPUT_NAMES) > 1
+    return sum(name in accepted for name in SUPPORTED_MODEL_INPUT_NAMES) > 1
 
 
 MAX_PARAMETER_RATIO = 4
@@ -410,7 +414,7 @@ def check_layer_count(config: PreTrainedConfig) -> None:
     """Reject a config with an implausible number of layers or experts.
 
     Raises:
-        UnfitError: A count exceeds `MAX_CONFIG_LAYERS`.
+        ConfigMismatchError: A count exceeds `MAX_CONFIG_LAYERS`.
     """
     for name in LAYER_COUNT_KEYS:
         value = getattr(config, name, None)
@@ -424,7 +428,7 @@ def check_parameter_count(expected: Mapping[str, Tensor], num_stored: int) -> No
     """Reject a config that describes a model far larger than its checkpoint.
 
     Raises:
-        UnfitError: The model has too many parameters.
+        ConfigMismatchError: The model has too many parameters.
     """
     num_required = sum(tensor.numel() for tensor in expected.values())
     if num_required > MAX_PARAMETER_RATIO * num_stored + PARAMETER_COUNT_SLACK:
@@ -440,7 +444,7 @@ def build_meta_state_dict(
     """Return the state dict of a model class on the meta device, without allocating weights.
 
     Raises:
-        UnfitError: The model cannot be built from the config.
+        ConfigMismatchError: The model cannot be built from the config.
     """
     try:
         with torch.device("meta"):

@@ -61,7 +61,7 @@ class Checkpoint:
             memory-mapped if the format allows, so tensors are loaded on first use.
         config: Model config values. `notes` states their origin.
         tokenizer: Transformers tokenizer, or None.
-        why_no_model: One-line reason why there is no model; "" if there is one.
+        why_no_model: One-line reason why no model could be built; "" on success.
         weights_note: How the weights were transformed on loading, e.g. dequantized; "" otherwise.
         notes: Distinct messages about assumptions, defaults and skipped tensors.
         identification: Where the config and the tokenizer came from.

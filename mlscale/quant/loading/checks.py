@@ -84,8 +84,10 @@ def partition_tensors(state: Mapping[str, Tensor], path: Path) -> PartitionedTen
         )
     if integers:
         notes.append(f"skipped integer counters and indices: {format_name_list(integers)}")
-    kept = {name: tensor for name, tensor in weights.items() if name not in {*empty, *integers}}
-    if not kept:
+    float_weights = {
+        name: tensor for name, tensor in weights.items() if name not in {*empty, *integers}
+    }
+    if not float_weights:
         descriptions = [
             f"{name} ({_get_dtype_name(tensor)}, {format_count(tensor.numel(), 'element')})"
             for name, tensor in tensors.items()
@@ -94,7 +96,7 @@ def partition_tensors(state: Mapping[str, Tensor], path: Path) -> PartitionedTen
             f"{path} contains no weights, only {format_name_list(descriptions, 3)}",
             "pass the file with the model weights",
         )
-    return PartitionedTensors(weights=kept, buffers=buffers, notes=tuple(notes))
+    return PartitionedTensors(weights=float_weights, buffers=buffers, notes=tuple(notes))
 
 
 def check_finite(weights: Mapping[str, Tensor], path: Path) -> None:
@@ -123,15 +125,15 @@ def deduplicate_tied(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], 
         The unique weights, and a mapping from each removed name to the name that was kept.
     """
     seen: dict[tuple[object, ...], str] = {}
-    kept, tied = {}, {}
+    unique, tied = {}, {}
     for name, tensor in weights.items():
         identity = (tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())
         if identity in seen:
             tied[name] = seen[identity]
         else:
             seen[identity] = name
-            kept[name] = tensor
-    return kept, tied
+            unique[name] = tensor
+    return unique, tied
 
 
 def _is_buffer(name: str, tensor: Tensor) -> bool:

@@ -50,7 +50,7 @@ IGNORED_CONFIG_KEYS = frozenset(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ConfigInfo:
+class ModelConfigInfo:
     """Model config values and their origin.
 
     Args:
@@ -76,7 +76,7 @@ class ConfigInfo:
 
 def find_config(
     path: Path, embedded: Mapping[str, Any], config: Path | None, heads: int | None
-) -> ConfigInfo:
+) -> ModelConfigInfo:
     """Find a checkpoint's config: the user's file, a file next to it, or its embedded values.
 
     Raises:
@@ -98,12 +98,12 @@ def find_config(
     return config_info
 
 
-def _read_user_config(config: Path) -> ConfigInfo:
+def _read_user_config(config: Path) -> ModelConfigInfo:
     path = config / "config.json" if config.is_dir() else config
     return read_config(path, f"--model-config {path}")
 
 
-def read_config(path: Path, source: str) -> ConfigInfo:
+def read_config(path: Path, source: str) -> ModelConfigInfo:
     """Read a model config file; `source` describes it in messages.
 
     Raises:
@@ -112,12 +112,12 @@ def read_config(path: Path, source: str) -> ConfigInfo:
     return _make_config_info(_read_json_object(path), source, is_config=True)
 
 
-def find_embedded_config(settings: Mapping[str, Any]) -> ConfigInfo:
+def find_embedded_config(settings: Mapping[str, Any]) -> ModelConfigInfo:
     """Return the settings stored inside a training checkpoint as a config."""
     return _make_config_info(settings, EMBEDDED_CONFIG_SOURCE, is_config=_is_config(settings))
 
 
-def without_script_arguments(config: ConfigInfo) -> ConfigInfo:
+def demote_script_arguments(config: ModelConfigInfo) -> ModelConfigInfo:
     """Demote stored settings to hints if they only name a `model_type`, as training scripts do."""
     settings = config.settings
     is_from_transformers = "transformers_version" in settings or "architectures" in settings
@@ -131,16 +131,16 @@ def without_script_arguments(config: ConfigInfo) -> ConfigInfo:
     return replace(config, settings=hints, is_config=False)
 
 
-def _find_adjacent_config(path: Path) -> ConfigInfo | None:
+def _find_adjacent_config(path: Path) -> ModelConfigInfo | None:
     """Return the config file next to a checkpoint, ignoring unrelated files of the same name."""
-    folder = path if path.is_dir() else path.parent
+    directory = path if path.is_dir() else path.parent
     for name in CONFIG_FILE_NAMES:
-        if not (folder / name).exists():
+        if not (directory / name).exists():
             continue
         try:
-            settings = _read_json_object(folder / name)
+            settings = _read_json_object(directory / name)
         except UserError:
-            if folder == path:
+            if directory == path:
                 raise
             continue
         if _is_config(settings) or parse_architecture_hints(settings, None).heads:
@@ -168,12 +168,14 @@ def _read_json_object(path: Path) -> dict[str, Any]:
     return content
 
 
-def _make_config_info(settings: Mapping[str, Any], source: str, *, is_config: bool) -> ConfigInfo:
+def _make_config_info(
+    settings: Mapping[str, Any], source: str, *, is_config: bool
+) -> ModelConfigInfo:
     notes = []
     if settings.get("auto_map"):
         notes.append(f"{source} refers to custom code (auto_map), which is not run")
-    return ConfigInfo(
-        settings=drop_ignored_keys(settings),
+    return ModelConfigInfo(
+        settings=drop_ignored_config_keys(settings),
         source=source,
         is_config=is_config,
         declares_quantization=bool(settings.get("quantization_config")),
@@ -181,11 +183,11 @@ def _make_config_info(settings: Mapping[str, Any], source: str, *, is_config: bo
     )
 
 
-def drop_ignored_keys(value: Any, levels: int = 6) -> Any:
+def drop_ignored_config_keys(value: Any, levels: int = 6) -> Any:
     """Recursively remove `IGNORED_CONFIG_KEYS` from config values."""
     if isinstance(value, dict) and levels:
         return {
-            key: drop_ignored_keys(item, levels - 1)
+            key: drop_ignored_config_keys(item, levels - 1)
             for key, item in value.items()
             if key not in IGNORED_CONFIG_KEYS
         }

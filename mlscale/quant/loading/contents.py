@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.quant.loading.architecture import find_architecture
-from mlscale.quant.loading.build import BuildResult, build_model
+from mlscale.quant.loading.build import ModelBuildResult, build_model
 from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, RawWeights
 from mlscale.quant.loading.checks import (
     PartitionedTensors,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.quant.loading.configs import ConfigInfo
+    from mlscale.quant.loading.configs import ModelConfigInfo
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,7 +146,11 @@ def validate_weights(source: WeightsFile, weights: RawWeights) -> CheckpointCont
 
 
 def build_checkpoint(
-    contents: CheckpointContents, config: ConfigInfo, heads: int | None, *, skip_reason: str = ""
+    contents: CheckpointContents,
+    config: ModelConfigInfo,
+    heads: int | None,
+    *,
+    skip_reason: str = "",
 ) -> Checkpoint:
     """Build the model from a config, or from tensor names and shapes. No tokenizer is loaded.
 
@@ -164,7 +168,7 @@ def build_checkpoint(
     )
     architecture = find_architecture(config, contents.tensors, heads)
     if skip_reason:
-        built, model_notes = BuildResult(model=None, failure_reason=skip_reason), list[str]()
+        built, model_notes = ModelBuildResult(model=None, failure_reason=skip_reason), list[str]()
     else:
         built = build_model(architecture, contents.path)
         model_notes = [*architecture.notes, *built.notes]
@@ -191,5 +195,5 @@ def build_checkpoint(
 def drop_tied_weights(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:
     """Return the weights with each tied tensor listed once, and a note if any were tied."""
     unique, tied = deduplicate_tied(weights)
-    pairs = [f"{name} = {kept}" for name, kept in tied.items()]
+    pairs = [f"{name} = {original}" for name, original in tied.items()]
     return unique, [f"tied weights, counted once: {format_name_list(pairs)}"] if tied else []

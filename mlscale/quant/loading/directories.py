@@ -51,24 +51,24 @@ def resolve_run_model_dir(path: Path) -> Path:
     return path
 
 
-def select_weights_file(folder: Path) -> WeightsFileChoice:
+def select_weights_file(directory: Path) -> WeightsFileChoice:
     """Select the file that contains a checkpoint directory's weights.
 
     Raises:
         UserError: The directory has no weights, or several equally likely files.
     """
     try:
-        entries = sorted(folder.iterdir())
+        entries = sorted(directory.iterdir())
     except OSError as error:
-        raise make_read_error(folder, error) from None
+        raise make_read_error(directory, error) from None
     names = {entry.name for entry in entries}
     if standard := [name for name in STANDARD_WEIGHT_FILES if name in names]:
-        note = f"{folder} also contains {format_name_list(standard[1:])}; using {standard[0]}"
-        return WeightsFileChoice(folder / standard[0], (note,) if standard[1:] else ())
+        note = f"{directory} also contains {format_name_list(standard[1:])}; using {standard[0]}"
+        return WeightsFileChoice(directory / standard[0], (note,) if standard[1:] else ())
     if adapters := [name for name in ADAPTER_WEIGHT_FILES if name in names]:
-        return WeightsFileChoice(folder / adapters[0])
+        return WeightsFileChoice(directory / adapters[0])
     if unsupported := _detect_unsupported_directory(names):
-        raise unsupported.error(folder)
+        raise unsupported.error(directory)
     candidates = [
         entry
         for entry in entries
@@ -76,7 +76,7 @@ def select_weights_file(folder: Path) -> WeightsFileChoice:
         and not AUXILIARY_FILE_PATTERN.fullmatch(entry.name)
     ]
     candidates += [entry for entry in entries if entry.name.endswith(".index.json")]
-    return _select_single_candidate(folder, _drop_indexed_shards(candidates), entries)
+    return _select_single_candidate(directory, _drop_indexed_shards(candidates), entries)
 
 
 def _detect_unsupported_directory(names: Iterable[str]) -> UnsupportedFormat | None:
@@ -124,27 +124,27 @@ def _drop_indexed_shards(candidates: list[Path]) -> list[Path]:
 
 
 def _select_single_candidate(
-    folder: Path, candidates: list[Path], entries: list[Path]
+    directory: Path, candidates: list[Path], entries: list[Path]
 ) -> WeightsFileChoice:
     if len(candidates) == 1:
         return WeightsFileChoice(candidates[0])
     if candidates:
         if all(re.search(r"-\d+-of-\d+\.", path.name) for path in candidates):
             raise UserError(
-                f"{folder} contains checkpoint shards but no index file",
+                f"{directory} contains checkpoint shards but no index file",
                 "download the *.index.json file as well",
             )
         names = format_name_list(path.name for path in candidates)
         raise UserError(
-            f"{folder} contains several checkpoints: {names}", "pass the path of one of them"
+            f"{directory} contains several checkpoints: {names}", "pass the path of one of them"
         )
-    raise _make_no_weights_error(folder, entries)
+    raise _make_no_weights_error(directory, entries)
 
 
-def _make_no_weights_error(folder: Path, entries: list[Path]) -> UserError:
+def _make_no_weights_error(directory: Path, entries: list[Path]) -> UserError:
     """Build the error for a directory without weights, suggesting a subdirectory if possible."""
     if not entries:
-        return unsupported_formats.EMPTY_CHECKPOINT.error(folder)
+        return unsupported_formats.EMPTY_CHECKPOINT.error(directory)
     subdirectories = [entry for entry in entries if entry.is_dir()]
     suggestions = [entry for entry in subdirectories if _has_standard_weights(entry)]
     if snapshots := [entry for entry in subdirectories if entry.name == "snapshots"]:
@@ -153,20 +153,22 @@ def _make_no_weights_error(folder: Path, entries: list[Path]) -> UserError:
         ]
     if suggestions:
         newest = max(suggestions, key=_step_sort_key)
-        return UserError(f"{folder} contains no weights, but a subdirectory does", f"pass {newest}")
+        return UserError(
+            f"{directory} contains no weights, but a subdirectory does", f"pass {newest}"
+        )
     dcp = [entry for entry in subdirectories if (entry / ".metadata").is_file()]
     if dcp:
         return unsupported_formats.DCP_CHECKPOINT.error(dcp[0])
     return UserError(
-        f"{folder} contains no weights in a supported format",
+        f"{directory} contains no weights in a supported format",
         "expected a file ending in .safetensors, .bin, .pt, .pth, .ckpt or .gguf",
     )
 
 
-def _has_standard_weights(folder: Path) -> bool:
-    return folder.is_dir() and any((folder / name).exists() for name in STANDARD_WEIGHT_FILES)
+def _has_standard_weights(directory: Path) -> bool:
+    return directory.is_dir() and any((directory / name).exists() for name in STANDARD_WEIGHT_FILES)
 
 
-def _step_sort_key(folder: Path) -> tuple[int, str]:
-    match = TRAINING_STEP_PATTERN.search(folder.name)
-    return (int(match[1]) if match else -1, folder.name)
+def _step_sort_key(directory: Path) -> tuple[int, str]:
+    match = TRAINING_STEP_PATTERN.search(directory.name)
+    return (int(match[1]) if match else -1, directory.name)

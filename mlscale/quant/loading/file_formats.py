@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 FileFormat = Literal["safetensors", "index", "torch zip", "torch legacy", "pickle", "gguf"]
 
 FORMAT_DETECTION_BYTES = 4096
-MAX_INDEX_BYTES = 256 * 2**20
+MAX_SHARD_INDEX_BYTES = 256 * 2**20
 LEGACY_TORCH_MAGIC = b"\x80\x02\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19."
 """Signature of the `torch.save` format used before PyTorch 1.6, still available as an option."""
 
@@ -153,7 +153,7 @@ def _detect_text_format(path: Path, head: bytes, size_bytes: int) -> FileFormat:
         raise unsupported_formats.HTML_FILE.error(path)
     if text[:1] not in ("{", "["):
         raise unsupported_formats.TEXT_FILE.error(path)
-    if size_bytes <= MAX_INDEX_BYTES and _has_weight_map(path):
+    if size_bytes <= MAX_SHARD_INDEX_BYTES and _has_weight_map(path):
         return "index"
     raise unsupported_formats.JSON_FILE.error(path)
 

@@ -12,7 +12,7 @@ MAX_LISTED_NAMES = 5
 
 
 def format_name_list(names: Iterable[str], max_names: int = MAX_LISTED_NAMES) -> str:
-    """Join the first `max_names` names with commas and append the count of the rest."""
+    """Join the first `max_names` names with commas and append the number of omitted names."""
     ordered = list(names)
     num_omitted = len(ordered) - max_names
     text = ", ".join(sanitize_for_display(name) for name in ordered[:max_names])

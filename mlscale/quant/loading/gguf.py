@@ -69,8 +69,8 @@ def read_gguf(path: Path) -> GgufModel:
         )
     # Transformers prints a progress bar here that none of its settings disables.
     no_progress_bar = contextlib.redirect_stderr(io.StringIO())
-    with tempfile.TemporaryDirectory() as folder, quiet_transformers(), no_progress_bar:
-        isolated_path = Path(folder) / "model.gguf"
+    with tempfile.TemporaryDirectory() as directory, quiet_transformers(), no_progress_bar:
+        isolated_path = Path(directory) / "model.gguf"
         isolated_path.symlink_to(path.resolve())  # keeps neighboring files from being read
         model, restored_settings = _read_model(path, isolated_path, header)
         tokenizer, notes = _read_tokenizer(isolated_path, header)
@@ -87,17 +87,17 @@ def describe_gguf_dequantization(header: GgufHeader) -> str:
     """Describe the file's main quantization type for the user; "" if it is not quantized."""
     from gguf import GGMLQuantizationType
 
-    names = {kind: GGMLQuantizationType(kind).name for kind in header.numbers}
+    names = {kind: GGMLQuantizationType(kind).name for kind in header.numel_by_type}
     quantized = {
         kind: count
-        for kind, count in header.numbers.items()
+        for kind, count in header.numel_by_type.items()
         if names[kind] not in UNQUANTIZED_GGML_TYPES
     }
     if not quantized:
         return ""
     main_type = max(quantized, key=lambda kind: quantized[kind])
     bits = next((f"{char}-bit " for char in names[main_type] if char.isdigit()), "")
-    percentage = 100 * quantized[main_type] / sum(header.numbers.values())
+    percentage = 100 * quantized[main_type] / sum(header.numel_by_type.values())
     return (
         f"dequantized from {bits}{names[main_type]} in a GGUF file ({percentage:.0f}% of all "
         "parameters): requantizing these weights causes less error than quantizing the originals"
@@ -159,7 +159,7 @@ def _check_sizes(config: PreTrainedConfig, header: GgufHeader) -> None:
     """Reject a config larger than the file, whose missing weights would be initialized randomly.
 
     Raises:
-        UnfitError: The config has more layers or parameters than the file.
+        ConfigMismatchError: The config has more layers or parameters than the file.
     """
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
@@ -170,7 +170,7 @@ def _check_sizes(config: PreTrainedConfig, header: GgufHeader) -> None:
         )
     check_layer_count(config)
     cls: Any = MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
-    check_parameter_count(build_meta_state_dict(cls, config), sum(header.numbers.values()))
+    check_parameter_count(build_meta_state_dict(cls, config), sum(header.numel_by_type.values()))
 
 
 def _read_tokenizer(isolated_path: Path, header: GgufHeader) -> tuple[Any | None, tuple[str, ...]]:

@@ -25,7 +25,7 @@ STRING_VALUE_TYPE, ARRAY_VALUE_TYPE = 8, 9
 F32_TENSOR_TYPE = 0
 BLOCK_NAME_PATTERN = re.compile(r"blk\.(\d{1,9})\.")
 MAX_TENSOR_DIMS = 8
-DEFAULT_ALIGNMENT = 32
+DEFAULT_GGUF_ALIGNMENT = 32
 ROPE_FACTORS_TENSOR = "rope_freqs.weight"
 """The tensor by which llama.cpp divides the RoPE frequencies."""
 
@@ -36,7 +36,7 @@ class GgufHeader:
 
     Args:
         architecture: llama.cpp's name of the architecture.
-        numbers: Number of elements stored in each tensor type.
+        numel_by_type: Number of elements stored in each tensor type.
         metadata: Scalar and string values by key.
         layers: Number of distinct layers that have tensors.
         arrays: Array values by key.
@@ -45,7 +45,7 @@ class GgufHeader:
     """
 
     architecture: str
-    numbers: dict[int, int]
+    numel_by_type: dict[int, int]
     metadata: dict[str, Any]
     layers: int
     arrays: dict[str, list[Any]] = field(default_factory=dict)
@@ -102,12 +102,14 @@ class _Reader:
             raise UserError(
                 f"{self.path} is a GGUF file without a model: it has only a vocabulary or metadata"
             )
-        numbers: dict[int, int] = {}
+        numel_by_type: dict[int, int] = {}
         rope_factors: tuple[float, ...] = ()
         for info in tensors:
-            numbers[info.tensor_type] = numbers.get(info.tensor_type, 0) + math.prod(info.shape)
+            numel_by_type[info.tensor_type] = numel_by_type.get(info.tensor_type, 0) + math.prod(
+                info.shape
+            )
             if info.name == ROPE_FACTORS_TENSOR:
-                alignment = metadata.get("general.alignment", DEFAULT_ALIGNMENT)
+                alignment = metadata.get("general.alignment", DEFAULT_GGUF_ALIGNMENT)
                 rope_factors = self.read_float_tensor(info, alignment)
         layers = {
             int(match[1]) for info in tensors if (match := BLOCK_NAME_PATTERN.match(info.name))
@@ -115,7 +117,7 @@ class _Reader:
         shapes = {info.name: info.shape for info in tensors}
         return GgufHeader(
             sanitize_for_display(architecture),
-            numbers,
+            numel_by_type,
             metadata,
             len(layers),
             arrays,

@@ -73,16 +73,16 @@ GPT2_PATTERN = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s
 DIGIT_PATTERN = r"\p{N}"
 _START = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?"
 _END = r"|\s*[\r\n]+|\s+(?!\S)|\s+"
-LLAMA3_PATTERN = _START + r"\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*" + _END
-QWEN2_PATTERN = _START + r"\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*" + _END
-QWEN35_PATTERN = _START + r"[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*" + _END
+LLAMA3_SPLIT_PATTERN = _START + r"\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*" + _END
+QWEN2_SPLIT_PATTERN = _START + r"\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*" + _END
+QWEN35_SPLIT_PATTERN = _START + r"[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*" + _END
 PRE_TOKENIZERS = {
     "gpt-2": PreTokenizer((GPT2_PATTERN,)),
     "smollm": PreTokenizer((DIGIT_PATTERN, GPT2_PATTERN)),
-    "llama-bpe": PreTokenizer((LLAMA3_PATTERN,), ignore_merges=True),
-    "smaug-bpe": PreTokenizer((LLAMA3_PATTERN,)),
-    "qwen2": PreTokenizer((QWEN2_PATTERN,)),
-    "qwen35": PreTokenizer((QWEN35_PATTERN,)),
+    "llama-bpe": PreTokenizer((LLAMA3_SPLIT_PATTERN,), ignore_merges=True),
+    "smaug-bpe": PreTokenizer((LLAMA3_SPLIT_PATTERN,)),
+    "qwen2": PreTokenizer((QWEN2_SPLIT_PATTERN,)),
+    "qwen35": PreTokenizer((QWEN35_SPLIT_PATTERN,)),
 }
 """By the value of `tokenizer.ggml.pre`. llama.cpp only approximates some others, e.g. Tekken."""
 PRE_TOKENIZER_ALIASES = {

@@ -43,7 +43,7 @@ WEIGHTS_ONLY_REASON = "--weights-only was given"
 def read_checkpoint(
     config: ProbeConfig | QuantizeConfig, run: Run, *, weights_only: bool = False
 ) -> Checkpoint:
-    """Load the checkpoint that a command names, inferring what the file does not store.
+    """Load the checkpoint given by `--ckpt`, inferring its config and tokenizer if necessary.
 
     Args:
         config: The command's configuration.

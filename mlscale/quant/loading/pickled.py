@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 UNPICKLER_ERROR_PATTERN = re.compile(r"WeightsUnpickler error: (.*)")
 MAX_PLACEHOLDER_CLASSES = 200
-TRUST_HINT = "save a state dict with torch.save, or pass --trust to execute the file's code"
+TRUST_PICKLE_HINT = "save a state dict with torch.save, or pass --trust to execute the file's code"
 
 
 def read_pickled(
@@ -87,7 +87,7 @@ def _read_plain_pickle(path: Path, *, trust: bool) -> tuple[Any, tuple[str, ...]
         raise _make_unsafe_pickle_error(path, names)
     raise UserError(
         f"{path} is a plain pickle, not a torch.save file",
-        TRUST_HINT,
+        TRUST_PICKLE_HINT,
     )
 
 
@@ -128,7 +128,7 @@ def _run_pickle(path: Path) -> Any:
 
 
 def _make_unsafe_pickle_error(path: Path, names: list[str]) -> UserError:
-    hint = TRUST_HINT
+    hint = TRUST_PICKLE_HINT
     if "args" in path.name or any("TrainingArguments" in name for name in names):
         hint = (
             "this file looks like training arguments; pass the weights file instead. Otherwise, "
@@ -143,7 +143,7 @@ def _make_unpickling_error(path: Path, error: pickle.UnpicklingError) -> UserErr
     return UserError(
         f"{path} is corrupt or is not a torch.save weights file: "
         f"{sanitize_for_display(reason, 200)}",
-        TRUST_HINT,
+        TRUST_PICKLE_HINT,
     )
 
 

@@ -34,7 +34,7 @@ LIST_TYPE_PATTERN = re.compile(r"collections\.deque|(?:builtins|__builtin__)\.li
 
 
 class PicklePlaceholder(argparse.Namespace):
-    """An object of which only the attributes are restored, e.g. for reading hyperparameters."""
+    """Inert stand-in for a pickled object that restores only attributes, e.g. hyperparameters."""
 
     original_name: ClassVar[str] = ""
 

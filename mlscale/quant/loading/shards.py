@@ -56,7 +56,7 @@ def read_sharded_checkpoint(path: Path, *, trust: bool) -> RawWeights:
     shards = {name: _resolve_shard_path(path, name) for name in sorted(set(weight_map.values()))}
     if absent := [name for name, shard in shards.items() if not shard.exists()]:
         raise UserError(
-            f"{format_count(len(absent), 'shard')} of {path.name} missing in {path.parent}: "
+            f"{format_count(len(absent), 'shard')} of {path.name} missing from {path.parent}: "
             f"{format_name_list(absent)}",
             "download the missing shards",
         )
@@ -111,11 +111,11 @@ def _resolve_shard_path(index: Path, name: str) -> Path:
     )
     if len(parts) != 1 or parts & {"..", "/", "\\", "."} or "\x00" in name or ":" in name:
         raise outside
-    folder = index.parent.resolve()
+    directory = index.parent.resolve()
     shard = (index.parent / name).resolve()
-    allowed_roots = [folder]
-    if folder.parent.name == "snapshots":
-        allowed_roots.append(folder.parent.parent / "blobs")
+    allowed_roots = [directory]
+    if directory.parent.name == "snapshots":
+        allowed_roots.append(directory.parent.parent / "blobs")
     if not any(shard.is_relative_to(root) for root in allowed_roots):
         raise outside
     return index.parent / name

@@ -30,31 +30,31 @@ BERT_SPECIAL_TOKEN_PATTERN = re.compile(r"\[(?:MASK|CLS|SEP|PAD|UNK|BOS|EOS|unus
 
 
 class UnusableTokenizerError(Exception):
-    """A tokenizer cannot be used. The message is a predicate that follows "the tokenizer"."""
+    """Raised if a tokenizer is missing, unreadable or too large for the embedding table."""
 
 
-def has_tokenizer(folder: Path) -> bool:
+def has_tokenizer(directory: Path) -> bool:
     """Return whether a directory contains any tokenizer file."""
-    return any((folder / name).is_file() for name in TOKENIZER_FILES)
+    return any((directory / name).is_file() for name in TOKENIZER_FILES)
 
 
-def load_tokenizer(folder: Path, vocab_size: int | None) -> Any:
+def load_tokenizer(directory: Path, vocab_size: int | None) -> Any:
     """Load the tokenizer in a directory. Its `tokenizer.json`, if any, is used as written.
 
     Args:
-        folder: Directory with the tokenizer files.
+        directory: Directory with the tokenizer files.
         vocab_size: Number of rows of the model's embedding table, if known.
 
     Raises:
         UnusableTokenizerError: It is missing, unreadable, or larger than the embedding table.
     """
-    if not has_tokenizer(folder):
-        raise UnusableTokenizerError("was not found")
-    if reason := _check_wordpiece_vocab(folder):
-        raise UnusableTokenizerError(f"is not supported: {reason}")
+    if not has_tokenizer(directory):
+        raise UnusableTokenizerError("the tokenizer was not found")
+    if reason := _check_wordpiece_vocab(directory):
+        raise UnusableTokenizerError(f"the tokenizer is not supported: {reason}")
     try:
         with quiet_transformers():
-            tokenizer = load_transformers_tokenizer(folder)
+            tokenizer = load_transformers_tokenizer(directory)
             ids = tokenizer("a test")["input_ids"]
             vocab = tokenizer.get_vocab()
             # Some models have no row for a special token, e.g. <mask> in BART.
@@ -63,42 +63,43 @@ def load_tokenizer(folder: Path, vocab_size: int | None) -> Any:
                 vocab.pop(token, None)
     except Exception as error:  # noqa: BLE001 - malformed files raise any exception type
         raise UnusableTokenizerError(
-            f"cannot be read: {sanitize_for_display(summarize_error(error), 160)}"
+            f"the tokenizer cannot be read: {sanitize_for_display(summarize_error(error), 160)}"
         ) from None
     if not ids or not vocab:
-        raise UnusableTokenizerError("has an empty vocabulary")
+        raise UnusableTokenizerError("the tokenizer has an empty vocabulary")
     if vocab_size is not None and max(*vocab.values(), *ids) >= vocab_size:
         raise UnusableTokenizerError(
-            f"has {len(tokenizer):,} tokens, but the embedding table has only {vocab_size:,} rows"
+            f"the tokenizer has {len(tokenizer):,} tokens, but the embedding table has only "
+            f"{vocab_size:,} rows"
         )
     return tokenizer
 
 
-def read_tokenizer(folder: Path, vocab_size: int | None) -> tuple[Any | None, tuple[str, ...]]:
+def read_tokenizer(directory: Path, vocab_size: int | None) -> tuple[Any | None, tuple[str, ...]]:
     """Return the tokenizer next to a checkpoint, or None with a note if it is unusable."""
-    if not has_tokenizer(folder):
+    if not has_tokenizer(directory):
         return None, ()
     try:
-        return load_tokenizer(folder, vocab_size), ()
+        return load_tokenizer(directory, vocab_size), ()
     except UnusableTokenizerError as error:
-        return None, (f"the tokenizer next to the checkpoint is not used, because it {error}",)
+        return None, (f"the tokenizer next to the checkpoint is not used: {error}",)
 
 
 @dataclass(frozen=True, slots=True)
-class SpecialIds:
+class SpecialTokenIds:
     """Special token IDs, under the attribute names of a Transformers tokenizer."""
 
     mask_token_id: int
     all_special_ids: tuple[int, ...]
 
 
-def read_special_ids(folder: Path) -> SpecialIds | None:
+def read_special_ids(directory: Path) -> SpecialTokenIds | None:
     """Read the special token IDs from `vocab.txt`, or return None if it has no mask token.
 
     They allow masking user-supplied token IDs when the tokenizer itself is unavailable.
     """
     try:
-        lines = (folder / "vocab.txt").read_text(encoding="utf-8").splitlines()
+        lines = (directory / "vocab.txt").read_text(encoding="utf-8").splitlines()
     except (OSError, ValueError):
         return None
     if BERT_MASK_SYMBOL not in lines:
@@ -108,16 +109,16 @@ def read_special_ids(folder: Path) -> SpecialIds | None:
         for token_id, line in enumerate(lines)
         if BERT_SPECIAL_TOKEN_PATTERN.fullmatch(line)
     )
-    return SpecialIds(lines.index(BERT_MASK_SYMBOL), special)
+    return SpecialTokenIds(lines.index(BERT_MASK_SYMBOL), special)
 
 
-def _check_wordpiece_vocab(folder: Path) -> str:
+def _check_wordpiece_vocab(directory: Path) -> str:
     """Return why a bare `vocab.txt` cannot be used as a WordPiece vocabulary, or "" if it can.
 
     Molecule models and others use the same file name with their own tokenization rules.
     """
-    path = folder / "vocab.txt"
-    if not path.is_file() or (folder / "tokenizer.json").is_file():
+    path = directory / "vocab.txt"
+    if not path.is_file() or (directory / "tokenizer.json").is_file():
         return ""
     try:
         lines = path.read_text(encoding="utf-8").splitlines()

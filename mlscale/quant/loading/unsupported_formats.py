@@ -18,16 +18,16 @@ class UnsupportedFormat:
     """Error text for a file or directory in an unsupported format.
 
     Args:
-        what: Predicate that follows the path, e.g. "is a TorchScript program".
+        description: Predicate that follows the path, e.g. "is a TorchScript program".
         hint: How to obtain a supported checkpoint.
     """
 
-    what: str
+    description: str
     hint: str
 
     def error(self, path: Path) -> UserError:
         """Build the user error for `path`."""
-        return UserError(f"{path} {self.what}", self.hint)
+        return UserError(f"{path} {self.description}", self.hint)
 
 
 EMPTY_CHECKPOINT = UnsupportedFormat("is empty", "download or save it again")

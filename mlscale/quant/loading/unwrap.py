@@ -45,7 +45,7 @@ LIGHTNING_CHECKPOINT_KEYS = (
     "callbacks",
     "loops",
 )
-MAX_NESTING_DEPTH = 4
+MAX_STATE_DICT_NESTING_DEPTH = 4
 
 
 def extract_state_dict(content: Any, path: Path) -> RawWeights:
@@ -60,7 +60,7 @@ def extract_state_dict(content: Any, path: Path) -> RawWeights:
     if not isinstance(content, Mapping):
         raise _make_not_a_dict_error(content, path)
     kind, notes = "state dict", list[str]()
-    for _ in range(MAX_NESTING_DEPTH):
+    for _ in range(MAX_STATE_DICT_NESTING_DEPTH):
         key = _find_state_dict_key(content, notes)
         if key is None:
             break
@@ -187,7 +187,7 @@ def _has_own_tensors(value: Mapping[Any, Any]) -> bool:
     return any(_is_tensor(item) for item in value.values())
 
 
-def _has_tensors(value: Any, levels: int = MAX_NESTING_DEPTH) -> bool:
+def _has_tensors(value: Any, levels: int = MAX_STATE_DICT_NESTING_DEPTH) -> bool:
     """Return whether a value is a module, or a mapping that contains tensors at any depth."""
     if isinstance(value, nn.Module):
         return True

@@ -148,14 +148,16 @@ def perplexity_change(reference: Sequence[Tensor], quantized: Sequence[Tensor]) 
         raise ValueError(
             "expected at least one position to compute the perplexity change, got none"
         )
-    bounds = mean_interval(changes)
+    bounds = mean_confidence_interval(changes)
     return RelativeChange(
         float(np.expm1(float(torch.cat(changes).mean()))),
         None if bounds is None else (float(np.expm1(bounds[0])), float(np.expm1(bounds[1]))),
     )
 
 
-def mean_interval(values: Sequence[Tensor], *, log_scale: bool = False) -> Interval | None:
+def mean_confidence_interval(
+    values: Sequence[Tensor], *, log_scale: bool = False
+) -> Interval | None:
     """Return the 95% t-interval of the mean over positions.
 
     The unit is the sequence, because positions within a sequence are correlated.

@@ -43,7 +43,7 @@ def crest_factor_per_token(x_TI: Tensor) -> Tensor:
     return torch.where(peak_T == 0, 1.0, peak_T / rms_T)
 
 
-def predicted_a8_db(crest: float) -> float:
+def predict_int8_activation_sqnr(crest: float) -> float:
     """Predict the SQNR in dB of int8 activations from their crest factor.
 
     Assumes rounding errors that are uniform within a step of max|x| / 127, so the noise power is
@@ -240,7 +240,7 @@ def make_deviation_rule(num_stds: float = 4.0) -> OutlierMaskFn:
 
 @dataclass(frozen=True, slots=True)
 class OutlierFeature:
-    """A feature that qualifies as an outlier feature.
+    """A hidden dimension that meets the LLM.int8() outlier criterion, with its frequencies.
 
     Args:
         feature: Feature index.

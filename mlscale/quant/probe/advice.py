@@ -35,7 +35,7 @@ NON_LOGIT_ERROR_METRICS = {
 """Error metric that replaces KL divergence for outputs that are not probabilities."""
 
 
-def write_advice(
+def write_quantization_advice(
     prober: Prober,
     calibration: CalibrationStats,
     rows: Sequence[LayerRow],
@@ -145,7 +145,7 @@ def _search_for_target(
         run.reporter.progress(num_evaluations, None, f"{len(kept)} layers kept: error {value:.3g}")
         return value
 
-    selection = find_smallest_kept_set(list(units), measure_error, target)
+    selection = find_fewest_layers_to_keep(list(units), measure_error, target)
     if not selection.error < target:
         run.note(f"no set of kept layers brings the quantization error below {target:g}")
     return expand(selection.kept), selection
@@ -211,8 +211,8 @@ def _meets_threshold(sqnr_db: float | None, floor_db: float) -> bool:
 
 def get_skip_modules(names: Sequence[str], coverage: Coverage) -> list[str]:
     """Return the module names of the given layers, plus the heads that tools skip by default."""
-    wanted = {*names, *coverage.task_heads}
-    modules = [linear.module_name for linear in coverage.linears if linear.name in wanted]
+    skipped_names = {*names, *coverage.task_heads}
+    modules = [linear.module_name for linear in coverage.linears if linear.name in skipped_names]
     return list(dict.fromkeys(filter(None, [*modules, *coverage.heads])))
 
 
@@ -275,7 +275,7 @@ class KeptLayerSelection:
     num_measured: int
 
 
-def find_smallest_kept_set(
+def find_fewest_layers_to_keep(
     ranked: Sequence[str], measure_error: Callable[[Sequence[str]], float], target: float
 ) -> KeptLayerSelection:
     """Find a small set of layers to keep unquantized so that the error is below `target`.
@@ -305,7 +305,7 @@ class _KeptSetSearch:
         return self._error_cache[key] < self._target
 
     def find_shortest_prefix(self, ranked: Sequence[str]) -> tuple[str, ...]:
-        """Bisect for a prefix that meets the target but misses it with one layer fewer."""
+        """Bisect for a prefix of the layer ranking that just meets the error target."""
         if self._meets_target(()):
             return ()
         too_few, enough = 0, len(ranked)
@@ -318,7 +318,7 @@ class _KeptSetSearch:
         return tuple(ranked[:enough])
 
     def prune(self, kept: tuple[str, ...]) -> KeptLayerSelection:
-        """Drop chunks of decreasing size from `kept` for as long as the target is still met."""
+        """Remove ever smaller chunks of layers from `kept` while the error target is met."""
         self._meets_target(kept)
         max_evaluations = len(self._error_cache) + MAX_PRUNING_EVALUATIONS
         size = len(kept) // 2

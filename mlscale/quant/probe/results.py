@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.report.numbers import format_count
 from mlscale.core.results import Metric
-from mlscale.quant.analysis.inputs import LARGEST_ROWS_FRACTION, MAX_INPUT_SAMPLE_ROWS
+from mlscale.quant.analysis.inputs import LARGEST_ROWS_SAMPLE_FRACTION, MAX_INPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.output_error import (
-    GRADIENT_RANKING,
+    GRADIENT_RANKING_DESCRIPTION,
     GRADIENT_TOKEN_BUDGET,
     MAX_GRADIENT_SEQ_LEN,
     select_gradient_inputs,
@@ -148,7 +148,7 @@ def build_coverage_table(coverage: Coverage, rows: Sequence[LayerRow]) -> Covera
     """Build the `coverage` table: the fraction of weights analyzed, and the excluded weights."""
     excluded: dict[str, int] = {}
     for exclusion in coverage.excluded:
-        excluded[exclusion.why] = excluded.get(exclusion.why, 0) + exclusion.num_weights
+        excluded[exclusion.reason] = excluded.get(exclusion.reason, 0) + exclusion.num_weights
     unseen = [row for row in rows if not row["calls"]]
     return {
         "linears": len(coverage.linears),
@@ -230,11 +230,12 @@ def build_probe_protocol(
         "judged": PRIMARY_SCHEME,
         "ranking": ranking,
         "ranking_warning": _get_ranking_warning(checkpoint, examples),
-        "ranking_predicted": GRADIENT_RANKING,
+        "ranking_predicted": GRADIENT_RANKING_DESCRIPTION,
         "ranked_on": f"{ranked_on}, w8a8 errors",
         "sqnr": "10 log10(sum y^2 / sum (y - y')^2) of outputs without bias",
         "sqnr_rows": (
-            f"at most {MAX_OUTPUT_SAMPLE_ROWS} rows per call: {LARGEST_ROWS_FRACTION:.0%} are the "
+            f"at most {MAX_OUTPUT_SAMPLE_ROWS} rows per call: {LARGEST_ROWS_SAMPLE_FRACTION:.0%} "
+            "are the "
             "largest rows, "
             "and the rest are a weighted random sample"
         ),

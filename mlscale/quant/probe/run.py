@@ -8,7 +8,7 @@ from mlscale.core.devices import describe_compute_setup
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.results import Result
-from mlscale.quant.analysis.output_error import GRADIENT_RANKING, select_gradient_inputs
+from mlscale.quant.analysis.output_error import GRADIENT_RANKING_DESCRIPTION, select_gradient_inputs
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober, ProgressCounter
 from mlscale.quant.analysis.sweep import run_sensitivity_sweep
@@ -17,7 +17,7 @@ from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.factory import load_custom_model
 from mlscale.quant.custom.forward import make_custom_forward
 from mlscale.quant.loading.load import read_checkpoint
-from mlscale.quant.probe.advice import write_advice
+from mlscale.quant.probe.advice import write_quantization_advice
 from mlscale.quant.probe.results import (
     build_coverage_table,
     build_layer_rows,
@@ -47,7 +47,7 @@ FULL_END_TO_END_SCHEMES = (
     "w4-column",
     "w4-group",
 )
-SQNR_RANKING = "output SQNR under w8a8"
+SQNR_RANKING_DESCRIPTION = "output SQNR under w8a8"
 
 
 def run(config: ProbeConfig, run: Run) -> Result:
@@ -131,7 +131,7 @@ def probe_model(
         additivity = run_sensitivity_sweep(prober, calibration, rows, run, config.sweep_sequences)
 
     # Recommend remedies and record the input activations of the lowest-SQNR layers.
-    advice = write_advice(
+    advice = write_quantization_advice(
         prober, calibration, rows, run, target=config.target_kl, floor_db=config.floor_db
     )
     worst = select_heatmap_rows(rows, prober.wiring.groups(), PRIMARY_SCHEME, examples.num_examples)
@@ -139,9 +139,10 @@ def probe_model(
 
     coverage = build_coverage_table(prober.coverage, rows)
     if unseen := coverage["unseen"]:
-        share = coverage["unseen_weights"] / coverage["covered_weights"]
+        unseen_fraction = coverage["unseen_weights"] / coverage["covered_weights"]
         run.note(
-            f"{len(unseen)} layers ({100 * share:.1f}% of the covered weights), including "
+            f"{len(unseen)} layers ({100 * unseen_fraction:.1f}% of the covered weights), "
+            "including "
             f"{unseen[0]}, were never called on the calibration data and have no activation "
             "statistics"
         )
@@ -173,10 +174,13 @@ def _compute_sensitivity_scores(
 ) -> tuple[dict[str, float], str]:
     """Return each layer's sensitivity score and a description of the ranking method."""
     try:
-        return prober.predict(seed=seed), GRADIENT_RANKING
+        return prober.predict(seed=seed), GRADIENT_RANKING_DESCRIPTION
     except (RuntimeError, UserError) as error:
-        run.note(f"gradients are unavailable, so layers are ranked by {SQNR_RANKING}: {error}")
+        run.note(
+            f"gradients are unavailable, so layers are ranked by {SQNR_RANKING_DESCRIPTION}: "
+            f"{error}"
+        )
         sqnr_by_layer = {name: sqnr.db() for name, sqnr in outputs.by_name.items()}
         return {
             name: -sqnr.get(PRIMARY_SCHEME, float("inf")) for name, sqnr in sqnr_by_layer.items()
-        }, SQNR_RANKING
+        }, SQNR_RANKING_DESCRIPTION

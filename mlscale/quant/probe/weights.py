@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.rows import GainRow, WeightRow
+    from mlscale.quant.analysis.rows import NormGainRow, WeightStatsRow
     from mlscale.quant.linears import Coverage
     from mlscale.quant.loading.checkpoint import Checkpoint
 
@@ -85,14 +85,14 @@ def compute_weight_metrics(coverage: Coverage) -> dict[str, Metric]:
 
 def build_weight_rows(
     state: Mapping[str, Tensor], on_layer: Callable[[str], None] = lambda name: None
-) -> list[WeightRow]:
+) -> list[WeightStatsRow]:
     """Build the `weights` table: the SQNR and norms of each weight matrix in a state dict.
 
     Args:
         state: State dict. GPT-2 weights may be stored as (I, O); all others are (O, I).
         on_layer: Progress callback, called with the name of each finished weight.
     """
-    rows: list[WeightRow] = []
+    rows: list[WeightStatsRow] = []
     for name, w_OI in _iter_weight_matrices(state):
         rows.append(
             {
@@ -108,7 +108,7 @@ def build_weight_rows(
     return rows
 
 
-def build_gain_rows(state: Mapping[str, Tensor]) -> list[GainRow]:
+def build_gain_rows(state: Mapping[str, Tensor]) -> list[NormGainRow]:
     """Build the `gains` table: the standard deviation of each normalization layer's weight."""
     return [
         {"name": name, "gain_std": gain_std(tensor), "features": len(tensor)}

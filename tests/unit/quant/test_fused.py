@@ -41,13 +41,13 @@ GROUPS = [
         ("up_proj down_proj", []),
     ],
 )
-def test_find_fused_groups_by_name(names: str, expected: list[str]) -> None:
+def test_find_fused_groups_matches_vllm_module_names(names: str, expected: list[str]) -> None:
     model = nn.ModuleDict({name: nn.Linear(4, 4) for name in names.split()})
     groups = find_fused_groups(find_linears(model).linears, {})
     assert [" ".join(group) for group in groups] == expected
 
 
-def test_wiring_fuses_unknown_siblings_that_read_the_same_input() -> None:
+def test_fused_groups_include_unknown_siblings_with_same_input() -> None:
     class Gated(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -61,7 +61,7 @@ def test_wiring_fuses_unknown_siblings_that_read_the_same_input() -> None:
     assert wiring.fused == (("0.left", "0.right"), ("1.left", "1.right"))
 
 
-def test_expand_to_groups_appends_the_missing_members() -> None:
+def test_expand_to_fused_groups_appends_the_missing_members() -> None:
     assert expand_to_groups(["v", "o"], [("q", "k", "v"), ("gate", "up")]) == ["v", "o", "q", "k"]
 
 
@@ -116,7 +116,7 @@ def test_probe_advice_lists_whole_fused_groups(
         assert [name for group in GROUPS for name in group if name in text] == QKV
 
 
-def test_keep_expands_to_whole_fused_group(
+def test_quantize_keep_flag_expands_to_whole_fused_group(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     result = run_quant(f"quantize --keep {QKV[2]} --out small", capsys)
@@ -126,7 +126,7 @@ def test_keep_expands_to_whole_fused_group(
 
 
 @pytest.mark.parametrize("target", ["--target-mb 0.055", "--target-kl 0.05"])
-def test_target_assigns_one_bit_width_per_fused_group(
+def test_mixed_precision_assigns_one_bit_width_per_fused_group(
     target: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run_quant(f"quantize {target} --out small", capsys)

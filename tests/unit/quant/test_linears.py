@@ -38,7 +38,7 @@ def layer_names(coverage: Coverage) -> list[str]:
 
 
 def excluded_weights(coverage: Coverage) -> dict[str, tuple[int, str]]:
-    return {entry.name: (entry.num_weights, entry.why) for entry in coverage.excluded}
+    return {entry.name: (entry.num_weights, entry.reason) for entry in coverage.excluded}
 
 
 def get_weight(coverage: Coverage, name: str) -> Tensor:

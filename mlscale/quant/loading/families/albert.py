@@ -52,9 +52,9 @@ ALBERT_FAMILY = ModelFamily(
     title="ALBERT",
     base="albert.",
     anchors=(f"{FIRST_LAYER_PREFIX}attention.query.weight", "embeddings.word_embeddings.weight"),
-    deduce=infer_albert_config,
+    infer_config=infer_albert_config,
     heads=(r"predictions\..+", r"sop_classifier\..+", r"classifier\..+", r"qa_outputs\..+"),
     outputs=("predictions.decoder.weight",),
     embedding="embeddings.word_embeddings.weight",
-    spare=r"sop_classifier\..+|albert\.pooler.*",
+    unused_tensor_pattern=r"sop_classifier\..+|albert\.pooler.*",
 )

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from mlscale.quant.loading.configs import ArchitectureHints
 
-Shape = tuple[int, ...]
+TensorShape = tuple[int, ...]
 MASKED_LM_HEAD_TENSORS = (
     "cls.predictions.bias",
     "lm_head.dense.weight",
@@ -52,11 +52,11 @@ class ModelTensors:
         """Return whether the backbone has a tensor with this name."""
         return name in self.state
 
-    def shape(self, name: str) -> Shape:
+    def shape(self, name: str) -> TensorShape:
         """Return the shape of a backbone tensor.
 
         Raises:
-            CannotDeduceError: The tensor is missing.
+            ConfigInferenceError: The tensor is missing.
         """
         if name not in self.state:
             raise ConfigInferenceError(
@@ -68,18 +68,21 @@ class ModelTensors:
         """Return the size of a backbone tensor along one axis.
 
         Raises:
-            CannotDeduceError: The tensor is missing or has too few dimensions.
+            ConfigInferenceError: The tensor is missing or has too few dimensions.
         """
         shape = self.shape(name)
         if axis >= len(shape):
-            raise ConfigInferenceError(f"{name} has the unexpected shape {list(shape)}")
+            raise ConfigInferenceError(
+                f"the tensor {name} has shape {list(shape)}, expected at least {axis + 1} "
+                "dimensions"
+            )
         return shape[axis]
 
     def num_layers(self, prefix: str) -> int:
         """Count the layers whose tensor names start with `prefix`, an index and a dot.
 
         Raises:
-            CannotDeduceError: The layer indices are not consecutive.
+            ConfigInferenceError: The layer indices are not consecutive.
         """
         pattern = re.compile(re.escape(prefix) + r"(\d+)\.")
         indices = {int(match[1]) for name in self.state if (match := pattern.match(name))}
@@ -94,14 +97,13 @@ class ModelTensors:
         """Return the known number of attention heads, which must divide the query size `width`.
 
         Raises:
-            CannotDeduceError: The head count is unknown or does not divide `width`.
+            ConfigInferenceError: The head count is unknown or does not divide `width`.
         """
         heads = self.known.heads
         if heads is None:
             raise ConfigInferenceError(
                 "the checkpoint does not store the number of attention heads: pass --num-heads N "
-                "or "
-                "--model-config FILE"
+                "or --model-config FILE"
             )
         if width % heads:
             raise ConfigInferenceError(
@@ -163,9 +165,10 @@ class ModelFamily:
         heads: Name patterns of tensors outside the backbone.
         outputs: Possible names of the LM head weight.
         embedding: Backbone name of the embedding table that the LM head may be tied to.
-        deduce: Infers the config. Raises `ConfigInferenceError` if the head count is unknown or the
+        infer_config: Infers the config. Raises `ConfigInferenceError` if the head count is unknown
+            or the
             tensors do not match.
-        spare: Name pattern of tensors that the model class may leave unused.
+        unused_tensor_pattern: Name pattern of tensors that the model class may leave unused.
         always_output: Whether a bare backbone is also loaded with a tied LM head.
     """
 
@@ -173,11 +176,11 @@ class ModelFamily:
     title: str
     base: str
     anchors: tuple[str, ...]
-    deduce: Callable[[ModelTensors], InferredConfig]
+    infer_config: Callable[[ModelTensors], InferredConfig]
     heads: tuple[str, ...] = (r"lm_head\.weight",)
     outputs: tuple[str, ...] = ("lm_head.weight",)
     embedding: str = ""
-    spare: str = ""
+    unused_tensor_pattern: str = ""
     always_output: bool = False
 
 

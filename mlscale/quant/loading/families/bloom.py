@@ -38,6 +38,6 @@ BLOOM_FAMILY = ModelFamily(
     title="BLOOM",
     base="transformer.",
     anchors=("h.0.self_attention.query_key_value.weight", "word_embeddings_layernorm.weight"),
-    deduce=infer_bloom_config,
+    infer_config=infer_bloom_config,
     embedding="word_embeddings.weight",
 )

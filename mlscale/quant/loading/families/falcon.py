@@ -80,6 +80,6 @@ FALCON_FAMILY = ModelFamily(
     title="Falcon",
     base="transformer.",
     anchors=(f"{FUSED_QKV_MODULE}.weight", "word_embeddings.weight"),
-    deduce=infer_falcon_config,
+    infer_config=infer_falcon_config,
     embedding="word_embeddings.weight",
 )

@@ -80,7 +80,7 @@ GPT2_FAMILY = ModelFamily(
     title="GPT-2",
     base="transformer.",
     anchors=("h.0.attn.c_attn.weight", "wte.weight", "wpe.weight"),
-    deduce=infer_gpt2_config,
+    infer_config=infer_gpt2_config,
     embedding="wte.weight",
     always_output=True,
 )

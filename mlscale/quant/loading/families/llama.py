@@ -104,6 +104,6 @@ LLAMA_FAMILY = ModelFamily(
         f"{FIRST_LAYER_PREFIX}mlp.gate_proj.weight",
         "embed_tokens.weight",
     ),
-    deduce=infer_llama_config,
+    infer_config=infer_llama_config,
     embedding="embed_tokens.weight",
 )

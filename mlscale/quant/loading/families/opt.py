@@ -50,6 +50,6 @@ OPT_FAMILY = ModelFamily(
     title="OPT",
     base="model.",
     anchors=(f"{FIRST_LAYER_PREFIX}self_attn.k_proj.weight", f"{FIRST_LAYER_PREFIX}fc1.weight"),
-    deduce=infer_opt_config,
+    infer_config=infer_opt_config,
     embedding="decoder.embed_tokens.weight",
 )

@@ -37,7 +37,7 @@ MAX_EXAMINED_LAYERS, MAX_EXAMINED_FEATURES = 12, 768
 """Limits on the layers and features that are examined, which bound the cost for large models."""
 CORRELATION_RIDGE = 0.05
 """Added to the diagonal of the correlation matrix, which may be singular."""
-MIN_Z_SCORE = 8.0
+MIN_HEAD_COUNT_Z_SCORE = 8.0
 """Standard errors by which the best correlation must exceed zero; untrained weights stay below."""
 HEAD_COUNT_REJECTION_RATIO = 0.85
 """A head count is contradicted if its correlation is below this fraction of the best one."""
@@ -59,7 +59,7 @@ VALUE_OUTPUT_PROJECTION_NAMES = (
 
 @dataclass(frozen=True, slots=True)
 class HeadCountScores:
-    """Evidence for each possible head count.
+    """Scores of the candidate attention head counts, computed from the weights' block structure.
 
     Args:
         correlations: Summed correlation with the block-diagonal pattern, by number of heads.
@@ -76,7 +76,7 @@ class HeadCountScores:
             return None
         num_heads = max(self.correlations, key=self.correlations.__getitem__)
         z_score = self.correlations[num_heads] * math.sqrt(self.num_pairs)
-        return num_heads if z_score >= MIN_Z_SCORE else None
+        return num_heads if z_score >= MIN_HEAD_COUNT_Z_SCORE else None
 
     def contradicts(self, num_heads: int) -> bool:
         """Return whether the weights clearly favor a different head count."""

@@ -35,7 +35,7 @@ LAYER_INDEX_PATTERN = re.compile(r"(?:^|\.)(?:layers?|h|blocks?)\.(\d+)\.")
 
 
 @dataclass(frozen=True, slots=True)
-class BaseModel:
+class BaseModelEntry:
     """An entry of `base_models.toml`.
 
     Args:
@@ -60,21 +60,21 @@ class BaseModel:
 
 
 @functools.cache
-def load_catalog() -> tuple[BaseModel, ...]:
-    """Read the table; among models with the same shapes, the most widely used comes first."""
+def load_catalog() -> tuple[BaseModelEntry, ...]:
+    """Load the base model catalog; among models with equal shapes, the most popular is first."""
     text = (resources.files(__package__) / "base_models.toml").read_text(encoding="utf-8")
     return tuple(
-        BaseModel(entry["repo"], entry["config"], entry.get("gated", False))
+        BaseModelEntry(entry["repo"], entry["config"], entry.get("gated", False))
         for entry in tomllib.loads(text)["model"]
     )
 
 
-def find_by_name(name: str) -> BaseModel | None:
-    """Return the entry for a Hub ID without its owner, e.g. "bert-base-uncased"."""
+def find_base_model_by_name(name: str) -> BaseModelEntry | None:
+    """Return the catalog entry for a Hub ID without its owner, e.g. "bert-base-uncased"."""
     return next((base for base in load_catalog() if base.repo.partition("/")[2] == name), None)
 
 
-def find_by_shapes(weights: Mapping[str, Tensor]) -> list[BaseModel]:
+def find_base_models_by_shapes(weights: Mapping[str, Tensor]) -> list[BaseModelEntry]:
     """Return the base models for which a state dict has a tensor of every required shape.
 
     Tensor names are not compared, since they vary between versions of Transformers: loading the
@@ -98,21 +98,21 @@ def find_by_shapes(weights: Mapping[str, Tensor]) -> list[BaseModel]:
     return exact or candidates
 
 
-def find_by_vocabulary(vocab_size: int, model_type: str | None) -> list[BaseModel]:
+def find_base_models_by_vocabulary(vocab_size: int, model_type: str | None) -> list[BaseModelEntry]:
     """Return the base models whose tokenizers may fit an embedding table, most likely first."""
     ranked = sorted(
         (base.config["model_type"] != model_type, added, base.gated, index)
         for index, base in enumerate(load_catalog())
         if (added := _count_added_tokens(base, vocab_size)) is not None
     )
-    distinct: dict[tuple[str, int | None], BaseModel] = {}
+    distinct: dict[tuple[str, int | None], BaseModelEntry] = {}
     for *_, index in ranked:
         base = load_catalog()[index]
         distinct.setdefault((base.config["model_type"], base.vocab_size), base)
     return list(distinct.values())[:MAX_CANDIDATE_TOKENIZERS]
 
 
-def _count_added_tokens(base: BaseModel, vocab_size: int | None) -> int | None:
+def _count_added_tokens(base: BaseModelEntry, vocab_size: int | None) -> int | None:
     """Return the number of tokens added to a base model's vocabulary; None if incompatible."""
     if vocab_size is None:
         return 0 if base.vocab_size is None else None
@@ -122,7 +122,7 @@ def _count_added_tokens(base: BaseModel, vocab_size: int | None) -> int | None:
     return added if 0 <= added <= MAX_ADDED_TOKENS else None
 
 
-def _list_required_shapes(base: BaseModel) -> Counter[tuple[int, ...]]:
+def _list_required_shapes(base: BaseModelEntry) -> Counter[tuple[int, ...]]:
     """Return the shapes of a base model's parameters, without token embeddings and pooler."""
     try:
         with quiet_transformers():

@@ -27,10 +27,10 @@ SAMPLE_TEXT = (
 )
 MAX_SAMPLE_TOKENS = 96
 MASK_STRIDE = 4
-MAX_LOSS_FRACTION = 0.65
+MAX_FRACTION_OF_UNIFORM_LOSS = 0.65
 """Fraction of ln(vocabulary size), the loss of guessing, below which a loss confirms a match."""
 MIN_PLURAL_PAIRS, MAX_PLURAL_PAIRS = 50, 1000
-MIN_PAIR_ACCURACY = 0.9
+MIN_PLURAL_PAIR_ACCURACY = 0.9
 MAX_CHANCE_ACCURACY = 0.65
 
 
@@ -41,7 +41,7 @@ class TokenizerEvidence:
     Args:
         loss: Language modeling loss on `SAMPLE_TEXT` in nats per token; None without an LM head.
         confirmed_by: "loss", "embeddings", or None if neither check passed.
-        pair_accuracy: Result of `compute_pair_accuracy`, if it was needed and possible.
+        pair_accuracy: Result of `compute_plural_pair_accuracy`, if it was needed and possible.
     """
 
     loss: float | None = None
@@ -50,7 +50,7 @@ class TokenizerEvidence:
 
     @property
     def is_contradicted(self) -> bool:
-        """Whether a check was possible and none passed."""
+        """Whether the tokenizer could be checked against the model and failed every check."""
         return self.confirmed_by is None and (self.loss, self.pair_accuracy) != (None, None)
 
     def describe(self) -> str:
@@ -66,12 +66,12 @@ class TokenizerEvidence:
 def check_tokenizer(model: Any, tokenizer: Any) -> TokenizerEvidence:
     """Check a tokenizer by the model's loss, or by its embeddings if the loss is inconclusive."""
     loss = compute_loss(model, tokenizer)
-    is_low = loss is not None and loss < MAX_LOSS_FRACTION * math.log(len(tokenizer))
+    is_low = loss is not None and loss < MAX_FRACTION_OF_UNIFORM_LOSS * math.log(len(tokenizer))
     # An encoder-decoder can copy any tokens, so its loss alone does not confirm the tokenizer.
     if is_low and not model.config.is_encoder_decoder:
         return TokenizerEvidence(loss, "loss")
-    accuracy = compute_pair_accuracy(model.get_input_embeddings().weight, tokenizer)
-    if accuracy is None or accuracy < MIN_PAIR_ACCURACY:
+    accuracy = compute_plural_pair_accuracy(model.get_input_embeddings().weight, tokenizer)
+    if accuracy is None or accuracy < MIN_PLURAL_PAIR_ACCURACY:
         return TokenizerEvidence(loss, None, accuracy)
     return TokenizerEvidence(loss, "loss" if is_low else "embeddings", accuracy)
 
@@ -80,7 +80,7 @@ def is_tokenizer_unrelated(model: Any, tokenizer: Any | None) -> bool:
     """Return whether a model's embeddings relate a tokenizer's words no better than chance."""
     if tokenizer is None:
         return False
-    accuracy = compute_pair_accuracy(model.get_input_embeddings().weight, tokenizer)
+    accuracy = compute_plural_pair_accuracy(model.get_input_embeddings().weight, tokenizer)
     return accuracy is not None and accuracy < MAX_CHANCE_ACCURACY
 
 
@@ -115,7 +115,7 @@ def _predict(model: Any, ids_N: Tensor, mask_id: int | None) -> tuple[Tensor, Te
 
 
 @torch.no_grad()
-def compute_pair_accuracy(table_VD: Tensor, tokenizer: Any) -> float | None:
+def compute_plural_pair_accuracy(table_VD: Tensor, tokenizer: Any) -> float | None:
     """Measure how often a word's embedding is closer to its own plural than to another plural.
 
     The fraction is near 1 for the tokenizer that a model was trained with and near 0.5 for any

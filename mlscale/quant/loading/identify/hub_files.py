@@ -13,7 +13,7 @@ import huggingface_hub
 
 from mlscale.core.data.hub_models import download_hub_files, parse_hub_model_id
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.identify.catalog import find_by_name
+from mlscale.quant.loading.identify.catalog import find_base_model_by_name
 from mlscale.quant.loading.tokenizers import TOKENIZER_FILES
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class HubFiles:
             return path
         if path.is_file():
             return path.parent if path.name in HUB_METADATA_FILES else _isolate_tokenizer_file(path)
-        base = find_by_name(name)
+        base = find_base_model_by_name(name)
         repo = base.repo if base else parse_hub_model_id(name)
         if repo is None:
             raise UserError(
@@ -108,19 +108,19 @@ def _find_in_cache(repo: str) -> Path | None:
     return None
 
 
-def _is_complete(folder: Path) -> bool:
-    """Return whether a cached snapshot has everything; it may hold any subset of the files."""
-    names = {path.name for path in folder.iterdir()}
+def _is_complete(directory: Path) -> bool:
+    """Return whether a Hub cache snapshot, which may be partial, has all the required files."""
+    names = {path.name for path in directory.iterdir()}
     has_tokenizer = {"tokenizer.json", "tokenizer_config.json"} <= names
     return "config.json" in names and (has_tokenizer or PREPROCESSOR_FILE in names)
 
 
 def _isolate_tokenizer_file(path: Path) -> Path:
     """Copy a `tokenizers` file with a custom name into a directory that Transformers can load."""
-    folder = Path(tempfile.mkdtemp(prefix="mlscale-tokenizer-"))
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    directory = Path(tempfile.mkdtemp(prefix="mlscale-tokenizer-"))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
     try:
-        shutil.copyfile(path, folder / "tokenizer.json")
+        shutil.copyfile(path, directory / "tokenizer.json")
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}") from None
-    return folder
+    return directory

@@ -8,7 +8,10 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError
 from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.quant.loading.checkpoint import get_vocab_size, takes_text
-from mlscale.quant.loading.identify.catalog import find_by_shapes, find_by_vocabulary
+from mlscale.quant.loading.identify.catalog import (
+    find_base_models_by_shapes,
+    find_base_models_by_vocabulary,
+)
 from mlscale.quant.loading.identify.evidence import TokenizerEvidence, check_tokenizer
 from mlscale.quant.loading.identify.hub_files import PREPROCESSOR_FILE
 from mlscale.quant.loading.tokenizers import (
@@ -23,7 +26,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.loading.contents import CheckpointContents
-    from mlscale.quant.loading.identify.catalog import BaseModel
+    from mlscale.quant.loading.identify.catalog import BaseModelEntry
     from mlscale.quant.loading.identify.hub_files import HubFiles
 
 LOCAL_FILES_SOURCE = "the files next to the checkpoint"
@@ -58,7 +61,7 @@ class PreprocessorResolver:
             self._tokenizer = (f"--tokenizer {tokenizer}", files.resolve(tokenizer, "--tokenizer"))
         self._loaded: dict[Path, Any] = {}
 
-    def attach(self, checkpoint: Checkpoint, base: BaseModel | None = None) -> Checkpoint:
+    def attach(self, checkpoint: Checkpoint, base: BaseModelEntry | None = None) -> Checkpoint:
         """Return the checkpoint with a tokenizer or preprocessor, if a suitable one is found.
 
         Args:
@@ -87,57 +90,65 @@ class PreprocessorResolver:
             checkpoint, tokenizer, checkpoint.folder, LOCAL_FILES_SOURCE, evidence
         )
 
-    def _load(self, folder: Path, checkpoint: Checkpoint) -> Any:
-        if folder not in self._loaded:
-            self._loaded[folder] = load_tokenizer(folder, get_vocab_size(checkpoint))
-        return self._loaded[folder]
+    def _load(self, directory: Path, checkpoint: Checkpoint) -> Any:
+        if directory not in self._loaded:
+            self._loaded[directory] = load_tokenizer(directory, get_vocab_size(checkpoint))
+        return self._loaded[directory]
 
-    def _attach_named(self, checkpoint: Checkpoint, source: str, folder: Path) -> Checkpoint:
+    def _attach_named(self, checkpoint: Checkpoint, source: str, directory: Path) -> Checkpoint:
         try:
-            tokenizer = self._load(folder, checkpoint)
+            tokenizer = self._load(directory, checkpoint)
         except UnusableTokenizerError as error:
             raise UserError(
-                f"{source}: the tokenizer {error}",
+                f"{source}: {error}",
                 "pass the tokenizer that the model was trained with to --tokenizer",
             ) from None
         evidence = check_tokenizer(checkpoint.model, tokenizer)
-        return _with_tokenizer(checkpoint, tokenizer, folder, source, evidence)
+        return _with_tokenizer(checkpoint, tokenizer, directory, source, evidence)
 
-    def _attach_from_catalog(self, checkpoint: Checkpoint, base: BaseModel | None) -> Checkpoint:
+    def _attach_from_catalog(
+        self, checkpoint: Checkpoint, base: BaseModelEntry | None
+    ) -> Checkpoint:
         """Attach the first known tokenizer of the right size that the weights confirm."""
         vocab_size = get_vocab_size(checkpoint) or 0
-        for candidate in [base] if base else find_by_vocabulary(vocab_size, checkpoint.family):
-            folder = self._files.try_fetch(candidate.repo)
-            if folder is None:
+        for candidate in (
+            [base] if base else find_base_models_by_vocabulary(vocab_size, checkpoint.family)
+        ):
+            directory = self._files.try_fetch(candidate.repo)
+            if directory is None:
                 continue
             try:
-                tokenizer = self._load(folder, checkpoint)
+                tokenizer = self._load(directory, checkpoint)
             except UnusableTokenizerError as error:
-                self._files.note(f"the tokenizer of {candidate.repo} {error}")
+                self._files.note(f"skipping {candidate.repo}: {error}")
                 continue
             evidence = check_tokenizer(checkpoint.model, tokenizer)
             if evidence.confirmed_by:
-                return _with_tokenizer(checkpoint, tokenizer, folder, candidate.repo, evidence)
+                return _with_tokenizer(checkpoint, tokenizer, directory, candidate.repo, evidence)
             self._files.note(
                 f"the tokenizer of {candidate.repo} does not match these weights "
                 f"({evidence.describe()}) and is not used"
             )
         return checkpoint
 
-    def _attach_preprocessor(self, checkpoint: Checkpoint, base: BaseModel | None) -> Checkpoint:
+    def _attach_preprocessor(
+        self, checkpoint: Checkpoint, base: BaseModelEntry | None
+    ) -> Checkpoint:
         if self._tokenizer:
             name = type(checkpoint.model).__name__
             raise UserError(f"--tokenizer was given, but the input of {name} is not text")
         sources = [*([self._like] if self._like else []), (LOCAL_FILES_SOURCE, checkpoint.folder)]
-        for source, folder in sources:
-            if (folder / PREPROCESSOR_FILE).is_file():
-                return _with_folder(checkpoint, folder, source)
-        for candidate in [base] if base else find_by_shapes(self._contents.tensors.weights):
+        for source, directory in sources:
+            if (directory / PREPROCESSOR_FILE).is_file():
+                return _with_preprocessing_dir(checkpoint, directory, source)
+        for candidate in (
+            [base] if base else find_base_models_by_shapes(self._contents.tensors.weights)
+        ):
             if candidate.config["model_type"] != checkpoint.family:
                 continue
             fetched = self._files.try_fetch(candidate.repo)
             if fetched is not None and (fetched / PREPROCESSOR_FILE).is_file():
-                return _with_folder(checkpoint, fetched, candidate.repo)
+                return _with_preprocessing_dir(checkpoint, fetched, candidate.repo)
         if base is None:
             return checkpoint
         reason = (
@@ -147,14 +158,18 @@ class PreprocessorResolver:
         return replace(checkpoint, model=None, why_no_model=reason)
 
 
-def _with_folder(checkpoint: Checkpoint, folder: Path, source: str) -> Checkpoint:
-    return replace(checkpoint, preprocessing_folder=folder).with_identification(
+def _with_preprocessing_dir(checkpoint: Checkpoint, directory: Path, source: str) -> Checkpoint:
+    return replace(checkpoint, preprocessing_folder=directory).with_identification(
         tokenizer_source=source
     )
 
 
 def _with_tokenizer(
-    checkpoint: Checkpoint, tokenizer: Any, folder: Path, source: str, evidence: TokenizerEvidence
+    checkpoint: Checkpoint,
+    tokenizer: Any,
+    directory: Path,
+    source: str,
+    evidence: TokenizerEvidence,
 ) -> Checkpoint:
     if evidence.is_contradicted:
         checkpoint = checkpoint.with_notes(
@@ -162,5 +177,7 @@ def _with_tokenizer(
             f"({evidence.describe()}); the results may be unreliable"
         )
     checkpoint = checkpoint.with_notes(*get_tokenizer_notes(tokenizer))
-    checkpoint = _with_folder(replace(checkpoint, tokenizer=tokenizer), folder, source)
+    checkpoint = _with_preprocessing_dir(
+        replace(checkpoint, tokenizer=tokenizer), directory, source
+    )
     return checkpoint.with_identification(confirmed_by=evidence.confirmed_by, loss=evidence.loss)

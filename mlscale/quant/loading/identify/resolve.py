@@ -16,12 +16,12 @@ from mlscale.core.errors import UserError
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import ConfigMismatchError
 from mlscale.quant.loading.configs import (
-    ConfigInfo,
+    ModelConfigInfo,
+    demote_script_arguments,
     find_config,
     find_embedded_config,
     parse_architecture_hints,
     read_config,
-    without_script_arguments,
 )
 from mlscale.quant.loading.contents import build_checkpoint
 from mlscale.quant.loading.formatting import format_name_list
@@ -30,7 +30,7 @@ from mlscale.quant.loading.identify.attention_heads import (
     list_head_counts,
     score_head_counts,
 )
-from mlscale.quant.loading.identify.catalog import find_by_shapes
+from mlscale.quant.loading.identify.catalog import find_base_models_by_shapes
 from mlscale.quant.loading.identify.evidence import compute_loss, is_tokenizer_unrelated
 from mlscale.quant.loading.identify.hub_files import HubFiles
 from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
@@ -42,10 +42,10 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.loading.contents import CheckpointContents
     from mlscale.quant.loading.identify.attention_heads import HeadCountScores
-    from mlscale.quant.loading.identify.catalog import BaseModel
+    from mlscale.quant.loading.identify.catalog import BaseModelEntry
 
 TYPICAL_HEAD_DIM = 64
-MAX_HEAD_TRIALS = 3
+MAX_HEAD_COUNT_TRIALS = 3
 """Head counts compared by loss when the weights already rank them."""
 BASE_MODEL_LOSS_MARGIN = 0.1
 """Nats per token by which a later base model must beat an earlier, more widely used one.
@@ -85,16 +85,16 @@ def identify_model(
     )
     resolver = _Resolver(contents, overrides.heads, files, preprocessing)
     if like_folder is not None and overrides.model_config is None:
-        return resolver.build_like(overrides.like, like_folder)
+        return resolver.build_from_base_model(overrides.like, like_folder)
 
     config = find_config(contents.path, contents.settings, overrides.model_config, overrides.heads)
-    config = without_script_arguments(config)
+    config = demote_script_arguments(config)
     if config.model_type or overrides.model_config:
         checkpoint = build_checkpoint(contents, config, overrides.heads)
         if not checkpoint.has_foreign_config:
             return preprocessing.attach(checkpoint)
         note(checkpoint.why_no_model)
-        config = without_script_arguments(find_embedded_config(contents.settings))
+        config = demote_script_arguments(find_embedded_config(contents.settings))
     return resolver.match_base_model(config) or resolver.infer_from_tensors(config)
 
 
@@ -116,18 +116,19 @@ class _Resolver:
             self._scores = score_head_counts(self._contents.tensors.weights)
         return self._scores
 
-    def build_like(self, name: str, folder: Path) -> Checkpoint:
+    def build_from_base_model(self, name: str, directory: Path) -> Checkpoint:
         """Build the model with the config of `--base-model`."""
         hint = "pass the model that the checkpoint was trained from, or omit --base-model"
-        if not (folder / "config.json").is_file():
+        if not (directory / "config.json").is_file():
             raise UserError(f"--base-model {name} has no config.json", hint)
-        config = read_config(folder / "config.json", f"--base-model {name}")
+        config = read_config(directory / "config.json", f"--base-model {name}")
         if config.model_type is None:
             raise UserError(f"the config.json of --base-model {name} has no model_type", hint)
         stated = _get_num_heads(config.settings)
         if self._heads and stated and self._heads != stated:
             raise UserError(
-                f"--num-heads {self._heads} contradicts --base-model {name}, which has {stated}"
+                f"--num-heads {self._heads} contradicts --base-model {name}, which has {stated} "
+                "attention heads"
             )
         self._contents = self._contents.to_float32()
         try:
@@ -162,12 +163,12 @@ class _Resolver:
         is_trained = self.scores.best is not None
         return is_trained and is_tokenizer_unrelated(checkpoint.model, checkpoint.tokenizer)
 
-    def match_base_model(self, stated: ConfigInfo) -> Checkpoint | None:
-        """Build the model as the best matching entry of the table; None if there is none."""
+    def match_base_model(self, stated: ModelConfigInfo) -> Checkpoint | None:
+        """Build the model as the best-matching catalog entry; return None if none matches."""
         candidates = [
             base
-            for base in find_by_shapes(self._contents.tensors.weights)
-            if not _conflicts(base, stated, self._heads)
+            for base in find_base_models_by_shapes(self._contents.tensors.weights)
+            if not _conflicts_with_base_model(base, stated, self._heads)
         ]
         if candidates:
             self._contents = self._contents.to_float32()
@@ -177,7 +178,7 @@ class _Resolver:
             return None
         return best
 
-    def _select_base_model(self, candidates: list[BaseModel]) -> Checkpoint | None:
+    def _select_base_model(self, candidates: list[BaseModelEntry]) -> Checkpoint | None:
         """Return the first candidate that the weights confirm, unless another is clearly better."""
         selected = self._find_first_confirmed(candidates)
         if selected is None:
@@ -186,13 +187,13 @@ class _Resolver:
         alternatives: list[str] = []
         for base in candidates[candidates.index(best_base) + 1 :]:
             checkpoint = (
-                self._build_from_table(base) if _have_different_configs(base, best_base) else None
+                self._build_from_catalog(base) if _have_different_configs(base, best_base) else None
             )
             if checkpoint is None:
                 continue
             gain = _compute_loss_gain(checkpoint, best)
             if gain > BASE_MODEL_LOSS_MARGIN:
-                best, best_base, alternatives = self._complete(checkpoint, base), base, []
+                best, best_base, alternatives = self._attach_hub_files(checkpoint, base), base, []
             elif gain > -BASE_MODEL_LOSS_MARGIN:
                 alternatives.append(base.repo)
         if not alternatives:
@@ -204,34 +205,34 @@ class _Resolver:
         )
 
     def _find_first_confirmed(
-        self, candidates: list[BaseModel]
-    ) -> tuple[Checkpoint, BaseModel] | None:
+        self, candidates: list[BaseModelEntry]
+    ) -> tuple[Checkpoint, BaseModelEntry] | None:
         """Return the first candidate whose tokenizer is confirmed, or else the first that fits."""
         first = None
         for base in candidates:
-            checkpoint = self._build_from_table(base)
+            checkpoint = self._build_from_catalog(base)
             if checkpoint is None:
                 continue
-            checkpoint = self._complete(checkpoint, base)
+            checkpoint = self._attach_hub_files(checkpoint, base)
             if checkpoint.identification.confirmed_by:
                 return checkpoint, base
             first = first or (checkpoint, base)
         return first
 
-    def _build_from_table(self, base: BaseModel) -> Checkpoint | None:
+    def _build_from_catalog(self, base: BaseModelEntry) -> Checkpoint | None:
         """Build the model with a base model's built-in config; None if the names do not fit."""
         source = f"the built-in config of {base.repo}"
-        config = ConfigInfo(settings=base.config, source=source, is_config=True)
+        config = ModelConfigInfo(settings=base.config, source=source, is_config=True)
         try:
             return build_from_base_config(self._contents, config)
         except ConfigMismatchError:
             return None
 
-    def _complete(self, checkpoint: Checkpoint, base: BaseModel) -> Checkpoint:
-        """Switch to the base model's published config and add its tokenizer, if available."""
-        folder = self._files.try_fetch(base.repo)
-        if folder is not None and (folder / "config.json").is_file():
-            config = read_config(folder / "config.json", f"the config of {base.repo}")
+    def _attach_hub_files(self, checkpoint: Checkpoint, base: BaseModelEntry) -> Checkpoint:
+        """Attach the base model's Hub config and tokenizer to a checkpoint, if available."""
+        directory = self._files.try_fetch(base.repo)
+        if directory is not None and (directory / "config.json").is_file():
+            config = read_config(directory / "config.json", f"the config of {base.repo}")
             with contextlib.suppress(ConfigMismatchError):
                 checkpoint = build_from_base_config(self._contents, config)
         checkpoint = checkpoint.with_identification(
@@ -254,7 +255,7 @@ class _Resolver:
         other_loss = compute_loss(other.model, checkpoint.tokenizer)
         return self.scores.best if other_loss is not None and other_loss < loss else None
 
-    def infer_from_tensors(self, config: ConfigInfo) -> Checkpoint:
+    def infer_from_tensors(self, config: ModelConfigInfo) -> Checkpoint:
         """Build the model from tensor names and shapes, inferring the head count if necessary."""
         head_counts = self._list_possible_head_counts(config)
         if not head_counts:
@@ -263,7 +264,7 @@ class _Resolver:
         method = "weights" if self.scores.best in head_counts else "assumed"
         if method == "weights":
             head_counts.sort(key=lambda count: -self.scores.correlations.get(count, 0.0))
-            del head_counts[MAX_HEAD_TRIALS:]
+            del head_counts[MAX_HEAD_COUNT_TRIALS:]
         num_heads = head_counts[0]
         checkpoint = self._preprocessing.attach(build_checkpoint(self._contents, config, num_heads))
         if checkpoint.model is None:
@@ -276,7 +277,7 @@ class _Resolver:
                 checkpoint = self._preprocessing.attach(checkpoint)
         return checkpoint.with_identification(num_heads=num_heads, heads_method=method)
 
-    def _list_possible_head_counts(self, config: ConfigInfo) -> list[int]:
+    def _list_possible_head_counts(self, config: ModelConfigInfo) -> list[int]:
         """Return the head counts that fit the shapes, most typical first; none if not needed."""
         tensors = self._contents.tensors
         if parse_architecture_hints(config.settings, self._heads).heads is not None:
@@ -292,7 +293,9 @@ class _Resolver:
         ]
         return sorted(counts, key=lambda count: abs(math.log(width / count / TYPICAL_HEAD_DIM)))
 
-    def _compute_loss(self, config: ConfigInfo, num_heads: int, reference: Checkpoint) -> float:
+    def _compute_loss(
+        self, config: ModelConfigInfo, num_heads: int, reference: Checkpoint
+    ) -> float:
         model = build_checkpoint(self._contents, config, num_heads).model
         loss = compute_loss(model, reference.tokenizer)
         return math.inf if loss is None else loss
@@ -305,7 +308,9 @@ def _get_num_heads(settings: Any) -> int | None:
     return heads if isinstance(heads, int) else None
 
 
-def _conflicts(base: BaseModel, stated: ConfigInfo, heads: int | None) -> bool:
+def _conflicts_with_base_model(
+    base: BaseModelEntry, stated: ModelConfigInfo, heads: int | None
+) -> bool:
     """Return whether `--num-heads` or the stored hyperparameters rule out a base model."""
     known, expected = (
         parse_architecture_hints(stated.settings, heads),
@@ -319,14 +324,14 @@ def _conflicts(base: BaseModel, stated: ConfigInfo, heads: int | None) -> bool:
     return any(None not in pair and pair[0] != pair[1] for pair in pairs)
 
 
-def _have_different_configs(first: BaseModel, second: BaseModel) -> bool:
+def _have_different_configs(first: BaseModelEntry, second: BaseModelEntry) -> bool:
     """Return whether two base models with the same shapes compute different functions."""
     keys = {*first.config, *second.config} - set(TOKEN_ID_KEYS)
     return any(first.config.get(key) != second.config.get(key) for key in keys)
 
 
 def _compute_loss_gain(checkpoint: Checkpoint, best: Checkpoint) -> float:
-    """Return how much lower a model's loss is than the best one's; zero without an LM head."""
+    """Return a candidate's loss reduction relative to the best model; 0 without an LM head."""
     if best.identification.loss is None:
         return 0.0
     loss = compute_loss(checkpoint.model, best.tokenizer)

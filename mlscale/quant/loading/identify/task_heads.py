@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.loading.configs import ConfigInfo
+    from mlscale.quant.loading.configs import ModelConfigInfo
     from mlscale.quant.loading.contents import CheckpointContents
 
 FINE_TUNING_TASKS = (
@@ -53,7 +53,7 @@ LABEL_CONFIG_KEYS = ("id2label", "label2id", "num_labels", "_num_labels", "probl
 
 def build_from_base_config(
     contents: CheckpointContents,
-    config: ConfigInfo,
+    config: ModelConfigInfo,
     model_class: type[PreTrainedModel] | None = None,
 ) -> Checkpoint:
     """Build a checkpoint with a base model's config and the task head that the weights contain.
@@ -64,7 +64,7 @@ def build_from_base_config(
         model_class: The only class to try. Default: the classes of all common tasks.
 
     Raises:
-        UnfitError: The weights do not fit the config with any head.
+        ConfigMismatchError: The weights do not fit the config with any head.
     """
     settings = _resize_outputs(config.settings, contents.tensors.weights)
     try:
@@ -96,7 +96,7 @@ def _resize_outputs(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) 
 
 
 def _select_class(
-    contents: CheckpointContents, config: ConfigInfo, required: type[PreTrainedModel] | None
+    contents: CheckpointContents, config: ModelConfigInfo, required: type[PreTrainedModel] | None
 ) -> type[PreTrainedModel]:
     """Return the first class that has all its weights and leaves the fewest tensors unused."""
     architecture = find_architecture(config, contents.tensors, None)

@@ -21,21 +21,21 @@ def build_table(
     )
 
 
-def cell_getter(key: str) -> Callable[[Any], Cell]:
+def make_cell_getter(key: str) -> Callable[[Any], Cell]:
     """Return a function that reads `key` from a result row."""
     return lambda row: row[key]
 
 
-def integer_column(name: str, key: str, help: str = "") -> ColumnSpec:  # noqa: A002 - matches Column.help
+def make_integer_column(name: str, key: str, help: str = "") -> ColumnSpec:  # noqa: A002 - matches Column.help
     """Return a column spec for an integer field."""
-    return Column(name, "number", 0, help), cell_getter(key)
+    return Column(name, "number", 0, help), make_cell_getter(key)
 
 
-def float_column(name: str, key: str, help: str = "", short: str = "") -> ColumnSpec:  # noqa: A002
+def make_float_column(name: str, key: str, help: str = "", short: str = "") -> ColumnSpec:  # noqa: A002
     """Return a column spec for a float field, shown with three significant digits."""
-    return Column(name, "magnitude", 3, help, short), cell_getter(key)
+    return Column(name, "magnitude", 3, help, short), make_cell_getter(key)
 
 
-def sqnr_column(scheme: str, key: str, help: str = "", short: str = "") -> ColumnSpec:  # noqa: A002
+def make_sqnr_column(scheme: str, key: str, help: str = "", short: str = "") -> ColumnSpec:  # noqa: A002
     """Return a column spec for the SQNR of one scheme, read from `row[key][scheme]`."""
     return Column(f"{scheme}, dB", "number", 1, help, short), lambda row: row[key].get(scheme)

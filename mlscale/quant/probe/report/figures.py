@@ -20,7 +20,12 @@ from mlscale.core.report.numbers import (
     format_percent,
     format_percent_tick,
 )
-from mlscale.quant.analysis.rows import ActivationHeatmapRow, LayerRow, ResidualRow, SchemeRow
+from mlscale.quant.analysis.rows import (
+    ActivationHeatmapRow,
+    LayerRow,
+    ResidualMaximumRow,
+    SchemeErrorRow,
+)
 from mlscale.quant.probe.report.maps import make_error_colormap
 
 if TYPE_CHECKING:
@@ -51,23 +56,23 @@ class MetricPanel:
     """
 
     title: str
-    get_value: Callable[[SchemeRow], float | None]
-    get_interval: Callable[[SchemeRow], Sequence[float] | None]
+    get_value: Callable[[SchemeErrorRow], float | None]
+    get_interval: Callable[[SchemeErrorRow], Sequence[float] | None]
     format_value: Callable[[float], str]
     format_tick: Callable[[float, int], str]
     allow_log_scale: bool = False
 
 
-def _get_perplexity_change(row: SchemeRow, key: Literal["value", "ci95"]) -> Any:
+def _get_perplexity_change(row: SchemeErrorRow, key: Literal["value", "ci95"]) -> Any:
     change = row["perplexity_change"]
     return None if change is None else change[key]
 
 
-def _no_interval(row: SchemeRow) -> None:
+def _no_interval(row: SchemeErrorRow) -> None:
     return None
 
 
-def _get_cosine_distance(row: SchemeRow) -> float | None:
+def _get_cosine_distance(row: SchemeErrorRow) -> float | None:
     return None if row["hidden_cosine"] is None else 1 - float(row["hidden_cosine"])
 
 
@@ -133,7 +138,7 @@ METRIC_PANELS = (
 MAX_METRIC_PANELS = 2
 
 
-def select_metric_panels(rows: Sequence[SchemeRow]) -> list[MetricPanel]:
+def select_metric_panels(rows: Sequence[SchemeErrorRow]) -> list[MetricPanel]:
     """Select the most informative metric panels for which the rows have values."""
     return [
         panel for panel in METRIC_PANELS if any(panel.get_value(row) is not None for row in rows)
@@ -145,7 +150,7 @@ def get_scheme_figure_height(num_schemes: int) -> float:
     return MARGIN_HEIGHT_IN + ROW_HEIGHT_IN * num_schemes
 
 
-def plot_end_to_end_error(figure: Figure, rows: Sequence[SchemeRow]) -> None:
+def plot_end_to_end_error(figure: Figure, rows: Sequence[SchemeErrorRow]) -> None:
     """Plot each scheme's end-to-end error, with confidence intervals where available."""
     from matplotlib.ticker import MaxNLocator
 
@@ -232,7 +237,7 @@ def plot_predicted_vs_measured(figure: Figure, rows: Sequence[LayerRow], *, titl
     axes.set_ylabel("measured error (one layer quantized)")
 
 
-def plot_residual_maxima(figure: Figure, rows: Sequence[ResidualRow]) -> None:
+def plot_residual_maxima(figure: Figure, rows: Sequence[ResidualMaximumRow]) -> None:
     """Plot the maximum absolute activation in each block's output."""
     from matplotlib.ticker import MaxNLocator
 
@@ -326,7 +331,7 @@ def _make_log_formatter(**options: Any) -> Any:
     from matplotlib.ticker import LogFormatter
 
     class CompactLogFormatter(LogFormatter):
-        """Label the same ticks as `LogFormatter`, in the report's number format."""
+        """Log-axis formatter that labels the same ticks as `LogFormatter` with compact numbers."""
 
         def __call__(self, x: float, pos: int | None = None) -> str:
             return format_magnitude(x, 1) if super().__call__(x, pos) else ""

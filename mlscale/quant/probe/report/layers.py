@@ -20,10 +20,10 @@ from mlscale.core.report.numbers import format_count, format_fixed, format_magni
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
     build_table,
-    cell_getter,
-    float_column,
-    integer_column,
-    sqnr_column,
+    make_cell_getter,
+    make_float_column,
+    make_integer_column,
+    make_sqnr_column,
 )
 from mlscale.quant.probe.report.figures import plot_predicted_vs_measured
 from mlscale.quant.probe.report.maps import abbreviate_block_prefix, split_layer_name
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.rows import AdditivityTable, AdviceTable, LayerRow
+    from mlscale.quant.analysis.rows import AdviceTable, ErrorAdditivityTable, LayerRow
 
 
-NUM_TOP_LAYERS = 10
+NUM_MOST_SENSITIVE_LAYERS = 10
 REMEDY_SCHEME_HEADERS = {"w8a8": "w8a8, dB", "llm-int8": "llm-int8", "smoothquant": "smooth"}
 """Terminal column headers of the schemes that determine a layer's remedy."""
 
@@ -56,13 +56,15 @@ def build_sensitive_layers_table(
     rows: Sequence[LayerRow], protocol: Mapping[str, Any]
 ) -> SortableTable:
     """Build the table of the ten most sensitive layers that the calibration data reached."""
-    worst = [row for row in sort_by_rank(rows) if row["calls"] and row["sqnr_db"]][:NUM_TOP_LAYERS]
+    worst = [row for row in sort_by_rank(rows) if row["calls"] and row["sqnr_db"]][
+        :NUM_MOST_SENSITIVE_LAYERS
+    ]
     specs: list[ColumnSpec] = [
-        (Column("layer", short="most sensitive layers"), cell_getter("name")),
+        (Column("layer", short="most sensitive layers"), make_cell_getter("name")),
         (Column("remedy", help="cheapest sufficient option", short="remedy"), _format_remedy),
         *_build_sqnr_columns(rows, REMEDY_SCHEME_HEADERS),
         *_build_error_columns(rows, protocol),
-        float_column("crest factor", "crest", "max |x| / RMS of the input"),
+        make_float_column("crest factor", "crest", "max |x| / RMS of the input"),
         (Column("input from", "long", help="… marks the same block"), _format_input_source),
     ]
     caption = f"Ranked by {protocol.get('ranking', '')}."
@@ -74,19 +76,19 @@ def build_sensitive_layers_table(
 def build_all_layers_table(rows: Sequence[LayerRow], protocol: Mapping[str, Any]) -> SortableTable:
     """Build the table of all layers and their statistics, in rank order."""
     specs: list[ColumnSpec] = [
-        (Column("layer"), cell_getter("name")),
-        integer_column("rank", "rank"),
+        (Column("layer"), make_cell_getter("name")),
+        make_integer_column("rank", "rank"),
         (Column("remedy", help="cheapest sufficient option"), _format_remedy),
         *_build_sqnr_columns(rows, list_measured_schemes(rows)),
         *_build_error_columns(rows, protocol),
         *_STATISTIC_COLUMNS,
-        (Column("kind"), cell_getter("kind")),
-        integer_column("input features", "features_in"),
-        integer_column("output features", "features_out"),
-        integer_column("calls", "calls", "per forward pass"),
-        integer_column("input rows", "rows_in", "tokens seen"),
-        integer_column("sampled rows", "rows_sampled", "used to estimate the SQNR"),
-        (Column("input from", "long"), cell_getter("fed_by")),
+        (Column("kind"), make_cell_getter("kind")),
+        make_integer_column("input features", "features_in"),
+        make_integer_column("output features", "features_out"),
+        make_integer_column("calls", "calls", "per forward pass"),
+        make_integer_column("input rows", "rows_in", "tokens seen"),
+        make_integer_column("sampled rows", "rows_sampled", "used to estimate the SQNR"),
+        (Column("input from", "long"), make_cell_getter("fed_by")),
     ]
     caption = (
         f"All {len(rows)} linear layers, ranked by {protocol.get('ranking', '')}. SQNR is in dB. "
@@ -98,7 +100,7 @@ def build_all_layers_table(rows: Sequence[LayerRow], protocol: Mapping[str, Any]
 def build_ranking_section(
     run: Run,
     rows: Sequence[LayerRow],
-    additivity: AdditivityTable | None,
+    additivity: ErrorAdditivityTable | None,
     protocol: Mapping[str, Any],
 ) -> list[Section]:
     """Build the section that compares the ranking with the sensitivity measured by `--sweep`."""
@@ -142,7 +144,7 @@ def build_ranking_section(
 def _build_sqnr_columns(rows: Sequence[LayerRow], schemes: Iterable[str]) -> list[ColumnSpec]:
     known = list_measured_schemes(rows)
     return [
-        sqnr_column(scheme, "sqnr_db", "output SQNR", REMEDY_SCHEME_HEADERS.get(scheme, ""))
+        make_sqnr_column(scheme, "sqnr_db", "output SQNR", REMEDY_SCHEME_HEADERS.get(scheme, ""))
         for scheme in schemes
         if scheme in known
     ]
@@ -152,10 +154,12 @@ def _build_error_columns(rows: Sequence[LayerRow], protocol: Mapping[str, Any]) 
     unit = ERROR_METRIC_LABELS.get(protocol.get("output", ""), "")
     specs: list[ColumnSpec] = []
     if has_predicted_ranking(protocol):
-        specs.append(float_column("predicted error", "rank_score", unit, "pred. error"))
+        specs.append(make_float_column("predicted error", "rank_score", unit, "pred. error"))
     if any(row["kl"] is not None for row in rows):
         specs.append(
-            float_column("measured error", "kl", f"only this layer quantized: {unit}", "measured")
+            make_float_column(
+                "measured error", "kl", f"only this layer quantized: {unit}", "measured"
+            )
         )
     return specs
 
@@ -170,19 +174,21 @@ def _format_input_source(row: LayerRow) -> Cell:
 
 
 _STATISTIC_COLUMNS: tuple[ColumnSpec, ...] = (
-    float_column("crest factor", "crest", "max |x| / RMS per token, averaged"),
+    make_float_column("crest factor", "crest", "max |x| / RMS per token, averaged"),
     (
         Column("predicted a8, dB", "number", 1, "from the crest factor"),
-        cell_getter("predicted_a8_db"),
+        make_cell_getter("predicted_a8_db"),
     ),
-    float_column("kurtosis", "kurtosis", "across features, averaged over tokens"),
-    float_column("relative RMSE", "relative_rmse", "of int8-quantized inputs"),
-    float_column("RMSE", "rmse", "of int8-quantized inputs"),
-    float_column("token std", "token_std", "across features, averaged over tokens"),
-    float_column("max |x|", "max_abs", "over all tokens"),
-    integer_column("outlier features", "num_outlier_features", "threshold 6.0, in this input only"),
-    float_column("gain std", "gain_std", "of the preceding normalization layer"),
-    float_column("spectral norm", "spectral_norm"),
+    make_float_column("kurtosis", "kurtosis", "across features, averaged over tokens"),
+    make_float_column("relative RMSE", "relative_rmse", "of int8-quantized inputs"),
+    make_float_column("RMSE", "rmse", "of int8-quantized inputs"),
+    make_float_column("token std", "token_std", "across features, averaged over tokens"),
+    make_float_column("max |x|", "max_abs", "over all tokens"),
+    make_integer_column(
+        "outlier features", "num_outlier_features", "threshold 6.0, in this input only"
+    ),
+    make_float_column("gain std", "gain_std", "of the preceding normalization layer"),
+    make_float_column("spectral norm", "spectral_norm"),
 )
 
 
@@ -256,12 +262,12 @@ def _build_remedies_table(counts: Mapping[str, int], floor_db: float | None) -> 
 
 def _build_kept_layers_table(rows: Sequence[LayerRow]) -> SortableTable:
     specs: list[ColumnSpec] = [
-        (Column("layer"), cell_getter("name")),
-        integer_column("rank", "rank"),
+        (Column("layer"), make_cell_getter("name")),
+        make_integer_column("rank", "rank"),
         *_build_sqnr_columns(rows, ("w8a8",)),
         (Column("best remedy, dB"), _format_best_remedy),
-        float_column("crest factor", "crest"),
-        (Column("input from", "long"), cell_getter("fed_by")),
+        make_float_column("crest factor", "crest"),
+        (Column("input from", "long"), make_cell_getter("fed_by")),
     ]
     return build_table("Layers to keep in 16-bit precision, most sensitive first.", rows, specs)
 

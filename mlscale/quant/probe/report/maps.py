@@ -45,7 +45,7 @@ class HeatmapValues:
     Args:
         by_name: Value of each layer; None if the layer has no quantization error.
         scale: Color scale.
-        show: Formats a value for its cell.
+        format_value: Formats a value for its cell.
         details: Multiline tooltip of each layer.
     """
 
@@ -355,9 +355,9 @@ def sqnr_to_color_level(db: float) -> float:
 
 def crest_to_color_level(crest: float) -> float:
     """Map a crest factor to the color level of its predicted int8 activation SQNR."""
-    from mlscale.quant.metrics.values import predicted_a8_db  # imports torch
+    from mlscale.quant.metrics.values import predict_int8_activation_sqnr  # imports torch
 
-    return sqnr_to_color_level(predicted_a8_db(crest))
+    return sqnr_to_color_level(predict_int8_activation_sqnr(crest))
 
 
 SQNR_COLOR_SCALE = ColorScale(

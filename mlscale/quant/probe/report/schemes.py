@@ -25,8 +25,8 @@ from mlscale.core.report.numbers import (
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
     build_table,
-    cell_getter,
-    float_column,
+    make_cell_getter,
+    make_float_column,
 )
 from mlscale.quant.probe.report.figures import (
     get_scheme_figure_height,
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Metric
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.rows import LayerRow, SchemeRow
+    from mlscale.quant.analysis.rows import LayerRow, SchemeErrorRow
 
 
 SCHEME_DESCRIPTIONS = {
@@ -156,7 +156,7 @@ def _build_metric_card(name: str, metric: Metric, scheme: str) -> MetricCard:
 
 
 def build_end_to_end_section(
-    run: Run, rows: Sequence[SchemeRow], schemes: Sequence[str]
+    run: Run, rows: Sequence[SchemeErrorRow], schemes: Sequence[str]
 ) -> list[Section]:
     """Build the section on each scheme's end-to-end quantization error."""
     if not rows:
@@ -184,7 +184,7 @@ def build_end_to_end_section(
     ]
 
 
-def build_end_to_end_table(rows: Sequence[SchemeRow]) -> SortableTable:
+def build_end_to_end_table(rows: Sequence[SchemeErrorRow]) -> SortableTable:
     """Build the table of end-to-end error by scheme, omitting metrics without values."""
     baseline_perplexity = next(
         (row["exact_perplexity"] for row in rows if row["exact_perplexity"]), None
@@ -203,25 +203,25 @@ def build_end_to_end_table(rows: Sequence[SchemeRow]) -> SortableTable:
     return build_table(caption, rows, specs)
 
 
-def _get_perplexity_change(row: SchemeRow) -> Cell:
+def _get_perplexity_change(row: SchemeErrorRow) -> Cell:
     change = row["perplexity_change"]
     return None if change is None else change["value"]
 
 
-def _format_perplexity_change_ci(row: SchemeRow) -> Cell:
+def _format_perplexity_change_ci(row: SchemeErrorRow) -> Cell:
     change = row["perplexity_change"]
     return None if change is None else format_interval(change["ci95"], format_percent)
 
 
 _END_TO_END_COLUMNS: tuple[ColumnSpec, ...] = (
-    (Column("scheme", short="scheme"), cell_getter("scheme")),
-    float_column("KL, nats per position", "kl", short="KL, nats"),
+    (Column("scheme", short="scheme"), make_cell_getter("scheme")),
+    make_float_column("KL, nats per position", "kl", short="KL, nats"),
     (Column("KL, 95% CI"), lambda row: format_interval(row["kl_ci95"], format_magnitude)),
     (
         Column("top-1 agreement, %", "percent", 1, help="fraction of positions", short="top-1, %"),
-        cell_getter("top1"),
+        make_cell_getter("top1"),
     ),
-    (Column("perplexity", "magnitude", 4), cell_getter("perplexity")),
+    (Column("perplexity", "magnitude", 4), make_cell_getter("perplexity")),
     (
         Column(
             "perplexity change, %", "percent", 2, "paired by token", short="perplexity change, %"
@@ -239,11 +239,11 @@ _END_TO_END_COLUMNS: tuple[ColumnSpec, ...] = (
     ),
     (
         Column("hidden-state SQNR, dB", "number", 1, short="hidden SQNR, dB"),
-        cell_getter("hidden_sqnr_db"),
+        make_cell_getter("hidden_sqnr_db"),
     ),
     (
         Column("hidden-state cosine similarity", "number", 4, short="cosine"),
-        cell_getter("hidden_cosine"),
+        make_cell_getter("hidden_cosine"),
     ),
 )
 

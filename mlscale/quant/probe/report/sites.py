@@ -9,9 +9,9 @@ from mlscale.core.figures import render_figure
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.quant.probe.report.columns import (
     build_table,
-    cell_getter,
-    float_column,
-    integer_column,
+    make_cell_getter,
+    make_float_column,
+    make_integer_column,
 )
 from mlscale.quant.probe.report.figures import (
     get_activation_figure_height,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
         LayerRow,
         MassiveActivationRow,
         OutlierRuleRow,
-        ResidualRow,
+        ResidualMaximumRow,
     )
 
 NO_OUTLIERS_LABEL = "no outlier features"
@@ -130,10 +130,10 @@ def _build_outlier_layers_table(rows: Sequence[LayerRow]) -> SortableTable:
         "positions.",
         rows,
         [
-            (Column("layer"), cell_getter("name")),
-            integer_column("features", "num_outlier_features"),
-            float_column("max |x|", "max_abs"),
-            (Column("input from", "long"), cell_getter("fed_by")),
+            (Column("layer"), make_cell_getter("name")),
+            make_integer_column("features", "num_outlier_features"),
+            make_float_column("max |x|", "max_abs"),
+            (Column("input from", "long"), make_cell_getter("fed_by")),
         ],
     )
 
@@ -141,7 +141,7 @@ def _build_outlier_layers_table(rows: Sequence[LayerRow]) -> SortableTable:
 def build_massive_activations_section(
     run: Run,
     rows: Sequence[MassiveActivationRow],
-    residual: Sequence[ResidualRow],
+    residual: Sequence[ResidualMaximumRow],
     protocol: Mapping[str, Any],
 ) -> list[Section]:
     """Build the section on massive activations and the maximum activation of each block."""
@@ -171,12 +171,12 @@ def _build_massive_table(rows: Sequence[MassiveActivationRow], rule: str) -> Sor
         f"Massive activations: {rule}.",
         rows,
         [
-            (Column("block"), cell_getter("site")),
-            integer_column("feature", "feature"),
-            float_column("largest value", "value"),
-            float_column("ratio to median", "times_median", "median |x| of the block output"),
-            integer_column("tokens", "hits", "with a massive value"),
-            integer_column("sequences", "sequences"),
+            (Column("block"), make_cell_getter("site")),
+            make_integer_column("feature", "feature"),
+            make_float_column("largest value", "value"),
+            make_float_column("ratio to median", "times_median", "median |x| of the block output"),
+            make_integer_column("tokens", "hits", "with a massive value"),
+            make_integer_column("sequences", "sequences"),
             (
                 Column("positions", help="first occurrences"),
                 lambda row: ", ".join(map(str, row["positions"])),

@@ -9,10 +9,10 @@ from mlscale.core.report.numbers import format_magnitude
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
     build_table,
-    cell_getter,
-    float_column,
-    integer_column,
-    sqnr_column,
+    make_cell_getter,
+    make_float_column,
+    make_integer_column,
+    make_sqnr_column,
 )
 from mlscale.quant.probe.report.maps import (
     SQNR_COLOR_SCALE,
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.rows import GainRow, WeightRow
+    from mlscale.quant.analysis.rows import NormGainRow, WeightStatsRow
 
 WEIGHT_SQNR_KEY: Final = "weight_sqnr_db"
-RANKING_SCHEME = "w8"
-NUM_TOP_LAYERS = 10
+WEIGHT_RANKING_SCHEME = "w8"
+NUM_LOWEST_SQNR_WEIGHTS = 10
 
 
 def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
@@ -63,28 +63,30 @@ def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
     )
 
 
-def build_lowest_sqnr_table(rows: Sequence[WeightRow]) -> SortableTable:
+def build_lowest_sqnr_table(rows: Sequence[WeightStatsRow]) -> SortableTable:
     """Build the table of the ten weights with the lowest int8 SQNR."""
-    return _build_weights_table(_sort_and_shorten(rows)[:NUM_TOP_LAYERS], "Ranked by w8 SQNR.")
+    return _build_weights_table(
+        _sort_and_shorten(rows)[:NUM_LOWEST_SQNR_WEIGHTS], "Ranked by w8 SQNR."
+    )
 
 
-def _sort_and_shorten(rows: Sequence[WeightRow]) -> list[WeightRow]:
+def _sort_and_shorten(rows: Sequence[WeightStatsRow]) -> list[WeightStatsRow]:
     """Sort weight rows by ascending SQNR and strip the ".weight" suffix from their names."""
     strip_suffix = make_suffix_stripper([row["name"] for row in rows], ".weight")
     return [row | {"name": strip_suffix(row["name"])} for row in sorted(rows, key=_sqnr_sort_key)]
 
 
-def _sqnr_sort_key(row: WeightRow) -> float:
-    value = row[WEIGHT_SQNR_KEY].get(RANKING_SCHEME)
+def _sqnr_sort_key(row: WeightStatsRow) -> float:
+    value = row[WEIGHT_SQNR_KEY].get(WEIGHT_RANKING_SCHEME)
     return float("inf") if value is None else float(value)
 
 
-def _build_heatmap_section(run: Run, rows: Sequence[WeightRow]) -> Section:
+def _build_heatmap_section(run: Run, rows: Sequence[WeightStatsRow]) -> Section:
     details = {row["name"]: _format_tooltip(row) for row in rows}
     blocks = []
     for scheme in [
         name
-        for name in (RANKING_SCHEME, "w4-group")
+        for name in (WEIGHT_RANKING_SCHEME, "w4-group")
         if name in list_measured_schemes(rows, WEIGHT_SQNR_KEY)
     ]:
         values = HeatmapValues(
@@ -100,7 +102,7 @@ def _build_heatmap_section(run: Run, rows: Sequence[WeightRow]) -> Section:
     return Section("Weight SQNR by layer", tuple(blocks))
 
 
-def _format_tooltip(row: WeightRow) -> str:
+def _format_tooltip(row: WeightStatsRow) -> str:
     return "\n".join(
         (
             row["name"],
@@ -111,28 +113,28 @@ def _format_tooltip(row: WeightRow) -> str:
     )
 
 
-def _build_weights_table(rows: Sequence[WeightRow], caption: str) -> SortableTable:
+def _build_weights_table(rows: Sequence[WeightStatsRow], caption: str) -> SortableTable:
     specs: list[ColumnSpec] = [
-        (Column("layer", short="lowest-SQNR layers"), cell_getter("name")),
+        (Column("layer", short="lowest-SQNR layers"), make_cell_getter("name")),
         *(
-            sqnr_column(scheme, WEIGHT_SQNR_KEY, short=scheme)
+            make_sqnr_column(scheme, WEIGHT_SQNR_KEY, short=scheme)
             for scheme in list_measured_schemes(rows, WEIGHT_SQNR_KEY)
         ),
-        float_column("spectral norm", "spectral_norm", short="spectral norm"),
-        float_column("max |w|", "max_abs"),
-        integer_column("input features", "features_in"),
-        integer_column("output features", "features_out"),
+        make_float_column("spectral norm", "spectral_norm", short="spectral norm"),
+        make_float_column("max |w|", "max_abs"),
+        make_integer_column("input features", "features_in"),
+        make_integer_column("output features", "features_out"),
     ]
     return build_table(f"{caption} Weight SQNR by scheme, in dB.", rows, specs)
 
 
-def _build_gains_table(rows: Sequence[GainRow]) -> SortableTable:
+def _build_gains_table(rows: Sequence[NormGainRow]) -> SortableTable:
     return build_table(
         "Standard deviation of each normalization layer's gains.",
         rows,
         [
-            (Column("normalization layer"), cell_getter("name")),
-            float_column("gain std", "gain_std"),
-            integer_column("features", "features"),
+            (Column("normalization layer"), make_cell_getter("name")),
+            make_float_column("gain std", "gain_std"),
+            make_integer_column("features", "features"),
         ],
     )

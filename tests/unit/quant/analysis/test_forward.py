@@ -150,7 +150,7 @@ def test_prober_measures_image_and_audio_models(name: str, kind: str, measure: s
 
 
 @pytest.mark.parametrize(("cap", "width"), [(None, 16), (0.1, 99)])
-def test_lean_forward_defers_logits_unless_model_caps_them(cap, width):
+def test_lazy_logits_forward_defers_lm_head_unless_logits_are_soft_capped(cap, width):
     torch.manual_seed(0)
     config = Gemma2Config(
         vocab_size=99,

@@ -27,7 +27,7 @@ from mlscale.quant.linears import find_linears
 from mlscale.quant.metrics.values import (
     crest_factor_per_token,
     kurtosis_per_token,
-    predicted_a8_db,
+    predict_int8_activation_sqnr,
     std_per_token,
 )
 from mlscale.quant.schemes.quantizers import fake_quantize_rows
@@ -52,7 +52,7 @@ def test_input_statistics_match_batch_computation() -> None:
     error = x_RI - fake_quantize_rows(x_RI)
     crest = float(crest_factor_per_token(x_RI).mean())
     assert row["crest"] == pytest.approx(crest, rel=1e-5)
-    assert row["predicted_a8_db"] == pytest.approx(predicted_a8_db(crest), rel=1e-5)
+    assert row["predicted_a8_db"] == pytest.approx(predict_int8_activation_sqnr(crest), rel=1e-5)
     assert row["rmse"] == pytest.approx(float(error.square().mean().sqrt()), rel=1e-5)
     assert row["relative_rmse"] == pytest.approx(float(error.norm() / x_RI.norm()), rel=1e-5)
     assert row["token_std"] == pytest.approx(float(std_per_token(x_RI).mean()), rel=1e-5)

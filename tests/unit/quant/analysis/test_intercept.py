@@ -75,13 +75,13 @@ def get_logits(output: Any) -> Tensor:
     return values
 
 
-def test_intercept_linear_layers_with_and_without_bias() -> None:
+def test_intercept_matmuls_handles_linear_layers_with_and_without_bias() -> None:
     model = nn.Sequential(nn.Linear(5, 7), nn.ReLU(), nn.Linear(7, 3, bias=False))
     recorder = assert_all_layers_intercepted(model, torch.randn(2, 4, 5))
     assert recorder.calls == {"0": [(8, 5)], "2": [(8, 7)]}
 
 
-def test_intercept_gpt2_conv1d_layers() -> None:
+def test_intercept_matmuls_handles_gpt2_conv1d_layers() -> None:
     config = GPT2Config(vocab_size=32, n_embd=16, n_layer=2, n_head=2, n_positions=16)
     recorder = assert_all_layers_intercepted(GPT2LMHeadModel(config).eval(), IDS, output=get_logits)
     assert len(recorder.calls) == 8
@@ -89,7 +89,7 @@ def test_intercept_gpt2_conv1d_layers() -> None:
 
 
 @pytest.mark.parametrize("needs_weights", [False, True])
-def test_intercept_multihead_attention_projections(needs_weights: bool) -> None:
+def test_intercept_matmuls_handles_multihead_attention_projections(needs_weights: bool) -> None:
     model = nn.MultiheadAttention(8, 2, batch_first=True).eval()
     x = torch.randn(3, 5, 8)
     padding = torch.zeros(3, 5, dtype=torch.bool)
@@ -110,7 +110,7 @@ def test_intercept_multihead_attention_projections(needs_weights: bool) -> None:
     )
 
 
-def test_intercept_unbatched_attention_with_separate_kv_sizes() -> None:
+def test_intercept_matmuls_handles_unbatched_attention_with_separate_kv_sizes() -> None:
     model = nn.MultiheadAttention(8, 4, kdim=6, vdim=10, bias=False).eval()
     recorder = assert_all_layers_intercepted(
         model, torch.randn(3, 8), torch.randn(4, 6), torch.randn(4, 10)
@@ -118,7 +118,7 @@ def test_intercept_unbatched_attention_with_separate_kv_sizes() -> None:
     assert recorder.calls["v"] == [(4, 10)]
 
 
-def test_intercept_attention_with_per_head_masks_and_weights() -> None:
+def test_intercept_matmuls_handles_attention_with_per_head_masks_and_weights() -> None:
     model = nn.MultiheadAttention(8, 2).eval()
     x = torch.randn(5, 3, 8)
     assert_all_layers_intercepted(
@@ -126,7 +126,7 @@ def test_intercept_attention_with_per_head_masks_and_weights() -> None:
     )
 
 
-def test_intercept_skips_attention_with_bias_kv() -> None:
+def test_intercept_matmuls_skips_attention_with_bias_kv() -> None:
     model = nn.MultiheadAttention(8, 2, add_bias_kv=True).eval()
     x = torch.randn(5, 3, 8)
     recorder = Recorder(recompute=True)
@@ -136,13 +136,13 @@ def test_intercept_skips_attention_with_bias_kv() -> None:
     torch.testing.assert_close(watched, model(x, x, x)[0])
 
 
-def test_intercept_disables_transformer_encoder_fast_path() -> None:
+def test_intercept_matmuls_disables_transformer_encoder_fast_path() -> None:
     layer = nn.TransformerEncoderLayer(8, 2, dim_feedforward=16, batch_first=True)
     model = nn.TransformerEncoder(layer, 2).eval()
     assert len(assert_all_layers_intercepted(model, torch.randn(2, 5, 8)).calls) == 12
 
 
-def test_intercept_fused_mixtral_experts() -> None:
+def test_intercept_matmuls_handles_fused_mixtral_experts() -> None:
     config = MixtralConfig(
         **SMALL_SIZES,
         intermediate_size=24,
@@ -162,7 +162,7 @@ def test_intercept_fused_mixtral_experts() -> None:
     assert sum(tokens) == 2 * IDS.numel()
 
 
-def test_intercept_transposed_fused_experts() -> None:
+def test_intercept_matmuls_handles_transposed_fused_experts() -> None:
     config = GptOssConfig(
         **SMALL_SIZES,
         intermediate_size=24,
@@ -180,7 +180,7 @@ def test_intercept_transposed_fused_experts() -> None:
     assert recorder.calls["model.layers.1.mlp.experts.down_proj.1"] == [(24, 24)]
 
 
-def test_intercept_experts_in_batched_matmul() -> None:
+def test_intercept_matmuls_handles_experts_in_batched_matmul() -> None:
     config = Llama4TextConfig(
         vocab_size=32, hidden_size=8, intermediate_size=12, num_local_experts=3
     )
@@ -192,7 +192,7 @@ def test_intercept_experts_in_batched_matmul() -> None:
 
 
 @pytest.mark.parametrize("bias", [False, True])
-def test_intercept_conv2d_as_patches(bias: bool) -> None:
+def test_intercept_matmuls_handles_conv2d_as_patches(bias: bool) -> None:
     model = nn.Sequential(
         nn.Conv2d(3, 6, (3, 2), stride=(2, 1), padding=1, bias=bias),
         nn.Conv2d(6, 4, 3, dilation=2, padding=2),
@@ -202,14 +202,14 @@ def test_intercept_conv2d_as_patches(bias: bool) -> None:
     assert_all_layers_intercepted(model, torch.randn(3, 9, 7))
 
 
-def test_intercept_conv1d_as_patches() -> None:
+def test_intercept_matmuls_handles_conv1d_as_patches() -> None:
     model = nn.Sequential(nn.Conv1d(3, 6, 4, stride=2, padding=1), nn.Conv1d(6, 4, 3, dilation=2))
     recorder = assert_all_layers_intercepted(model, torch.randn(2, 3, 20))
     assert recorder.calls == {"0": [(2 * 10, 12)], "1": [(2 * 6, 18)]}
     assert_all_layers_intercepted(model, torch.randn(3, 20))
 
 
-def test_intercept_sees_every_call_of_shared_module() -> None:
+def test_intercept_matmuls_sees_every_call_of_shared_module() -> None:
     config = AlbertConfig(
         **(SMALL_SIZES | {"num_hidden_layers": 3}),
         embedding_size=8,
@@ -223,13 +223,13 @@ def test_intercept_sees_every_call_of_shared_module() -> None:
     assert recorder.calls[name] == [(24, 16)] * 3
 
 
-def test_intercept_sees_tied_weight_from_both_modules() -> None:
+def test_intercept_matmuls_sees_tied_weight_from_both_modules() -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[1].weight = model[0].weight
     assert assert_all_layers_intercepted(model, torch.randn(3, 4)).calls == {"0": [(3, 4)] * 2}
 
 
-def test_intercept_ignores_matmuls_inside_handler() -> None:
+def test_intercept_matmuls_ignores_matmuls_inside_handler() -> None:
     model = nn.Sequential(nn.Linear(4, 4))
     (linear,) = find_linears(model).linears
     calls = []
@@ -243,7 +243,7 @@ def test_intercept_ignores_matmuls_inside_handler() -> None:
     assert len(calls) == 1
 
 
-def test_intercept_preserves_gradients() -> None:
+def test_intercept_matmuls_preserves_gradients() -> None:
     model = nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 2))
     x = torch.randn(3, 4)
     model(x).sum().backward()
@@ -272,7 +272,7 @@ class DirectWeightModel(nn.Module):
     [lambda x, w: x @ w.T, lambda x, w: w @ x.mT, lambda x, w: x[0].mm(w.t())],
     ids=["falcon", "mamba", "mm"],
 )
-def test_intercept_sees_matmul_with_directly_accessed_weight(compute: Any) -> None:
+def test_intercept_matmuls_sees_matmul_with_directly_accessed_weight(compute: Any) -> None:
     assert_all_layers_intercepted(DirectWeightModel(compute), torch.randn(2, 5, 6))
 
 
@@ -286,7 +286,7 @@ def test_intercept_sees_matmul_with_directly_accessed_weight(compute: Any) -> No
     ],
     ids=["transposed", "transposed linear", "reshaped", "scaled"],
 )
-def test_intercept_ignores_other_uses_of_a_weight(compute: Any) -> None:
+def test_intercept_matmuls_ignores_other_uses_of_a_weight(compute: Any) -> None:
     model, x_BTI, recorder = (
         DirectWeightModel(compute),
         torch.randn(2, 5, 6),

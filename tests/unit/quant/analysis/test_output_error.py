@@ -28,7 +28,7 @@ from mlscale.quant.analysis.outputs import QuantizingHandler
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import IGNORE_INDEX, CalibrationBatch, CalibrationData
 from mlscale.quant.linears import find_linears
-from mlscale.quant.metrics.outputs import kl_divergence_per_position, mean_interval
+from mlscale.quant.metrics.outputs import kl_divergence_per_position, mean_confidence_interval
 from mlscale.quant.schemes.quantizers import fake_quantize_rows
 
 
@@ -143,12 +143,12 @@ def test_logits_comparison_is_independent_of_batching() -> None:
 def test_mean_interval_contains_mean_and_needs_three_sequences() -> None:
     torch.manual_seed(0)
     values = [torch.rand(length) for length in (5, 7, 9, 4, 30)]
-    interval = mean_interval(values)
+    interval = mean_confidence_interval(values)
     assert interval is not None
     low, high = interval
     assert low < float(torch.cat(values).mean()) < high
-    assert mean_interval(values[:2]) is None
-    assert mean_interval([*values, torch.tensor([float("nan")])]) is None
+    assert mean_confidence_interval(values[:2]) is None
+    assert mean_confidence_interval([*values, torch.tensor([float("nan")])]) is None
 
 
 MakeModel = Callable[[str], nn.Module]

@@ -19,7 +19,7 @@ def trace_model(model: nn.Module) -> LayerConnectivity:
     return trace_connectivity(model, find_linears(model).linears, lambda: model(IDS))
 
 
-def test_trace_finds_pre_norms_of_llama_block(make_model: MakeModel) -> None:
+def test_trace_connectivity_finds_pre_norms_of_llama_block(make_model: MakeModel) -> None:
     connectivity = trace_model(make_model("llama"))
     layer = "model.layers.1"
     for name in ("q_proj", "k_proj", "v_proj"):
@@ -32,7 +32,7 @@ def test_trace_finds_pre_norms_of_llama_block(make_model: MakeModel) -> None:
     assert set(connectivity.calls.values()) == {1}
 
 
-def test_trace_groups_layers_that_share_a_norm(make_model: MakeModel) -> None:
+def test_trace_connectivity_groups_layers_that_share_a_norm(make_model: MakeModel) -> None:
     groups = trace_model(make_model("llama")).groups()
     layer = "model.layers.0"
     assert [f"{layer}.self_attn.{name}" for name in ("q_proj", "k_proj", "v_proj")] in groups
@@ -41,7 +41,9 @@ def test_trace_groups_layers_that_share_a_norm(make_model: MakeModel) -> None:
     assert len(groups) == 3 * 4
 
 
-def test_trace_collects_gains_of_norms_before_linear_layers(make_model: MakeModel) -> None:
+def test_trace_connectivity_collects_gains_of_norms_before_linear_layers(
+    make_model: MakeModel,
+) -> None:
     model = make_model("gpt2")
     connectivity = trace_model(model)
     assert set(connectivity.gains) == {
@@ -51,7 +53,7 @@ def test_trace_collects_gains_of_norms_before_linear_layers(make_model: MakeMode
     assert torch.equal(connectivity.gains["transformer.h.1.ln_2"], gains)
 
 
-def test_trace_links_post_norm_to_next_sublayer(make_model: MakeModel) -> None:
+def test_trace_connectivity_links_post_norm_to_next_sublayer(make_model: MakeModel) -> None:
     connectivity = trace_model(make_model("bert"))
     assert connectivity.fed_by["encoder.layer.0.attention.self.key"] == "embeddings.LayerNorm"
     assert (
@@ -65,7 +67,7 @@ def test_trace_links_post_norm_to_next_sublayer(make_model: MakeModel) -> None:
     assert connectivity.fed_by["pooler.dense"] == ""  # reads only a slice of the norm's output
 
 
-def test_trace_counts_calls_of_shared_block(make_model: MakeModel) -> None:
+def test_trace_connectivity_counts_calls_of_shared_block(make_model: MakeModel) -> None:
     connectivity = trace_model(make_model("albert"))
     layer = "encoder.albert_layer_groups.0.albert_layers.0"
     assert connectivity.calls[f"{layer}.ffn"] == 3
@@ -89,14 +91,14 @@ class ReusedMemoryModel(nn.Module):
         return y
 
 
-def test_trace_is_not_confused_by_reused_memory() -> None:
+def test_trace_connectivity_is_not_confused_by_reused_memory() -> None:
     connectivity = trace_model(ReusedMemoryModel())
     assert connectivity.fed_by == {"linear": ""}
     assert connectivity.blocks == ()
 
 
 @pytest.mark.parametrize("name", ["llama", "albert"])
-def test_trace_removes_its_hooks(make_model: MakeModel, name: str) -> None:
+def test_trace_connectivity_removes_its_hooks(make_model: MakeModel, name: str) -> None:
     model = make_model(name)
     trace_model(model)
     assert not any(module._forward_hooks for module in model.modules())
@@ -112,7 +114,7 @@ def test_layer_groups_separate_layers_with_different_call_counts() -> None:
 @pytest.mark.parametrize(
     ("transform", "norm"), [(lambda x: x * 1, "1"), (lambda x: x * 2, ""), (lambda x: x.mT, "")]
 )
-def test_trace_accepts_equal_copy_but_not_transposed_view(
+def test_trace_connectivity_accepts_equal_copy_but_not_transposed_view(
     transform: Callable[[Tensor], Tensor], norm: str
 ) -> None:
     model = nn.Sequential(nn.Embedding(40, 20), nn.LayerNorm(20), nn.Linear(20, 8))

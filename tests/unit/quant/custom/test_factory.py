@@ -122,7 +122,7 @@ def compute_weight_rounding_kl(model, images):
     return F.kl_div(quantized, reference, log_target=True, reduction="batchmean").item()
 
 
-def test_factory_probe_matches_reference_quantization(capsys, user_module):
+def test_model_factory_probe_matches_reference_quantization(capsys, user_module):
     user_module[
         "model"
     ].fc.weight.data *= 30  # confident predictions, so that the KL exceeds rounding
@@ -137,7 +137,7 @@ def test_factory_probe_matches_reference_quantization(capsys, user_module):
     assert row["kl"] == pytest.approx(expected, rel=0.05)
 
 
-def test_factory_probe_finds_planted_outlier(capsys, user_module):
+def test_model_factory_probe_finds_planted_outlier(capsys, user_module):
     model = user_module["Encoder"]()
     for block in model.blocks:
         block.norm.bias.data[7] = 20
@@ -149,7 +149,7 @@ def test_factory_probe_finds_planted_outlier(capsys, user_module):
     assert "score_error" in run_probe(capsys, "encoder", "--model-output", "scores")["metrics"]
 
 
-def test_factory_random_batches_follow_seed(capsys):
+def test_model_factory_random_batches_follow_seed(capsys):
     hashes = [run_probe(capsys, "noisy", "--seed", seed)["protocol"]["text"] for seed in "001"]
     assert hashes[0] == hashes[1] != hashes[2]
 
@@ -170,7 +170,7 @@ def test_factory_random_batches_follow_seed(capsys):
         ("stateful", "different outputs"),
     ],
 )
-def test_factory_failure_prints_one_error_line(capsys, function, cause):
+def test_model_factory_failure_prints_one_error_line(capsys, function, cause):
     assert cause in run_probe(capsys, function)
 
 
@@ -184,13 +184,13 @@ def test_factory_failure_prints_one_error_line(capsys, function, cause):
         ("features.1.running_mean", None),
     ],
 )
-def test_factory_rejects_mismatched_checkpoint(capsys, user_module, name, tensor):
+def test_model_factory_rejects_mismatched_checkpoint(capsys, user_module, name, tensor):
     state = user_module["model"].state_dict() | {name: tensor}
     torch.save({key: value for key, value in state.items() if value is not None}, "model.pt")
     assert name in run_probe(capsys, "conv")
 
 
-def test_factory_rejects_broken_file_and_text_options(capsys):
+def test_model_factory_rejects_broken_file_and_text_options(capsys):
     assert "--text cannot be combined" in run_probe(capsys, "conv", "--text", "notes.txt")
     Path("nets.py").write_text("def conv(:")
     assert "SyntaxError" in run_probe(capsys, "conv")
@@ -198,7 +198,7 @@ def test_factory_rejects_broken_file_and_text_options(capsys):
     assert "nets.py does not exist" in run_probe(capsys, "conv")
 
 
-def test_factory_in_stored_run_requires_trust(capsys):
+def test_model_factory_in_stored_run_requires_trust(capsys):
     run_probe(capsys, "conv", "--out", "run")
     result = json.loads(Path("run/result.json").read_text()) | {"status": "interrupted"}
     Path("run/result.json").write_text(json.dumps(result))

@@ -31,10 +31,10 @@ def test_find_config_prefers_user_then_adjacent_then_embedded_config(
     checkpoint = write_file(tmp_path / "model.pt", "x")
     inside = {"model_type": "inside"}
     assert find_config(checkpoint, inside, None, None).model_type == "inside"
-    write_file(tmp_path / "config.json", {"model_type": "beside"})
+    write_file(tmp_path / "config.json", {"model_type": "adjacent"})
     config_info = find_config(checkpoint, inside, None, None)
-    assert (config_info.model_type, config_info.source) == ("beside", "config.json")
-    assert find_config(tmp_path, inside, None, None).model_type == "beside"
+    assert (config_info.model_type, config_info.source) == ("adjacent", "config.json")
+    assert find_config(tmp_path, inside, None, None).model_type == "adjacent"
     named = write_file(tmp_path / "elsewhere" / "config.json", {"model_type": "named"})
     for given in (named, named.parent):
         config_info = find_config(checkpoint, inside, given, None)

@@ -132,13 +132,13 @@ def test_detect_file_format_rejects_torchscript(tmp_path: Path) -> None:
         detect_file_format(tmp_path / "model.pt")
 
 
-@pytest.mark.parametrize("kept", [0.2, 0.5, 0.99])
+@pytest.mark.parametrize("fraction", [0.2, 0.5, 0.99])
 def test_detect_file_format_reports_truncated_zip(
-    kept: float, save_checkpoint: Callable[..., Path], state: dict
+    fraction: float, save_checkpoint: Callable[..., Path], state: dict
 ) -> None:
     path = save_checkpoint(state)
     content = path.read_bytes()
-    path.write_bytes(content[: int(len(content) * kept)])
+    path.write_bytes(content[: int(len(content) * fraction)])
     with pytest.raises(UserError, match="truncated or corrupt"):
         detect_file_format(path)
 

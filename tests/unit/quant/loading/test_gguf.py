@@ -88,10 +88,10 @@ def read_header_from_bytes(content: bytes, folder: Path) -> GgufHeader:
     return read_header(path)
 
 
-def test_read_header_parses_metadata_and_tensor_counts(tmp_path: Path) -> None:
+def test_read_gguf_header_parses_metadata_and_tensor_counts(tmp_path: Path) -> None:
     header = read_header_from_bytes(VALID_GGUF, tmp_path)
     assert header.architecture == "llama"
-    assert header.numbers == {F32: 17, Q4_1: 128}
+    assert header.numel_by_type == {F32: 17, Q4_1: 128}
     assert header.layers == 2
     assert header.metadata == {
         "general.architecture": "llama",
@@ -142,14 +142,16 @@ HUGE = 2**60
         ),
     ],
 )
-def test_read_header_rejects_invalid_headers(content: bytes, message: str, tmp_path: Path) -> None:
+def test_read_gguf_header_rejects_invalid_headers(
+    content: bytes, message: str, tmp_path: Path
+) -> None:
     with pytest.raises(UserError, match=message):
         read_header_from_bytes(content, tmp_path)
 
 
 @settings(max_examples=40, deadline=None)
 @given(data=st.data())
-def test_read_header_never_crashes_on_corrupted_bytes(data: st.DataObject) -> None:
+def test_read_gguf_header_never_crashes_on_corrupted_bytes(data: st.DataObject) -> None:
     changed = bytearray(VALID_GGUF[: data.draw(st.integers(5, len(VALID_GGUF)))])
     for _ in range(data.draw(st.integers(0, 5))):
         changed[data.draw(st.integers(4, len(changed) - 1))] = data.draw(st.integers(0, 255))

@@ -11,7 +11,7 @@ from scipy import stats
 from mlscale.quant.metrics import outputs
 from mlscale.quant.metrics.outputs import (
     kl_divergence_per_position,
-    mean_interval,
+    mean_confidence_interval,
     nll_per_position,
     perplexity_change,
     top1_agreement_per_position,
@@ -101,7 +101,9 @@ def test_perplexity_change_interval_weights_sequences_by_length() -> None:
 def test_mean_interval_covers_skewed_mean_on_log_scale() -> None:
     generator = torch.Generator().manual_seed(0)
     trials_TS1 = torch.empty(1000, 8, 1).log_normal_(-0.125, 0.5, generator=generator)  # mean 1
-    intervals = [mean_interval(list(values_S1), log_scale=True) for values_S1 in trials_TS1]
+    intervals = [
+        mean_confidence_interval(list(values_S1), log_scale=True) for values_S1 in trials_TS1
+    ]
     assert all(low > 0 for low, _ in intervals)
     assert 920 < sum(low <= 1 <= high for low, high in intervals) < 970
 

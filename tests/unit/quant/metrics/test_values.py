@@ -19,7 +19,7 @@ from mlscale.quant.metrics.values import (
     kurtosis_per_token,
     make_deviation_rule,
     make_magnitude_rule,
-    predicted_a8_db,
+    predict_int8_activation_sqnr,
     spectral_norm,
     std_per_token,
 )
@@ -79,14 +79,14 @@ class TestCrest:
 
     @pytest.mark.parametrize(("value", "db"), [(3.5, 42), (12, 31), (100, 13)])
     def test_predicted_a8_sqnr_matches_known_values(self, value: float, db: float) -> None:
-        assert predicted_a8_db(value) == pytest.approx(db, abs=0.5)
+        assert predict_int8_activation_sqnr(value) == pytest.approx(db, abs=0.5)
 
     def test_predicted_a8_sqnr_matches_measurement_for_constant_crest(self) -> None:
         x_TI = seeded_randn(400, 1000)
         x_TI[:, 0] = 12 * x_TI.square().mean(dim=1).sqrt()
         measured = sqnr_db(x_TI, fake_quantize_rows(x_TI))
         assert measured == pytest.approx(
-            predicted_a8_db(float(crest_factor_per_token(x_TI).mean())), abs=0.3
+            predict_int8_activation_sqnr(float(crest_factor_per_token(x_TI).mean())), abs=0.3
         )
 
 
@@ -201,7 +201,7 @@ def list_features(features: OutlierFeatureCounter, *, any_site: bool = False) ->
 def test_outlier_feature_needs_both_site_and_position_fractions() -> None:
     enough = make_site({0: 24, 1: 23, 2: 100})
     rest = [make_site({2: 100}), make_site({}), make_site({})]
-    # 0: a quarter of four sites, 24 % / 4 = 6 %; 1: 5.75 %; 2: half of the sites, half of all.
+    # 0: a quarter of four sites, 24% / 4 = 6%; 1: 5.75%; 2: half of the sites, half of all.
     features = count_outliers(enough, *rest)
     assert list_features(features) == [2, 0]
     (_, least) = features.pooled()
@@ -218,7 +218,7 @@ def test_outlier_features_differ_between_pooled_and_any_site() -> None:
     features = count_outliers(
         make_site({0: 6, 1: 5}), make_site({0: 6}), make_site({3: 7}), make_site({3: 4})
     )
-    assert list_features(features) == []  # 0 has 3 %, 3 has 2.75 %
+    assert list_features(features) == []  # 0 has 3%, 3 has 2.75%
     assert list_features(features, any_site=True) == [3, 0]
 
 

@@ -25,8 +25,8 @@ from mlscale.quant.probe.advice import (
     build_tool_settings,
     choose_remedy,
     describe_unsupported_layers,
+    find_fewest_layers_to_keep,
     find_layers_below_sqnr,
-    find_smallest_kept_set,
     get_skip_modules,
 )
 
@@ -141,61 +141,63 @@ def make_additive_error(errors: Sequence[float]) -> ErrorFn:
     return lambda kept: sum(value for name, value in by_name.items() if name not in kept)
 
 
-def test_kept_set_is_empty_when_target_is_already_met() -> None:
-    selection = find_smallest_kept_set(LAYER_NAMES, make_additive_error([1.0] * 8), target=8.5)
+def test_keep_layer_search_keeps_nothing_when_target_is_already_met() -> None:
+    selection = find_fewest_layers_to_keep(LAYER_NAMES, make_additive_error([1.0] * 8), target=8.5)
     assert (selection.kept, selection.error, selection.num_measured) == ((), 8.0, 1)
 
 
-def test_kept_set_contains_most_sensitive_layers_first() -> None:
+def test_keep_layer_search_keeps_most_sensitive_layers_first() -> None:
     measure_error = make_additive_error([8, 7, 6, 5, 4, 3, 2, 1])
-    selection = find_smallest_kept_set(LAYER_NAMES, measure_error, target=16)
+    selection = find_fewest_layers_to_keep(LAYER_NAMES, measure_error, target=16)
     assert selection.kept == ("m0", "m1", "m2")
     assert selection.error == measure_error(selection.kept) == 15
 
 
-def test_kept_set_search_prunes_misranked_layers() -> None:
+def test_keep_layer_search_prunes_misranked_layers() -> None:
     # m0 to m4 cause no error; m5 causes nearly all of it.
-    selection = find_smallest_kept_set(
+    selection = find_fewest_layers_to_keep(
         LAYER_NAMES, make_additive_error([0, 0, 0, 0, 0, 9, 1, 1]), target=3
     )
     assert selection.kept == ("m5",)
     assert selection.error == 2
 
 
-def test_kept_set_retains_layers_that_only_help_together() -> None:
+def test_keep_layer_search_retains_layers_that_only_help_together() -> None:
     def measure_error(kept: Sequence[str]) -> float:
         return 0.0 if {"m1", "m6"} <= set(kept) else 1.0
 
-    assert find_smallest_kept_set(LAYER_NAMES, measure_error, target=0.5).kept == ("m1", "m6")
+    assert find_fewest_layers_to_keep(LAYER_NAMES, measure_error, target=0.5).kept == ("m1", "m6")
 
 
-def test_kept_set_search_reports_error_for_unreachable_target() -> None:
-    selection = find_smallest_kept_set(LAYER_NAMES, lambda kept: 1.0, target=0.5)
+def test_keep_layer_search_reports_error_for_unreachable_target() -> None:
+    selection = find_fewest_layers_to_keep(LAYER_NAMES, lambda kept: 1.0, target=0.5)
     assert selection.error == 1.0
     assert selection.kept == tuple(LAYER_NAMES)
 
 
-def test_kept_set_search_treats_nan_error_as_missing_target() -> None:
-    selection = find_smallest_kept_set(
+def test_keep_layer_search_treats_nan_error_as_missing_target() -> None:
+    selection = find_fewest_layers_to_keep(
         LAYER_NAMES, lambda kept: 0.0 if len(kept) > 4 else float("nan"), target=1
     )
     assert len(selection.kept) == 5
 
 
-def test_kept_set_search_needs_few_evaluations_for_many_layers() -> None:
+def test_keep_layer_search_needs_few_evaluations_for_many_layers() -> None:
     names = [f"m{index}" for index in range(500)]
-    selection = find_smallest_kept_set(names, lambda kept: 500.0 - len(kept), target=100)
+    selection = find_fewest_layers_to_keep(names, lambda kept: 500.0 - len(kept), target=100)
     assert len(selection.kept) == 401
     assert selection.num_measured < 40
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.integers(0, 9), min_size=5, max_size=8), st.integers(1, 30))
-def test_kept_set_is_minimal_for_additive_errors(shares: list[int], target: int) -> None:
-    names = LAYER_NAMES[: len(shares)]
-    measure_error = make_additive_error(shares)
-    ranked = sorted(names, key=lambda name: -shares[names.index(name)])
-    selection = find_smallest_kept_set(ranked, measure_error, target)
+def test_keep_layer_search_finds_minimal_set_for_additive_errors(
+    layer_errors: list[int], target: int
+) -> None:
+    names = LAYER_NAMES[: len(layer_errors)]
+    measure_error = make_additive_error(layer_errors)
+    ranked = sorted(names, key=lambda name: -layer_errors[names.index(name)])
+    selection = find_fewest_layers_to_keep(ranked, measure_error, target)
     assert selection.error == measure_error(selection.kept) < target
     sizes = [
         len(kept)
@@ -207,12 +209,12 @@ def test_kept_set_is_minimal_for_additive_errors(shares: list[int], target: int)
 
 
 @pytest.mark.parametrize("target", [0.5, 4.5])
-def test_kept_set_search_evaluates_each_set_once(target: float) -> None:
-    asked: list[tuple[str, ...]] = []
+def test_keep_layer_search_evaluates_each_set_once(target: float) -> None:
+    evaluated_sets: list[tuple[str, ...]] = []
 
     def measure_error(kept: Sequence[str]) -> float:
-        asked.append(tuple(kept))
+        evaluated_sets.append(tuple(kept))
         return 8.0 - len(kept)
 
-    selection = find_smallest_kept_set(LAYER_NAMES, measure_error, target)
-    assert len(asked) == len(set(asked)) == selection.num_measured
+    selection = find_fewest_layers_to_keep(LAYER_NAMES, measure_error, target)
+    assert len(evaluated_sets) == len(set(evaluated_sets)) == selection.num_measured

@@ -27,7 +27,7 @@ from transformers import (
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.quant.analysis.output_error import GRADIENT_RANKING
+from mlscale.quant.analysis.output_error import GRADIENT_RANKING_DESCRIPTION
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import PRESETS, ProbeConfig
@@ -114,7 +114,7 @@ def test_probe_causal_lm_fills_all_result_tables(save_model: SaveModel, tmp_path
     assert {row["scheme"] for row in tables["model"]} == set(FULL_SCHEMES)
     assert result.metrics["kl"].value == tables["model"][2]["kl"] > 0
     assert result.metrics["perplexity_change"].ci95 is not None
-    assert result.protocol["ranking"] == GRADIENT_RANKING
+    assert result.protocol["ranking"] == GRADIENT_RANKING_DESCRIPTION
     assert result.protocol["text"]["sha256"]
     assert result.protocol["tokens"]["num_tokens"] == 96
     assert len(tables["sites"]) == 3
@@ -243,7 +243,7 @@ def test_probe_ranks_by_sqnr_without_gradients(
     by_rank = sorted(result.tables["layers"], key=lambda row: row["rank"])
     ratios = [row["sqnr_db"]["w8a8"] for row in by_rank]
     assert ratios == sorted(ratios)
-    assert result.protocol["ranking"] == probe.SQNR_RANKING
+    assert result.protocol["ranking"] == probe.SQNR_RANKING_DESCRIPTION
     assert any("has no derivative" in note for note in run.notes)
 
 

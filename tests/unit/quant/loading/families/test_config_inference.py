@@ -320,7 +320,7 @@ def test_config_inference_detects_gap_in_layer_indices(
     assert checkpoint.why_no_model == "layers are missing from the checkpoint: found 2 of 3"
 
 
-def test_config_inference_names_multiple_models_in_one_file(
+def test_config_inference_reports_multiple_models_in_one_file(
     build_model: Callable[..., Any], save_checkpoint: Callable[..., Path]
 ) -> None:
     state = build_reference_model("BertModel", ENCODER, build_model).state_dict()

@@ -71,7 +71,7 @@ class MockHub:
         if words is not None:
             make_tokenizer(words).save_pretrained(folder)
         (folder / "model.safetensors").write_text("must never be downloaded")
-        self.entries.append(catalog.BaseModel(repo, config))
+        self.entries.append(catalog.BaseModelEntry(repo, config))
         return folder
 
     def download(self, repo, patterns):

@@ -5,31 +5,35 @@ import torch
 import transformers
 
 from mlscale.quant.loading.build import build_meta_state_dict, list_candidate_classes, make_config
-from mlscale.quant.loading.identify.catalog import find_by_shapes, find_by_vocabulary, load_catalog
+from mlscale.quant.loading.identify.catalog import (
+    find_base_models_by_shapes,
+    find_base_models_by_vocabulary,
+    load_catalog,
+)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("base", load_catalog(), ids=lambda base: base.repo)
-def test_find_by_shapes_matches_every_entry(base):
+def test_find_base_models_by_shapes_matches_every_entry(base):
     config = make_config(base.config)
     state = build_meta_state_dict(list_candidate_classes(config)[0], config)
-    matches = find_by_shapes(state)
+    matches = find_base_models_by_shapes(state)
     assert base in matches
     assert {match.vocab_size for match in matches} == {base.vocab_size}
 
 
-def test_find_by_shapes_distinguishes_depth_and_vocabulary():
+def test_find_base_models_by_shapes_distinguishes_depth_and_vocabulary():
     def find(**settings):
         with torch.device("meta"):
             state = transformers.GPT2Model(transformers.GPT2Config(**settings)).state_dict()
-        return [base.repo for base in find_by_shapes(state)]
+        return [base.repo for base in find_base_models_by_shapes(state)]
 
     assert find() == ["openai-community/gpt2"]
     assert find(n_layer=6) == find(n_layer=6, vocab_size=50260) == ["distilbert/distilgpt2"]
     assert find(n_layer=7) == find(vocab_size=50000) == find(vocab_size=52000) == []
 
 
-def test_find_by_vocabulary_prefers_the_same_family():
-    assert find_by_vocabulary(50304, "gpt2")[0].repo == "openai-community/gpt2"
-    assert find_by_vocabulary(50304, "gpt_neox")[0].repo.startswith("EleutherAI/pythia")
-    assert find_by_vocabulary(999, "gpt2") == []
+def test_find_base_models_by_vocabulary_prefers_the_same_family():
+    assert find_base_models_by_vocabulary(50304, "gpt2")[0].repo == "openai-community/gpt2"
+    assert find_base_models_by_vocabulary(50304, "gpt_neox")[0].repo.startswith("EleutherAI/pythia")
+    assert find_base_models_by_vocabulary(999, "gpt2") == []

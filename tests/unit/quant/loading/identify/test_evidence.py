@@ -4,7 +4,11 @@ import pytest
 import torch
 
 from mlscale.quant.loading.identify.attention_heads import score_head_counts
-from mlscale.quant.loading.identify.evidence import SAMPLE_TEXT, compute_loss, compute_pair_accuracy
+from mlscale.quant.loading.identify.evidence import (
+    SAMPLE_TEXT,
+    compute_loss,
+    compute_plural_pair_accuracy,
+)
 
 
 def make_heads(num_heads, head_dim, width):
@@ -69,6 +73,8 @@ def test_compute_pair_accuracy_separates_tokenizers(hub):
     table = torch.randn(400, 16).repeat_interleave(2, dim=0) + 0.1 * torch.randn(800, 16)
     table = torch.cat([torch.zeros(1, 16), table])  # the unknown token
     shuffled = [words[index] for index in torch.randperm(800)]
-    assert compute_pair_accuracy(table, hub.make_tokenizer(words)) == 1
-    assert compute_pair_accuracy(table, hub.make_tokenizer(shuffled)) == pytest.approx(0.5, abs=0.1)
-    assert compute_pair_accuracy(table, hub.make_tokenizer(words[:20])) is None
+    assert compute_plural_pair_accuracy(table, hub.make_tokenizer(words)) == 1
+    assert compute_plural_pair_accuracy(table, hub.make_tokenizer(shuffled)) == pytest.approx(
+        0.5, abs=0.1
+    )
+    assert compute_plural_pair_accuracy(table, hub.make_tokenizer(words[:20])) is None

@@ -31,7 +31,9 @@ def suggest_heads(monkeypatch, num_heads):
     )
 
 
-def test_identify_downloads_small_files_once_after_a_note(hub, pretrained, outputs_equal):
+def test_identify_model_announces_and_downloads_config_and_tokenizer_once(
+    hub, pretrained, outputs_equal
+):
     hub.publish("acme/base")
     checkpoint = hub.read(pretrained.state_dict())
     assert outputs_equal(checkpoint.model, pretrained)
@@ -46,7 +48,7 @@ def test_identify_downloads_small_files_once_after_a_note(hub, pretrained, outpu
     assert hub.downloads == ["acme/base"]
 
 
-def test_identify_offline_uses_builtin_config(hub, pretrained, outputs_equal, monkeypatch):
+def test_identify_model_offline_uses_builtin_config(hub, pretrained, outputs_equal, monkeypatch):
     hub.publish("acme/base")
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     checkpoint = hub.read(pretrained.state_dict())
@@ -56,7 +58,7 @@ def test_identify_offline_uses_builtin_config(hub, pretrained, outputs_equal, mo
     assert any("HF_HUB_OFFLINE" in note for note in hub.run.notes)
 
 
-def test_identify_skips_unavailable_and_mismatched_tokenizers(hub, pretrained):
+def test_identify_model_skips_unavailable_and_mismatched_tokenizers(hub, pretrained):
     shutil.rmtree(hub.publish("acme/gated"))
     hub.publish("acme/other-language", words=hub.words[::-1])
     assert hub.read(pretrained.state_dict()).tokenizer is None
@@ -65,7 +67,9 @@ def test_identify_skips_unavailable_and_mismatched_tokenizers(hub, pretrained):
     assert hub.read(pretrained.state_dict()).identification.tokenizer_source == "acme/base"
 
 
-def test_identify_chooses_between_equal_shapes_by_loss(hub, pretrained, outputs_equal):
+def test_identify_model_picks_lowest_loss_among_base_models_with_equal_shapes(
+    hub, pretrained, outputs_equal
+):
     hub.publish("acme/sibling", hub.config | {"layer_norm_epsilon": 0.03})
     hub.publish("acme/base")
     hub.publish("acme/twin", hub.config | {"layer_norm_epsilon": 1e-7})
@@ -77,7 +81,7 @@ def test_identify_chooses_between_equal_shapes_by_loss(hub, pretrained, outputs_
 
 
 @pytest.mark.parametrize("change", [{"n_layer": 3}, {"n_layer": 1}, {"n_inner": 64}])
-def test_identify_borrows_only_the_tokenizer_of_other_shapes(
+def test_identify_model_uses_only_tokenizer_of_base_model_with_different_shapes(
     change, hub, pretrained, outputs_equal
 ):
     hub.publish("acme/other-size", hub.config | change | {"n_head": 8})
@@ -88,7 +92,9 @@ def test_identify_borrows_only_the_tokenizer_of_other_shapes(
     assert outputs_equal(checkpoint.model, pretrained)
 
 
-def test_identify_rejects_match_with_wrong_head_count(hub, pretrained, outputs_equal, monkeypatch):
+def test_identify_model_rejects_match_with_wrong_head_count(
+    hub, pretrained, outputs_equal, monkeypatch
+):
     folder = hub.publish("acme/eight-heads", hub.config | {"n_head": 8})
     suggest_heads(monkeypatch, 4)
     checkpoint = hub.read(pretrained.state_dict())
@@ -99,13 +105,15 @@ def test_identify_rejects_match_with_wrong_head_count(hub, pretrained, outputs_e
     assert hub.read(pretrained.state_dict(), like=str(folder), heads=8).model.config.n_head == 8
 
 
-def test_identify_trusts_loss_over_weight_structure(hub, pretrained, monkeypatch):
+def test_identify_model_picks_head_count_by_loss_over_weight_structure(
+    hub, pretrained, monkeypatch
+):
     hub.publish("acme/base")
     suggest_heads(monkeypatch, 8)
     assert hub.read(pretrained.state_dict()).identification.base_model == "acme/base"
 
 
-def test_identify_without_evidence_warns_about_assumed_heads(hub, build_model, monkeypatch):
+def test_identify_model_without_evidence_warns_about_assumed_heads(hub, build_model, monkeypatch):
     state = build_model(
         transformers.BertModel, transformers.AutoConfig.for_model(**BERT)
     ).state_dict()
@@ -129,7 +137,7 @@ def test_identify_without_evidence_warns_about_assumed_heads(hub, build_model, m
         "GPT2ForSequenceClassification",
     ],
 )
-def test_identify_matches_any_task_head(name, hub, build_model):
+def test_identify_model_matches_any_task_head(name, hub, build_model):
     settings = BERT if name.startswith("Bert") else hub.config
     hub.publish("acme/base", settings)
     config = transformers.AutoConfig.for_model(**settings, num_labels=2 if "Quest" in name else 5)
@@ -140,7 +148,7 @@ def test_identify_matches_any_task_head(name, hub, build_model):
     assert torch.equal(checkpoint.model(ids)[0], model(ids)[0])
 
 
-def test_identify_matches_added_tokens_and_untied_head(hub, pretrained, outputs_equal):
+def test_identify_model_matches_added_tokens_and_untied_head(hub, pretrained, outputs_equal):
     hub.publish("acme/base")
     pretrained.resize_token_embeddings(hub.config["vocab_size"] + 3, mean_resizing=False)
     pretrained.lm_head.weight = torch.nn.Parameter(pretrained.lm_head.weight * 1.1)
@@ -149,7 +157,7 @@ def test_identify_matches_added_tokens_and_untied_head(hub, pretrained, outputs_
     assert outputs_equal(checkpoint.model, pretrained)
 
 
-def test_identify_reads_training_arguments_as_hints(hub, pretrained):
+def test_identify_model_reads_training_arguments_as_hints(hub, pretrained):
     hub.publish("acme/base")
     args = argparse.Namespace(model_type="gpt2", lr=1e-3)
     checkpoint = hub.read({"model": pretrained.state_dict(), "args": args})
@@ -159,7 +167,7 @@ def test_identify_reads_training_arguments_as_hints(hub, pretrained):
     assert (checkpoint.identification.base_model, checkpoint.model.config.n_head) == (None, 2)
 
 
-def test_identify_keeps_local_config_and_ignores_foreign_one(hub, pretrained):
+def test_identify_model_keeps_local_config_and_ignores_unrelated_config(hub, pretrained):
     hub.publish("acme/base")
     pretrained.config.layer_norm_epsilon = 2e-5
     pretrained.config.save_pretrained(hub.root / "user")
@@ -205,7 +213,7 @@ def test_overrides_reject_oversized_or_missing_source(field, flag, hub, pretrain
             hub.read(pretrained.state_dict(), **{field: name})
 
 
-def test_identify_finds_image_processor_or_falls_back_to_weights(hub, build_model):
+def test_identify_model_finds_image_processor_or_falls_back_to_weights(hub, build_model):
     settings = {key: BERT[key] for key in BERT if key not in ("vocab_size", "model_type")}
     settings |= {"model_type": "vit", "image_size": 16, "patch_size": 8}
     folder = hub.publish("acme/vit", settings, words=None)
