@@ -371,7 +371,7 @@ class Gossip(UnevenInputsJoinable):
                 "Gossip.step() does not support a closure",
                 "call loss.backward() and then gossip.step()",
             )
-        self._flat.check()
+        self._flat.check_unchanged()
 
     def _begin_step(self) -> Algorithm:
         """Begin a step. The algorithm is built lazily, so that weights can be loaded first."""

@@ -3,6 +3,10 @@
 The backward pass reaches the last layers first. Once all gradients of a bucket are ready, the
 optimizer steps that bucket and its exchange starts, while earlier layers are still computing.
 
+All exchanges finish in `step`, before the next forward pass. Overlapping them with that pass would
+gain little, because the first layers are needed first but sent last, and code that reads the
+parameters between steps would see stale values.
+
 Shape letters: P parameters.
 """
 
@@ -223,7 +227,7 @@ class OverlappedGossip(Gossip):
             UserError: The parameter was already stepped, or its gradient was accumulated onto a
                 stale one.
         """
-        self._stale_tracker.add(number)
+        self._stale_tracker.mark_accumulated(number)
         if self._accumulates or self._defers:
             return
         if number in self._ready:

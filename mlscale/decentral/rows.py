@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from mlscale.core.comparison import MeanDifference, SeedSummary
 
 
-class GraphRow(TypedDict):
+class GraphPropertiesRow(TypedDict):
     """One topology at one world size in `decentral graphs`. See `GraphProperties` for the keys."""
 
     n: int
@@ -30,7 +30,7 @@ class GraphRow(TypedDict):
     exact_after: int | None
 
 
-class PlanRow(TypedDict):
+class CommunicationCostRow(TypedDict):
     """The predicted cost per step of one topology, or of all-reduce, in `decentral plan`.
 
     Attributes:
@@ -51,7 +51,7 @@ class PlanRow(TypedDict):
     overlapped_ms: float | None
 
 
-class CellKeys(TypedDict):
+class BenchCellKeys(TypedDict):
     """The keys that identify a benchmark configuration in a result row."""
 
     algorithm: str
@@ -61,7 +61,7 @@ class CellKeys(TypedDict):
     label: str
 
 
-class CellRow(CellKeys):
+class BenchCellRow(BenchCellKeys):
     """One benchmark configuration, summarized over its seeds.
 
     Attributes:
@@ -103,7 +103,7 @@ class CorrelationRow(TypedDict):
     ci95: tuple[float, float] | None
 
 
-class TensorRow(CellKeys):
+class TensorDispersionRow(BenchCellKeys):
     """The dispersion of one parameter tensor's norm in one benchmark configuration."""
 
     tensor: str
@@ -113,11 +113,11 @@ class TensorRow(CellKeys):
     qcd: float
 
 
-def get_cell(row: Mapping[str, object], key: str) -> Any:
+def get_row_value(row: Mapping[str, object], key: str) -> Any:
     """Return a value of a typed row whose key is known only at run time."""
     return row[key]
 
 
-def get_metric_summary(row: CellRow, metric: str) -> SeedSummary:
+def get_metric_summary(row: BenchCellRow, metric: str) -> SeedSummary:
     """Return a metric's summary over seeds, for a row that is known to have it."""
-    return cast("SeedSummary", get_cell(row, metric))
+    return cast("SeedSummary", get_row_value(row, metric))

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 REACH_BY_STRATEGY = {"local": 1, "pairwise": 2}
 BASELINE_STRATEGIES = ("gpipe", "1f1b")
 """Strategies that train end to end with PyTorch's built-in pipeline schedules."""
-MIN_PIPELINE_TORCH = (2, 8)
+MIN_TORCH_VERSION_FOR_PIPELINING = (2, 8)
 
 
 def check_pipeline_support(strategy: str) -> None:
@@ -32,8 +32,8 @@ def check_pipeline_support(strategy: str) -> None:
     from importlib.metadata import version
 
     installed = version("torch")
-    if tuple(map(int, re.findall(r"\d+", installed)[:2])) < MIN_PIPELINE_TORCH:
-        required = ".".join(map(str, MIN_PIPELINE_TORCH))
+    if tuple(map(int, re.findall(r"\d+", installed)[:2])) < MIN_TORCH_VERSION_FOR_PIPELINING:
+        required = ".".join(map(str, MIN_TORCH_VERSION_FOR_PIPELINING))
         raise UserError(
             f"{strategy} requires torch {required} or later: the pipeline schedules of torch "
             f"{installed} compute wrong gradients or hang",

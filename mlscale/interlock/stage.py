@@ -36,7 +36,7 @@ class Stage:
         head: The auxiliary head, or None. The last stage has none, since its body produces the
             network's outputs.
         loss: Maps outputs and targets to a mean loss.
-        num_parts: The number of micro-batches M, over which gradients are averaged.
+        num_micro_batches: The number of micro-batches M, over which gradients are averaged.
         optimizer: The optimizer of the body and the head.
 
     Attributes:

@@ -53,7 +53,7 @@ def get_table_row(text: str, name: str, occurrence: int = 0) -> list[str]:
     return rows[occurrence].split()[1:]
 
 
-def test_plan_prints_cost_table_and_summary(run_decentral: Callable[..., str]) -> None:
+def test_decentral_plan_prints_cost_table_and_summary(run_decentral: Callable[..., str]) -> None:
     text = run_decentral(*PLAN_ARGS)
     assert text.startswith("25,557,032 parameters, 102.2 MB; 25Gb/s, latency 10us\n")
     assert get_table_row(text, "all-reduce") == ["-", "178.9", "100", "57.39", "-"]
@@ -68,13 +68,15 @@ def test_plan_prints_cost_table_and_summary(run_decentral: Callable[..., str]) -
     assert "overlap" not in text
 
 
-def test_plan_adds_step_times_with_compute_ms(run_decentral: Callable[..., str]) -> None:
+def test_decentral_plan_compute_ms_flag_adds_step_times(run_decentral: Callable[..., str]) -> None:
     text = run_decentral(*PLAN_ARGS, "--compute-ms", "100", "--graph", "exp")
     assert get_table_row(text, "exp")[-2:] == ["198.1", "100.0"]
     assert "overlap: the longer of the two\n" in text
 
 
-def test_graphs_prints_properties_and_families(run_decentral: Callable[..., str]) -> None:
+def test_decentral_graphs_prints_topology_properties_and_families(
+    run_decentral: Callable[..., str],
+) -> None:
     text = run_decentral("graphs", "--n", "8,64")
     assert get_table_row(text, "ring") == ["2", "0.1953", "32", "0.5112", "5.920", "yes", "-"]
     assert get_table_row(text, "ring", 1) == [
@@ -100,7 +102,7 @@ def test_graphs_prints_properties_and_families(run_decentral: Callable[..., str]
         (["graphs", "--n", "4", "--graph", "ring"], "decentral.graphs"),
     ],
 )
-def test_plan_and_graphs_print_only_result_with_json_flag(
+def test_plan_and_graphs_commands_print_only_json_with_json_flag(
     run_decentral: Callable[..., str], work_dir: Path, arguments: list[str], study: str
 ) -> None:
     actual = parse_result(run_decentral(*arguments, "--json"))
@@ -113,16 +115,16 @@ def test_plan_and_graphs_print_only_result_with_json_flag(
     assert again["tables"] == actual["tables"]
 
 
-def test_plan_with_out_writes_report_and_csv(run_decentral: Callable[..., str]) -> None:
+def test_decentral_plan_out_flag_writes_report_and_csv(run_decentral: Callable[..., str]) -> None:
     run_decentral(*PLAN_ARGS, "--out", "run")
-    page = Path("run/report.html").read_text()
-    assert "exp sends more bytes than all-reduce: 1,022 MB, 5 times" in page
+    html = Path("run/report.html").read_text()
+    assert "exp sends more bytes than all-reduce: 1,022 MB, 5 times" in html
     header, first, *_ = Path("run/tables/n_8.csv").read_text().splitlines()
     assert header.split(",")[:4] == ["graph", "model copies", "MB per step", "% of all-reduce"]
     assert first.startswith("onepeer,1.0,102.228128,57.1428")
 
 
-def test_graphs_writes_plots_with_out_or_plot_flag(
+def test_decentral_graphs_writes_plots_with_out_or_plot_flag(
     run_decentral: Callable[..., str], work_dir: Path
 ) -> None:
     actual = parse_result(
@@ -130,8 +132,8 @@ def test_graphs_writes_plots_with_out_or_plot_flag(
     )
     assert actual["artifacts"][:3] == ["figures/star-n3.svg", "figures/star-n3.png", "report.html"]
     assert Path("run/tables/graphs.csv").read_text().splitlines()[1].startswith("star,3,2,")
-    page = Path("run/report.html").read_text()
-    assert ("star, n = 3" in page, page.count("<img")) == (True, 1)
+    html = Path("run/report.html").read_text()
+    assert ("star, n = 3" in html, html.count("<img")) == (True, 1)
     run_decentral("graphs", "--n", "3", "--graph", "star", "--plot", "-q")
     (run,) = (work_dir / "runs" / "decentral.drawings").iterdir()
     assert (run / "figures" / "star-n3.png").stat().st_size > 1000
@@ -172,7 +174,7 @@ def run_in_terminal(columns: int, *arguments: str) -> str:
     leader, follower = pty.openpty()
     fcntl.ioctl(follower, termios.TIOCSWINSZ, struct.pack("HHHH", 60, columns, 0, 0))
     environment = {key: value for key, value in os.environ.items() if key != "COLUMNS"}
-    done = subprocess.Popen(
+    process = subprocess.Popen(
         [sys.executable, "-m", "mlscale", "decentral", *arguments],
         stdout=follower,
         stderr=subprocess.DEVNULL,
@@ -189,7 +191,7 @@ def run_in_terminal(columns: int, *arguments: str) -> str:
             break
         parts.append(part)
     os.close(leader)
-    assert done.wait() == 0
+    assert process.wait() == 0
     return re.sub(r"\x1b\[[0-9;]*m", "", b"".join(parts).decode()).replace("\r\n", "\n")
 
 
@@ -197,7 +199,7 @@ def run_in_terminal(columns: int, *arguments: str) -> str:
     "arguments",
     [("graphs", "--n", "64"), ("plan", "--n", "1008"), ("plan", "--n", "8", "--compute-ms", "90")],
 )
-def test_plan_and_graphs_tables_fit_80_columns(arguments: tuple[str, ...]) -> None:
+def test_plan_and_graphs_command_output_fits_80_columns(arguments: tuple[str, ...]) -> None:
     lines = run_in_terminal(80, *arguments).splitlines()
     assert max(map(len, lines)) <= 80
     header, ring = (

@@ -85,7 +85,7 @@ def train_reference(order: str, clip: float | None = 0.1) -> torch.Tensor:
     optimizers = [make_sgd(model) for model in models]
     graph = make_graph("exp", NUM_RANKS)
     for step in range(STEPS):
-        w_NN = torch.from_numpy(graph.at(step).dense()).float()
+        w_NN = torch.from_numpy(graph.at(step).to_dense()).float()
         before_NP = torch.stack([flatten_parameters(model) for model in models])
         for rank, (model, optimizer) in enumerate(zip(models, optimizers, strict=True)):
             backward(model, rank, step, clip)

@@ -109,7 +109,7 @@ def test_process_and_simulation_engines_give_same_parameters(
 
 
 @pytest.mark.parametrize("engine", ["processes", "simulate"])
-def test_complete_graph_equals_large_batch_training(engine: str, tmp_path: Path) -> None:
+def test_gossip_on_complete_graph_equals_large_batch_training(engine: str, tmp_path: Path) -> None:
     config = TrainConfig(graph="complete", gpus=4, epochs=2, batch=32, engine=engine)  # type: ignore[arg-type]
     mixed_NP = train_and_load_parameters(config, tmp_path / "run")
     setup = build_training_setup(config)
@@ -118,10 +118,10 @@ def test_complete_graph_equals_large_batch_training(engine: str, tmp_path: Path)
         model.parameters(), lr=0.1, momentum=config.momentum, weight_decay=config.weight_decay
     )
     for epoch in range(config.epochs):
-        batches = [setup.batches(rank, epoch) for rank in range(config.gpus)]
+        batches = [setup.get_batches(rank, epoch) for rank in range(config.gpus)]
         for step in range(setup.steps_per_epoch):
             taken = [batch.get_batch(step) for batch in batches]
-            optimizer.param_groups[0]["lr"] = setup.lr(epoch * setup.steps_per_epoch + step)
+            optimizer.param_groups[0]["lr"] = setup.get_lr(epoch * setup.steps_per_epoch + step)
             optimizer.zero_grad()
             output = model(torch.cat([x_B for x_B, _ in taken]))
             setup.task.loss(output, torch.cat([y_B for _, y_B in taken])).backward()
@@ -136,12 +136,12 @@ SHORT_RUN_ARGS = ["--gpus", "2", "--epochs", str(EPOCHS), "--batch", "32"]
 
 @pytest.fixture(scope="module")
 def reference_runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("whole")
+    directory = tmp_path_factory.mktemp("reference")
     for engine in ("processes", "simulate"):
         out = str(directory / engine)
         arguments = ["decentral", "train", *SHORT_RUN_ARGS, "--engine", engine, "--out", out]
-        done = run_mlscale(*arguments, fresh=engine == "processes")
-        assert done.returncode == 0, done.stderr
+        completed = run_mlscale(*arguments, fresh=engine == "processes")
+        assert completed.returncode == 0, completed.stderr
     return directory
 
 
@@ -227,16 +227,20 @@ def test_lost_rank_stops_training_with_one_error_line(
     os.kill(rank_pids(process)[2], signal_number)
     stderr = wait_for_stderr(process, 1)
     (error,) = [line for line in stderr.splitlines() if line.startswith("error: ")]
-    done = len(read_records(tmp_path / "run" / "metrics.jsonl"))
-    assert re.fullmatch(rf"error: rank 2: {cause}; the checkpoint of epoch {done} is kept", error)
+    num_epochs = len(read_records(tmp_path / "run" / "metrics.jsonl"))
+    assert re.fullmatch(
+        rf"error: rank 2: {cause}; the checkpoint of epoch {num_epochs} is kept", error
+    )
     assert signal_number != signal.SIGKILL or "hint: resume with: mlscale runs resume run" in stderr
     assert "Traceback" not in stderr
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
     for rank in range(4):
-        assert done in list_checkpoint_steps(tmp_path / "run" / "checkpoints" / f"rank-{rank}")
+        assert num_epochs in list_checkpoint_steps(
+            tmp_path / "run" / "checkpoints" / f"rank-{rank}"
+        )
 
 
-def test_survivors_reach_consensus_after_rank_is_killed(tmp_path: Path) -> None:
+def test_surviving_replicas_reach_consensus_after_rank_is_killed(tmp_path: Path) -> None:
     process = start_training(
         "--gpus",
         "4",
@@ -294,24 +298,26 @@ def test_briefly_stalled_rank_does_not_change_result(tmp_path: Path, reference_r
 
 @pytest.mark.parametrize("engine", ["processes", "simulate"])
 def test_diverged_training_exits_1_without_traceback(engine: str, tmp_path: Path, here) -> None:
-    done = here(
+    completed = here(
         "decentral", "train", "--gpus", "2", "--lr", "1e9", "--engine", engine, "--out", "run"
     )
-    assert done.returncode == 1
+    assert completed.returncode == 1
     assert re.search(
-        r"^error: .*training diverged: the loss became (nan|inf) in step", done.stderr, re.M
+        r"^error: .*training diverged: the loss became (nan|inf) in step", completed.stderr, re.M
     )
-    assert "hint: try a lower --lr" in done.stderr
-    assert "Traceback" not in done.stderr
+    assert "hint: try a lower --lr" in completed.stderr
+    assert "Traceback" not in completed.stderr
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
 
 
-def test_checkpoints_survive_divergence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_diverged_training_keeps_earlier_checkpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from mlscale.core.errors import WorkFailed
 
     config = TrainConfig(gpus=2, epochs=5, batch=64, engine="simulate")
     monkeypatch.setattr(
-        "mlscale.decentral.training.setup.TrainingSetup.lr",
+        "mlscale.decentral.training.setup.TrainingSetup.get_lr",
         lambda self, step: 0.1 if step < 25 else 1e30,
     )
     run_ = Run("decentral.train", config, tmp_path / "run")
@@ -340,13 +346,13 @@ def test_rank_startup_failure_gives_one_error_line(
         assert "Traceback" not in err
 
 
-def test_train_with_single_replica(here) -> None:
+def test_decentral_train_succeeds_with_single_replica(here) -> None:
     for engine in ("processes", "simulate"):
-        done = here(
+        completed = here(
             "decentral", "train", "--gpus", "1", "--epochs", "3", "--engine", engine, "--json"
         )
-        assert done.returncode == 0, done.stderr
-        result = json.loads(done.stdout)
+        assert completed.returncode == 0, completed.stderr
+        result = json.loads(completed.stdout)
         jsonschema.validate(result, SCHEMA)
         assert result["metrics"]["disagreement"]["value"] == 0
         assert result["metrics"]["accuracy"]["value"] > 0.5

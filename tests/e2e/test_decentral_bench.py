@@ -21,11 +21,11 @@ Run: TypeAlias = Callable[..., dict[str, Any]]
 
 
 @pytest.fixture
-def run(here) -> Run:
+def run_json_command(here) -> Run:
     def run(*arguments: str) -> dict[str, Any]:
-        done = here(*arguments, "--json")
-        assert done.returncode == 0, done.stderr
-        document: dict[str, Any] = json.loads(done.stdout)
+        completed = here(*arguments, "--json")
+        assert completed.returncode == 0, completed.stderr
+        document: dict[str, Any] = json.loads(completed.stdout)
         jsonschema.validate(document, SCHEMA)
         return document
 
@@ -65,7 +65,7 @@ def test_killed_bench_resumes_to_same_result(tmp_path: Path, run: Run) -> None:
     process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
     resumed = run("runs", "resume", "killed")
-    uninterrupted = run(*arguments, "--out", "whole")
+    uninterrupted = run(*arguments, "--out", "reference")
     assert get_accuracies(resumed) == get_accuracies(uninterrupted)
     assert not (tmp_path / "killed" / "unfinished").exists()
 

@@ -123,7 +123,7 @@ def test_gloo_exchanges_match_simulation(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("graph", ["ring", "exp"])
-def test_gloo_survivors_reach_consensus_after_rank_is_killed(graph: str, tmp_path: Path) -> None:
+def test_gloo_gossip_reaches_consensus_after_rank_is_killed(graph: str, tmp_path: Path) -> None:
     records, failures = run_ranks("lose", tmp_path, graph=graph, tolerate_failures=True)
     assert [reason.partition(":")[0] for reason in failures] == ["3"]
     survivors = [records[rank][0] for rank in range(3)]
@@ -143,7 +143,7 @@ def test_gloo_survivors_reach_consensus_after_rank_is_killed(graph: str, tmp_pat
         ),
     ],
 )
-def test_all_ranks_name_same_missing_rank(
+def test_failed_exchange_reports_same_missing_rank_on_all_ranks(
     delays: dict[str, int], message: str, tmp_path: Path
 ) -> None:
     records, failures = run_ranks("lose", tmp_path, graph="ring", tolerate_failures=False, **delays)

@@ -14,9 +14,9 @@ SCRIPT = Path(__file__).with_name("gossip_ranks.py")
 
 @pytest.fixture(scope="module")
 def ranks() -> list[dict[str, Any]]:
-    done = run_python(SCRIPT)
-    assert done.returncode == 0, done.stderr
-    results: list[dict[str, Any]] = json.loads(done.stdout)
+    completed = run_python(SCRIPT)
+    assert completed.returncode == 0, completed.stderr
+    results: list[dict[str, Any]] = json.loads(completed.stdout)
     assert len(results) == 4
     return results
 

@@ -17,10 +17,14 @@ EXAMPLES = re.findall(r"```python\n(.*?)```", DOCS_PAGE.read_text(encoding="utf-
 def run_example(example: str, directory: Path) -> str:
     (directory / "train.py").write_text(example)
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    done = run_python(*launcher, "train.py", cwd=directory)
-    assert done.returncode == 0, done.stderr
+    completed = run_python(*launcher, "train.py", cwd=directory)
+    assert completed.returncode == 0, completed.stderr
     # torch 2.10 prints connection messages, which the ranks interleave, before the last line.
-    return done.stdout.splitlines(keepends=True)[-1] if "[Gloo]" in done.stdout else done.stdout
+    return (
+        completed.stdout.splitlines(keepends=True)[-1]
+        if "[Gloo]" in completed.stdout
+        else completed.stdout
+    )
 
 
 def test_decentral_docs_have_two_python_examples() -> None:

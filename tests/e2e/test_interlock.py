@@ -19,9 +19,9 @@ TINY_TRAIN_ARGS = ("train", "--preset", "tiny")
 
 
 def run_interlock(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
-    done = run_mlscale("interlock", *arguments, **options)
-    assert done.returncode == 0, done.stderr
-    return done
+    completed = run_mlscale("interlock", *arguments, **options)
+    assert completed.returncode == 0, completed.stderr
+    return completed
 
 
 def assert_same_weights(first_run: Path, second_run: Path) -> None:
@@ -88,25 +88,25 @@ def test_pipeline_schedule_matches_backpropagation(
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_stages_wait_for_slow_evaluation(
+def test_pipeline_stages_wait_for_slow_evaluation(
     tmp_path: Path, here, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Evaluation reads the stages' checkpoints, and only the last two are kept."""
-    load = PipelineEvaluator.load
+    load = PipelineEvaluator.load_checkpoints
 
-    def load_late(self: PipelineEvaluator, epoch: int) -> None:
+    def load_slowly(self: PipelineEvaluator, epoch: int) -> None:
         if epoch == 1:
             time.sleep(2)  # long enough for the stages to finish all epochs unless they wait
         load(self, epoch)
 
-    monkeypatch.setattr(PipelineEvaluator, "load", load_late)
+    monkeypatch.setattr(PipelineEvaluator, "load_checkpoints", load_slowly)
     (tmp_path / "text").mkdir()
     (tmp_path / "text" / "fox.txt").write_text("the quick brown fox jumps over the dog\n" * 200)
     task = ("--task", "text-gpt", "--data-dir", "text", "--max-train", "4", "--batch", "4")
-    done = here(
+    completed = here(
         "interlock", *TINY_TRAIN_ARGS, *task, "--epochs", "4", "--stages", "2", "--out", "run"
     )
-    assert done.returncode == 0, done.stderr
+    assert completed.returncode == 0, completed.stderr
     assert len((tmp_path / "run" / "metrics.jsonl").read_text("utf-8").splitlines()) == 4
 
 
@@ -115,9 +115,9 @@ def reference_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run in one process."""
     directory = tmp_path_factory.mktemp("uninterrupted")
     run_interlock(
-        *TINY_TRAIN_ARGS, "--epochs", "8", "--engine", "one", "--out", "whole", cwd=directory
+        *TINY_TRAIN_ARGS, "--epochs", "8", "--engine", "one", "--out", "reference", cwd=directory
     )
-    return directory / "whole"
+    return directory / "reference"
 
 
 def start_training(cwd: Path, out: str) -> subprocess.Popen[str]:
@@ -136,7 +136,7 @@ def stage_pids(pid: int) -> list[int]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.usefixtures("blank_figures")
-def test_killed_stage_is_named_and_run_resumes(reference_run: Path, tmp_path: Path) -> None:
+def test_pipeline_reports_killed_stage_and_resumes(reference_run: Path, tmp_path: Path) -> None:
     running = start_training(tmp_path, "killed")
     os.kill(stage_pids(running.pid)[-1], signal.SIGKILL)
     _, errors = running.communicate(timeout=TIMEOUT_S)
@@ -159,9 +159,11 @@ def test_killed_interlock_command_resumes(reference_run: Path, tmp_path: Path) -
     assert_same_weights(reference_run, tmp_path / "killed")
 
 
-def test_interlock_plan_reports_periods(tmp_path: Path) -> None:
-    done = run_interlock("plan", "--stages", "4", "--micro-batches", "1", "--json", cwd=tmp_path)
-    rows = json.loads(done.stdout)["tables"]["strategies"]
+def test_interlock_plan_reports_time_per_batch(tmp_path: Path) -> None:
+    completed = run_interlock(
+        "plan", "--stages", "4", "--micro-batches", "1", "--json", cwd=tmp_path
+    )
+    rows = json.loads(completed.stdout)["tables"]["strategies"]
     assert {row["strategy"]: round(row["period"], 2) for row in rows} == {
         "local": 3.3,
         "pairwise": 6.0,
@@ -171,7 +173,7 @@ def test_interlock_plan_reports_periods(tmp_path: Path) -> None:
 
 
 def test_interlock_bench_writes_report_with_1f1b_comparison(tmp_path: Path) -> None:
-    done = run_interlock("bench", "--preset", "tiny", "--json", "--out", "bench", cwd=tmp_path)
-    rows = json.loads(done.stdout)["tables"]["strategies"]
+    completed = run_interlock("bench", "--preset", "tiny", "--json", "--out", "bench", cwd=tmp_path)
+    rows = json.loads(completed.stdout)["tables"]["strategies"]
     assert [row["strategy"] for row in rows] == ["local", "end-to-end"]
     assert "1F1B" in (tmp_path / "bench" / "report.html").read_text("utf-8")

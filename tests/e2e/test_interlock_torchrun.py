@@ -21,8 +21,8 @@ def start_torchrun(cwd: Path, *launch: str, training: tuple[str, ...]) -> subpro
 
 
 def run_without_torchrun(cwd: Path, *arguments: str) -> None:
-    done = run_mlscale(*arguments, cwd=cwd)
-    assert done.returncode == 0, done.stderr
+    completed = run_mlscale(*arguments, cwd=cwd)
+    assert completed.returncode == 0, completed.stderr
 
 
 def assert_same_weights(first_run: Path, second_run: Path) -> None:
@@ -63,7 +63,7 @@ def test_two_node_pipeline_matches_single_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_killed_torchrun_stage_fails_run_that_resumes_locally(tmp_path: Path) -> None:
+def test_torchrun_pipeline_resumes_locally_after_stage_is_killed(tmp_path: Path) -> None:
     directory, settings = tmp_path / "killed", (*TRAIN_ARGS, "--epochs", "12")
     launch = start_torchrun(
         tmp_path,
@@ -82,5 +82,7 @@ def test_killed_torchrun_stage_fails_run_that_resumes_locally(tmp_path: Path) ->
     assert len(errors) <= 1
     assert json.loads((directory / "result.json").read_text())["status"] != "complete"
     run_without_torchrun(tmp_path, "runs", "resume", str(directory))
-    run_without_torchrun(tmp_path, *settings, "--stages", "3", "--engine", "one", "--out", "whole")
-    assert_same_weights(directory, tmp_path / "whole")
+    run_without_torchrun(
+        tmp_path, *settings, "--stages", "3", "--engine", "one", "--out", "reference"
+    )
+    assert_same_weights(directory, tmp_path / "reference")

@@ -21,7 +21,7 @@ PRETRAIN_ARGS = ("pretrain", "run", "--preset", "tiny", "--corpus", "text.txt")
 CORPUS_TEXT = Path(_pydecimal.__file__).read_text()[:60_000]
 
 
-class Launch:
+class TwoNodeLaunch:
     """Two nodes, each with its own working directory."""
 
     def __init__(self, directory):
@@ -51,14 +51,14 @@ class Launch:
 
 @pytest.fixture
 def launch(tmp_path):
-    launch = Launch(tmp_path)
+    launch = TwoNodeLaunch(tmp_path)
     yield launch
     for process in launch.processes:
         with process:
             process.kill()
 
 
-def assert_exit(code, *processes, message=""):
+def assert_exit_codes(code, *processes, message=""):
     outputs = [process.communicate(timeout=TIMEOUT_S)[1] for process in processes]
     assert [process.returncode for process in processes] == [code] * len(processes), outputs
     for output in outputs:
@@ -81,61 +81,63 @@ def assert_exit(code, *processes, message=""):
         (PRETRAIN_ARGS, (*PRETRAIN_ARGS, "--device", "cuda:99"), "CUDA"),
     ],
 )
-def test_differing_nodes_are_rejected_on_both(launch, first, second, message):
-    assert_exit(2, launch.start(0, *first), launch.start(1, *second), message=message)
+def test_multi_node_config_mismatch_fails_on_both_nodes(launch, first, second, message):
+    assert_exit_codes(2, launch.start(0, *first), launch.start(1, *second), message=message)
     assert not launch.run.exists()
 
 
-def test_differing_corpus_is_rejected(launch):
+def test_multi_node_pretrain_rejects_corpus_mismatch(launch):
     (launch.directories[1] / "text.txt").write_text(CORPUS_TEXT.replace("decimal", "Decimal"))
     ranks = [launch.start(rank, *PRETRAIN_ARGS) for rank in range(2)]
-    assert_exit(2, *ranks, message="corpus text.txt")
+    assert_exit_codes(2, *ranks, message="corpus text.txt")
 
 
 @pytest.mark.parametrize(("edges", "code"), [("0 1\n", 0), ("1 0\n", 2)])
-def test_graph_files_are_compared_by_content(launch, edges, code):
+def test_multi_node_compares_edge_list_files_by_content(launch, edges, code):
     (launch.directories[0] / "edges.txt").write_text("0 1\n")
     (launch.directories[1] / "copy.txt").write_text(edges)
     leader = launch.start(0, *DECENTRAL_ARGS, "--graph", "file:edges.txt")
     follower = launch.start(1, *DECENTRAL_ARGS, "--graph", "file:copy.txt")
-    assert_exit(code, leader, follower, message="copy.txt" if code else "")
+    assert_exit_codes(code, leader, follower, message="copy.txt" if code else "")
 
 
-def test_paths_and_devices_may_differ(launch):
+def test_multi_node_allows_per_node_paths_and_devices(launch):
     (launch.directories[1] / "text.txt").rename(launch.directories[1] / "copy.txt")
     per_host = ("copy.txt", "--device", "cpu", "--threads", "1")
-    assert_exit(0, launch.start(0, *PRETRAIN_ARGS), launch.start(1, *PRETRAIN_ARGS[:-1], *per_host))
+    assert_exit_codes(
+        0, launch.start(0, *PRETRAIN_ARGS), launch.start(1, *PRETRAIN_ARGS[:-1], *per_host)
+    )
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_rank_that_never_starts_is_named_in_error(launch, rank):
+def test_multi_node_rendezvous_timeout_names_missing_rank(launch, rank):
     process = launch.start(rank, *DECENTRAL_ARGS, "--config", "timeout.json")
-    assert_exit(1, process, message=f"rank {1 - rank} did not join within 2 s")
+    assert_exit_codes(1, process, message=f"rank {1 - rank} did not join within 2 s")
 
 
-def test_unknown_network_interface_error_suggests_gloo_variable(launch):
+def test_unknown_network_interface_error_suggests_gloo_socket_ifname(launch):
     ranks = (
         launch.start(0, *DECENTRAL_ARGS),
         launch.start(1, *DECENTRAL_ARGS, GLOO_SOCKET_IFNAME="missing0"),
     )
-    assert_exit(1, *ranks, message="set GLOO_SOCKET_IFNAME")
+    assert_exit_codes(1, *ranks, message="set GLOO_SOCKET_IFNAME")
 
 
 @pytest.mark.parametrize(
     "command", [DECENTRAL_ARGS, INTERLOCK_ARGS], ids=["decentral", "interlock"]
 )
-def test_restarts_on_one_store_equal_an_uninterrupted_run(launch, command):
+def test_multi_node_restarts_with_reused_store_match_uninterrupted_run(launch, command):
     command = (*command, "--epochs", "12")
-    assert_exit(0, launch.start(0, *command), launch.start(1, *command))
-    uninterrupted = launch.run.rename(launch.run.with_name("whole"))
+    assert_exit_codes(0, launch.start(0, *command), launch.start(1, *command))
+    uninterrupted = launch.run.rename(launch.run.with_name("reference"))
 
     for num_epochs in (2, 4):
         follower = launch.start(1, *command)  # first, so that only stale keys could answer it
         leader = launch.start(0, *command)
         launch.wait_for_epochs(num_epochs, leader)
         follower.send_signal(signal.SIGKILL)
-        assert_exit(1, leader, message="has exited; the checkpoint of epoch")
-    assert_exit(0, launch.start(1, *command), launch.start(0, *command))
+        assert_exit_codes(1, leader, message="has exited; the checkpoint of epoch")
+    assert_exit_codes(0, launch.start(1, *command), launch.start(0, *command))
 
     results = [json.loads((run / "result.json").read_text()) for run in (launch.run, uninterrupted)]
     assert any("resuming from" in note for note in results[0]["notes"])

@@ -48,12 +48,12 @@ def test_torchrun_training_matches_local_processes(tmp_path: Path, here) -> None
     )
     assert launched.returncode == 0, launched.stderr
     assert json.loads(launched.stdout)["config"]["gpus"] == 2  # only rank 0 prints JSON
-    local = here(*TRAIN_ARGS, "--epochs", "2", "--gpus", "2", "--out", "own")
+    local = here(*TRAIN_ARGS, "--epochs", "2", "--gpus", "2", "--out", "local")
     assert local.returncode == 0, local.stderr
     assert read_records_without_timing(tmp_path / "launched") == read_records_without_timing(
-        tmp_path / "own"
+        tmp_path / "local"
     )
-    models = [load_file(tmp_path / name / "model.safetensors") for name in ("launched", "own")]
+    models = [load_file(tmp_path / name / "model.safetensors") for name in ("launched", "local")]
     for name, values in models[0].items():
         np.testing.assert_array_equal(values, models[1][name])
 
@@ -65,7 +65,7 @@ def find_free_port() -> int:
         return port
 
 
-def test_two_torchrun_nodes_share_one_run(tmp_path: Path) -> None:
+def test_two_torchrun_nodes_write_one_run_directory(tmp_path: Path) -> None:
     rendezvous = [
         "--nnodes",
         "2",
@@ -94,25 +94,25 @@ def test_two_torchrun_nodes_share_one_run(tmp_path: Path) -> None:
 
 
 def test_torchrun_user_error_is_printed_once(tmp_path: Path) -> None:
-    done = run_python(*make_torchrun_args(*MODULE_ARGS, "--gpus", "8"), cwd=tmp_path)
-    assert done.returncode != 0
-    assert done.stderr.count("error: ") == 1
-    assert "error: --gpus 8 does not match" in done.stderr
+    completed = run_python(*make_torchrun_args(*MODULE_ARGS, "--gpus", "8"), cwd=tmp_path)
+    assert completed.returncode != 0
+    assert completed.stderr.count("error: ") == 1
+    assert "error: --gpus 8 does not match" in completed.stderr
     assert not (tmp_path / "runs" / "decentral.train").exists() or not any(
         (tmp_path / "runs" / "decentral.train").iterdir()
     )
 
 
 def test_torchrun_divergence_is_printed_and_recorded(tmp_path: Path) -> None:
-    done = run_python(
+    completed = run_python(
         *make_torchrun_args(*MODULE_ARGS, "--lr", "1e30", "--out", "wild"), cwd=tmp_path
     )
-    assert done.returncode != 0
-    assert "training diverged: the loss became" in done.stderr
+    assert completed.returncode != 0
+    assert "training diverged: the loss became" in completed.stderr
     assert read_result(tmp_path / "wild")["status"] == "failed"
 
 
-def test_killed_torchrun_rank_fails_run_that_resumes_locally(tmp_path: Path, here) -> None:
+def test_torchrun_run_resumes_locally_after_rank_is_killed(tmp_path: Path, here) -> None:
     directory = tmp_path / "killed"
     training = [*MODULE_ARGS, "--epochs", "40", "--out", str(directory)]
     launch = start_python(*make_torchrun_args(*training, processes=3), cwd=tmp_path)

@@ -37,7 +37,7 @@ def read_test_loss(directory):
     return json.loads((directory / "result.json").read_text())["metrics"]["test_loss"]["value"]
 
 
-def test_training_equals_one_machine_and_leaves_an_old_run_untouched(hosts):
+def test_two_host_training_matches_single_host_and_preserves_existing_run(hosts):
     alpha, beta = hosts
     old = run_mlscale(*TRAIN_ARGS, "--epochs", "2", "--gpus", "2", cwd=beta.disk)
     assert old.returncode == 0, old.stderr
@@ -53,7 +53,7 @@ def test_training_equals_one_machine_and_leaves_an_old_run_untouched(hosts):
     assert not list(alpha.disk.rglob(".shared-*"))
 
 
-def test_both_ranks_fail_when_the_link_goes_down(hosts, tmp_path):
+def test_two_host_training_times_out_on_both_ranks_after_network_failure(hosts, tmp_path):
     alpha, beta = hosts
     (tmp_path / "timeout.json").write_text('{"silence_limit_s": 15}')
     ranks = start_ranks(

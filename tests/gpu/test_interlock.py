@@ -21,9 +21,9 @@ def test_two_gpu_pipeline_matches_single_process_loss(tmp_path: Path, strategy: 
         (*launched, *TRAIN_ARGS, "--strategy", strategy),
         (*TRAIN_ARGS, "--strategy", plain, "--stages", "2", "--engine", "one"),
     ):
-        done = subprocess.run(
+        completed = subprocess.run(
             [sys.executable, *command], cwd=tmp_path, capture_output=True, text=True, timeout=600
         )
-        assert done.returncode == 0, done.stderr
-        losses.append(json.loads(done.stdout)["metrics"]["test_loss"]["value"])
+        assert completed.returncode == 0, completed.stderr
+        losses.append(json.loads(completed.stdout)["metrics"]["test_loss"]["value"])
     assert losses[0] == pytest.approx(losses[1], rel=0.02)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from mlscale.decentral.exchange.mixer import Mixer
 
 
-class Choco(Algorithm):
+class ChocoSGD(Algorithm):
     """CHOCO-SGD: sends the compressed difference between a replica and its public copy x^.
 
     h = x - lr g; q = Q(h - x^); x^ += q on all ranks; x+ = h + c (sum_j w_ij x^_j - x^_i). The

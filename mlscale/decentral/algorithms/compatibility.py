@@ -113,7 +113,7 @@ def _check_doubly_stochastic(algorithm: str, graph: Graph, rounds: Iterable[Mixi
 
 def _check_aperiodic(graph: Graph, mixing: MixingMatrix) -> None:
     """Reject a mixing matrix without self-weights whose values oscillate instead of converging."""
-    w_NN = mixing.dense()
+    w_NN = mixing.to_dense()
     if np.diagonal(w_NN).any():
         return
     moduli_N = np.abs(np.linalg.eigvals(w_NN))
@@ -126,13 +126,13 @@ def _check_aperiodic(graph: Graph, mixing: MixingMatrix) -> None:
 
 
 def _is_undirected(mixing: MixingMatrix) -> bool:
-    adjacency_NN = mixing.dense() != 0
+    adjacency_NN = mixing.to_dense() != 0
     return bool((adjacency_NN == adjacency_NN.T).all())
 
 
 def _check_d2_eigenvalues(graph: Graph, rounds: Iterable[MixingMatrix]) -> list[str]:
     """Reject a smallest eigenvalue below -1/3, where D2 diverges, and warn if it equals -1/3."""
-    smallest = min(float(np.linalg.eigvalsh(mixing.dense())[0]) for mixing in rounds)
+    smallest = min(float(np.linalg.eigvalsh(mixing.to_dense())[0]) for mixing in rounds)
     if smallest < D2_MIN_EIGENVALUE - EIGENVALUE_TOLERANCE:
         raise UserError(
             f"D2 diverges on {graph.name} with {graph.num_ranks} ranks: its smallest eigenvalue "

@@ -30,7 +30,8 @@ class CombineWhileAdapt(Algorithm):
     """D-PSGD: overlaps gossip with the gradient computation.
 
     The optimizer steps from the averaged parameters, using the gradient from before averaging.
-    Weight decay therefore applies to the averaged parameters.
+    Weight decay therefore applies to the averaged parameters. Averaging before the optimizer step
+    keeps the parameters unchanged while they are being sent, so no copy of them is needed.
 
     Source: Lian et al. 2017; x <- W x - lr g(x).
     """

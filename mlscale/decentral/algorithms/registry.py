@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.decentral.algorithms.choco import Choco
+from mlscale.decentral.algorithms.choco import ChocoSGD
 from mlscale.decentral.algorithms.d2 import D2
 from mlscale.decentral.algorithms.diloco import DEFAULT_OUTER_LR, DEFAULT_OUTER_MOMENTUM, DiLoCo
 from mlscale.decentral.algorithms.dsgd import AdaptThenCombine, AllReduce, CombineWhileAdapt
@@ -28,7 +28,7 @@ ALGORITHMS: dict[str, type[Algorithm]] = {
     "decentlam": DecentLaM,
     "tracking": GradientTracking,
     "d2": D2,
-    "choco": Choco,
+    "choco": ChocoSGD,
     "pga": GossipPGA,
     "local": LocalSGD,
     "diloco": DiLoCo,
@@ -79,10 +79,10 @@ def make_algorithm(
     )
     if algorithm_class is DiLoCo:
         options |= {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
-    if algorithm_class is not Choco:
+    if algorithm_class is not ChocoSGD:
         return algorithm_class(x, mixer, **options)
     if codec not in CODECS:
         raise make_unknown_name_error(
             "codec", codec, CODECS, listing=f"codecs: {', '.join(CODECS)}"
         )
-    return Choco(x, mixer, CODECS[codec])
+    return ChocoSGD(x, mixer, CODECS[codec])

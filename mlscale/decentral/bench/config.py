@@ -27,7 +27,7 @@ MAX_BENCH_REPLICAS = 1024
 """Size limit, because a simulation keeps all replicas in memory."""
 
 
-OPTION_USERS = {
+ALGORITHMS_OR_GRAPHS_BY_OPTION = {
     "k0": {ADA_GRAPH_NAME},
     "gamma": {ADA_GRAPH_NAME},
     "inner_steps": {"local", "pga", "diloco"},
@@ -127,7 +127,7 @@ class BenchConfig(TrainingRecipe, JobSettings):
             field.name: getattr(self, field.name) for field in dataclasses.fields(TrainingRecipe)
         }
         defaults = {field.name: field.default for field in dataclasses.fields(TrainingRecipe)}
-        for name, users in OPTION_USERS.items():
+        for name, users in ALGORITHMS_OR_GRAPHS_BY_OPTION.items():
             if not users & {algorithm, graph}:
                 shared[name] = defaults[name]
         overrides: dict[str, Any] = {
@@ -182,4 +182,4 @@ class ReportConfig(SeededConfig):
         """Validate the fields and the list of runs."""
         validate_fields(self)
         if not self.runs or len(set(self.runs)) != len(self.runs):
-            raise UserError("RUN... must list at least one run directory, without duplicates")
+            raise UserError("expected at least one run directory, without duplicates")

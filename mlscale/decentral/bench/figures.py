@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.figures import TEXT_COLOR, add_legend, get_series_style, truncate_label
 from mlscale.core.report.numbers import format_percent_tick
 from mlscale.decentral.bench.summary import find_baseline_row, group_comparable_rows
-from mlscale.decentral.rows import CellRow, get_cell, get_metric_summary
+from mlscale.decentral.rows import BenchCellRow, get_metric_summary, get_row_value
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -28,7 +28,7 @@ MIN_PLOTTED_DISTANCE = 1e-9
 """Smaller distances are float32 rounding error and are not plotted."""
 
 
-def compute_figure_height(rows: Sequence[CellRow]) -> float:
+def compute_figure_height(rows: Sequence[BenchCellRow]) -> float:
     """Return the height in inches of a figure with one panel per comparison group."""
     return (
         PANEL_HEIGHT_IN * -(-max(1, len(group_comparable_rows(rows))) // PANELS_PER_ROW)
@@ -37,12 +37,12 @@ def compute_figure_height(rows: Sequence[CellRow]) -> float:
 
 
 def plot_accuracy_vs_metric(
-    figure: Figure, rows: Sequence[CellRow], metric: str, title: str
+    figure: Figure, rows: Sequence[BenchCellRow], metric: str, title: str
 ) -> None:
     """Plot accuracy against a metric, with small markers for seeds and large ones for means."""
 
     # One topology: its seeds, and its mean with confidence intervals.
-    def plot_row(axes: Axes, row: CellRow, k: int) -> Any:
+    def plot_row(axes: Axes, row: BenchCellRow, k: int) -> Any:
         style, x, y = (
             get_series_style(k),
             get_metric_summary(row, metric),
@@ -94,15 +94,17 @@ def plot_accuracy_vs_metric(
     _add_legend_if_any(figure, handles)
 
 
-def plot_metric_curves(figure: Figure, rows: Sequence[CellRow], metric: str, title: str) -> None:
+def plot_metric_curves(
+    figure: Figure, rows: Sequence[BenchCellRow], metric: str, title: str
+) -> None:
     """Plot a metric over epochs on a log scale, with confidence bands if available.
 
     Values within rounding error of zero are omitted. `title` is the y-axis label.
     """
 
-    def plot_row(axes: Axes, row: CellRow, k: int) -> Any:
-        style, curve = get_series_style(k), get_cell(row, "curves")[metric]
-        epochs = get_cell(row, "curves")["epoch"]
+    def plot_row(axes: Axes, row: BenchCellRow, k: int) -> Any:
+        style, curve = get_series_style(k), get_row_value(row, "curves")[metric]
+        epochs = get_row_value(row, "curves")["epoch"]
         shown = [y is not None and y > MIN_PLOTTED_DISTANCE for y in curve["mean"]]
         if curve["low"] is not None and any(shown):
             # Clip the band, since a bound below zero would stretch the log axis.
@@ -138,8 +140,8 @@ def plot_metric_curves(figure: Figure, rows: Sequence[CellRow], metric: str, tit
 
 def _plot_panels(
     figure: Figure,
-    rows: Sequence[CellRow],
-    plot_row: Callable[[Axes, CellRow, int], Any],
+    rows: Sequence[BenchCellRow],
+    plot_row: Callable[[Axes, BenchCellRow, int], Any],
     required_metrics: Sequence[str],
 ) -> dict[str, Any]:
     """Plot each row in its group's panel, and return the legend handles by label."""
@@ -153,14 +155,14 @@ def _plot_panels(
     for axes, group_rows, (variant, n, algorithm) in _iter_panels(figure, rows):
         axes.set_title(", ".join(filter(None, (f"n = {n}", algorithm, variant))))
         for row in group_rows:
-            if all(get_cell(row, name) is not None for name in required_metrics):
+            if all(get_row_value(row, name) is not None for name in required_metrics):
                 handles[row["label"]] = plot_row(axes, row, labels.index(row["label"]))
     return handles
 
 
 def _iter_panels(
-    figure: Figure, rows: Sequence[CellRow]
-) -> Iterator[tuple[Axes, list[CellRow], tuple[str, int, str]]]:
+    figure: Figure, rows: Sequence[BenchCellRow]
+) -> Iterator[tuple[Axes, list[BenchCellRow], tuple[str, int, str]]]:
     for axes, (key, group_rows) in zip(figure.axes, group_comparable_rows(rows), strict=False):
         yield axes, group_rows, key
 

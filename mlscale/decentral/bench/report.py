@@ -26,7 +26,7 @@ from mlscale.decentral.bench.summary import group_comparable_rows
 from mlscale.decentral.bench.tables import (
     build_accuracy_table,
     build_correlations_table,
-    build_tensors_table,
+    build_tensor_dispersion_table,
     build_traffic_table,
     build_training_length_table,
     get_metric_label,
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.decentral.graphs.mixing import Graph
-    from mlscale.decentral.rows import CellRow, CorrelationRow
+    from mlscale.decentral.rows import BenchCellRow, CorrelationRow
     from mlscale.decentral.training.config import TrainConfig
 
 
@@ -48,7 +48,7 @@ def write_report(
 ) -> None:
     """Write `report.html`, including plots of the topologies in `plotted_configs`."""
     tables = result.tables
-    rows: Sequence[CellRow] = tables["cells"]
+    rows: Sequence[BenchCellRow] = tables["cells"]
     sections = [*_build_figure_sections(run, rows), *_build_finding_sections(tables["verdict"])]
     sections.append(
         Section(
@@ -62,7 +62,9 @@ def write_report(
             Section("Correlations", (build_correlations_table(tables["correlations"]),))
         )
     if tables["tensors"]:
-        sections.append(Section("Dispersion by tensor", (build_tensors_table(tables["tensors"]),)))
+        sections.append(
+            Section("Dispersion by tensor", (build_tensor_dispersion_table(tables["tensors"]),))
+        )
     if graphs := select_graphs_to_plot(plotted_configs):
         sections.append(_build_topology_section(run, graphs))
     sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
@@ -93,7 +95,7 @@ def _describe_group(entry: Mapping[str, Any]) -> str:
     return f"at n = {entry['n']} with {entry['algorithm']}{variant}"
 
 
-def _build_figure_sections(run: Run, rows: Sequence[CellRow]) -> list[Section]:
+def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Section]:
     if not group_comparable_rows(rows):
         return []
     legend_note = (
@@ -143,7 +145,7 @@ def _build_figure_sections(run: Run, rows: Sequence[CellRow]) -> list[Section]:
 
 
 def _build_cards(
-    rows: Sequence[CellRow], correlated: Sequence[CorrelationRow]
+    rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
 ) -> tuple[MetricCard, ...]:
     baselines = (
         MetricCard(
@@ -187,13 +189,13 @@ def select_graphs_to_plot(training_runs: Sequence[TrainConfig]) -> dict[str, Gra
 
 
 def _build_topology_section(run: Run, graphs: Mapping[str, Graph]) -> Section:
-    from mlscale.decentral.graphs.plotting import plot_first_rounds
+    from mlscale.decentral.graphs.plotting import plot_first_gossip_rounds
 
     (num_ranks, *_) = (graph.num_ranks for graph in graphs.values())
     caption = (
         "Lines connect replicas that exchange parameters. Arrows point from sender to receiver."
     )
     block = FigureBlock(
-        svg=plot_first_rounds(graphs, run, "graphs"), caption=caption, alt=", ".join(graphs)
+        svg=plot_first_gossip_rounds(graphs, run, "graphs"), caption=caption, alt=", ".join(graphs)
     )
     return Section(f"Topologies at n = {num_ranks}", (block,))

@@ -9,21 +9,26 @@ import dataclasses
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import INTERVAL_METHOD, VERDICT_BY_SIGN, get_interval_sign
+from mlscale.core.comparison import (
+    INTERVAL_METHOD,
+    VERDICT_BY_SIGN,
+    format_verdict,
+    get_interval_sign,
+)
 from mlscale.core.report.numbers import format_count, format_mean_with_ci, format_percentage_points
 from mlscale.core.results import Metric, Result
 from mlscale.decentral.bench.config import ADA_GRAPH_NAME
 from mlscale.decentral.bench.summary import (
     MIN_GRAPHS_FOR_CORRELATION,
-    build_cell_rows,
-    build_tensor_rows,
+    build_bench_cell_rows,
+    build_tensor_dispersion_rows,
     compute_accuracy_difference,
     compute_correlations,
     find_baseline_row,
     group_comparable_rows,
 )
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
-from mlscale.decentral.rows import CellRow, CorrelationRow, get_cell, get_metric_summary
+from mlscale.decentral.rows import BenchCellRow, CorrelationRow, get_metric_summary, get_row_value
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -83,7 +88,7 @@ def compare_training_runs(
     scales: Sequence[Mapping[str, Any]] = (),
 ) -> Result:
     """Compare training runs: one row per configuration, rank correlations and findings."""
-    rows = build_cell_rows(training_runs)
+    rows = build_bench_cell_rows(training_runs)
     correlated = compute_correlations(rows)
     metrics = {
         f"{row['algorithm']}/{row['label']}/n{row['n']}/{name}": Metric(
@@ -91,7 +96,7 @@ def compare_training_runs(
         )
         for row in rows
         for name in HEADLINE_METRICS
-        if (summary := get_cell(row, name)) is not None
+        if (summary := get_row_value(row, name)) is not None
     }
     return Result(
         study=study,
@@ -100,7 +105,7 @@ def compare_training_runs(
         tables={
             "cells": rows,
             "correlations": correlated,
-            "tensors": build_tensor_rows(training_runs),
+            "tensors": build_tensor_dispersion_rows(training_runs),
             "verdict": build_findings(rows, correlated),
             "scales": list(scales),
         },
@@ -109,7 +114,7 @@ def compare_training_runs(
 
 
 def build_findings(
-    rows: Sequence[CellRow], correlated: Sequence[CorrelationRow]
+    rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
 ) -> list[dict[str, Any]]:
     """Summarize each group of compared topologies in a sentence or two per topic."""
     findings = []
@@ -118,7 +123,7 @@ def build_findings(
         rhos = {
             row["measure"]: row
             for row in correlated
-            if all(get_cell(row, name) == value for name, value in names.items())
+            if all(get_row_value(row, name) == value for name, value in names.items())
         }
         baseline = find_baseline_row(variant, n, rows)
         sentences = {
@@ -146,16 +151,16 @@ def _format_points(summary: Mapping[str, Any]) -> str:
     )
 
 
-def _describe_degree_effect(group_rows: Sequence[CellRow], rho: CorrelationRow | None) -> str:
+def _describe_degree_effect(group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None) -> str:
     if rho is None:
         return _explain_missing_correlation(group_rows, "degree")
-    words = {
+    finding_by_sign = {
         1: "A higher degree was associated with higher accuracy",
         -1: "A higher degree was associated with lower accuracy",
         0: "Degree and accuracy show no significant correlation",
         None: "Too few seeds to test whether degree and accuracy are correlated",
     }
-    sentence = f"{words[get_interval_sign(rho['ci95'])]}: {_format_correlation(rho)}."
+    sentence = f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: {_format_correlation(rho)}."
     ordered = sorted(
         group_rows, key=lambda row: float(get_metric_summary(row, "neighbours")["mean"])
     )
@@ -169,20 +174,22 @@ def _describe_degree_effect(group_rows: Sequence[CellRow], rho: CorrelationRow |
     )
 
 
-def _format_label_with_degree(row: CellRow) -> str:
+def _format_label_with_degree(row: BenchCellRow) -> str:
     return f"{row['label']} (degree {get_metric_summary(row, 'neighbours')['mean']:.3g})"
 
 
-def _explain_missing_correlation(group_rows: Sequence[CellRow], metric: str) -> str:
+def _explain_missing_correlation(group_rows: Sequence[BenchCellRow], metric: str) -> str:
     if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
         return ""
     return f"No rank correlation: accuracy or {metric} was identical on all topologies."
 
 
-def _describe_dispersion_effect(group_rows: Sequence[CellRow], rho: CorrelationRow | None) -> str:
+def _describe_dispersion_effect(
+    group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None
+) -> str:
     if rho is None:
         return _explain_missing_correlation(group_rows, "dispersion")
-    words = {
+    finding_by_sign = {
         1: "More dispersion of tensor norms was associated with higher accuracy",
         -1: "More dispersion of tensor norms was associated with lower accuracy",
         0: "Dispersion of tensor norms and accuracy show no significant correlation",
@@ -190,17 +197,17 @@ def _describe_dispersion_effect(group_rows: Sequence[CellRow], rho: CorrelationR
             "Too few seeds to test whether dispersion of tensor norms and accuracy are correlated"
         ),
     }
-    return f"{words[get_interval_sign(rho['ci95'])]}: Gini {_format_correlation(rho)}."
+    return f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: Gini {_format_correlation(rho)}."
 
 
-def _describe_baseline_differences(group_rows: Sequence[CellRow]) -> str:
+def _describe_baseline_differences(group_rows: Sequence[BenchCellRow]) -> str:
     compared = [
         (row["label"], row["difference"]) for row in group_rows if row["difference"] is not None
     ]
     if not compared:
         return ""
     parts = []
-    for sign, words in (
+    for sign, heading in (
         (-1, "Worse than all-reduce"),
         (1, "Better than all-reduce"),
         (0, "No significant difference from all-reduce"),
@@ -212,11 +219,11 @@ def _describe_baseline_differences(group_rows: Sequence[CellRow]) -> str:
             if get_interval_sign(difference["ci95"]) == sign
         ]
         if entries:
-            parts.append(f"{words}: {'; '.join(entries)}.")
+            parts.append(f"{heading}: {'; '.join(entries)}.")
     return " ".join(parts)
 
 
-def _describe_ada(group_rows: Sequence[CellRow], baseline: CellRow | None) -> str:
+def _describe_ada(group_rows: Sequence[BenchCellRow], baseline: BenchCellRow | None) -> str:
     """Compare Ada with all-reduce, and with the topology whose traffic is closest to Ada's.
 
     That topology is chosen by cost, not accuracy, because picking the best would bias the result.
@@ -246,13 +253,13 @@ def _describe_ada(group_rows: Sequence[CellRow], baseline: CellRow | None) -> st
             parts.append(
                 f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
                 f"{nearest_ratio:.2f} times as much): "
-                f"{VERDICT_BY_SIGN[get_interval_sign(gap['ci95'])]}, "
+                f"{format_verdict(VERDICT_BY_SIGN[get_interval_sign(gap['ci95'])])}, "
                 f"{_format_points(gap)}."
             )
     return " ".join(parts)
 
 
-def _describe_divergence(rows: Sequence[CellRow], variant: str, n: int, algorithm: str) -> str:
+def _describe_divergence(rows: Sequence[BenchCellRow], variant: str, n: int, algorithm: str) -> str:
     entries = [
         f"{row['label']} in {len(row['diverged'])} of "
         f"{len(row['diverged']) + len(row['seeds']) + len(row['unfinished'])} seeds"

@@ -18,7 +18,7 @@ from mlscale.core.comparison import (
 )
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
-from mlscale.decentral.rows import CellRow, CorrelationRow, TensorRow, get_cell
+from mlscale.decentral.rows import BenchCellRow, CorrelationRow, TensorDispersionRow, get_row_value
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ MIN_GRAPHS_FOR_CORRELATION = 3
 """With two topologies, the rank correlation is always +1 or -1 and carries no information."""
 
 
-def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[CellRow]:
+def build_bench_cell_rows(training_runs: Sequence[TrainingRun]) -> list[BenchCellRow]:
     """Build one row per configuration, with its seeds, metrics, CIs and curves.
 
     Diverged and unfinished runs are listed but excluded from the means.
@@ -57,7 +57,7 @@ def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[CellRow]:
         if cell.graph is None:
             row["neighbours"] = None  # global averaging has no degree
         row["curves"] = _average_curves(trained)
-        rows.append(cast("CellRow", row))
+        rows.append(cast("BenchCellRow", row))
     for cell_row in rows:
         baseline = find_baseline_row(cell_row["variant"], cell_row["n"], rows)
         cell_row["difference"] = None
@@ -66,7 +66,7 @@ def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[CellRow]:
     return rows
 
 
-def compute_accuracy_difference(first: CellRow, second: CellRow) -> MeanDifference | None:
+def compute_accuracy_difference(first: BenchCellRow, second: BenchCellRow) -> MeanDifference | None:
     """Return the first configuration's accuracy minus the second's, paired by seed."""
     first_by_seed, second_by_seed = (
         index_by_seed(row["seeds"], row["accuracy"]) for row in (first, second)
@@ -75,10 +75,10 @@ def compute_accuracy_difference(first: CellRow, second: CellRow) -> MeanDifferen
 
 
 def group_comparable_rows(
-    rows: Sequence[CellRow],
-) -> list[tuple[tuple[str, int, str], list[CellRow]]]:
+    rows: Sequence[BenchCellRow],
+) -> list[tuple[tuple[str, int, str], list[BenchCellRow]]]:
     """Group the topology rows that are compared with each other, by variant, n and algorithm."""
-    grouped: dict[tuple[str, int, str], list[CellRow]] = {}
+    grouped: dict[tuple[str, int, str], list[BenchCellRow]] = {}
     for row in rows:
         if row["graph"] is not None and row["seeds"]:
             key = row["variant"], row["n"], row["algorithm"]
@@ -86,7 +86,7 @@ def group_comparable_rows(
     return list(grouped.items())
 
 
-def find_baseline_row(variant: str, n: int, rows: Sequence[CellRow]) -> CellRow | None:
+def find_baseline_row(variant: str, n: int, rows: Sequence[BenchCellRow]) -> BenchCellRow | None:
     """Return the all-reduce row of a variant and world size, or None."""
     for row in rows:
         key = row["variant"], row["n"], row["algorithm"]
@@ -95,7 +95,7 @@ def find_baseline_row(variant: str, n: int, rows: Sequence[CellRow]) -> CellRow 
     return None
 
 
-def compute_correlations(rows: Sequence[CellRow]) -> list[CorrelationRow]:
+def compute_correlations(rows: Sequence[BenchCellRow]) -> list[CorrelationRow]:
     """Correlate each metric with accuracy across topologies per seed, and average over seeds.
 
     Only seeds that finished on every topology are used. A seed is excluded if the metric is
@@ -108,7 +108,7 @@ def compute_correlations(rows: Sequence[CellRow]) -> list[CorrelationRow]:
         accuracy = [index_by_seed(row["seeds"], row["accuracy"]) for row in group_rows]
         common = [seed for seed in accuracy[0] if all(seed in entry for entry in accuracy)]
         for name in CORRELATED_METRICS:
-            metric = [index_by_seed(row["seeds"], get_cell(row, name)) for row in group_rows]
+            metric = [index_by_seed(row["seeds"], get_row_value(row, name)) for row in group_rows]
             rho_by_seed = {
                 seed: spearman(
                     [entry[seed] for entry in metric], [entry[seed] for entry in accuracy]
@@ -126,7 +126,7 @@ def compute_correlations(rows: Sequence[CellRow]) -> list[CorrelationRow]:
     return results
 
 
-def build_tensor_rows(training_runs: Sequence[TrainingRun]) -> list[TensorRow]:
+def build_tensor_dispersion_rows(training_runs: Sequence[TrainingRun]) -> list[TensorDispersionRow]:
     """Return each tensor's dispersion per configuration, averaged over epochs and seeds."""
     rows = []
     for cell in dict.fromkeys(training.cell for training in training_runs):
@@ -142,7 +142,7 @@ def build_tensor_rows(training_runs: Sequence[TrainingRun]) -> list[TensorRow]:
                 for metric in DISPERSION_METRICS
             }
             row = {**cell._asdict(), "label": cell.label, "tensor": tensor, **means}
-            rows.append(cast("TensorRow", row))
+            rows.append(cast("TensorDispersionRow", row))
     return rows
 
 

@@ -10,14 +10,20 @@ from typing import TYPE_CHECKING
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.numbers import format_summary_interval, get_scaled_mean
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
-from mlscale.decentral.rows import CellKeys, CellRow, CorrelationRow, TensorRow, get_cell
+from mlscale.decentral.rows import (
+    BenchCellKeys,
+    BenchCellRow,
+    CorrelationRow,
+    TensorDispersionRow,
+    get_row_value,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 DISPERSION_KEYS = ("gini", "cv", "iod", "qcd")
 """The keys of the metrics in `training.dispersion`."""
-KEY_COLUMNS = (Column("graph", short="graph"), Column("n", "number", 0), Column("algorithm"))
+ROW_ID_COLUMNS = (Column("graph", short="graph"), Column("n", "number", 0), Column("algorithm"))
 """The columns that identify a row."""
 METRIC_LABELS = {
     "neighbours": "degree",
@@ -29,10 +35,10 @@ METRIC_LABELS = {
 }
 
 
-def build_accuracy_table(rows: Sequence[CellRow]) -> SortableTable:
+def build_accuracy_table(rows: Sequence[BenchCellRow]) -> SortableTable:
     """Build the table of mean-model accuracies and their differences from all-reduce."""
     missing = [
-        name for name in ("diverged", "unfinished") if any(get_cell(row, name) for row in rows)
+        name for name in ("diverged", "unfinished") if any(get_row_value(row, name) for row in rows)
     ]
     return SortableTable(
         caption=(
@@ -40,7 +46,7 @@ def build_accuracy_table(rows: Sequence[CellRow]) -> SortableTable:
             "seed."
         ),
         columns=(
-            *KEY_COLUMNS,
+            *ROW_ID_COLUMNS,
             Column("degree", "number", 1, "Maximum in-degree of any replica", "degree"),
             Column("accuracy (%)", "percent", 2, "Test accuracy of the mean model", "acc. %"),
             Column("95% CI", short="95% CI"),
@@ -60,14 +66,14 @@ def build_accuracy_table(rows: Sequence[CellRow]) -> SortableTable:
                 format_summary_interval(row["difference"], factor=100),
                 get_scaled_mean(row["local_accuracy"]),
                 len(row["seeds"]),
-                *(len(get_cell(row, name)) for name in missing),
+                *(len(get_row_value(row, name)) for name in missing),
             )
             for row in rows
         ),
     )
 
 
-def build_traffic_table(rows: Sequence[CellRow]) -> SortableTable:
+def build_traffic_table(rows: Sequence[BenchCellRow]) -> SortableTable:
     """Build the table of consensus distance, dispersion, traffic and training time."""
     baseline_bytes = {
         (row["variant"], row["n"]): get_scaled_mean(row["sent_bytes_per_step"])
@@ -75,7 +81,7 @@ def build_traffic_table(rows: Sequence[CellRow]) -> SortableTable:
         if row["algorithm"] == BASELINE_ALGORITHM
     }
 
-    def traffic_ratio(row: CellRow) -> float | None:
+    def traffic_ratio(row: BenchCellRow) -> float | None:
         sent, baseline = (
             get_scaled_mean(row["sent_bytes_per_step"]),
             baseline_bytes.get((row["variant"], row["n"])),
@@ -89,7 +95,7 @@ def build_traffic_table(rows: Sequence[CellRow]) -> SortableTable:
             "distributed speed."
         ),
         columns=(
-            *KEY_COLUMNS,
+            *ROW_ID_COLUMNS,
             Column("consensus distance", "magnitude", 3, short="consensus dist."),
             *(
                 Column(
@@ -108,7 +114,7 @@ def build_traffic_table(rows: Sequence[CellRow]) -> SortableTable:
             (
                 *_get_key_cells(row),
                 get_scaled_mean(row["disagreement"]),
-                *(get_scaled_mean(get_cell(row, name), 1e3) for name in DISPERSION_KEYS),
+                *(get_scaled_mean(get_row_value(row, name), 1e3) for name in DISPERSION_KEYS),
                 get_scaled_mean(row["sent_bytes_per_step"], 1e-6),
                 traffic_ratio(row),
                 get_scaled_mean(row["seconds"]),
@@ -147,7 +153,7 @@ def build_correlations_table(rows: Sequence[CorrelationRow]) -> SortableTable:
     )
 
 
-def build_tensors_table(rows: Sequence[TensorRow]) -> SortableTable:
+def build_tensor_dispersion_table(rows: Sequence[TensorDispersionRow]) -> SortableTable:
     """Build the table of each parameter tensor's dispersion across replicas."""
     return SortableTable(
         caption=(
@@ -155,7 +161,7 @@ def build_tensors_table(rows: Sequence[TensorRow]) -> SortableTable:
             "over epochs and seeds."
         ),
         columns=(
-            *KEY_COLUMNS,
+            *ROW_ID_COLUMNS,
             Column("tensor"),
             *(Column(f"{get_metric_label(name)} (1e-3)", "number", 3) for name in DISPERSION_KEYS),
         ),
@@ -163,7 +169,7 @@ def build_tensors_table(rows: Sequence[TensorRow]) -> SortableTable:
             (
                 *_get_key_cells(row),
                 row["tensor"],
-                *(1e3 * get_cell(row, name) for name in DISPERSION_KEYS),
+                *(1e3 * get_row_value(row, name) for name in DISPERSION_KEYS),
             )
             for row in rows
         ),
@@ -191,5 +197,5 @@ def get_metric_label(metric: str) -> str:
     return METRIC_LABELS.get(metric, metric.replace("_", " "))
 
 
-def _get_key_cells(row: CellKeys) -> tuple[str, int, str]:
+def _get_key_cells(row: BenchCellKeys) -> tuple[str, int, str]:
     return row["label"], row["n"], row["algorithm"]

@@ -50,12 +50,12 @@ class DoublingPlan:
     """A recursive doubling plan for a mixing matrix with uniform weights over a window.
 
     Attributes:
-        own_weight: The self-weight.
+        self_weight: The self-weight.
         weight: The weight of every other rank in the window.
         rounds: The sequential communication rounds.
     """
 
-    own_weight: float
+    self_weight: float
     weight: float
     rounds: tuple[DoublingRound, ...]
 

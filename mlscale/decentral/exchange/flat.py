@@ -66,7 +66,7 @@ class ParameterLayout:
             for part, shape in zip(parts, self.shapes, strict=True)
         ]
 
-    def named(self, x: Tensor) -> dict[str, Tensor]:
+    def named_views(self, x: Tensor) -> dict[str, Tensor]:
         """Split a flat tensor (..., P) into views, keyed by parameter name."""
         return dict(zip(self.names, self.views(x), strict=True))
 
@@ -74,7 +74,7 @@ class ParameterLayout:
         """Copy a model's trainable parameters into a new flat tensor (P,)."""
         return torch.cat([param.detach().flatten() for _, param in get_trainable_parameters(model)])
 
-    def norms(self, x: Tensor) -> Tensor:
+    def compute_norms(self, x: Tensor) -> Tensor:
         """Compute the L2 norm (..., K) of each parameter tensor in a flat tensor (..., P)."""
         parts = x.split(self._sizes, dim=-1)  # type: ignore[no-untyped-call]
         return torch.stack([part.norm(dim=-1) for part in parts], dim=-1)
@@ -123,7 +123,7 @@ class FlatModel:
         self._grad_buffer: Tensor | None = None
         self._gradients: list[Tensor] = []
 
-    def check(self) -> None:
+    def check_unchanged(self) -> None:
         """Check that the parameters are still views of the flat tensor.
 
         Raises:
@@ -187,7 +187,7 @@ class MasterWeights:
 
     Args:
         x_P: (P,) parameters of any floating-point dtype.
-        wanted: Whether the algorithm needs a master copy.
+        enabled: Whether the algorithm needs a master copy.
 
     Attributes:
         x: (P,) float32 master weights, or `x_P` itself if no copy is needed.

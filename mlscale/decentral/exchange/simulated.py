@@ -100,7 +100,7 @@ def make_codec_rng(seed: int, rank: int, step: int) -> torch.Generator:
 def _as_tensor(mixing: MixingMatrix, dtype: torch.dtype) -> Tensor:
     num_ranks = mixing.num_ranks
     if len(mixing.weights_E) > DENSE_MATMUL_MIN_DENSITY * num_ranks**2:
-        return torch.from_numpy(mixing.dense()).to(dtype)
+        return torch.from_numpy(mixing.to_dense()).to(dtype)
     indices_2E = torch.from_numpy(np.stack((mixing.entry_rows, mixing.sources_E)))
     weights_E = torch.from_numpy(mixing.weights_E).to(dtype)
     return torch.sparse_coo_tensor(

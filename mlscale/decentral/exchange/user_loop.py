@@ -143,7 +143,7 @@ class StaleGradientTracker:
             if param.grad is not None
         }
 
-    def add(self, index: int) -> None:
+    def mark_accumulated(self, index: int) -> None:
         """Record that a backward pass has accumulated a parameter's gradient."""
         old, gradient = self._stale.pop(index, None), self._parameters[index].grad
         if old is not None and old.matches(gradient, num_changes=1):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.decentral.graphs.mixing import STOCHASTIC_TOLERANCE, MixingMatrix
+from mlscale.decentral.graphs.mixing import STOCHASTIC_MATRIX_TOLERANCE, MixingMatrix
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -44,7 +44,7 @@ def _build_blockwise_rounds(num_ranks: int, max_degree: int) -> list[WeightedEdg
         for start in range(0, num_ranks, size)
     ]
     between = [
-        _hyper_hypercube(range(offset, num_ranks, size), max_degree) for offset in range(size)
+        _build_hyper_hypercube(range(offset, num_ranks, size), max_degree) for offset in range(size)
     ]
     return [*_merge_in_parallel(within), *_merge_in_parallel(between)]
 
@@ -57,10 +57,10 @@ def _build_simple_rounds(ranks: Sequence[int], max_degree: int) -> list[Weighted
     subgroup equals the global mean. Finally, each subgroup averages internally.
     """
     if _factorize(len(ranks), max_degree + 1) is not None:
-        return _hyper_hypercube(ranks, max_degree)
+        return _build_hyper_hypercube(ranks, max_degree)
     parts = _partition_by_digits(ranks, max_degree + 1)
     first_rounds = [
-        _hyper_hypercube([rank for subgroup in part for rank in subgroup], max_degree)
+        _build_hyper_hypercube([rank for subgroup in part for rank in subgroup], max_degree)
         for part in parts
     ]
     last_rounds = [_build_final_rounds(part, max_degree) for part in parts]
@@ -101,8 +101,8 @@ def _partition_by_digits(ranks: Sequence[int], base: int) -> list[list[Sequence[
 def _build_final_rounds(part: list[Sequence[int]], max_degree: int) -> list[WeightedEdges]:
     """Build the rounds that average within each subgroup, or within a part of singletons."""
     if len(part[0]) == 1:
-        return _hyper_hypercube([rank for subgroup in part for rank in subgroup], max_degree)
-    return _merge_in_parallel([_hyper_hypercube(subgroup, max_degree) for subgroup in part])
+        return _build_hyper_hypercube([rank for subgroup in part for rank in subgroup], max_degree)
+    return _merge_in_parallel([_build_hyper_hypercube(subgroup, max_degree) for subgroup in part])
 
 
 def _build_exchange_round(
@@ -128,7 +128,7 @@ def _build_exchange_round(
     return edges
 
 
-def _hyper_hypercube(ranks: Sequence[int], max_degree: int) -> list[WeightedEdges]:
+def _build_hyper_hypercube(ranks: Sequence[int], max_degree: int) -> list[WeightedEdges]:
     """Build the hyper-hypercube graph, with one round per factor of the number of ranks.
 
     Ranks are numbered in the mixed radix of the factors. Ranks that differ in only one digit form a
@@ -192,7 +192,7 @@ def _edges_to_mixing(num_ranks: int, edges: WeightedEdges) -> MixingMatrix:
         np.concatenate(
             [
                 both_directions,
-                np.where(np.abs(self_weights) < STOCHASTIC_TOLERANCE, 0, self_weights),
+                np.where(np.abs(self_weights) < STOCHASTIC_MATRIX_TOLERANCE, 0, self_weights),
             ]
         ),
     )

@@ -25,7 +25,7 @@ from mlscale.core.inputs import track_input
 from mlscale.decentral.graphs.edge_text import RawEdge, tokenize_edge_list
 from mlscale.decentral.graphs.links import EdgeSet
 from mlscale.decentral.graphs.mixing import (
-    STOCHASTIC_TOLERANCE,
+    STOCHASTIC_MATRIX_TOLERANCE,
     MixingMatrix,
     PeriodicGraph,
     check_connected,
@@ -102,7 +102,7 @@ def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default
     return graph
 
 
-def parse_matrix(parsed: TokenizedEdgeList, num_ranks: int) -> list[RawEdge] | None:
+def parse_adjacency_matrix(parsed: TokenizedEdgeList, num_ranks: int) -> list[RawEdge] | None:
     """Interpret a file as a weight or adjacency matrix, and return its edges and self-loops.
 
     Returns:
@@ -161,12 +161,13 @@ def _extract_matrix_rows(
 
 def _parse_matrix_cell(parsed: TokenizedEdgeList, line: TokenizedLine, cell: str) -> float:
     try:
-        value = parsed.number(cell)
+        value = parsed.parse_number(cell)
     except ValueError:
         value = None
     if value is None:
         raise UserError(
-            f"{line.where}: not a number: {cell[:40]!r}", "every matrix cell must be a number"
+            f"{line.where}: invalid matrix entry: {cell[:40]!r}",
+            "every matrix cell must be a number",
         )
     return value
 
@@ -184,7 +185,7 @@ def parse_edges(text: str, num_ranks: int, file: str) -> list[Edge]:
             is invalid, missing or inconsistent with a row sum of 1.
     """
     parsed = tokenize_edge_list(text, file)
-    raw_edges = parse_matrix(parsed, num_ranks)
+    raw_edges = parse_adjacency_matrix(parsed, num_ranks)
     if raw_edges is None:
         raw_edges = parsed.parse_raw_edges(num_ranks)
     self_loops = [edge for edge in raw_edges if edge.first == edge.second]
@@ -228,17 +229,17 @@ def _infer_directed(raw_edges: Sequence[RawEdge], self_loops: Sequence[RawEdge])
     """Infer whether the edges without an explicit direction must be directed."""
     unmarked = [edge for edge in raw_edges if edge.is_directed is None]
     pairs = {(edge.first, edge.second) for edge in unmarked}
-    if pairs and all((other, edge) in pairs for edge, other in pairs):
+    if pairs and all((second, first) in pairs for first, second in pairs):
         return True
     if unmarked and unmarked[0].is_networkx:
         # networkx lists undirected edges by their first node, and never refers back to it.
-        done: set[int] = set()
+        finished_nodes: set[int] = set()
         last = unmarked[0].first
         for edge in unmarked:
             if edge.first != last:
-                done.add(last)
+                finished_nodes.add(last)
                 last = edge.first
-            if edge.second in done:
+            if edge.second in finished_nodes:
                 return True
     self_weights = {
         edge.first: edge.weight or 0.0 for edge in self_loops if edge.weight is not None
@@ -308,7 +309,7 @@ def _validate_edges(raw_edges: Sequence[RawEdge], num_ranks: int) -> list[Edge]:
                 )
             line_of[receiver, sender] = raw_edge.line
             totals[receiver] += edge.weight or 0.0
-            if totals[receiver] > 1 + STOCHASTIC_TOLERANCE:
+            if totals[receiver] > 1 + STOCHASTIC_MATRIX_TOLERANCE:
                 raise UserError(
                     f"{raw_edge.where}: the incoming weights of rank {receiver} sum to "
                     f"{totals[receiver]:.6g}, which exceeds 1",
@@ -347,5 +348,5 @@ def _build_weighted_mixing(edges: list[Edge], num_ranks: int) -> MixingMatrix:
             rows[receiver].append((sender, edge.weight or 0.0))
     for rank, row in enumerate(rows):
         self_weight = 1 - math.fsum(weight for _, weight in row)
-        row.append((rank, self_weight if abs(self_weight) > STOCHASTIC_TOLERANCE else 0.0))
+        row.append((rank, self_weight if abs(self_weight) > STOCHASTIC_MATRIX_TOLERANCE else 0.0))
     return MixingMatrix.from_rows(rows)

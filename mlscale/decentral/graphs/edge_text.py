@@ -161,7 +161,7 @@ class TokenizedEdgeList:
         if not cell:
             return None
         try:
-            weight = self.number(cell)
+            weight = self.parse_number(cell)
         except ValueError:
             weight = None
         if weight is None:
@@ -170,7 +170,7 @@ class TokenizedEdgeList:
             )
         return weight
 
-    def number(self, cell: str) -> float | None:
+    def parse_number(self, cell: str) -> float | None:
         """Parse a number such as 0.25, 0,25 or 1/4. Return None for a missing value.
 
         Raises:

@@ -70,7 +70,7 @@ class EdgeSet:
         )
 
 
-def build_circulant(num_ranks: int, distances: Iterable[int]) -> EdgeSet:
+def build_circulant_graph(num_ranks: int, distances: Iterable[int]) -> EdgeSet:
     """Build a circulant graph, in which rank r receives from (r - d) mod N for each distance d."""
     distances_K = np.array(list(distances), np.int64)
     ranks = np.repeat(np.arange(num_ranks), len(distances_K))
@@ -84,14 +84,14 @@ def get_exponential_offsets(num_ranks: int) -> list[int]:
     return [2**power for power in range((num_ranks - 1).bit_length())]
 
 
-def build_complete(num_ranks: int) -> EdgeSet:
+def build_complete_graph(num_ranks: int) -> EdgeSet:
     """Build the complete graph, in which each rank receives from all others."""
-    return build_circulant(num_ranks, range(1, num_ranks))
+    return build_circulant_graph(num_ranks, range(1, num_ranks))
 
 
-def build_ring(num_ranks: int) -> EdgeSet:
+def build_ring_graph(num_ranks: int) -> EdgeSet:
     """Build the ring, in which rank r receives from r - 1 and r + 1."""
-    return build_circulant(num_ranks, [1, -1])
+    return build_circulant_graph(num_ranks, [1, -1])
 
 
 def build_ring_lattice(num_ranks: int, num_neighbors: int) -> EdgeSet:
@@ -100,26 +100,26 @@ def build_ring_lattice(num_ranks: int, num_neighbors: int) -> EdgeSet:
     K is `num_neighbors` and must be even. The graph is complete if K >= N - 1.
     """
     if num_neighbors >= num_ranks - 1:
-        return build_complete(num_ranks)
+        return build_complete_graph(num_ranks)
     radius = num_neighbors // 2
-    return build_circulant(num_ranks, [*range(-radius, 0), *range(1, radius + 1)])
+    return build_circulant_graph(num_ranks, [*range(-radius, 0), *range(1, radius + 1)])
 
 
-def build_exponential(num_ranks: int) -> EdgeSet:
+def build_exponential_graph(num_ranks: int) -> EdgeSet:
     """Build the exponential graph, in which rank r receives from r - 1, r - 2, r - 4, ...
 
     Source: Ying et al. 2021 (arXiv 2110.13363), the static exponential graph.
     """
-    return build_circulant(num_ranks, get_exponential_offsets(num_ranks))
+    return build_circulant_graph(num_ranks, get_exponential_offsets(num_ranks))
 
 
-def build_symmetric_exponential(num_ranks: int) -> EdgeSet:
+def build_symmetric_exponential_graph(num_ranks: int) -> EdgeSet:
     """Build the symmetric exponential graph: rank r receives from r - 2^i and r + 2^i."""
     distances = get_exponential_offsets(num_ranks)
-    return build_circulant(num_ranks, [*distances, *(-distance for distance in distances)])
+    return build_circulant_graph(num_ranks, [*distances, *(-distance for distance in distances)])
 
 
-def build_one_peer_exponential(num_ranks: int) -> list[EdgeSet]:
+def build_one_peer_exponential_graph(num_ranks: int) -> list[EdgeSet]:
     """Build the one-peer exponential graph: in round i, rank r receives only from r - 2^i.
 
     One period gives the exact mean if the number of ranks is a power of two.
@@ -127,7 +127,7 @@ def build_one_peer_exponential(num_ranks: int) -> list[EdgeSet]:
     Source: Ying et al. 2021 (arXiv 2110.13363).
     """
     return [
-        build_circulant(num_ranks, [distance])
+        build_circulant_graph(num_ranks, [distance])
         for distance in get_exponential_offsets(num_ranks) or [0]
     ]
 
@@ -138,7 +138,7 @@ def get_grid_shape(num_ranks: int) -> tuple[int, int]:
     return short, num_ranks // short
 
 
-def build_torus(num_ranks: int) -> EdgeSet:
+def build_torus_graph(num_ranks: int) -> EdgeSet:
     """Build an a x b torus, a grid with wraparound. It is a ring if a = 1."""
     ranks_AB = np.arange(num_ranks).reshape(get_grid_shape(num_ranks))
     down, right = np.roll(ranks_AB, -1, 0), np.roll(ranks_AB, -1, 1)
@@ -147,7 +147,7 @@ def build_torus(num_ranks: int) -> EdgeSet:
     )
 
 
-def build_grid(num_ranks: int) -> EdgeSet:
+def build_grid_graph(num_ranks: int) -> EdgeSet:
     """Build an a x b grid without wraparound. It is a path if a = 1."""
     ranks_AB = np.arange(num_ranks).reshape(get_grid_shape(num_ranks))
     return EdgeSet.from_undirected(
@@ -157,7 +157,7 @@ def build_grid(num_ranks: int) -> EdgeSet:
     )
 
 
-def build_hypercube(num_ranks: int) -> EdgeSet:
+def build_hypercube_graph(num_ranks: int) -> EdgeSet:
     """Build the hypercube, which connects ranks that differ in one bit.
 
     Raises:
@@ -173,7 +173,7 @@ def build_hypercube(num_ranks: int) -> EdgeSet:
     return EdgeSet.from_pairs(num_ranks, ranks, ranks ^ np.tile(2 ** np.arange(bits), num_ranks))
 
 
-def build_star(num_ranks: int) -> EdgeSet:
+def build_star_graph(num_ranks: int) -> EdgeSet:
     """Build the star, which connects rank 0 with every other rank."""
     rim = np.arange(1, num_ranks)
     return EdgeSet.from_undirected(num_ranks, np.zeros_like(rim), rim)

@@ -16,7 +16,7 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-STOCHASTIC_TOLERANCE = 1e-12
+STOCHASTIC_MATRIX_TOLERANCE = 1e-12
 MAX_LISTED_COMPONENTS = 6
 """Maximum number of connected components that an error message lists."""
 
@@ -98,16 +98,16 @@ class MixingMatrix:
             zip(self.sources_E[entries].tolist(), self.weights_E[entries].tolist(), strict=True)
         )
 
-    def received(self, rank: int) -> list[tuple[int, float]]:
+    def get_in_neighbors(self, rank: int) -> list[tuple[int, float]]:
         """Return a rank's (source rank, weight) pairs, excluding its self-weight."""
         return [(source, weight) for source, weight in self.row(rank) if source != rank]
 
-    def targets(self, rank: int) -> list[int]:
+    def get_out_neighbors(self, rank: int) -> list[int]:
         """Return the out-neighbors of a rank in ascending order."""
         rows = np.searchsorted(self.starts, np.flatnonzero(self.sources_E == rank), "right") - 1
         return [int(target) for target in rows if target != rank]
 
-    def dense(self) -> NDArray[np.float64]:
+    def to_dense(self) -> NDArray[np.float64]:
         """Return the mixing matrix as a dense (N, N) array."""
         matrix_NN = np.zeros((self.num_ranks, self.num_ranks))
         matrix_NN[self.entry_rows, self.sources_E] = self.weights_E
@@ -125,13 +125,13 @@ class MixingMatrix:
     @property
     def is_row_stochastic(self) -> bool:
         """Whether every row of the mixing matrix sums to 1."""
-        return bool(np.allclose(self.row_sums, 1, rtol=0, atol=STOCHASTIC_TOLERANCE))
+        return bool(np.allclose(self.row_sums, 1, rtol=0, atol=STOCHASTIC_MATRIX_TOLERANCE))
 
     @property
     def is_column_stochastic(self) -> bool:
         """Whether every column sums to 1, so that gossip preserves the mean."""
         sums_N = np.bincount(self.sources_E, self.weights_E, self.num_ranks)
-        return bool(np.allclose(sums_N, 1, rtol=0, atol=STOCHASTIC_TOLERANCE))
+        return bool(np.allclose(sums_N, 1, rtol=0, atol=STOCHASTIC_MATRIX_TOLERANCE))
 
     @property
     def row_sums(self) -> NDArray[np.float64]:
@@ -148,7 +148,10 @@ class MixingMatrix:
             np.array_equal(rows[forward], self.sources_E[backward])
             and np.array_equal(self.sources_E[forward], rows[backward])
             and np.allclose(
-                self.weights_E[forward], self.weights_E[backward], rtol=0, atol=STOCHASTIC_TOLERANCE
+                self.weights_E[forward],
+                self.weights_E[backward],
+                rtol=0,
+                atol=STOCHASTIC_MATRIX_TOLERANCE,
             )
         )
 

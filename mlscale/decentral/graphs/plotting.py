@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
 
-MAX_CIRCLE_RANKS = 64
+MAX_CIRCLE_LAYOUT_RANKS = 64
 MAX_LABELED_RANKS = 32
 """Largest number of ranks for which the circular layout has room for rank labels."""
 MAX_HEAT_MAP_CELLS = 512
@@ -66,7 +66,7 @@ def plot_graph(graph: Graph, run: Run) -> str:
     )
 
 
-def plot_first_rounds(graphs: Mapping[str, Graph], run: Run, name: str) -> str:
+def plot_first_gossip_rounds(graphs: Mapping[str, Graph], run: Run, name: str) -> str:
     """Plot the first gossip round of each graph in one figure, save it, and return it as SVG."""
     panels = [
         (f"{truncate_label(title)}{_format_round_label(graph, 0)}", graph.at(0))
@@ -115,7 +115,7 @@ def _plot_panel(axes: Axes, mixing: MixingMatrix, title: str) -> None:
     axes.set_yticks([])
     axes.set_aspect("equal")
     axes.set_title(title, fontsize=9)
-    if mixing.num_ranks <= MAX_CIRCLE_RANKS:
+    if mixing.num_ranks <= MAX_CIRCLE_LAYOUT_RANKS:
         _plot_circle(axes, mixing)
     else:
         _plot_heat_map(axes, mixing)

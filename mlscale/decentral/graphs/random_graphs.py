@@ -14,7 +14,7 @@ from mlscale.core.seeding import make_rng
 from mlscale.decentral.graphs.mixing import MixingMatrix
 
 
-def build_equi_static(num_ranks: int, num_offsets: int, seed: int) -> MixingMatrix:
+def build_equi_static_graph(num_ranks: int, num_offsets: int, seed: int) -> MixingMatrix:
     """Sample a D-EquiStatic graph, in which rank r receives from M random offsets before it.
 
     Offsets are sampled independently, and each contributes the weight (1 - 1/N) / M. The

@@ -8,20 +8,20 @@ from mlscale.core.errors import UserError
 from mlscale.decentral.graphs.base_k import build_base_k_graph
 from mlscale.decentral.graphs.edge_list import read_graph
 from mlscale.decentral.graphs.links import (
-    build_complete,
-    build_exponential,
-    build_grid,
-    build_hypercube,
-    build_one_peer_exponential,
-    build_ring,
+    build_complete_graph,
+    build_exponential_graph,
+    build_grid_graph,
+    build_hypercube_graph,
+    build_one_peer_exponential_graph,
+    build_ring_graph,
     build_ring_lattice,
-    build_star,
-    build_symmetric_exponential,
-    build_torus,
+    build_star_graph,
+    build_symmetric_exponential_graph,
+    build_torus_graph,
 )
 from mlscale.decentral.graphs.mixing import Graph, PeriodicGraph
 from mlscale.decentral.graphs.names import ParsedGraphName, parse_graph_name
-from mlscale.decentral.graphs.random_graphs import RandomMatching, build_equi_static
+from mlscale.decentral.graphs.random_graphs import RandomMatching, build_equi_static_graph
 from mlscale.decentral.graphs.weights import (
     apply_metropolis_weights,
     apply_uniform_weights,
@@ -36,14 +36,14 @@ if TYPE_CHECKING:
     from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
 STATIC_TOPOLOGIES: dict[str, Callable[[int], EdgeSet]] = {
-    "complete": build_complete,
-    "ring": build_ring,
-    "torus": build_torus,
-    "grid": build_grid,
-    "exp": build_exponential,
-    "exp_sym": build_symmetric_exponential,
-    "hypercube": build_hypercube,
-    "star": build_star,
+    "complete": build_complete_graph,
+    "ring": build_ring_graph,
+    "torus": build_torus_graph,
+    "grid": build_grid_graph,
+    "exp": build_exponential_graph,
+    "exp_sym": build_symmetric_exponential_graph,
+    "hypercube": build_hypercube_graph,
+    "star": build_star_graph,
 }
 
 
@@ -71,7 +71,7 @@ def make_graph(
             file is invalid.
     """
     if num_ranks < 1:
-        raise UserError(f"a graph needs at least one rank, not {num_ranks}")
+        raise UserError(f"a graph requires at least one rank, got {num_ranks}")
     damping_factor = _get_damping_factor(form, damping)
     parsed = parse_graph_name(name)
     if isinstance(parsed, ParsedGraphName):
@@ -109,9 +109,9 @@ def _build_rounds(
             )
         if family.stem == "base":
             return build_base_k_graph(num_ranks, number - 1)
-        return [build_equi_static(num_ranks, number, seed)]
+        return [build_equi_static_graph(num_ranks, number, seed)]
     if family.stem == "onepeer":
-        rounds = build_one_peer_exponential(num_ranks)
+        rounds = build_one_peer_exponential_graph(num_ranks)
     elif family.stem == "lattice":
         rounds = [build_ring_lattice(num_ranks, number)]
     else:

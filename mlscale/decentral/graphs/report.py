@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
-from mlscale.decentral.rows import GraphRow, get_cell
+from mlscale.decentral.rows import GraphPropertiesRow, get_row_value
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -28,12 +28,12 @@ PROPERTY_COLUMNS = {
 }
 
 
-def build_properties_table(rows: Sequence[GraphRow]) -> SortableTable:
+def build_properties_table(rows: Sequence[GraphPropertiesRow]) -> SortableTable:
     """Build the table of topology properties from the result's "graphs" rows."""
     return SortableTable(
         caption="Mixing properties of each topology, by number of ranks.",
         columns=tuple(PROPERTY_COLUMNS.values()),
-        rows=tuple(tuple(get_cell(row, name) for name in PROPERTY_COLUMNS) for row in rows),
+        rows=tuple(tuple(get_row_value(row, name) for name in PROPERTY_COLUMNS) for row in rows),
     )
 
 

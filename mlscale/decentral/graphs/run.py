@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.decentral.graphs.config import GraphsConfig
     from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
-    from mlscale.decentral.rows import GraphRow
+    from mlscale.decentral.rows import GraphPropertiesRow
 
 CONSENSUS_TOLERANCE = 1e-3
 NOISE_DECAY_RATES = (0.9, 0.99)
@@ -44,8 +44,8 @@ def run(config: GraphsConfig, run: Run) -> Result:
     """Compute each topology's properties at each size, and plot it if there is a run directory."""
     graphs = list(_iter_graphs(config, run))
     rows = []
-    for done, graph in enumerate(graphs):
-        run.reporter.progress(done, len(graphs), f"analyzing {graph.name}, n = {graph.num_ranks}")
+    for index, graph in enumerate(graphs):
+        run.reporter.progress(index, len(graphs), f"analyzing {graph.name}, n = {graph.num_ranks}")
         rows.append(_build_row(graph))
     families = [
         {"graph": family.pattern, "about": family.description} for family in TOPOLOGY_FAMILIES
@@ -81,7 +81,7 @@ def _iter_graphs(config: GraphsConfig, run: Run) -> Iterator[Graph]:
             yield graph
 
 
-def _build_row(graph: Graph) -> GraphRow:
+def _build_row(graph: Graph) -> GraphPropertiesRow:
     props = compute_graph_properties(graph)
     return {
         "n": graph.num_ranks,
@@ -106,9 +106,9 @@ def _plot_graphs(graphs: list[Graph], run: Run) -> dict[str, str]:
     from mlscale.decentral.graphs.plotting import plot_graph  # deferred: imports matplotlib
 
     drawings = {}
-    for done, graph in enumerate(graphs):
+    for index, graph in enumerate(graphs):
         title = f"{graph.name}, n = {graph.num_ranks}"
-        run.reporter.progress(done, len(graphs), f"plotting {title}")
+        run.reporter.progress(index, len(graphs), f"plotting {title}")
         drawings[title] = plot_graph(graph, run)
     return drawings
 

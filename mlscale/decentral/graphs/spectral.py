@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.decentral.graphs.mixing import STOCHASTIC_TOLERANCE, MixingMatrix
+from mlscale.decentral.graphs.mixing import STOCHASTIC_MATRIX_TOLERANCE, MixingMatrix
 from mlscale.decentral.graphs.random_graphs import RandomMatching
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ ZERO_NORM_TOLERANCE = 1e-12
 """Norms below this threshold are treated as rounding error."""
 DENSE_MATMUL_MIN_DEGREE = 16
 """Degree from which a dense matmul is faster than summing over neighbors."""
-MAX_PERIOD_DOUBLINGS = 40
+MAX_LYAPUNOV_ITERATIONS = 40
 """A series that has not converged after 2^40 periods is treated as divergent."""
 
 
@@ -97,7 +97,7 @@ class EigenmodeDecay:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class MatrixDecay:
+class MatrixProductDecay:
     """The consensus decay of arbitrary mixing matrices, computed from their products.
 
     Attributes:
@@ -112,15 +112,15 @@ class MatrixDecay:
     min_eigenvalue: None = None
 
     @classmethod
-    def from_rounds(cls, rounds: Sequence[MixingMatrix]) -> MatrixDecay:
+    def from_rounds(cls, rounds: Sequence[MixingMatrix]) -> MatrixProductDecay:
         """Compute the consensus decay from the mixing matrices of one period."""
         steps = tuple(map(_make_operator, rounds))
         residual_NN = _add_centering_matrix(np.zeros((rounds[0].num_ranks,) * 2))
         exact = None
-        for done, step in enumerate(steps, start=1):
+        for num_rounds, step in enumerate(steps, start=1):
             residual_NN = step.matmul(residual_NN)
             if exact is None and np.linalg.norm(residual_NN) < ZERO_NORM_TOLERANCE:
-                exact = done
+                exact = num_rounds
         return cls(steps, residual_NN, exact)
 
     @property
@@ -200,7 +200,7 @@ class DenseOperator:
     @classmethod
     def from_mixing(cls, mixing: MixingMatrix) -> DenseOperator:
         """Convert a mixing matrix to its centered dense form."""
-        matrix_NN = mixing.dense()
+        matrix_NN = mixing.to_dense()
         return cls(matrix_NN - matrix_NN.mean(axis=0))
 
     def matmul(self, x_NN: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -250,11 +250,11 @@ def compute_consensus_decay(graph: Graph) -> ConsensusDecay:
         return EigenmodeDecay(graph.num_ranks, np.abs(eigenvalues_RN[:, 1:]) ** 2, min_eigenvalue)
     if static and static.is_symmetric:
         # Eigenvalues are ascending, so the last one belongs to the mean.
-        eigenvalues_N = np.linalg.eigvalsh(static.dense()).astype(np.float64)
+        eigenvalues_N = np.linalg.eigvalsh(static.to_dense()).astype(np.float64)
         return EigenmodeDecay(
             graph.num_ranks, eigenvalues_N[None, :-1] ** 2, float(eigenvalues_N[0])
         )
-    return MatrixDecay.from_rounds(rounds)
+    return MatrixProductDecay.from_rounds(rounds)
 
 
 def _get_circulant_row(mixing: MixingMatrix) -> NDArray[np.float64] | None:
@@ -271,7 +271,7 @@ def _get_circulant_row(mixing: MixingMatrix) -> NDArray[np.float64] | None:
     is_circulant = np.array_equal(
         distances_ND, np.broadcast_to(distances_ND[0], distances_ND.shape)
     )
-    if not is_circulant or np.ptp(weights_ND, axis=0).max() > STOCHASTIC_TOLERANCE:
+    if not is_circulant or np.ptp(weights_ND, axis=0).max() > STOCHASTIC_MATRIX_TOLERANCE:
         return None
     row_N = np.zeros(num_ranks)
     row_N[distances_ND[0]] = weights_ND[0]
@@ -294,7 +294,7 @@ def _solve_lyapunov(
         added_NN: (N, N) symmetric matrix Q.
         period_NN: (N, N) matrix P.
     """
-    for _ in range(MAX_PERIOD_DOUBLINGS):
+    for _ in range(MAX_LYAPUNOV_ITERATIONS):
         if np.linalg.norm(period_NN) < ZERO_NORM_TOLERANCE:
             return added_NN
         added_NN = added_NN + period_NN @ added_NN @ period_NN.T

@@ -77,14 +77,19 @@ def parse_ada_gamma(gamma: Fraction | str) -> Fraction:
         UserError: `gamma` is not a number, or is negative.
     """
     if isinstance(gamma, float):
-        raise TypeError(f"gamma must be exact: pass a Fraction or a string, not the float {gamma}")
+        raise TypeError(
+            f"Ada's gamma must be exact: pass a Fraction or a string, not the float {gamma}"
+        )
     try:
         value = Fraction(gamma)
     except (ValueError, ZeroDivisionError):
-        raise UserError(f"gamma: {gamma!r} is not a number", "e.g. 0.02 or 1/50") from None
+        raise UserError(
+            f"Ada's gamma must be a number, got {gamma!r}", "e.g. 0.02 or 1/50"
+        ) from None
     if value < 0:
         raise UserError(
-            f"gamma cannot be negative, got {gamma}", "use gamma >= 0: Ada only removes neighbors"
+            f"Ada's gamma cannot be negative, got {gamma}",
+            "use gamma >= 0: Ada only removes neighbors",
         )
     return value
 

@@ -14,13 +14,13 @@ from mlscale.core.errors import UserError
 from mlscale.decentral.graphs.names import parse_graph_name
 
 NUMBER_REGEX = r"(?P<number>\d+(?:_\d+)*(?:\.\d*)?(?:[eE][+-]?\d{1,2})?)"
-COUNT_PATTERN = re.compile(NUMBER_REGEX + r"\s*(?P<prefix>[kKMBT]?)")
+PARAMETER_COUNT_PATTERN = re.compile(NUMBER_REGEX + r"\s*(?P<prefix>[kKMBT]?)")
 BANDWIDTH_PATTERN = re.compile(
     NUMBER_REGEX + r"\s*(?P<prefix>(?:[kKMGT]i?)?)(?P<unit>bits?|bytes?|b|B)(?:/s|ps)"
 )
 DURATION_PATTERN = re.compile(NUMBER_REGEX + r"\s*(?P<unit>ns|us|\u00b5s|\u03bcs|ms|s)")
-COUNT_MULTIPLIERS = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "T": 10**12}
-PREFIX_EXPONENTS = {"": 0, "k": 1, "K": 1, "M": 2, "G": 3, "T": 4}
+PARAMETER_COUNT_MULTIPLIERS = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "T": 10**12}
+UNIT_PREFIX_EXPONENTS = {"": 0, "k": 1, "K": 1, "M": 2, "G": 3, "T": 4}
 BIT_UNITS = ("b", "bit", "bits")
 SECONDS_PER_UNIT = {
     "ns": Decimal("1e-9"),
@@ -112,8 +112,12 @@ def parse_parameter_count(text: str) -> int:
     Raises:
         UserError: The value is not a positive integer.
     """
-    match = COUNT_PATTERN.fullmatch(text.strip())
-    value = Decimal(match["number"]) * COUNT_MULTIPLIERS[match["prefix"]] if match else Decimal(0)
+    match = PARAMETER_COUNT_PATTERN.fullmatch(text.strip())
+    value = (
+        Decimal(match["number"]) * PARAMETER_COUNT_MULTIPLIERS[match["prefix"]]
+        if match
+        else Decimal(0)
+    )
     if value < 1 or value != value.to_integral_value():
         raise UserError(
             f"invalid parameter count {text!r}",
@@ -137,7 +141,7 @@ def parse_bandwidth(text: str) -> float:
         )
     prefix = match["prefix"]
     base = 1024 if prefix.endswith("i") else 1000
-    value = Decimal(match["number"]) * base ** PREFIX_EXPONENTS[prefix.removesuffix("i")]
+    value = Decimal(match["number"]) * base ** UNIT_PREFIX_EXPONENTS[prefix.removesuffix("i")]
     if value == 0:
         raise UserError(f"bandwidth must be positive, got {text}", "e.g. 25Gb/s or 100GB/s")
     return float(value / 8 if match["unit"] in BIT_UNITS else value)

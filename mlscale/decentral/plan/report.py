@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.decentral.rows import PlanRow
+    from mlscale.decentral.rows import CommunicationCostRow
 
 COST_COLUMNS = {
     "graph": Column("graph", short="graph"),
@@ -39,7 +39,7 @@ COST_COLUMNS = {
 }
 
 
-def build_cost_table(rows: Sequence[PlanRow]) -> SortableTable:
+def build_cost_table(rows: Sequence[CommunicationCostRow]) -> SortableTable:
     """Build the communication cost table from the result rows of one world size."""
     cells: list[dict[str, Any]] = [{**row, "megabytes": row["bytes"] / 1e6} for row in rows]
     present = [name for name in COST_COLUMNS if any(row[name] is not None for row in cells)]

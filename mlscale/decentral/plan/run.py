@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.decentral.plan.config import PlanConfig
-    from mlscale.decentral.rows import PlanRow
+    from mlscale.decentral.rows import CommunicationCostRow
 
 ALL_REDUCE_LABEL = "all-reduce"
 TRAFFIC_RATIO_TOLERANCE = 1e-9
@@ -41,7 +41,7 @@ COST_MODEL_SCOPE = "traffic and time per step only, not how fast a topology reac
 
 def run(config: PlanConfig, run: Run) -> Result:
     """Predict the communication cost per step at each world size, and summarize it."""
-    rows: list[PlanRow] = []
+    rows: list[CommunicationCostRow] = []
     sentences = []
     for num_ranks in config.n:
         size_rows = build_cost_rows(config, num_ranks, run)
@@ -71,7 +71,7 @@ def run(config: PlanConfig, run: Run) -> Result:
     return result
 
 
-def build_cost_rows(config: PlanConfig, num_ranks: int, run: Run) -> list[PlanRow]:
+def build_cost_rows(config: PlanConfig, num_ranks: int, run: Run) -> list[CommunicationCostRow]:
     """Build a cost row for all-reduce and for each topology, fastest first."""
     names = config.graph or [family.format_name() for family in TOPOLOGY_FAMILIES]
     size, bandwidth = config.model_bytes, config.bandwidth_bytes_per_s
@@ -122,7 +122,7 @@ def _get_window_size(name: str, num_ranks: int) -> int | None:
 
 def _build_gossip_row(
     config: PlanConfig, num_ranks: int, name: str, sends: SendCounts, *, num_waits: int = 1
-) -> PlanRow:
+) -> CommunicationCostRow:
     size = config.model_bytes
     network: dict[str, Any] = {
         "bandwidth": config.bandwidth_bytes_per_s,
@@ -141,7 +141,7 @@ def _build_gossip_row(
 
 def _build_row(
     config: PlanConfig, num_ranks: int, name: str, num_bytes: float, seconds: float
-) -> PlanRow:
+) -> CommunicationCostRow:
     """Build a row with the communication time and the sequential and overlapped step times."""
     ms, compute_ms = 1e3 * seconds, config.compute_ms
     baseline_bytes = count_all_reduce_bytes(config.model_bytes, num_ranks)
@@ -161,7 +161,7 @@ def _build_row(
     }
 
 
-def summarize_costs(rows: Sequence[PlanRow], latency_us: float) -> list[str]:
+def summarize_costs(rows: Sequence[CommunicationCostRow], latency_us: float) -> list[str]:
     """Summarize the cost rows of one world size in a few sentences.
 
     Args:
@@ -190,35 +190,37 @@ def format_latency(us: float) -> str:
     return f"{format_headline(us)} us" if us < 1000 else f"{format_headline(us / 1000)} ms"
 
 
-def _get_traffic_ratio(row: PlanRow) -> float:
+def _get_traffic_ratio(row: CommunicationCostRow) -> float:
     return row["share"] or 0.0  # None only for a single rank, which has no comparison
 
 
-def _describe_ring(row: PlanRow) -> str:
+def _describe_ring(row: CommunicationCostRow) -> str:
     return (
         f"A static ring saves no bytes: {format_megabytes(row['bytes'])} per step, "
         f"{_compare_with_all_reduce(row)}."
     )
 
 
-def _describe_exp(row: PlanRow) -> str:
+def _describe_exp(row: CommunicationCostRow) -> str:
     sent = format_megabytes(row["bytes"])
     if _get_traffic_ratio(row) > 1 + TRAFFIC_RATIO_TOLERANCE:
         return f"exp sends more bytes than all-reduce: {sent}, {_compare_with_all_reduce(row)}."
     return f"exp saves no bytes at this world size: {sent}, {_compare_with_all_reduce(row)}."
 
 
-def _describe_one_peer(row: PlanRow) -> str:
+def _describe_one_peer(row: CommunicationCostRow) -> str:
     sent = format_megabytes(row["bytes"])
     if _get_traffic_ratio(row) > 1 - TRAFFIC_RATIO_TOLERANCE:
         return f"onepeer saves no bytes with two ranks: {sent}; with many ranks it saves half."
     saved = f"{100 * (1 - _get_traffic_ratio(row)):.0f}%"
     if saved == "50%":
         return f"onepeer saves half of the bytes: {sent}."
-    return f"onepeer saves {saved} of the bytes here, and half with many ranks: {sent}."
+    return (
+        f"onepeer saves {saved} of the bytes at this world size, and half with many ranks: {sent}."
+    )
 
 
-def _compare_with_all_reduce(row: PlanRow) -> str:
+def _compare_with_all_reduce(row: CommunicationCostRow) -> str:
     ratio = _get_traffic_ratio(row)
     if abs(ratio - 1) <= TRAFFIC_RATIO_TOLERANCE:
         return "the same as all-reduce"
@@ -227,7 +229,9 @@ def _compare_with_all_reduce(row: PlanRow) -> str:
     return f"{ratio:.3g} times as much as all-reduce"
 
 
-def _describe_latency(graphs: Sequence[PlanRow], baseline: PlanRow, latency_us: float) -> list[str]:
+def _describe_latency(
+    graphs: Sequence[CommunicationCostRow], baseline: CommunicationCostRow, latency_us: float
+) -> list[str]:
     """Describe which topologies beat all-reduce at this latency, and the next break-even point."""
     faster = [row for row in graphs if row["ms"] < baseline["ms"]]
     others = [row for row in graphs if row["ms"] >= baseline["ms"]]

@@ -66,7 +66,7 @@ def _validate_norms(norms_NK: ArrayLike) -> NDArray[np.float64]:
     if norms.ndim == 0 or len(norms) == 0:
         raise ValueError(f"expected norms (N,) or (N, K) with N >= 1, got {norms.shape}")
     if (norms < 0).any():
-        raise ValueError(f"norms cannot be negative, got {norms.min()}")
+        raise ValueError(f"tensor norms cannot be negative, got {norms.min()}")
     return norms
 
 

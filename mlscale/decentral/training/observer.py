@@ -59,7 +59,7 @@ class EpochEvaluator:
 
     Attributes:
         mean_model: The model with the averaged parameters of the last logged epoch.
-        has_measured: Whether this process has logged any epoch.
+        has_logged: Whether this process has logged any epoch.
     """
 
     def __init__(self, setup: TrainingSetup, run: Run, device: str = "cpu") -> None:
@@ -98,7 +98,7 @@ class EpochEvaluator:
         record = {
             "epoch": epoch + 1,
             "step": (epoch + 1) * steps,
-            "lr": setup.lr((epoch + 1) * steps - 1),
+            "lr": setup.get_lr((epoch + 1) * steps - 1),
             "train_loss": float(np.mean([report.loss for report in reports])),
             "test_loss": loss,
             "accuracy": accuracy,
@@ -169,18 +169,18 @@ class MeanModel:
             if isinstance(module, nn.modules.batchnorm._BatchNorm)
         ]
 
-    def load(self, mean_P: NDArray[np.float32]) -> None:
+    def load_parameters(self, mean_P: NDArray[np.float32]) -> None:
         """Load averaged parameters, and recompute the batch norm statistics."""
         parameters = dict(self._model.named_parameters())
         with torch.no_grad():
-            for name, view in self.layout.named(torch.from_numpy(mean_P)).items():
+            for name, view in self.layout.named_views(torch.from_numpy(mean_P)).items():
                 parameters[name].copy_(view)
         if self._norms:
             self._recompute_statistics()
 
     def evaluate(self, mean_P: NDArray[np.float32]) -> tuple[float, float]:
         """Load averaged parameters, and return their test loss and accuracy."""
-        self.load(mean_P)
+        self.load_parameters(mean_P)
         self._model.eval()
 
         def outputs(x_B: Tensor) -> Iterator[Tensor]:

@@ -64,7 +64,7 @@ def partition_dirichlet(
     Source: Hsu, Qi and Brown 2019 (arXiv 1909.06335), modified for equal sizes and random order.
     """
     if not 0 < alpha < np.inf:
-        raise UserError(f"alpha must be a positive number, not {alpha:g}")
+        raise UserError(f"Dirichlet alpha must be positive, got {alpha:g}")
     _check_enough_examples(len(labels_N), num_ranks, min_examples)
     _, classes_N, remaining_C = np.unique(labels_N, return_inverse=True, return_counts=True)
     prior_C = remaining_C / len(labels_N)
@@ -103,7 +103,7 @@ def _sample_class_counts(
 
 def _check_enough_examples(num_examples: int, num_ranks: int, min_examples: int) -> None:
     if num_ranks < 1:
-        raise UserError(f"there must be at least one rank, not {num_ranks}")
+        raise UserError(f"the number of ranks must be at least 1, got {num_ranks}")
     if num_examples < num_ranks * min_examples:
         each = "" if min_examples == 1 else f" with at least {min_examples} each"
         raise UserError(

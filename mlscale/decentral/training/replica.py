@@ -94,9 +94,9 @@ def train_replica_epochs(
     """
     task = setup.task
     for epoch in range(start_epoch, setup.config.epochs):
-        batches = setup.batches(rank, epoch)
+        batches = setup.get_batches(rank, epoch)
         trained = yield from train_epoch(
-            trainer, setup.steps_per_epoch, batches.get_batch, setup.lr
+            trainer, setup.steps_per_epoch, batches.get_batch, setup.get_lr
         )
         is_evaluated = rank in setup.get_evaluated_ranks(epoch)
         _, accuracies = evaluate_models(

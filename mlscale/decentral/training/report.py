@@ -8,7 +8,11 @@ from mlscale.core.errors import UserError
 from mlscale.core.figures import truncate_label
 from mlscale.core.report.blocks import FigureBlock, KeyValueList, Section
 from mlscale.decentral.algorithms.compatibility import GRAPHLESS_ALGORITHMS
-from mlscale.decentral.graphs.plotting import MAX_CIRCLE_RANKS, plot_graph, plot_mixing_panels
+from mlscale.decentral.graphs.plotting import (
+    MAX_CIRCLE_LAYOUT_RANKS,
+    plot_graph,
+    plot_mixing_panels,
+)
 from mlscale.decentral.training.setup import build_topology_schedule
 
 if TYPE_CHECKING:
@@ -19,7 +23,7 @@ if TYPE_CHECKING:
     from mlscale.decentral.graphs.mixing import Graph
     from mlscale.decentral.training.config import TrainConfig
 
-SECTION_TITLE = "Communication graph"
+GRAPH_SECTION_TITLE = "Communication graph"
 SCHEDULE_FIGURE_NAME = "graph-schedule"
 
 
@@ -44,13 +48,15 @@ def build_graph_sections(config: TrainConfig, run: Run, result: Result) -> Seque
         svg = plot_mixing_panels(panels, run, SCHEDULE_FIGURE_NAME)
         subject = f"The {len(schedule)} graphs of the {config.graph} schedule"
     alt = f"{subject} with {config.gpus:,} replica{'s' if config.gpus > 1 else ''}"
-    if config.gpus <= MAX_CIRCLE_RANKS:
+    if config.gpus <= MAX_CIRCLE_LAYOUT_RANKS:
         legend = "Lines connect ranks that exchange parameters. Arrows point to the receiver."
     else:
         legend = (
             "Each panel is a mixing matrix: a cell is shaded if its row receives from its column."
         )
-    return [Section(SECTION_TITLE, (FigureBlock(svg=svg, caption=f"{alt}. {legend}", alt=alt),))]
+    return [
+        Section(GRAPH_SECTION_TITLE, (FigureBlock(svg=svg, caption=f"{alt}. {legend}", alt=alt),))
+    ]
 
 
 def format_schedule_titles(
@@ -67,4 +73,4 @@ def format_schedule_titles(
 
 
 def _build_text_section(text: str) -> Section:
-    return Section(SECTION_TITLE, (KeyValueList({"topology": text}),))
+    return Section(GRAPH_SECTION_TITLE, (KeyValueList({"topology": text}),))

@@ -15,7 +15,7 @@ from mlscale.core.torchrun import torchrun_world
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import train_simulated
 from mlscale.decentral.training.engines.torchrun import (
-    join_replicas,
+    join_replica_process_group,
     train_torchrun_replica,
 )
 from mlscale.decentral.training.observer import EpochEvaluator, load_mean_parameters
@@ -59,7 +59,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         if world is None:
             run.device, engine = choose_device(config), TRAINING_ENGINES[config.engine]
         else:
-            session = stack.enter_context(join_replicas(config, world))
+            session = stack.enter_context(join_replica_process_group(config, world))
             run.device = session.device
             engine = functools.partial(train_torchrun_replica, session=session)
 
@@ -83,7 +83,7 @@ def run(config: TrainConfig, run: Run) -> Result:
 
         # Export the mean model.
         if run.path is not None and not observer.has_logged:  # resumed after its last epoch
-            observer.mean_model.load(load_mean_parameters(run.path / "checkpoints"))
+            observer.mean_model.load_parameters(load_mean_parameters(run.path / "checkpoints"))
         run.write("model.safetensors", observer.mean_model.to_safetensors())
         return build_result(setup, run, "complete")
 

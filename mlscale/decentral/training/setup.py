@@ -79,7 +79,7 @@ class TrainingSetup:
         """A function from the step to its mixing matrix, with the algorithm's weights."""
         return self.topology.prepare_mixing(find_algorithm(self.config.algorithm).prepare_mixing)
 
-    def lr(self, step: int) -> float:
+    def get_lr(self, step: int) -> float:
         """Return the learning rate of a zero-based step: linear warmup, then the schedule."""
         config, epoch = self.config, step / self.steps_per_epoch
         peak_lr = scale_lr(config.lr, config.gpus, config.lr_scaling)
@@ -95,7 +95,7 @@ class TrainingSetup:
             return []
         return select_evenly_spaced_ranks(config.gpus, config.judged)
 
-    def trainer(self, replicas: Replicas, mixer: Mixer) -> Trainer:
+    def build_trainer(self, replicas: Replicas, mixer: Mixer) -> Trainer:
         """Build the trainer, with its algorithm and optimizer, for the given replicas."""
         from mlscale.decentral.training.trainer import Trainer
 
@@ -112,7 +112,7 @@ class TrainingSetup:
         optimizer = make_optimizer(config, replicas.parameters)
         return Trainer(replicas, algorithm, optimizer, config.max_grad_norm)
 
-    def batches(self, rank: int, epoch: int) -> ReplicaBatches:
+    def get_batches(self, rank: int, epoch: int) -> ReplicaBatches:
         """Return a replica's batches for an epoch."""
         return ReplicaBatches(self, rank, epoch)
 
@@ -236,7 +236,10 @@ def partition_examples(config: TrainConfig, task: Task) -> list[NDArray[np.int64
 
 
 def make_optimizer(config: TrainConfig, parameters: Sequence[Tensor]) -> torch.optim.Optimizer:
-    """Build the replicas' optimizer. SGD has no momentum if the algorithm provides its own."""
+    """Build the replicas' optimizer. SGD has no momentum if the algorithm has built-in momentum.
+
+    The `eager` optimizers start faster because they do not import `torch._dynamo`.
+    """
     from mlscale.core.training import eager
 
     common: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}

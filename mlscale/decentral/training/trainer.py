@@ -108,7 +108,7 @@ class Trainer:
             for group in self._optimizer.param_groups:
                 group["lr"] = lr
             self._optimizer.step()
-            norms = replicas.layout.norms(replicas.x.detach()) if compute_norms else None
+            norms = replicas.layout.compute_norms(replicas.x.detach()) if compute_norms else None
             algorithm.after_step(lr)
         return StepOutput(loss, norms)
 

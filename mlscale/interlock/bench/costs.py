@@ -40,7 +40,7 @@ WARMUP_BATCHES = 6
 """Number of batches until the simulated schedule reaches its steady state."""
 
 
-class CostRow(TypedDict):
+class StrategyCostRow(TypedDict):
     """A row of the `costs` table.
 
     Attributes:
@@ -65,8 +65,8 @@ class ActivationMemoryTracker:
         modules: Modules whose parameters and buffers are excluded.
 
     Attributes:
-        now: Bytes currently saved.
-        most: Peak bytes saved so far.
+        current_bytes: Bytes currently saved.
+        peak_bytes: Peak bytes saved so far.
     """
 
     def __init__(self, *modules: nn.Module | None) -> None:
@@ -120,14 +120,14 @@ class CheckpointedLayer(nn.Module):
         return output
 
 
-def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[CostRow]:
+def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[StrategyCostRow]:
     """Measure the costs of each strategy and of end-to-end training with checkpointing.
 
     A strategy that switches halfway ("a+b") gets one row per half. `pipeline` may be that of any of
     the benchmark's training runs.
     """
     names = dict.fromkeys(half for name in config.strategies for half in name.split("+"))
-    rows: list[CostRow] = []
+    rows: list[StrategyCostRow] = []
     for name in [*names, CHECKPOINTED_STRATEGY]:
         strategy = "end-to-end" if name == CHECKPOINTED_STRATEGY else name
         reach, num_micro_batches = (
@@ -153,16 +153,16 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[CostRow]
                 head=config.head,
                 num_batches=WARMUP_BATCHES + 1,
             )
-            period, busy = timeline.period, sum(timeline.busy) / config.stages
+            period, busy = timeline.period, sum(timeline.utilization) / config.stages
             order = [
                 (event.stage, event.task)
-                for event in timeline.done
+                for event in timeline.tasks
                 if event.task.batch == WARMUP_BATCHES
             ]
         micro_batches = [
             learners[0].get_micro_batch(0, 0, part) for part in range(num_micro_batches)
         ]
-        activation_bytes, hop_bytes = measure_batch(stages, order, micro_batches)
+        activation_bytes, hop_bytes = measure_batch_costs(stages, order, micro_batches)
         rows.append(
             {
                 "strategy": name,
@@ -187,7 +187,7 @@ def make_1f1b_schedule(num_stages: int, num_parts: int) -> Schedule:
     return [(stage, task) for _, stage, task in sorted(times)]
 
 
-def measure_batch(
+def measure_batch_costs(
     stages: Sequence[Stage], order: Schedule, parts: Sequence[tuple[Tensor, Tensor]]
 ) -> tuple[list[int], list[int]]:
     """Run one batch through all stages, measuring activation memory and communication.

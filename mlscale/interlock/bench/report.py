@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.interlock.bench.costs import CostRow
+    from mlscale.interlock.bench.costs import StrategyCostRow
     from mlscale.interlock.bench.results import StrategyRow
 
 LOG_TICKS_MIN_RATIO = 5
@@ -125,7 +125,7 @@ def build_strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
     )
 
 
-def build_costs_table(rows: Sequence[CostRow]) -> SortableTable:
+def build_costs_table(rows: Sequence[StrategyCostRow]) -> SortableTable:
     """Build the table of activation memory per stage and traffic between adjacent stages."""
 
     def format_megabytes(values: Sequence[int]) -> str:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
-    from mlscale.interlock.bench.costs import CostRow
+    from mlscale.interlock.bench.costs import StrategyCostRow
     from mlscale.interlock.config import BenchConfig
 
 BASELINE_STRATEGY = "end-to-end"
@@ -72,7 +72,7 @@ def make_sweep(config: BenchConfig) -> SeedSweep:
 
 
 def compare_strategies_with_1f1b(
-    config: BenchConfig, run: Run, costs: list[CostRow], *, status: RunStatus
+    config: BenchConfig, run: Run, costs: list[StrategyCostRow], *, status: RunStatus
 ) -> Result:
     """Compare the strategies over the completed training runs, and attach their measured costs."""
     sweep = make_sweep(config)
@@ -94,7 +94,9 @@ def compare_strategies_with_1f1b(
     if (baseline := rows.get(BASELINE_STRATEGY)) is not None:
         for row in rows.values():
             _add_baseline_comparison(row, baseline, config.accuracy_margin)
-        findings = {name: _describe(row) for name, row in rows.items() if row is not baseline}
+        findings = {
+            name: _describe_strategy(row) for name, row in rows.items() if row is not baseline
+        }
         assessments = [
             StrategyAssessment(name, row["speedup"], row["noninferiority"])
             for name, row in rows.items()
@@ -209,7 +211,7 @@ def recommend_strategy(assessments: list[StrategyAssessment], margin: float) -> 
     return f"only at a loss of accuracy: every faster strategy loses more than {limit}"
 
 
-def _describe(row: StrategyRow) -> str:
+def _describe_strategy(row: StrategyRow) -> str:
     """Describe a strategy's speed and accuracy relative to 1F1B."""
     if row["difference"] is None:
         return "no completed seed in common with end-to-end training"

@@ -32,7 +32,9 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.interlock.config import BenchConfig
 
-WORK_FUNCTION = "mlscale.interlock.bench.run:train_job"
+WORKER_ENTRY_POINT = "mlscale.interlock.bench.run:train_job"
+PRELOADED_MODULES = ("torch._dynamo",)
+"""Modules that the FLOP counter would otherwise import in each worker."""
 
 
 def run(config: BenchConfig, run: Run) -> Result:
@@ -55,10 +57,8 @@ def run(config: BenchConfig, run: Run) -> Result:
         return {"name": strategy, "settings": to_dict(config.training(strategy, lr, seed))}
 
     sweep = make_sweep(config)
-    grid = sweep.make_grid(WORK_FUNCTION, sweep.make_jobs(make_payload))
-    engine = make_engine_from_settings(
-        config, ("cpu",), ("torch._dynamo",)
-    )  # imported by the FLOP counter
+    grid = sweep.make_grid(WORKER_ENTRY_POINT, sweep.make_jobs(make_payload))
+    engine = make_engine_from_settings(config, ("cpu",), PRELOADED_MODULES)
     outcome = run_sweep(run, grid, engine, unit="epochs", job_size=config.epochs)
     result = compare_strategies_with_1f1b(
         config, run, measure_costs(config, pipeline), status=outcome.status

@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.interlock.config import PlanConfig
 
-MAX_PLANNED_REACH = 4
+MAX_PLANNED_N_WISE = 4
 """The largest n of the n-wise strategies that are listed besides end-to-end."""
 
 
-class PlanRow(TypedDict):
+class ThroughputRow(TypedDict):
     """The simulated throughput of one strategy, stage count and number of micro-batches.
 
     Attributes:
@@ -40,9 +40,9 @@ class PlanRow(TypedDict):
 
 def run(config: PlanConfig, run: Run) -> Result:
     """Simulate the pipeline for each strategy, stage count and number of micro-batches."""
-    rows: list[PlanRow] = []
+    rows: list[ThroughputRow] = []
     for stages in config.stages:
-        for reach in [*range(1, min(MAX_PLANNED_REACH, stages - 1) + 1), stages]:
+        for reach in [*range(1, min(MAX_PLANNED_N_WISE, stages - 1) + 1), stages]:
             for num_micro_batches in config.micro_batches:
                 timeline = simulate_pipeline(
                     stages, reach, num_parts=num_micro_batches, head=config.head, hop=config.hop
@@ -54,7 +54,7 @@ def run(config: PlanConfig, run: Run) -> Result:
                         "micro_batches": num_micro_batches,
                         "period": timeline.period,
                         "speedup": 3 * stages / timeline.period,
-                        "busy": sum(timeline.busy) / stages,
+                        "busy": sum(timeline.utilization) / stages,
                         "one_f_one_b_from": compute_1f1b_break_even(stages, reach, config.head)
                         if 1 < reach < stages
                         else None,
@@ -81,7 +81,7 @@ def run(config: PlanConfig, run: Run) -> Result:
     return result
 
 
-def build_plan_table(rows: Sequence[PlanRow]) -> SortableTable:
+def build_plan_table(rows: Sequence[ThroughputRow]) -> SortableTable:
     """Build the table with one row per strategy, stage count and number of micro-batches."""
     return SortableTable(
         caption=(

@@ -35,14 +35,14 @@ class PipelineTimeline:
     """The result of a pipeline simulation.
 
     Attributes:
-        done: The executed tasks, sorted by end time.
+        tasks: The executed tasks, sorted by end time.
         period: The steady-state time per batch.
-        busy: Each stage's utilization, as a fraction of the period.
+        utilization: Each stage's utilization, as a fraction of the period.
     """
 
-    done: tuple[ScheduledTask, ...]
+    tasks: tuple[ScheduledTask, ...]
     period: float
-    busy: tuple[float, ...]
+    utilization: tuple[float, ...]
 
 
 def simulate_pipeline(
@@ -70,14 +70,14 @@ def simulate_pipeline(
             pipeline.workers[0].enqueue(make_forward_task(batch, part))
     while pipeline.start_ready_tasks():
         pipeline.advance()
-    return _build_timeline(pipeline.done, num_stages, num_batches)
+    return _build_timeline(pipeline.tasks, num_stages, num_batches)
 
 
 class PipelineSimulator:
     """The stages and event queue of a pipeline simulation; see `simulate_pipeline`.
 
     Attributes:
-        done: The tasks that have been started.
+        tasks: The tasks that have been started.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class PipelineSimulator:
         self._sequence = itertools.count()
         self._events: list[tuple[float, int, int, StageTask, bool]] = []
         """Time, sequence number, stage, task, and whether the task finishes (True) or arrives."""
-        self.done: list[ScheduledTask] = []
+        self.tasks: list[ScheduledTask] = []
 
     def start_ready_tasks(self) -> bool:
         """Start a ready task on each idle stage, and return whether any event is pending."""
@@ -105,7 +105,7 @@ class PipelineSimulator:
                 task = heapq.heappop(worker.ready)
                 end = self._now + self._durations[task.kind] / self._num_micro_batches
                 worker.is_busy = True
-                self.done.append(ScheduledTask(stage, self._now, end, task))
+                self.tasks.append(ScheduledTask(stage, self._now, end, task))
                 self._push(end, stage, task, is_over=True)
         return bool(self._events)
 
@@ -135,18 +135,18 @@ class PipelineSimulator:
 
 
 def _build_timeline(
-    done: list[ScheduledTask], num_stages: int, num_batches: int
+    tasks: list[ScheduledTask], num_stages: int, num_batches: int
 ) -> PipelineTimeline:
     ends = [0.0] * num_batches
-    for entry in done:
+    for entry in tasks:
         ends[entry.task.batch] = max(ends[entry.task.batch], entry.end)
     warmup = min(NUM_WARMUP_BATCHES, num_batches - 2)
     period = (ends[-1] - ends[warmup]) / (num_batches - 1 - warmup)
     busy_times = [0.0] * num_stages
-    for entry in done:
+    for entry in tasks:
         busy_times[entry.stage] += (entry.end - entry.begin) / num_batches
-    done.sort(key=lambda entry: entry.end)
-    return PipelineTimeline(tuple(done), period, tuple(time / period for time in busy_times))
+    tasks.sort(key=lambda entry: entry.end)
+    return PipelineTimeline(tuple(tasks), period, tuple(time / period for time in busy_times))
 
 
 def compute_1f1b_break_even(num_stages: int, reach: int, head: float) -> float:

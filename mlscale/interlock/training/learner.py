@@ -102,8 +102,8 @@ class StageTrainer:
 
     Args:
         pipeline: The task and the split points.
-        number: The zero-based stage index.
-        folder: The stage's checkpoint directory, or None to disable checkpoints.
+        stage_index: The zero-based stage index.
+        checkpoint_dir: The stage's checkpoint directory, or None to disable checkpoints.
         device: The compute device.
     """
 
@@ -177,7 +177,7 @@ class StageTrainer:
             raise WorkFailed("training diverged: the loss is NaN or infinite", "try a lower --lr")
         return loss
 
-    def save(self, epochs: int) -> None:
+    def save_checkpoint(self, epochs: int) -> None:
         """Save the stage's checkpoint after the given number of epochs."""
         if self._checkpoint_dir is not None:
             tensors = collect_training_state(self.parameters, self._optimizer)
@@ -185,7 +185,7 @@ class StageTrainer:
                 self._checkpoint_dir, epochs, tensors | self._named_buffers(), {"epochs": epochs}
             )
 
-    def load(self, epochs: int) -> None:
+    def load_checkpoint(self, epochs: int) -> None:
         """Load the stage's checkpoint after the given number of epochs."""
         if self._checkpoint_dir is not None:
             tensors, _ = load_checkpoint(self._checkpoint_dir, epochs)
@@ -202,6 +202,7 @@ class StageTrainer:
 
 
 def _make_optimizer(config: TrainConfig, parameters: list[Any]) -> Optimizer:
+    """Build a stage's optimizer from `eager`, which starts faster by avoiding `torch._dynamo`."""
     from mlscale.core.training import eager
 
     if config.optimizer == "adamw":

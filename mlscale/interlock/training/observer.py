@@ -36,10 +36,12 @@ class PipelineEvaluator:
 
     def show_progress(self, epoch: int, batch: int) -> None:
         """Update the progress display after a batch."""
-        done = epoch + (batch + 1) / self._pipeline.num_batches
-        self._run.reporter.progress(done, self._pipeline.config.epochs, f"batch {batch + 1:,}")
+        epochs_done = epoch + (batch + 1) / self._pipeline.num_batches
+        self._run.reporter.progress(
+            epochs_done, self._pipeline.config.epochs, f"batch {batch + 1:,}"
+        )
 
-    def load(self, epochs: int) -> None:
+    def load_checkpoints(self, epochs: int) -> None:
         """Load every stage's weights from its checkpoint after the given number of epochs."""
         for stage_index, body in enumerate(self.bodies):
             tensors, _ = load_checkpoint(

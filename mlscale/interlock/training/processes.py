@@ -83,7 +83,7 @@ class StageCollector(EpochCollector):
 
     def log_epoch(self, epoch: int, reports: Mapping[int, dict[str, Any]]) -> None:
         """Load an epoch's checkpoints, then evaluate and log the epoch."""
-        self._observer.load(epoch + 1)
+        self._observer.load_checkpoints(epoch + 1)
         self._observer.log_epoch(epoch, list(reports.values()))
 
 
@@ -106,7 +106,7 @@ def train_stage(
         pipeline, rank, get_stage_checkpoint_dir(Path(payload["checkpoints"]), rank)
     )
     if start_epoch:
-        learner.load(start_epoch)
+        learner.load_checkpoint(start_epoch)
     init_local_process_group(payload, "cpu", config.silence_limit_s)
     logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
     for epoch, batch, report in train_stage_epochs(pipeline, learner, start_epoch):
@@ -115,7 +115,7 @@ def train_stage(
             continue
         for _ in logged_epochs.wait_for(epoch):
             yield Progress({"epoch": epoch, "batch": batch - 1})
-        learner.save(epoch + 1)
+        learner.save_checkpoint(epoch + 1)
         write_trace(Path(payload["traces"]), rank, report.pop("trace"))
         yield {"epoch": epoch, **report}
     dist.destroy_process_group()

@@ -30,7 +30,7 @@ from mlscale.interlock.training.processes import train_in_processes
 from mlscale.interlock.training.report import write_report
 from mlscale.interlock.training.torchrun import (
     broadcast_pipeline,
-    join_stages,
+    join_stage_process_group,
     train_torchrun_stage,
 )
 
@@ -65,7 +65,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             engine = train_in_single_process if config.engine == "one" else train_in_processes
             pipeline, start_epoch = prepare_pipeline(config, run, directory)
         else:
-            session = stack.enter_context(join_stages(config, world))
+            session = stack.enter_context(join_stage_process_group(config, world))
             run.device = session.device
             engine = partial(train_torchrun_stage, run=run, session=session)
             start = prepare_pipeline(config, run, directory) if world.rank == 0 else None
@@ -92,7 +92,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             write_report(run, error.partial, observer.traces)
             raise
         if start_epoch == config.epochs:
-            observer.load(start_epoch)
+            observer.load_checkpoints(start_epoch)
         run.write("model.safetensors", observer.to_safetensors())
         result = build_result(pipeline, run, "complete")
         write_report(run, result, observer.traces)
@@ -130,7 +130,7 @@ def train_in_single_process(
     ]
     for learner in learners:
         if start_epoch:
-            learner.load(start_epoch)
+            learner.load_checkpoint(start_epoch)
     for epoch in range(start_epoch, config.epochs):
         losses = []
         for learner in learners:
@@ -144,8 +144,8 @@ def train_in_single_process(
             losses.append([learner.step(epoch, batch) for learner in learners][-1])
             observer.show_progress(epoch, batch)
         for learner in learners:
-            learner.save(epoch + 1)
-        observer.load(epoch + 1)
+            learner.save_checkpoint(epoch + 1)
+        observer.load_checkpoints(epoch + 1)
         observer.log_epoch(epoch, [{"loss": sum(losses) / len(losses)}])
 
 

@@ -41,11 +41,11 @@ if TYPE_CHECKING:
     from mlscale.interlock.training.learner import PipelineSetup
     from mlscale.interlock.training.observer import PipelineEvaluator
 
-WEIGHTS_TAG = 1 << 20
+WEIGHTS_MESSAGE_TAG = 1 << 20
 """Message tag for gathering weights. It is larger than any activation or gradient tag."""
 
 
-def join_stages(config: TrainConfig, world: World) -> AbstractContextManager[Session]:
+def join_stage_process_group(config: TrainConfig, world: World) -> AbstractContextManager[Session]:
     """Return the context in which this process is one stage of a torchrun launch."""
     return join_training(
         world,
@@ -113,12 +113,12 @@ def train_torchrun_stage(
         stage_dir = None if directory is None else get_stage_checkpoint_dir(directory, world.rank)
         learner = StageTrainer(pipeline, world.rank, stage_dir, run.device)
         if start_epoch:
-            learner.load(start_epoch)
+            learner.load_checkpoint(start_epoch)
         for epoch, batch, report in train_stage_epochs(pipeline, learner, start_epoch):
             if report is None:
                 observer.show_progress(epoch, batch)
                 continue
-            learner.save(epoch + 1)
+            learner.save_checkpoint(epoch + 1)
             trace = report.pop("trace")
             reports = gather_reports(report, world)
             _gather_weights(learner.stage.body, observer.bodies, world)
@@ -135,14 +135,14 @@ def _gather_weights(body: nn.Module, full_model_bodies: list[nn.Module], world: 
     with RankMonitor(world.rank, world.size).watch(), torch.no_grad():
         if world.rank:
             for tensor in _iter_state(body):
-                dist.send(tensor.cpu().contiguous(), 0, tag=WEIGHTS_TAG)
+                dist.send(tensor.cpu().contiguous(), 0, tag=WEIGHTS_MESSAGE_TAG)
             return
         first_body, *other_bodies = full_model_bodies
         for tensor, trained in zip(_iter_state(first_body), _iter_state(body), strict=True):
             tensor.copy_(trained)
         for rank, target in enumerate(other_bodies, start=1):
             for tensor in _iter_state(target):
-                dist.recv(tensor, rank, tag=WEIGHTS_TAG)
+                dist.recv(tensor, rank, tag=WEIGHTS_MESSAGE_TAG)
 
 
 def _iter_state(module: nn.Module) -> Iterator[Tensor]:

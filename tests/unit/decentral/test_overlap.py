@@ -42,7 +42,7 @@ class Model(nn.Module):
         return y
 
 
-def test_assign_buckets_goes_from_last_tensor_to_first() -> None:
+def test_assign_buckets_groups_tensors_in_reverse_order() -> None:
     assert assign_buckets([4, 2, 3, 1], 4) == [
         ParameterBucket(range(2, 4), slice(6, 10)),
         ParameterBucket(range(1, 2), slice(4, 6)),

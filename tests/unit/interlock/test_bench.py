@@ -76,13 +76,13 @@ def compute_tables(accuracies: dict[str, tuple[float, ...]], margin: float = 0.0
         ({"local": ()}, "inconclusive"),  # all seeds diverged
     ],
 )
-def test_compare_recommends_only_noninferior_strategies(
+def test_compare_strategies_recommends_only_noninferior_ones(
     accuracies: dict[str, tuple[float, ...]], expected: str
 ) -> None:
     assert compute_tables(accuracies)["answer"].startswith(expected)
 
 
-def test_compare_applies_margin_and_keeps_stored_verdict() -> None:
+def test_accuracy_margin_affects_noninferiority_but_not_significance() -> None:
     row, _ = compute_tables({"local": NOISY})["strategies"]
     assert (row["verdict"], row["noninferiority"]) == ("not told apart", "inconclusive")
     row, _ = compute_tables({"local": NOISY}, margin=0.3)["strategies"]

@@ -8,7 +8,7 @@ from mlscale.interlock.bench.costs import (
     ActivationMemoryTracker,
     CheckpointedLayer,
     make_1f1b_schedule,
-    measure_batch,
+    measure_batch_costs,
 )
 from mlscale.interlock.plan.simulation import simulate_pipeline
 from mlscale.interlock.routing import compute_gradient_routes
@@ -42,8 +42,8 @@ MICRO_BATCHES = [(torch.randn(5, 6), torch.randn(5, 6)) for _ in range(4)]
 MESSAGE_BYTES = 5 * 6 * FLOAT_BYTES
 
 
-def test_1f1b_keeps_one_micro_batch_per_remaining_stage() -> None:
-    peak_bytes, sent = measure_batch(make_stages(4), make_1f1b_schedule(4, 4), MICRO_BATCHES)
+def test_1f1b_stores_activations_of_one_micro_batch_per_remaining_stage() -> None:
+    peak_bytes, sent = measure_batch_costs(make_stages(4), make_1f1b_schedule(4, 4), MICRO_BATCHES)
     # Inputs and outputs of each in-flight micro-batch. The last stage has one at a time.
     assert peak_bytes == [2 * MESSAGE_BYTES * count for count in (4, 3, 2, 1)]
     assert sent == [2 * 4 * MESSAGE_BYTES] * 3
@@ -52,12 +52,12 @@ def test_1f1b_keeps_one_micro_batch_per_remaining_stage() -> None:
 @pytest.mark.parametrize(
     ("reach", "in_flight", "gradients"), [(1, 1, (0, 0, 0)), (2, 4, (1, 1, 1)), (3, 4, (1, 2, 1))]
 )
-def test_stage_memory_and_traffic_depend_on_reach(
+def test_pipeline_stage_memory_and_traffic_depend_on_strategy(
     reach: int, in_flight: int, gradients: tuple[int, ...]
 ) -> None:
     timeline = simulate_pipeline(4, reach, num_parts=4, num_batches=7)
-    order = [(event.stage, event.task) for event in timeline.done if event.task.batch == 6]
-    peak_bytes, sent = measure_batch(make_stages(reach), order, MICRO_BATCHES)
+    order = [(event.stage, event.task) for event in timeline.tasks if event.task.batch == 6]
+    peak_bytes, sent = measure_batch_costs(make_stages(reach), order, MICRO_BATCHES)
     assert max(peak_bytes) == 2 * MESSAGE_BYTES * in_flight
     assert sent == [4 * MESSAGE_BYTES * (1 + count) for count in gradients]
 

@@ -37,7 +37,7 @@ def test_balance_split_points_minimizes_slowest_stage(
     assert slowest(actual) == min(map(slowest, candidates))
 
 
-def test_staged_gpt_matches_original_model() -> None:
+def test_gpt_split_into_stages_matches_original_model() -> None:
     model, x_BT = ByteGPT(16, num_layers=3, width=16), torch.randint(256, (2, 16))
     layers = get_sequential_layers(model)
     stages = split_into_stages(layers, choose_split_points(layers, 3, x_BT))

@@ -52,7 +52,7 @@ def test_n_wise_gradients_match_manual_computation(reach: int, expected: tuple[f
             assert float(stage.head.weight.grad) == pytest.approx(gradient)
 
 
-def test_gradient_routes_by_reach() -> None:
+def test_gradient_routes_assign_expected_loss_to_each_stage() -> None:
     pairwise = compute_gradient_routes(5, 2)
     assert [route.training_loss for route in pairwise] == [1, 2, 3, 4, 4]
     assert [route.relayed_losses for route in pairwise] == [(), (1,), (2,), (3,), (4,)]
@@ -90,7 +90,7 @@ def make_stages(num_micro_batches: int, reach: int, bodies: list[nn.Module]) -> 
 
 
 @pytest.mark.parametrize("parts", [1, 3])
-def test_end_to_end_equals_plain_backpropagation(parts: int) -> None:
+def test_end_to_end_pipeline_equals_plain_backpropagation(parts: int) -> None:
     x, y = torch.randn(12, 6), torch.randn(12, 6)
     bodies = make_bodies()
     plain = nn.Sequential(*copy.deepcopy(bodies))
@@ -106,7 +106,7 @@ def test_end_to_end_equals_plain_backpropagation(parts: int) -> None:
         torch.testing.assert_close(staged.grad, reference.grad)
 
 
-def test_stage_gradient_ignores_layers_beyond_reach() -> None:
+def test_stage_gradient_ignores_layers_after_its_auxiliary_loss() -> None:
     """In pairwise training, the first stage's gradient depends only on the second stage's loss."""
     x, y = torch.randn(8, 6), torch.randn(8, 6)
     gradients = []

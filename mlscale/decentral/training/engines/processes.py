@@ -125,8 +125,10 @@ class ReplicaCollector(EpochCollector):
 
     def show_progress(self, values: Mapping[str, Any]) -> None:
         """Update the progress display with the current training step."""
-        done = values["step"] / self._setup.steps_per_epoch
-        self._run.reporter.progress(done, self._setup.config.epochs, f"step {values['step']:,}")
+        epochs_done = values["step"] / self._setup.steps_per_epoch
+        self._run.reporter.progress(
+            epochs_done, self._setup.config.epochs, f"step {values['step']:,}"
+        )
 
     def log_epoch(self, epoch: int, reports: Mapping[int, dict[str, Any]]) -> None:
         """Evaluate and log an epoch from the surviving replicas' reports and parameters."""
@@ -207,7 +209,7 @@ def _train(
     config, task, rank = setup.config, setup.task, int(payload["rank"])
     device = str(payload["device"])
     replica = Replica(task.make_model(config.seed), task.loss, device)
-    trainer = setup.trainer(replica, mixer)
+    trainer = setup.build_trainer(replica, mixer)
     layout = replica.layout
     shared = SharedParameters(
         Path(payload["shared_parameters"]), config.gpus, layout.num_parameters, len(layout.names)

@@ -44,8 +44,8 @@ def train_simulated(setup: TrainingSetup, run: Run, observer: EpochEvaluator) ->
         KeyboardInterrupt: Ctrl-C or SIGTERM. All finished epochs were saved.
     """
     for step in _train(setup, run, observer):
-        done = step / setup.steps_per_epoch
-        run.reporter.progress(done, setup.config.epochs, f"step {step:,}")
+        epochs_done = step / setup.steps_per_epoch
+        run.reporter.progress(epochs_done, setup.config.epochs, f"step {step:,}")
 
 
 def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> Generator[int]:
@@ -56,7 +56,7 @@ def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> Generato
         task.make_model(config.seed), num_replicas, task.loss, run.device, vmap_safe=task.vmap_safe
     )
     mixer = SimulatedMixer(setup.get_mixing, config.seed)
-    trainer = setup.trainer(stack, mixer)
+    trainer = setup.build_trainer(stack, mixer)
     directory = None if run.path is None else run.path / "checkpoints"
     start_epoch = max(list_checkpoint_steps(directory), default=0) if directory else 0
     if directory and start_epoch:
@@ -66,9 +66,9 @@ def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> Generato
 
     # Train each epoch, evaluate the individual replicas, then log and save.
     for epoch in range(start_epoch, config.epochs):
-        batches = [setup.batches(rank, epoch) for rank in range(num_replicas)]
+        batches = [setup.get_batches(rank, epoch) for rank in range(num_replicas)]
         get_batch = functools.partial(stack_replica_batches, batches)
-        trained = yield from train_epoch(trainer, setup.steps_per_epoch, get_batch, setup.lr)
+        trained = yield from train_epoch(trainer, setup.steps_per_epoch, get_batch, setup.get_lr)
         eval_ranks = setup.get_evaluated_ranks(epoch)
         outputs = functools.partial(stack.outputs, ranks=eval_ranks)
         _, rank_accuracies = evaluate_models(task, task.test, outputs, len(eval_ranks), run.device)
@@ -146,9 +146,9 @@ class StackedReplicas:
         return self._forward_backward(x_NB, y_NB)
 
     def _forward_backward_vmap(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
-        parameters = self.layout.named(self.x.detach())
+        parameters = self.layout.named_views(self.x.detach())
         gradients, loss_N = self._vmapped_grad(parameters, x_NB, y_NB)
-        for name, view in self.layout.named(self.g).items():
+        for name, view in self.layout.named_views(self.g).items():
             view.copy_(gradients[name])
         losses_N: Tensor = loss_N.detach()
         return losses_N
@@ -177,9 +177,9 @@ class StackedReplicas:
         self.model.eval()
         with torch.no_grad():
             for replica in range(len(self.x)) if ranks is None else ranks:
-                state = self.layout.named(self.x[replica].detach()) | self._get_replica_buffers(
-                    replica
-                )
+                state = self.layout.named_views(
+                    self.x[replica].detach()
+                ) | self._get_replica_buffers(replica)
                 yield functional_call(self.model, state, (x_B,))
 
     def buffers(self) -> dict[str, Tensor]:

@@ -41,7 +41,9 @@ if TYPE_CHECKING:
     from mlscale.decentral.training.setup import TrainingSetup
 
 
-def join_replicas(config: TrainConfig, world: World) -> AbstractContextManager[Session]:
+def join_replica_process_group(
+    config: TrainConfig, world: World
+) -> AbstractContextManager[Session]:
     """Return the context in which this process is one replica of a torchrun launch."""
     graph = f"file:{ANY_PATH}" if config.graph.startswith("file:") else config.graph
     return join_training(
@@ -101,15 +103,15 @@ def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator, session: Se
         torch.device(run.device), rank, world.size, setup.get_mixing, seed=config.seed
     )
     replica = Replica(task.make_model(config.seed), task.loss, run.device)
-    trainer = setup.trainer(replica, mixer)
+    trainer = setup.build_trainer(replica, mixer)
     if directory and start_epoch:
         trainer.load_state_dict(
             *load_checkpoint(directory / f"rank-{source_ranks[rank]}", start_epoch)
         )
     for event in train_replica_epochs(setup, rank, replica, trainer, mixer, start_epoch):
         if isinstance(event, int):
-            done = event / setup.steps_per_epoch
-            run.reporter.progress(done, config.epochs, f"step {event:,}")
+            epochs_done = event / setup.steps_per_epoch
+            run.reporter.progress(epochs_done, config.epochs, f"step {event:,}")
             continue
         barrier(world)  # the previous epoch is now logged, so older checkpoints may be pruned
         if directory:

@@ -76,7 +76,7 @@ def test_periodic_mixing_matrix_without_self_weights_is_rejected(tmp_path: Path)
 
 
 @pytest.mark.parametrize("algorithm", ["atc", "awc", "qg-dsgdm", "tracking", "choco", "pga"])
-def test_star_requires_metropolis_instead_of_uniform_weights(algorithm: str) -> None:
+def test_star_graph_requires_metropolis_instead_of_uniform_weights(algorithm: str) -> None:
     message, hint = catch_user_error(algorithm, "star", 8, weights="uniform")
     assert f"star is not doubly stochastic, so {algorithm}" in message
     assert hint == "use --weights metropolis"
@@ -107,7 +107,9 @@ def test_choco_requires_static_topology() -> None:
 
 @pytest.mark.parametrize("algorithm", ["local", "diloco", "allreduce"])
 @pytest.mark.parametrize("graph", ["exp", "onepeer", "matching", "torus"])
-def test_graphless_algorithms_accept_any_graph(algorithm: str, graph: str) -> None:
+def test_compatibility_check_ignores_graph_for_algorithms_without_topology(
+    algorithm: str, graph: str
+) -> None:
     assert check_graph_compatible(algorithm, make_graph(graph, 8, seed=1)) == []
     assert check_graph_compatible(algorithm, UNBALANCED_DIRECTED_GRAPH) == []
 

@@ -43,7 +43,7 @@ def make_torus(rows: int, columns: int) -> MixingMatrix:
 
 
 def make_lazy(mixing: MixingMatrix) -> MixingMatrix:
-    return mixing_from_dense((np.eye(mixing.num_ranks) + mixing.dense()) / 2)
+    return mixing_from_dense((np.eye(mixing.num_ranks) + mixing.to_dense()) / 2)
 
 
 RING = make_circulant(8, [-1, 1])
@@ -93,7 +93,9 @@ def consensus_distance(x: torch.Tensor) -> float:
         (RING, 0.2933326214, 0.4136809985),
     ],
 )
-def test_atc_and_awc_reach_known_fixed_points(mixing: MixingMatrix, atc: float, awc: float) -> None:
+def test_atc_and_awc_gossip_reach_closed_form_fixed_points(
+    mixing: MixingMatrix, atc: float, awc: float
+) -> None:
     for name, expected in (("atc", atc), ("awc", awc)):
         x, _ = minimize_quadratics(name, mixing, 300)
         assert consensus_distance(x) == pytest.approx(expected, rel=1e-9, abs=1e-12)
@@ -101,7 +103,7 @@ def test_atc_and_awc_reach_known_fixed_points(mixing: MixingMatrix, atc: float, 
 
 
 @pytest.mark.parametrize(("mixing", "expected"), [(RING, 0.2933326214), (EXP, 0.01266923496)])
-def test_atc_with_momentum_reaches_fixed_point_of_tenfold_lr(
+def test_atc_momentum_fixed_point_matches_sgd_with_10x_lr(
     mixing: MixingMatrix, expected: float
 ) -> None:
     x, _ = minimize_quadratics(
@@ -174,7 +176,7 @@ def test_push_sum_averages_over_directed_graph() -> None:
         algorithm.before_forward()
         algorithm.after_step(0.1)
     assert x.flatten().tolist() == pytest.approx([1.5] * 4)
-    without_weight = np.linalg.matrix_power(mixing.dense(), 300) @ np.arange(4.0)
+    without_weight = np.linalg.matrix_power(mixing.to_dense(), 300) @ np.arange(4.0)
     assert without_weight == pytest.approx([1.38461538, 0.92307692, 1.84615385, 1.84615385])
 
 

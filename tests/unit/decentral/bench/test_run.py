@@ -55,7 +55,7 @@ def run_job(job: dict[str, Any], finished: list[Any] | None = None) -> list[dict
     ]
 
 
-def test_select_evenly_spaced_ranks() -> None:
+def test_select_evenly_spaced_ranks_returns_expected_ranks() -> None:
     assert select_evenly_spaced_ranks(10, 4) == [0, 2, 5, 7]
     assert select_evenly_spaced_ranks(3, 64) == [0, 1, 2]
     assert select_evenly_spaced_ranks(1008, 64)[:3] == [0, 15, 31]
@@ -218,7 +218,7 @@ def test_report_labels_runs_with_differing_options(tmp_path: Path) -> None:
     assert result.protocol["task"] == "digits"
 
 
-def test_report_rejects_duplicate_foreign_and_empty_runs(tmp_path: Path) -> None:
+def test_report_rejects_duplicate_empty_and_non_decentral_runs(tmp_path: Path) -> None:
     first, same = write_training_run(tmp_path / "a"), write_training_run(tmp_path / "b")
     config = ReportConfig(runs=(first, same))
     with pytest.raises(UserError, match="both contain atc on ring, n = 4, seed 0"):

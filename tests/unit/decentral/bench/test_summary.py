@@ -14,8 +14,8 @@ from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.figures import plot_metric_curves
 from mlscale.decentral.bench.results import build_findings, compare_training_runs
 from mlscale.decentral.bench.summary import (
-    build_cell_rows,
-    build_tensor_rows,
+    build_bench_cell_rows,
+    build_tensor_dispersion_rows,
     compute_accuracy_difference,
     compute_correlations,
 )
@@ -67,7 +67,7 @@ def make_training_runs(accuracies: dict[str | None, tuple[float, ...]]) -> list[
 
 
 def get_findings(accuracies: dict[str | None, tuple[float, ...]]) -> dict[str, str]:
-    rows = build_cell_rows(make_training_runs(accuracies))
+    rows = build_bench_cell_rows(make_training_runs(accuracies))
     (entry,) = build_findings(rows, compute_correlations(rows))
     sentences: dict[str, str] = entry["sentences"]
     return sentences
@@ -118,7 +118,9 @@ def test_collect_training_runs_deduplicates_epochs() -> None:
 
 
 def test_accuracy_differences_are_paired_by_seed() -> None:
-    rows = {row["label"]: row for row in build_cell_rows(make_training_runs(ACCURACIES_BY_GRAPH))}
+    rows = {
+        row["label"]: row for row in build_bench_cell_rows(make_training_runs(ACCURACIES_BY_GRAPH))
+    }
     assert rows["all-reduce"]["difference"] is None
     assert rows["all-reduce"]["neighbours"] is None
     assert rows["complete"]["difference"]["values"] == pytest.approx([0.01] * 3)
@@ -132,13 +134,13 @@ def test_accuracy_differences_are_paired_by_seed() -> None:
 
 def test_paired_difference_skips_missing_seeds() -> None:
     missing = make_training_runs(ACCURACIES_BY_GRAPH | {"ring": (0.7,)})
-    rows = {row["label"]: row for row in build_cell_rows(missing)}
+    rows = {row["label"]: row for row in build_bench_cell_rows(missing)}
     assert rows["ring"]["difference"]["seeds"] == [0]
     assert rows["ring"]["difference"]["ci95"] is None
 
 
 def test_rank_correlations_match_manual_computation() -> None:
-    rows = build_cell_rows(make_training_runs(ACCURACIES_BY_GRAPH))
+    rows = build_bench_cell_rows(make_training_runs(ACCURACIES_BY_GRAPH))
     rhos = {row["measure"]: row for row in compute_correlations(rows)}
     assert rhos["gini"]["values"] == [-1, -1, -1]
     assert rhos["gini"]["ci95"] is None
@@ -148,14 +150,14 @@ def test_rank_correlations_match_manual_computation() -> None:
     changed = ACCURACIES_BY_GRAPH | {"torus": (0.80, 0.82, 0.94)}
     rhos = {
         row["measure"]: row
-        for row in compute_correlations(build_cell_rows(make_training_runs(changed)))
+        for row in compute_correlations(build_bench_cell_rows(make_training_runs(changed)))
     }
     assert rhos["neighbours"]["values"] == pytest.approx([1, 1, 0.5])
     two_graphs = {graph: ACCURACIES_BY_GRAPH[graph] for graph in (None, "complete", "ring")}
-    assert compute_correlations(build_cell_rows(make_training_runs(two_graphs))) == []
+    assert compute_correlations(build_bench_cell_rows(make_training_runs(two_graphs))) == []
 
 
-def test_diverged_run_excludes_only_its_seed() -> None:
+def test_bench_summary_excludes_only_diverged_seed() -> None:
     training_runs = collect_training_runs(
         [
             *(
@@ -168,7 +170,7 @@ def test_diverged_run_excludes_only_its_seed() -> None:
             *make_records("ring", 1, 0.5, 0.1, outcome="diverged", why="..."),
         ]
     )
-    rows = build_cell_rows(training_runs)
+    rows = build_bench_cell_rows(training_runs)
     assert (rows[2]["seeds"], rows[2]["diverged"]) == ([0, 2], [1])
     assert rows[2]["accuracy"]["mean"] == pytest.approx(0.7)
     (rho,) = [row for row in compute_correlations(rows) if row["measure"] == "neighbours"]
@@ -177,18 +179,20 @@ def test_diverged_run_excludes_only_its_seed() -> None:
     assert entry["sentences"]["diverged"].startswith("ring in 1 of 3 seeds. Diverged seeds")
 
 
-def test_unfinished_run_is_excluded_from_means() -> None:
-    (row,) = build_cell_rows(collect_training_runs(make_records("ring", 0, 0.8, 0.1, outcome=None)))
+def test_bench_summary_excludes_unfinished_run_from_means() -> None:
+    (row,) = build_bench_cell_rows(
+        collect_training_runs(make_records("ring", 0, 0.8, 0.1, outcome=None))
+    )
     assert (row["unfinished"], row["seeds"], row["accuracy"]) == ([0], [], None)
     assert row["curves"] is None
 
 
-def test_tensor_rows_average_over_epochs_and_seeds() -> None:
-    (row,) = build_tensor_rows(make_training_runs({"ring": (0.8, 0.9)})[:2])
+def test_per_tensor_dispersion_is_averaged_over_epochs_and_seeds() -> None:
+    (row,) = build_tensor_dispersion_rows(make_training_runs({"ring": (0.8, 0.9)})[:2])
     assert (row["tensor"], row["label"], row["gini"], row["iod"]) == ("bias", "ring", 0.0, 2.0)
 
 
-def test_findings_depend_on_confidence_intervals() -> None:
+def test_bench_findings_claim_effects_only_if_ci_excludes_zero() -> None:
     sentences = get_findings({graph: values * 2 for graph, values in ACCURACIES_BY_GRAPH.items()})
     assert sentences["connections"] == (
         "A higher degree was associated with higher accuracy: rank correlation 1.00 [1.00, 1.00] "
@@ -209,12 +213,12 @@ def test_findings_depend_on_confidence_intervals() -> None:
     assert "no significant correlation" in get_findings(mixed)["connections"]
 
 
-def test_correlation_reports_tied_seeds_separately() -> None:
+def test_rank_correlation_reports_seeds_excluded_for_ties() -> None:
     tied = {graph: (*values[:2], 0.9) for graph, values in ACCURACIES_BY_GRAPH.items()}
     assert "over 3 graphs, 2 seeds (1 seed excluded for ties)" in get_findings(tied)["connections"]
 
 
-def test_findings_need_more_than_one_seed() -> None:
+def test_bench_findings_report_too_few_seeds_for_single_seed() -> None:
     sentences = get_findings({graph: values[:1] for graph, values in ACCURACIES_BY_GRAPH.items()})
     assert sentences["connections"].startswith("Too few seeds to test")
     assert ") over 3 graphs, 1 seed" in sentences["connections"]
@@ -230,6 +234,12 @@ def test_ada_is_compared_with_topology_of_closest_traffic() -> None:
         "torus, which is closest in traffic (Ada sends 1.33 times as much): better, +5.00"
         in (sentences["ada"])
     )
+
+
+def test_ada_finding_shows_display_label_for_insignificant_difference() -> None:
+    sentences = get_findings(ACCURACIES_BY_GRAPH | {"ada": (0.81, 0.82, 0.83)})
+    assert "not significant" in sentences["ada"]
+    assert "not told apart" not in sentences["ada"]
 
 
 def render_summary(training_runs: list[TrainingRun]) -> list[str]:
@@ -273,7 +283,7 @@ def test_bench_summary_counts_diverged_and_unfinished_runs() -> None:
 def test_metric_curves_omit_zero_consensus_distance() -> None:
     from matplotlib.figure import Figure
 
-    rows = build_cell_rows(make_training_runs({"ring": (0.8, 0.9, 0.9)}))
+    rows = build_bench_cell_rows(make_training_runs({"ring": (0.8, 0.9, 0.9)}))
     assert rows[0]["curves"]["disagreement"]["high"] == [0, 0]
     figure = Figure()
     plot_metric_curves(figure, rows, "disagreement", "disagreement")

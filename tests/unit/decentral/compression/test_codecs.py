@@ -91,9 +91,9 @@ def test_top_k_and_sign_codecs_are_idempotent(codec: Codec, x_P: torch.Tensor) -
 @settings(max_examples=30, deadline=None)
 def test_top_k_error_is_bounded_by_dropped_fraction(x_P: torch.Tensor) -> None:
     codec = TopKCodec()
-    kept = codec.num_bytes(len(x_P)) // 8 / len(x_P)
+    fraction_sent = codec.num_bytes(len(x_P)) // 8 / len(x_P)
     lost = float((x_P - round_trip(codec, x_P)).square().sum())
-    assert lost <= (1 - kept) * float(x_P.square().sum()) * (1 + 1e-5) + 1e-6
+    assert lost <= (1 - fraction_sent) * float(x_P.square().sum()) * (1 + 1e-5) + 1e-6
 
 
 @given(x_P=VECTORS)

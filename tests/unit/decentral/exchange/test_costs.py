@@ -35,7 +35,9 @@ def make_star(num_ranks: int) -> MixingMatrix:
 @pytest.mark.parametrize(
     ("num_ranks", "megabytes"), [(8, 178.9), (16, 191.7), (64, 201.3), (1008, 204.3), (1, 0)]
 )
-def test_all_reduce_bytes_of_resnet50(num_ranks: int, megabytes: float) -> None:
+def test_all_reduce_traffic_matches_reference_for_resnet50(
+    num_ranks: int, megabytes: float
+) -> None:
     assert round(count_all_reduce_bytes(RESNET50_MB, num_ranks), 1) == megabytes
 
 
@@ -43,7 +45,9 @@ def test_all_reduce_bytes_of_resnet50(num_ranks: int, megabytes: float) -> None:
     ("num_ranks", "exp", "torus"),
     [(8, 306.7, 306.7), (16, 408.9, 408.9), (64, 613.4, 408.9), (1008, 1022.3, 408.9)],
 )
-def test_gossip_bytes_of_resnet50(num_ranks: int, exp: float, torus: float) -> None:
+def test_gossip_traffic_matches_reference_for_resnet50(
+    num_ranks: int, exp: float, torus: float
+) -> None:
     width = {8: 4, 16: 4, 64: 8, 1008: 36}[num_ranks]
     powers = [2**i for i in range((num_ranks - 1).bit_length())]
     row_offsets = [1, width - 1] if num_ranks == 8 else [1, -1, width]  # same degree as the torus
@@ -76,7 +80,7 @@ def test_count_sends_separates_mean_from_maximum_for_hubs_and_idle_ranks() -> No
     )
 
 
-def test_count_sends_busiest_includes_receives() -> None:
+def test_count_sends_includes_receives_in_busiest_rank_load() -> None:
     mixing = MixingMatrix.from_rows([[(0, 0.5), (1, 0.25), (2, 0.25)], [(1, 1.0)], [(2, 1.0)]])
     assert count_sends(PeriodicGraph("in", (mixing,))) == SendCounts(
         mean=2 / 3, maximum=1, busiest=2
@@ -85,7 +89,7 @@ def test_count_sends_busiest_includes_receives() -> None:
 
 def test_count_sends_samples_rounds_of_aperiodic_graph() -> None:
     class AperiodicGraph:
-        name, num_ranks, period = "drawn", 4, None
+        name, num_ranks, period = "random", 4, None
 
         def at(self, step: int) -> MixingMatrix:
             return make_circulant(4, *([1] if step % 2 else [1, 2]))
@@ -94,14 +98,14 @@ def test_count_sends_samples_rounds_of_aperiodic_graph() -> None:
 
 
 @given(st.integers(1, 12), st.integers(0, 2**32 - 1))
-def test_out_degrees_match_target_lists(num_ranks: int, seed: int) -> None:
+def test_compute_out_degrees_matches_out_neighbor_counts(num_ranks: int, seed: int) -> None:
     rng = np.random.default_rng(seed)
     mixing = mixing_from_dense(rng.random((num_ranks, num_ranks)).round() + np.eye(num_ranks))
-    expected = [len(mixing.targets(rank)) for rank in range(num_ranks)]
+    expected = [len(mixing.get_out_neighbors(rank)) for rank in range(num_ranks)]
     assert compute_out_degrees(mixing).tolist() == expected
 
 
-def test_time_estimates_match_manual_computation() -> None:
+def test_communication_time_estimates_match_manual_computation() -> None:
     network = {"latency_s": 1e-5, "bandwidth": 1e9}
     assert estimate_all_reduce_s(1e8, 8, **network) == pytest.approx(14e-5 + 0.175)
     assert estimate_all_reduce_s(1e8, 1, **network) == 0

@@ -17,12 +17,14 @@ from mlscale.decentral.graphs.registry import make_graph
 
 
 @pytest.mark.parametrize(("k", "expected"), [(4, 3), (10, 5), (62, 10), (64, 7), (112, 9), (0, 0)])
-def test_count_doubling_sends_for_known_window_sizes(k: int, expected: int) -> None:
+def test_recursive_doubling_message_counts_match_reference(k: int, expected: int) -> None:
     assert count_doubling_sends(k + 1) == expected
 
 
 @given(st.integers(1, 80), st.integers(0, 20))
-def test_doubling_rounds_compute_window_sum_with_predicted_sends(window: int, beyond: int) -> None:
+def test_recursive_doubling_computes_window_sum_with_predicted_message_count(
+    window: int, beyond: int
+) -> None:
     num_ranks = window + beyond
     values = np.random.default_rng(0).integers(0, 1000, num_ranks)
     sums, parts, sends = values, np.zeros_like(values), 0
@@ -45,7 +47,7 @@ def test_doubling_rounds_compute_window_sum_with_predicted_sends(window: int, be
     assert len(plan_doubling_rounds(window)) == count_doubling_rounds(window)
 
 
-def test_doubling_round_sources_are_distinct() -> None:
+def test_recursive_doubling_round_receives_from_distinct_ranks() -> None:
     for window in range(1, 130):
         for doubling_round in plan_doubling_rounds(window):
             sources = doubling_round.sources(0, window)
@@ -82,14 +84,14 @@ def test_find_doubling_plan_applies_only_to_wide_uniform_windows(
         assert doubling is not None
         assert count_sends_per_rank(mixing) == sends < mixing.degrees.mean()
         weights = dict(mixing.row(num_ranks // 2))
-        assert weights[num_ranks // 2] == doubling.own_weight
+        assert weights[num_ranks // 2] == doubling.self_weight
         assert weights[num_ranks // 2 + 1] == doubling.weight
 
 
 def test_find_doubling_plan_rejects_nonuniform_or_shifted_window() -> None:
-    matrix_NN = make_graph("lattice-4", 12).at(0).dense()
+    matrix_NN = make_graph("lattice-4", 12).at(0).to_dense()
     assert find_doubling_plan(mixing_from_dense(matrix_NN)) is not None
     matrix_NN[3, 4] += 0.01
     assert find_doubling_plan(mixing_from_dense(matrix_NN)) is None
-    moved_NN = np.roll(make_graph("lattice-4", 12).at(0).dense(), 1, axis=1)
+    moved_NN = np.roll(make_graph("lattice-4", 12).at(0).to_dense(), 1, axis=1)
     assert find_doubling_plan(mixing_from_dense(moved_NN)) is None

@@ -39,11 +39,11 @@ def test_replica_parameters_share_memory_with_flat_tensor() -> None:
         model[0].bias.fill_(-1)
     assert replica.x[6:8].tolist() == [-1, -1]
     rows_NP = torch.zeros(4, 11)
-    replica.layout.named(rows_NP)["1.weight"].fill_(5)
+    replica.layout.named_views(rows_NP)["1.weight"].fill_(5)
     assert rows_NP.sum(dim=1).tolist() == [10] * 4
 
 
-def test_layout_includes_tied_parameters_once_and_skips_frozen_ones() -> None:
+def test_parameter_layout_deduplicates_tied_and_skips_frozen_parameters() -> None:
     model = TiedWeightsModel()
     model.unused.requires_grad_(False)
     layout = ParameterLayout.from_model(model)
@@ -67,7 +67,7 @@ def test_replica_gradients_match_autograd_and_are_zero_for_unused_parameters() -
     expected.backward()
     assert loss.shape == (1,)
     assert float(loss) == pytest.approx(float(expected.detach()))
-    named = replica.layout.named(replica.g)
+    named = replica.layout.named_views(replica.g)
     assert torch.equal(named["unused.weight"], torch.zeros(3, 1))
     for name, param in twin.named_parameters():
         if param.grad is not None:
@@ -83,7 +83,7 @@ def test_optimizer_step_updates_flat_tensor() -> None:
     assert torch.allclose(replica.x, before - torch.tensor([0.5, 1.0, 1.5]))
 
 
-def test_layout_rejects_mixed_dtypes() -> None:
+def test_parameter_layout_rejects_mixed_dtypes() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())
     with pytest.raises(UserError) as raised:
         ParameterLayout.from_model(model)
@@ -91,16 +91,16 @@ def test_layout_rejects_mixed_dtypes() -> None:
     assert "autocast" in str(raised.value.hint)
 
 
-def test_layout_rejects_model_without_trainable_parameters() -> None:
+def test_parameter_layout_rejects_model_without_trainable_parameters() -> None:
     with pytest.raises(UserError, match="the model has no trainable parameter"):
         ParameterLayout.from_model(nn.Linear(2, 2).requires_grad_(False))
 
 
-def test_layout_computes_per_tensor_norms() -> None:
+def test_parameter_layout_computes_per_tensor_norms() -> None:
     layout = ParameterLayout.from_model(nn.Linear(2, 1))
     x_NP = torch.tensor([[3.0, 4.0, -2.0], [0.0, 0.0, 0.0]])
-    assert layout.norms(x_NP).tolist() == [[5, 2], [0, 0]]
-    assert layout.norms(x_NP[0]).tolist() == [5, 2]
+    assert layout.compute_norms(x_NP).tolist() == [[5, 2], [0, 0]]
+    assert layout.compute_norms(x_NP[0]).tolist() == [5, 2]
 
 
 def test_clip_flat_grad_norm_clips_each_row() -> None:

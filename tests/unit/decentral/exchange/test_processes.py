@@ -139,7 +139,7 @@ def test_process_mixer_computes_matrix_product_in_buckets(name: str, network: Fa
     for step in range(graph.period or 1):
         network.sizes.clear()
         mixing = graph.at(step)
-        expected = torch.from_numpy(mixing.dense()).float() @ x_NP
+        expected = torch.from_numpy(mixing.to_dense()).float() @ x_NP
         assert torch.allclose(run_gossip_round(network, all_ranks, x_NP, step), expected, atol=1e-6)
         assert sorted(network.sizes) == sorted([3, 3, 3, 1] * int(mixing.degrees.sum()))
     sent = [mixer.traffic.sent_bytes for mixer in all_ranks]
@@ -169,7 +169,7 @@ def test_doubling_mixer_computes_matrix_product_and_counts_traffic(
     with ThreadPoolExecutor(NUM_RANKS) as pool:
         results = list(pool.map(run_rank, range(NUM_RANKS)))
     simulated = SimulatedMixer(graph.at)
-    expected_NP = torch.from_numpy(graph.at(0).dense()).float() @ x_NP
+    expected_NP = torch.from_numpy(graph.at(0).to_dense()).float() @ x_NP
     assert torch.allclose(torch.stack([x_P for x_P, _ in results]), expected_NP, atol=1e-6)
     assert torch.allclose(simulated.start(x_NP, 0)(), expected_NP, atol=1e-6)
     assert [sent for _, sent in results] == [40 * sends] * NUM_RANKS
@@ -203,7 +203,7 @@ def test_doubling_mixer_fails_when_forwarding_rank_is_lost(network: FakeNetwork)
 
 
 @pytest.mark.parametrize("codec", list(CODECS))
-def test_encoded_exchange_matches_simulation(codec: str, network: FakeNetwork) -> None:
+def test_compressed_gossip_matches_simulation(codec: str, network: FakeNetwork) -> None:
     graph = make_graph("exp", NUM_RANKS)
     all_ranks = make_mixers(graph.at)
     x_NP = torch.randn(NUM_RANKS, 10)
@@ -225,7 +225,7 @@ def test_encoded_exchange_matches_simulation(codec: str, network: FakeNetwork) -
 @pytest.mark.parametrize(
     ("name", "rounds"), [("ring", 120), ("exp", 30), ("complete", 8), ("onepeer", 50)]
 )
-def test_lost_rank_weight_moves_to_self_weight(
+def test_process_mixer_adds_lost_rank_weight_to_self_weight(
     name: str, rounds: int, network: FakeNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     graph = make_graph(name, NUM_RANKS)
@@ -233,7 +233,7 @@ def test_lost_rank_weight_moves_to_self_weight(
     x_NP = torch.randn(NUM_RANKS, 10, dtype=torch.float32)
     network.dead.add(3)
     for step in range(3):
-        matrix_NN = graph.at(step).dense()
+        matrix_NN = graph.at(step).to_dense()
         matrix_NN[range(NUM_RANKS), range(NUM_RANKS)] += matrix_NN[:, 3]
         matrix_NN[:, 3] = 0
         expected = torch.from_numpy(matrix_NN).float() @ x_NP
@@ -290,7 +290,7 @@ def test_process_mixer_raises_picklable_error_naming_lost_rank(network: FakeNetw
         all_ranks[0].mean(torch.zeros(10))
 
 
-def test_encoded_exchange_does_not_tolerate_lost_rank(network: FakeNetwork) -> None:
+def test_compressed_gossip_raises_on_lost_rank(network: FakeNetwork) -> None:
     mixer = make_mixers(make_graph("ring", NUM_RANKS).at, tolerate_failures=True)[4]
     network.dead |= {3, 5}
     network.rank = 4
@@ -332,11 +332,13 @@ def test_algorithms_match_between_process_mixer_and_simulation(
 
 
 @pytest.mark.parametrize("name", ["ring", "complete"])
-def test_average_buffers_at_most_one_window_per_neighbor(network, monkeypatch, name) -> None:
+def test_mixer_average_limits_receive_buffers_to_one_window_per_neighbor(
+    network, monkeypatch, name
+) -> None:
     monkeypatch.setattr(ProcessMixer, "window_buckets", 2)
     graph = make_graph(name, NUM_RANKS)
     x_NP = torch.randn(NUM_RANKS, 33, generator=torch.Generator().manual_seed(0))
-    expected = torch.from_numpy(graph.at(0).dense()).float() @ x_NP
+    expected = torch.from_numpy(graph.at(0).to_dense()).float() @ x_NP
 
     def average(rank):
         network.rank, mixer = rank, exchange.DoublingMixer(rank, NUM_RANKS, graph.at)

@@ -32,7 +32,7 @@ def test_simulated_mixer_multiplies_by_mixing_matrix(name: str, num_ranks: int) 
     mixer = SimulatedMixer(graph.at)
     x_NP = torch.randn(num_ranks, 5, dtype=torch.float64)
     for step in range(2):
-        expected = torch.from_numpy(graph.at(step).dense()) @ x_NP
+        expected = torch.from_numpy(graph.at(step).to_dense()) @ x_NP
         assert torch.allclose(mixer.start(x_NP, step)(), expected, atol=1e-12)
     sends = graph.at(0).degrees.mean() + graph.at(1).degrees.mean()
     if name == "complete":  # by doubling: log2 8, and 5 + 1 for the two set bits of 40
@@ -47,7 +47,7 @@ def test_simulated_mean_counts_all_reduce_traffic() -> None:
     assert mixer.traffic.sent_bytes == 2 * 8 * 3 / 4
 
 
-def test_simulated_encoding_depends_on_seed_rank_and_step() -> None:
+def test_simulated_compression_depends_on_seed_rank_and_step() -> None:
     graph = make_graph("ring", 4)
     x_NP = torch.randn(1, 600).expand(4, 600)
     codec = CODECS["quantise"]
@@ -100,7 +100,7 @@ def read_records_without_timing(directory: Path) -> list[dict[str, Any]]:
 
 
 def test_interrupted_simulation_resumes_exactly(tmp_path: Path) -> None:
-    uninterrupted = open_run("decentral.train", TINY_CONFIG, out=tmp_path / "whole")
+    uninterrupted = open_run("decentral.train", TINY_CONFIG, out=tmp_path / "reference")
     uninterrupted.finish(train.run(TINY_CONFIG, uninterrupted))
     stopped = InterruptedRun("decentral.train", TINY_CONFIG, tmp_path / "stopped")
     (tmp_path / "stopped").mkdir()
@@ -115,9 +115,11 @@ def test_interrupted_simulation_resumes_exactly(tmp_path: Path) -> None:
     resumed.finish(train.run(TINY_CONFIG, resumed))
     assert "resuming from the checkpoint of epoch 2" in resumed.notes
     assert read_records_without_timing(tmp_path / "stopped") == read_records_without_timing(
-        tmp_path / "whole"
+        tmp_path / "reference"
     )
-    models = [(tmp_path / name / "model.safetensors").read_bytes() for name in ("stopped", "whole")]
+    models = [
+        (tmp_path / name / "model.safetensors").read_bytes() for name in ("stopped", "reference")
+    ]
     assert models[0] == models[1]
 
 

@@ -56,8 +56,8 @@ def test_undirected_edge_list_defaults_to_metropolis_weights(tmp_path: Path) -> 
 def test_directed_edge_list_defaults_to_uniform_weights(tmp_path: Path) -> None:
     mixing = load_graph_text(tmp_path, "0 > 1\n1>2\n2 >3\n3> 0\n0 2\n").at(0)
     assert mixing.row(1) == [(0, 0.5), (1, 0.5)]
-    assert mixing.targets(0) == [1, 2]
-    assert [source for source, _ in mixing.received(0)] == [2, 3]
+    assert mixing.get_out_neighbors(0) == [1, 2]
+    assert [source for source, _ in mixing.get_in_neighbors(0)] == [2, 3]
     assert (
         "directed edges"
         in catch_load_error(tmp_path, "0 > 1\n1 > 2\n2 > 3\n3 > 0", weights="metropolis")[0]
@@ -163,7 +163,9 @@ def format_ring_matrix(self_weight: str, after: str, before: str, delimiter: str
         (format_ring_matrix("0.5", "0", "0.5"), WEIGHTED_DIRECTED_RING_EDGES),
     ],
 )
-def test_third_party_formats_parse_to_same_graph(text: str, clean: str, tmp_path: Path) -> None:
+def test_third_party_edge_list_formats_parse_to_same_graph(
+    text: str, clean: str, tmp_path: Path
+) -> None:
     rows = [
         [load_graph_text(tmp_path, content, 5).at(0).row(rank) for rank in range(5)]
         for content in (text, clean, gzip.compress(text.encode()))
@@ -181,7 +183,7 @@ def iter_networkx_exports(graph: nx.Graph, path: Path) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", [nx.Graph, nx.DiGraph])
-def test_networkx_exports_round_trip(kind: type[nx.Graph], tmp_path: Path) -> None:
+def test_networkx_edge_list_exports_round_trip(kind: type[nx.Graph], tmp_path: Path) -> None:
     path, num_read = tmp_path / "g", 0
     for seed in range(30):
         random_graph = nx.gnp_random_graph(
@@ -193,7 +195,9 @@ def test_networkx_exports_round_trip(kind: type[nx.Graph], tmp_path: Path) -> No
             graph.add_edges_from(edges, weight=1.0)
             for _ in iter_networkx_exports(graph, path):
                 mixing = make_graph(f"file:{path}", len(graph)).at(0)
-                actual = {(sender, rank) for rank in graph for sender, _ in mixing.received(rank)}
+                actual = {
+                    (sender, rank) for rank in graph for sender, _ in mixing.get_in_neighbors(rank)
+                }
                 assert actual == set(graph.to_directed().edges), path.read_text()
                 num_read += 1
     assert num_read > 10
@@ -208,7 +212,7 @@ def test_networkx_exports_round_trip(kind: type[nx.Graph], tmp_path: Path) -> No
             "line 1: the weights of rank 0, including its self-weight, sum to 1.4",
         ),
         ("0 1 0 0\n0 0 1 0\n0 0 0 1\n1 0 0 0\n", "line 1: the 0/1 matrix is asymmetric"),
-        ("0 1 0 0\n1 0 1 0\n0 1 0 x\n0 0 1 0\n", "line 3: not a number: 'x'"),
+        ("0 1 0 0\n1 0 1 0\n0 1 0 x\n0 0 1 0\n", "line 3: invalid matrix entry: 'x'"),
     ],
 )
 def test_ambiguous_or_inconsistent_graph_file_is_rejected(

@@ -30,7 +30,7 @@ def get_round_indices(graph: Graph) -> range:
 
 
 def get_in_neighbors(name: str, num_ranks: int, rank: int) -> list[int]:
-    return [source for source, _ in make_graph(name, num_ranks).at(0).received(rank)]
+    return [source for source, _ in make_graph(name, num_ranks).at(0).get_in_neighbors(rank)]
 
 
 @settings(max_examples=100, deadline=None)
@@ -56,13 +56,17 @@ def test_builtin_mixing_matrices_are_doubly_stochastic(
         if name in SYMMETRIC_GRAPH_NAMES:
             assert mixing.is_symmetric
         senders = {
-            (source, rank) for rank in range(num_ranks) for source, _ in mixing.received(rank)
+            (source, rank)
+            for rank in range(num_ranks)
+            for source, _ in mixing.get_in_neighbors(rank)
         }
-        targets = {(rank, target) for rank in range(num_ranks) for target in mixing.targets(rank)}
+        targets = {
+            (rank, target) for rank in range(num_ranks) for target in mixing.get_out_neighbors(rank)
+        }
         assert senders == targets
         if form != "plain":
             minimum = 0.5 if form == "lazy" else 0.7
-            assert mixing.dense().diagonal().min() > minimum - 1e-12
+            assert mixing.to_dense().diagonal().min() > minimum - 1e-12
 
 
 @settings(max_examples=60, deadline=None)
@@ -107,14 +111,14 @@ def test_single_rank_mixing_matrix_is_identity(name: str) -> None:
         ("onepeer", 8, 0, [7]),
     ],
 )
-def test_builtin_topology_in_neighbors(
+def test_builtin_topologies_have_expected_in_neighbors(
     name: str, num_ranks: int, rank: int, sources: list[int]
 ) -> None:
     assert get_in_neighbors(name, num_ranks, rank) == sources
 
 
 @pytest.mark.parametrize(("num_ranks", "degree"), [(8, 5), (16, 7), (64, 11), (1008, 20)])
-def test_symmetric_exponential_graph_degree(num_ranks: int, degree: int) -> None:
+def test_symmetric_exponential_graph_has_expected_degree(num_ranks: int, degree: int) -> None:
     assert set(make_graph("exp_sym", num_ranks).at(0).degrees) == {degree}
 
 
@@ -136,7 +140,7 @@ def test_builtin_mixing_weights_match_manual_computation() -> None:
 def test_one_peer_graph_cycles_through_offsets() -> None:
     graph = make_graph("onepeer", 12)
     assert graph.period == 4
-    assert [graph.at(step).received(0)[0][0] for step in range(6)] == [11, 10, 8, 4, 11, 10]
+    assert [graph.at(step).get_in_neighbors(0)[0][0] for step in range(6)] == [11, 10, 8, 4, 11, 10]
 
 
 @pytest.mark.parametrize(
@@ -155,21 +159,22 @@ def test_hypercube_requires_power_of_two_ranks(num_ranks: int) -> None:
     assert f"{below} or {2 * below} ranks" in str(caught.value.hint)
 
 
-def test_equi_static_offsets_depend_only_on_seed() -> None:
+def test_equi_static_graph_is_deterministic_per_seed() -> None:
     first, same, other = (make_graph("equi-5", 40, seed=seed).at(0) for seed in (3, 3, 4))
-    assert np.array_equal(first.dense(), same.dense())
-    assert not np.array_equal(first.dense(), other.dense())
+    assert np.array_equal(first.to_dense(), same.to_dense())
+    assert not np.array_equal(first.to_dense(), other.to_dense())
     assert first.degrees.max() <= 5
     assert dict(first.row(7))[7] == 1 / 40
-    weights = [weight for _, weight in first.received(0)]
+    weights = [weight for _, weight in first.get_in_neighbors(0)]
     counts = np.array(weights) / ((1 - 1 / 40) / 5)
     assert counts == pytest.approx(counts.round())
     assert counts.sum() == pytest.approx(5)
 
 
 @pytest.mark.parametrize("num_ranks", [6, 8])
-def test_equi_static_resamples_disconnected_offsets(num_ranks: int) -> None:
+def test_equi_static_graph_is_resampled_until_connected(num_ranks: int) -> None:
     actual = {
-        tuple(make_graph("equi-1", num_ranks, seed=seed).at(0).targets(0)) for seed in range(30)
+        tuple(make_graph("equi-1", num_ranks, seed=seed).at(0).get_out_neighbors(0))
+        for seed in range(30)
     }
     assert actual == {(r,) for r in range(num_ranks) if math.gcd(r, num_ranks) == 1}

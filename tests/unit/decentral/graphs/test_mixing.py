@@ -46,7 +46,7 @@ def test_strong_components_match_transitive_closure(
     ]
 
 
-def test_check_connected_uses_union_of_period() -> None:
+def test_check_connected_uses_edges_of_all_rounds_in_period() -> None:
     rounds = [[(0, 1), (1, 0)], [(1, 2), (2, 1)]]
     check_connected(make_periodic_graph(3, *rounds))
     with pytest.raises(UserError) as caught:
@@ -65,7 +65,7 @@ def test_strong_components_handle_long_path_without_recursion() -> None:
     assert find_strong_components(line) == [list(range(5000))]
 
 
-def test_format_rank_ranges() -> None:
+def test_format_rank_ranges_collapses_consecutive_ranks() -> None:
     assert format_rank_ranges([0, 1, 2, 3, 7]) == "0-3, 7"
     assert format_rank_ranges([2]) == "2"
     assert format_rank_ranges([0, 2, 4, 5]) == "0, 2, 4-5"

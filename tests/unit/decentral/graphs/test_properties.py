@@ -8,7 +8,7 @@ import pytest
 from mlscale.decentral.graphs.mixing import Graph, MixingMatrix, PeriodicGraph
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.run import compute_graph_properties, count_rounds_to_consensus
-from mlscale.decentral.graphs.spectral import MatrixDecay, compute_consensus_decay
+from mlscale.decentral.graphs.spectral import MatrixProductDecay, compute_consensus_decay
 
 # Ranks, name, degree, rho, gap, rounds to 1e-3, consensus distance, effective neighbors at two
 # gammas.
@@ -133,7 +133,7 @@ def sum_series_directly(graph: Graph, gamma: float, terms: int = 3000) -> float:
     for start in range(graph.period):
         product_NN = centering_NN
         for m in range(terms):
-            product_NN = centering_NN @ graph.at(start + m).dense() @ product_NN
+            product_NN = centering_NN @ graph.at(start + m).to_dense() @ product_NN
             total += gamma**m * float((product_NN**2).sum())
     return total / graph.period / graph.num_ranks
 
@@ -166,7 +166,7 @@ def test_complete_graph_reaches_consensus_in_one_round(num_ranks: int) -> None:
 
 
 @pytest.mark.parametrize("name", SPECTRAL_GAPS)
-def test_spectral_gaps_match_reference_at_other_sizes(name: str) -> None:
+def test_spectral_gaps_match_reference_across_world_sizes(name: str) -> None:
     for num_ranks, gap in SPECTRAL_GAPS[name].items():
         decay = compute_consensus_decay(make_graph(name, num_ranks))
         assert 1 - decay.norm == pytest.approx(gap, abs=6e-9), num_ranks
@@ -181,7 +181,7 @@ def test_lattice_spectral_gaps_match_reference(num_ranks: int, degree: int, gap:
     assert 1 - decay.norm == pytest.approx(gap, abs=6e-11)
 
 
-def test_lattice_spectral_gaps_at_96_ranks() -> None:
+def test_lattice_spectral_gaps_match_reference_at_96_ranks() -> None:
     gaps = {2: 0.001427, 4: 0.004278, 6: 0.008546, 8: 0.014219, 10: 0.021283}
     for degree, gap in gaps.items():
         decay = compute_consensus_decay(make_graph(f"lattice-{degree}", 96))
@@ -189,7 +189,7 @@ def test_lattice_spectral_gaps_at_96_ranks() -> None:
 
 
 @pytest.mark.parametrize("degree", LATTICE_PROPERTIES_AT_1008_RANKS)
-def test_lattice_consensus_distance_and_effective_neighbors_at_1008_ranks(degree: int) -> None:
+def test_lattice_consensus_distance_and_effective_neighbors_match_reference(degree: int) -> None:
     consensus_distance, effective = LATTICE_PROPERTIES_AT_1008_RANKS[degree]
     actual = compute_graph_properties(make_graph(f"lattice-{degree}", 1008))
     assert actual.disagreement == pytest.approx(consensus_distance, abs=6e-9)
@@ -216,14 +216,14 @@ def test_torus_eigenvalues_match_closed_form(sides: tuple[int, int]) -> None:
     cosines_AB = np.cos(2 * np.pi * p_AB / sides[0]) + np.cos(2 * np.pi * q_AB / sides[1])
     expected_N = np.sort((1 + 2 * cosines_AB).ravel() / 5)
     torus = make_graph("torus", math.prod(sides))
-    assert np.linalg.eigvalsh(torus.at(0).dense()) == pytest.approx(expected_N, abs=1e-12)
+    assert np.linalg.eigvalsh(torus.at(0).to_dense()) == pytest.approx(expected_N, abs=1e-12)
     actual = compute_graph_properties(torus)
     assert actual.lambda_min == pytest.approx(expected_N[0])
     assert actual.rho == pytest.approx(max(expected_N[-2], -expected_N[0]))
 
 
 @pytest.mark.parametrize("power", range(1, 8))
-def test_hypercube_and_one_peer_properties_at_powers_of_two(power: int) -> None:
+def test_hypercube_and_one_peer_graphs_match_closed_forms_at_powers_of_two(power: int) -> None:
     num_ranks = 2**power
     cube = compute_graph_properties(make_graph("hypercube", num_ranks))
     assert cube.gap == pytest.approx(2 / (1 + power))
@@ -235,7 +235,7 @@ def test_hypercube_and_one_peer_properties_at_powers_of_two(power: int) -> None:
 
 
 @pytest.mark.parametrize("name", MIN_EIGENVALUES)
-def test_min_eigenvalues_match_reference(name: str) -> None:
+def test_mixing_matrix_min_eigenvalues_match_reference(name: str) -> None:
     for num_ranks, expected in MIN_EIGENVALUES[name].items():
         actual = compute_consensus_decay(make_graph(name, num_ranks)).min_eigenvalue
         assert actual == pytest.approx(expected, abs=6e-7)
@@ -246,7 +246,7 @@ def test_min_eigenvalues_match_reference(name: str) -> None:
 
 
 @pytest.mark.parametrize("num_ranks", ONE_PEER_RHOS)
-def test_one_peer_contraction_per_period_matches_reference(num_ranks: int) -> None:
+def test_one_peer_graph_contraction_per_period_matches_reference(num_ranks: int) -> None:
     graph = make_graph("onepeer", num_ranks)
     assert graph.period
     actual = compute_graph_properties(graph)
@@ -255,7 +255,7 @@ def test_one_peer_contraction_per_period_matches_reference(num_ranks: int) -> No
     assert actual.exact_after is None
 
 
-def test_one_peer_contraction_over_several_periods_at_1008_ranks() -> None:
+def test_one_peer_graph_multi_period_contraction_matches_reference() -> None:
     graph = make_graph("onepeer", 1008)
     assert isinstance(graph, PeriodicGraph)
     for periods, rho in [(1, 0.0156185504), (2, 2.439391e-04), (3, 3.809975e-06)]:
@@ -265,7 +265,7 @@ def test_one_peer_contraction_over_several_periods_at_1008_ranks() -> None:
 
 
 @pytest.mark.parametrize("num_ranks", [6, 10, 16])
-def test_one_peer_single_round_contraction(num_ranks: int) -> None:
+def test_one_peer_graph_single_round_contraction_matches_reference(num_ranks: int) -> None:
     graph = make_graph("onepeer", num_ranks)
     for step in range(graph.period or 0):
         single = compute_consensus_decay(PeriodicGraph("one round", (graph.at(step),)))
@@ -281,7 +281,7 @@ def test_consensus_distance_matches_direct_series_sum(name: str, num_ranks: int)
     graph = make_graph(name, num_ranks)
     for decay in (
         compute_consensus_decay(graph),
-        MatrixDecay.from_rounds([graph.at(t) for t in range(graph.period or 0)]),
+        MatrixProductDecay.from_rounds([graph.at(t) for t in range(graph.period or 0)]),
     ):
         for gamma in (0.0, 0.9, 1.0):
             slow = sum_series_directly(graph, gamma, terms=400)
@@ -291,7 +291,7 @@ def test_consensus_distance_matches_direct_series_sum(name: str, num_ranks: int)
     assert actual.effective == {0.5: pytest.approx(2 / shared)}
 
 
-def test_graph_properties_of_directed_graph_that_does_not_preserve_mean() -> None:
+def test_graph_properties_detect_directed_graph_that_does_not_preserve_mean() -> None:
     rows = [[(0, 0.5), (1, 0.5)], [(1, 0.2), (2, 0.3), (0, 0.5)], [(2, 0.4), (0, 0.6)]]
     graph = PeriodicGraph("mine", (MixingMatrix.from_rows(rows),))
     actual = compute_graph_properties(graph)
@@ -299,7 +299,7 @@ def test_graph_properties_of_directed_graph_that_does_not_preserve_mean() -> Non
     assert actual.effective == {0.9: None, 0.99: None}
     assert actual.disagreement == pytest.approx(sum_series_directly(graph, 1.0, terms=300))
     centering_NN = np.eye(3) - 1 / 3
-    assert actual.rho == pytest.approx(np.linalg.norm(centering_NN @ graph.at(0).dense(), 2))
+    assert actual.rho == pytest.approx(np.linalg.norm(centering_NN @ graph.at(0).to_dense(), 2))
 
 
 def test_lazy_base_k_graph_does_not_reach_exact_consensus() -> None:
@@ -315,7 +315,7 @@ def test_lazy_base_k_graph_does_not_reach_exact_consensus() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "length"), [("base-2", 15), ("base-3", 10)])
-def test_base_k_graph_properties_at_1008_ranks(name: str, length: int) -> None:
+def test_base_k_graph_properties_match_reference_at_1008_ranks(name: str, length: int) -> None:
     actual = compute_graph_properties(make_graph(name, 1008))
     assert (actual.rho, actual.exact_after) == (0, length)
     assert actual.is_symmetric
@@ -329,10 +329,13 @@ def test_disconnected_graph_has_zero_spectral_gap() -> None:
         actual = compute_graph_properties(graph)
         assert (actual.rho, actual.gap, actual.rounds, actual.disagreement) == (1, 0, None, None)
         assert actual.effective[0.9] == pytest.approx(1)
-    assert MatrixDecay.from_rounds(disconnected.rounds).compute_consensus_distance(1.0) == math.inf
+    assert (
+        MatrixProductDecay.from_rounds(disconnected.rounds).compute_consensus_distance(1.0)
+        == math.inf
+    )
 
 
-def test_graph_properties_of_single_rank() -> None:
+def test_graph_properties_are_trivial_for_single_rank() -> None:
     actual = compute_graph_properties(make_graph("ring", 1))
     assert (actual.degree, actual.sends, actual.rho, actual.gap, actual.rounds) == (0, 0, 0, 1, 1)
     assert actual.lambda_min == pytest.approx(1)
@@ -354,7 +357,7 @@ def test_random_matching_consensus_distance_matches_monte_carlo() -> None:
     graph, rng = make_graph("matching", 8, seed=3), np.random.default_rng(0)
     value_NK, sums = np.zeros((8, 400)), []
     for step in range(120):
-        value_NK = graph.at(step).dense() @ (value_NK + rng.normal(size=value_NK.shape))
+        value_NK = graph.at(step).to_dense() @ (value_NK + rng.normal(size=value_NK.shape))
         sums.append(((value_NK - value_NK.mean(0)) ** 2).mean())
     assert np.mean(sums[20:]) == pytest.approx(
         compute_graph_properties(graph).disagreement, rel=0.05
@@ -365,5 +368,5 @@ def test_random_matching_consensus_distance_matches_monte_carlo() -> None:
     ("rho", "rounds"),
     [(0.0, 1), (1e-3, 1), (0.1, 3), (0.5, 10), (10**-0.5, 6), (1.0, None), (0.999, 6905)],
 )
-def test_count_rounds_to_consensus(rho: float, rounds: int | None) -> None:
+def test_count_rounds_to_consensus_matches_expected_values(rho: float, rounds: int | None) -> None:
     assert count_rounds_to_consensus(rho) == rounds

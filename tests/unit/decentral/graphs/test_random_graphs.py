@@ -21,11 +21,11 @@ def test_random_matching_pairs_each_rank_at_most_once(num_ranks: int) -> None:
 
 def test_random_matching_depends_only_on_seed_and_step() -> None:
     graph = RandomMatching("matching", 10, seed=5)
-    later = graph.at(7).dense()
+    later = graph.at(7).to_dense()
     for step in range(7):
-        assert not np.array_equal(graph.at(step).dense(), later)
-    assert np.array_equal(RandomMatching("matching", 10, seed=5).at(7).dense(), later)
-    assert not np.array_equal(RandomMatching("matching", 10, seed=6).at(7).dense(), later)
+        assert not np.array_equal(graph.at(step).to_dense(), later)
+    assert np.array_equal(RandomMatching("matching", 10, seed=5).at(7).to_dense(), later)
+    assert not np.array_equal(RandomMatching("matching", 10, seed=6).at(7).to_dense(), later)
 
 
 @pytest.mark.parametrize(("num_ranks", "damping"), [(2, 1.0), (7, 1.0), (8, 1.0), (6, 0.4)])
@@ -35,7 +35,8 @@ def test_random_matching_mean_square_matches_empirical_second_eigenvalue(
     graph = RandomMatching("matching", num_ranks, seed=0, damping=damping)
     num_samples = 800
     expected_NN = (
-        sum(graph.at(t).dense().T @ graph.at(t).dense() for t in range(num_samples)) / num_samples
+        sum(graph.at(t).to_dense().T @ graph.at(t).to_dense() for t in range(num_samples))
+        / num_samples
     )
     second = np.sort(np.linalg.eigvalsh(expected_NN))[:-1]
     # Each entry averages 800 samples, so the eigenvalues deviate by a few standard errors.

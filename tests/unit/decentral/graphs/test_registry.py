@@ -22,7 +22,7 @@ def catch_user_error(name: str, num_ranks: int = 8, **options: object) -> tuple[
     return caught.value.message, caught.value.hint
 
 
-def test_make_graph_builds_every_family_example() -> None:
+def test_make_graph_builds_example_of_every_topology_family() -> None:
     for family in TOPOLOGY_FAMILIES:
         assert make_graph(family.format_name(), 8).num_ranks == 8
         assert family.description
@@ -41,7 +41,7 @@ def test_make_graph_builds_every_family_example() -> None:
         ("toruss", "torus"),
     ],
 )
-def test_make_graph_suggests_close_name(name: str, near: str) -> None:
+def test_make_graph_suggests_correction_for_misspelled_name(name: str, near: str) -> None:
     assert catch_user_error(name) == (
         f"unknown graph {name!r}",
         f"did you mean {near!r}? {AVAILABLE_GRAPHS_HINT}",
@@ -81,7 +81,7 @@ def test_make_graph_rejects_odd_lattice_degree() -> None:
 
 
 def test_make_graph_rejects_invalid_size_weights_damping_and_path() -> None:
-    assert catch_user_error("ring", 0)[0] == "a graph needs at least one rank, not 0"
+    assert catch_user_error("ring", 0)[0] == "a graph requires at least one rank, got 0"
     assert "--weights uniform" in catch_user_error("base-3", weights="uniform")[0]
     assert catch_user_error("ring", form="damped", damping=0.0)[0].endswith("(0, 1], got 0")
     assert "missing path" in catch_user_error("file:")[0]

@@ -26,7 +26,7 @@ def run_graphs_command(**settings: Any) -> dict[str, dict[str, Any]]:
     return {row["graph"]: row for row in tables["graphs"]}
 
 
-def test_graphs_rows_match_reference_at_eight_ranks() -> None:
+def test_graphs_command_table_matches_reference_at_eight_ranks() -> None:
     rows = run_graphs_command(n=(8,))
     known = {  # degree, gap, rounds, consensus distance, effective neighbors, symmetric, exact
         "complete": (7, 1, 1, 0, 8, True, 1),
@@ -49,7 +49,7 @@ def test_graphs_rows_match_reference_at_eight_ranks() -> None:
     assert {"hypercube", "lattice-4", "base-3", "equi-4", "matching"} < set(rows)
 
 
-def test_graphs_applies_form_and_weighting_rule() -> None:
+def test_graphs_command_applies_form_and_weights_options() -> None:
     plain, lazy = (
         run_graphs_command(n=(8,), graph=("ring",), form=form)["ring"] for form in ("plain", "lazy")
     )
@@ -60,7 +60,7 @@ def test_graphs_applies_form_and_weighting_rule() -> None:
     assert not star["keeps_mean"]
 
 
-def test_graphs_skips_unsupported_family_unless_requested() -> None:
+def test_graphs_command_skips_unsupported_topology_unless_requested() -> None:
     config = GraphsConfig(n=(6,))
     listing = Run("decentral.graphs", config)
     result = run(config, listing)
@@ -71,7 +71,7 @@ def test_graphs_skips_unsupported_family_unless_requested() -> None:
         run_graphs_command(n=(6,), graph=("hypercube",))
 
 
-def test_graphs_analyzes_edge_list_file(tmp_path: Path) -> None:
+def test_graphs_command_analyzes_edge_list_file(tmp_path: Path) -> None:
     file = tmp_path / "line.txt"
     file.write_text("0 1\n1 2\n2 3\n")
     row = run_graphs_command(n=(4,), graph=(f"file:{file}",))[f"file:{file}"]
@@ -94,7 +94,7 @@ def test_graphs_config_rejects_invalid_options(settings: dict[str, Any], message
     assert message in caught.value.message
 
 
-def test_split_edges_by_direction() -> None:
+def test_split_edges_by_direction_separates_bidirectional_from_directed() -> None:
     mixing = MixingMatrix.from_rows(
         [[(0, 0.5), (1, 0.5)], [(0, 0.5), (1, 0.5)], [(1, 0.5), (2, 0.5)]]
     )

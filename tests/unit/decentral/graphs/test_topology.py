@@ -61,10 +61,10 @@ def test_ada_degree_rejects_inexact_float_gamma() -> None:
 @pytest.mark.parametrize(
     ("gamma", "message"),
     [
-        ("fast", "gamma: 'fast' is not a number"),
-        ("1/0", "gamma: '1/0' is not a number"),
-        ("nan", "gamma: 'nan' is not a number"),
-        ("-1", "gamma cannot be negative, got -1"),
+        ("fast", "Ada's gamma must be a number, got 'fast'"),
+        ("1/0", "Ada's gamma must be a number, got '1/0'"),
+        ("nan", "Ada's gamma must be a number, got 'nan'"),
+        ("-1", "Ada's gamma cannot be negative, got -1"),
     ],
 )
 def test_ada_degree_rejects_invalid_gamma(gamma: str, message: str) -> None:
@@ -92,7 +92,9 @@ def test_ada_degree_rejects_invalid_gamma(gamma: str, message: str) -> None:
         (6, 7, 6),
     ],
 )
-def test_round_lattice_degree(k: int, num_ranks: int, expected: int) -> None:
+def test_round_lattice_degree_returns_realizable_degree(
+    k: int, num_ranks: int, expected: int
+) -> None:
     assert round_lattice_degree(k, num_ranks) == expected
 
 
@@ -125,7 +127,7 @@ def test_default_ada_schedule_shrinks_monotonically_to_ring(
     assert all(count == 2 for count in counts[math.ceil(0.75 * num_epochs) :])
 
 
-def test_default_ada_k0_gives_spectral_gap_of_one_tenth_at_scale() -> None:
+def test_default_ada_initial_degree_gives_constant_spectral_gap_at_scale() -> None:
     assert [get_default_ada_k0(n) for n in (1, 2, 4, 8, 9, 16, 32, 64, 1008)] == [
         0,
         1,
@@ -145,7 +147,7 @@ def test_default_ada_k0_gives_spectral_gap_of_one_tenth_at_scale() -> None:
 
 
 def mixings_equal(first: MixingMatrix, second: MixingMatrix) -> bool:
-    return bool((first.dense() == second.dense()).all())
+    return bool((first.to_dense() == second.to_dense()).all())
 
 
 def test_ada_topology_switches_lattice_by_epoch() -> None:
@@ -197,7 +199,7 @@ def test_ada_options_are_rejected_for_other_graphs(more: dict[str, object]) -> N
     assert "--graph ada" in str(raised.value.hint)
 
 
-def test_unknown_graph_hint_lists_ada() -> None:
+def test_unknown_graph_error_hint_lists_ada_topology() -> None:
     for name, near in (
         ("foo", ""),
         ("adaa", "did you mean 'ada'? "),

@@ -79,5 +79,7 @@ def test_gossip_consensus_distance_matches_reference(num_ranks: int, name: str) 
         ("onepeer", 3, [3.5] * 8),
     ],
 )
-def test_gossip_values_at_eight_ranks(name: str, num_rounds: int, expected: list[float]) -> None:
+def test_gossip_trajectory_matches_reference_at_eight_ranks(
+    name: str, num_rounds: int, expected: list[float]
+) -> None:
     assert run_gossip(name, 8, num_rounds) == pytest.approx(np.array(expected))

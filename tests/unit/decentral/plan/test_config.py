@@ -22,7 +22,7 @@ from mlscale.decentral.plan.config import parse_bandwidth, parse_duration, parse
         ("1", 1),
     ],
 )
-def test_parse_parameter_count(text: str, expected: int) -> None:
+def test_parse_parameter_count_applies_suffix_multipliers(text: str, expected: int) -> None:
     assert parse_parameter_count(text) == expected
 
 
@@ -46,7 +46,7 @@ def test_parse_parameter_count(text: str, expected: int) -> None:
         ("900Gbytes/s", 9e11),
     ],
 )
-def test_parse_bandwidth(text: str, bytes_per_s: float) -> None:
+def test_parse_bandwidth_converts_to_bytes_per_second(text: str, bytes_per_s: float) -> None:
     assert parse_bandwidth(text) == bytes_per_s
 
 
@@ -64,7 +64,7 @@ def test_parse_bandwidth(text: str, bytes_per_s: float) -> None:
         ("1.s", 1),
     ],
 )
-def test_parse_duration(text: str, seconds: float) -> None:
+def test_parse_duration_converts_to_seconds(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 

@@ -27,7 +27,7 @@ def plan_rows_by_graph(**settings: Any) -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.parametrize("size_index", range(4))
-def test_plan_traffic_of_resnet50(size_index: int) -> None:
+def test_plan_traffic_matches_reference_for_resnet50(size_index: int) -> None:
     rows = plan_rows_by_graph(params=RESNET50_PARAMS, n=((8, 16, 64, 1008)[size_index],))
     actual = {name: round(rows[name]["bytes"] / 1e6, 1) for name in RESNET50_MEGABYTES}
     assert actual == {name: megabytes[size_index] for name, megabytes in RESNET50_MEGABYTES.items()}
@@ -36,7 +36,7 @@ def test_plan_traffic_of_resnet50(size_index: int) -> None:
     assert rows["base-3"]["sends"] <= rows["base-3"]["most_sends"] <= 2
 
 
-def test_complete_graph_closed_form_matches_counted_sends() -> None:
+def test_plan_complete_graph_traffic_formula_matches_counted_sends() -> None:
     from mlscale.decentral.exchange.costs import count_sends
     from mlscale.decentral.graphs.registry import make_graph
     from mlscale.decentral.plan.run import count_topology_sends
@@ -67,7 +67,7 @@ def test_plan_times_match_manual_computation_and_are_sorted() -> None:
     assert shared["all-reduce"]["ms"] == rows["all-reduce"]["ms"]
 
 
-def test_plan_doubling_rows_pay_one_latency_per_round() -> None:
+def test_plan_recursive_doubling_adds_one_latency_per_round() -> None:
     settings = {"params": "250k", "bandwidth": "1MB/s", "latency": "100ms"}
     rows = plan_rows_by_graph(**settings, n=(64,), graph=("lattice-2", "lattice-10"))
     assert list(rows) == ["lattice-2", "lattice-10 by doubling", "lattice-10", "all-reduce"]
@@ -92,7 +92,7 @@ def get_summary(num_ranks: int, **settings: Any) -> list[str]:
     )
 
 
-def test_plan_summary_at_1008_ranks() -> None:
+def test_plan_summary_compares_topologies_with_all_reduce_at_1008_ranks() -> None:
     graphs = ("ring", "torus", "exp", "onepeer")
     assert get_summary(1008, graph=graphs) == [
         "A static ring saves no bytes: 204.5 MB per step, 0.099% more than all-reduce.",
@@ -110,7 +110,7 @@ def test_plan_summary_at_8_ranks_depends_on_latency() -> None:
     assert get_summary(8, graph=graphs, latency="0s") == [
         "A static ring saves no bytes: 204.5 MB per step, 14% more than all-reduce.",
         "exp sends more bytes than all-reduce: 306.7 MB, 71% more than all-reduce.",
-        "onepeer saves 43% of the bytes here, and half with many ranks: 102.2 MB.",
+        "onepeer saves 43% of the bytes at this world size, and half with many ranks: 102.2 MB.",
         "Faster than all-reduce at a latency of 0 us: onepeer.",
         "All-reduce pays the message latency 14 times per step, and gossip once: above 629.1 us "
         "ring would also be faster.",
@@ -132,7 +132,7 @@ def test_plan_summary_at_8_ranks_depends_on_latency() -> None:
     ]
 
 
-def test_plan_summary_for_two_ranks_one_rank_and_no_faster_topology() -> None:
+def test_plan_summary_handles_tiny_world_sizes_and_no_faster_topology() -> None:
     assert get_summary(2, graph=("ring", "exp", "onepeer"))[:3] == [
         "A static ring saves no bytes: 102.2 MB per step, the same as all-reduce.",
         "exp saves no bytes at this world size: 102.2 MB, the same as all-reduce.",
@@ -142,7 +142,7 @@ def test_plan_summary_for_two_ranks_one_rank_and_no_faster_topology() -> None:
     assert get_summary(8, graph=("exp",))[1].endswith("10 us: none.")
 
 
-def test_plan_skips_unsupported_family_unless_requested() -> None:
+def test_plan_skips_unsupported_topology_unless_requested() -> None:
     config = PlanConfig(n=(6,))
     planning = Run("decentral.plan", config)
     tables = run(config, planning).tables

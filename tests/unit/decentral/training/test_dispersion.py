@@ -59,7 +59,7 @@ def test_dispersion_is_columnwise_and_permutation_invariant(name: str) -> None:
     assert metric(norms_NK)[2] == 0
 
 
-def test_dispersion_metrics_except_iod_are_scale_invariant() -> None:
+def test_metrics_except_index_of_dispersion_are_scale_invariant() -> None:
     values = np.array([5.0, 6, 7, 8])
     for name, metric in DISPERSION_METRICS.items():
         factor = 10 if name == "iod" else 1

@@ -78,7 +78,7 @@ def test_mean_model_export_stores_tied_weights_once(task: Task) -> None:
     mean_model = MeanModel(task, seed=1)
     layout = mean_model.layout
     mean_P = np.arange(layout.num_parameters, dtype=np.float32) / 100
-    mean_model.load(mean_P)
+    mean_model.load_parameters(mean_P)
     state = load(mean_model.to_safetensors())
     assert "again.weight" not in state
     flat_P = torch.cat([state[name].flatten() for name in layout.names])
@@ -91,7 +91,7 @@ def test_mean_model_export_stores_tied_weights_once(task: Task) -> None:
 
 def test_mean_model_restores_batch_norm_momentum(task: Task) -> None:
     mean_model = MeanModel(task, seed=1)
-    mean_model.load(np.zeros(mean_model.layout.num_parameters, np.float32))
+    mean_model.load_parameters(np.zeros(mean_model.layout.num_parameters, np.float32))
     assert [norm.momentum for norm in mean_model._norms] == [0.1]
 
 
@@ -101,7 +101,7 @@ def test_load_mean_parameters_uses_only_newest_checkpoints(tmp_path: Path) -> No
     assert load_mean_parameters(tmp_path).tolist() == [2.5] * 5
 
 
-def test_load_mean_parameters_averages_simulation_rows(tmp_path: Path) -> None:
+def test_load_mean_parameters_averages_simulated_replicas(tmp_path: Path) -> None:
     save_checkpoint(tmp_path, 7, {"x": torch.arange(6.0).reshape(3, 2)}, {})
     assert load_mean_parameters(tmp_path).tolist() == [2.0, 3.0]
 
@@ -123,7 +123,9 @@ def test_run_resumed_after_last_epoch_exports_trained_model(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("graph", "gpus", "degree"), [("base-3", 6, 1.5), ("ring", 4, 2), ("complete", 4, 3)]
 )
-def test_epoch_record_matches_manual_computation(graph: str, gpus: int, degree: float) -> None:
+def test_epoch_evaluator_record_matches_manual_computation(
+    graph: str, gpus: int, degree: float
+) -> None:
     config = TrainConfig(gpus=gpus, graph=graph, max_train=240, batch=8)
     run = Run("decentral.train", config)
     setup = build_training_setup(config)
@@ -138,7 +140,7 @@ def test_epoch_record_matches_manual_computation(graph: str, gpus: int, degree: 
         for rank in range(gpus)
     ]
     record = observer.log_epoch(0, reports, x_NP, np.ones((gpus, 2), np.float32))
-    assert (record["epoch"], record["step"], record["lr"]) == (1, steps, setup.lr(steps - 1))
+    assert (record["epoch"], record["step"], record["lr"]) == (1, steps, setup.get_lr(steps - 1))
     assert record["local_accuracy"] == pytest.approx(gpus / 20)  # rank 0 was not evaluated
     assert (record["local_accuracy_min"], record["local_accuracy_max"]) == (0.1, (gpus - 1) / 10)
     assert record["sent_bytes_per_step"] == pytest.approx(50 / steps)

@@ -70,7 +70,7 @@ def test_dirichlet_partition_has_beta_binomial_variance() -> None:
     assert np.var(fractions) == pytest.approx(expected, rel=0.2)
 
 
-def test_partitions_depend_only_on_generator() -> None:
+def test_data_partitions_are_deterministic_per_rng_seed() -> None:
     labels = np.arange(100) % 10
     for split in (
         lambda rng: partition_iid(100, 4, rng),
@@ -97,7 +97,7 @@ def test_batch_indices_shuffle_shard_by_epoch_seed_and_rank() -> None:
     assert part.tolist() == list(range(100, 123))  # the input is not modified
 
 
-def test_examples_dropped_in_one_epoch_appear_in_others() -> None:
+def test_batch_indices_drop_different_examples_each_epoch() -> None:
     part = np.arange(7)
     seen = {int(i) for epoch in range(20) for i in make_batch_indices(part, epoch, 0, 0, 4).ravel()}
     assert seen == set(range(7))
@@ -119,7 +119,7 @@ def test_steps_per_epoch_are_limited_by_smallest_shard() -> None:
     ]
 
 
-def test_partition_errors_name_offending_values() -> None:
+def test_data_partition_errors_include_invalid_values() -> None:
     rng = np.random.default_rng(0)
     with pytest.raises(UserError, match=r"^3 training examples cannot be split over 4 ranks$"):
         partition_iid(3, 4, rng)
@@ -127,9 +127,9 @@ def test_partition_errors_name_offending_values() -> None:
         partition_dirichlet(np.zeros(3, np.int64), 4, 1.0, rng)
     with pytest.raises(UserError, match="over 4 ranks with at least 8 each"):
         partition_dirichlet(np.zeros(30, np.int64), 4, 1.0, rng, min_examples=8)
-    with pytest.raises(UserError, match="alpha must be a positive number, not 0"):
+    with pytest.raises(UserError, match="Dirichlet alpha must be positive, got 0"):
         partition_dirichlet(np.zeros(30, np.int64), 4, 0.0, rng)
-    with pytest.raises(UserError, match="at least one rank"):
+    with pytest.raises(UserError, match="number of ranks must be at least 1"):
         partition_iid(3, 0, rng)
     with pytest.raises(ValueError, match="size 4 from 0"):
         make_batch_indices(np.empty(0, np.int64), 0, 0, 0, 4)

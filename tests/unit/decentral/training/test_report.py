@@ -28,7 +28,7 @@ def build_graph_block(
     ("graph", "num_replicas", "status"),
     [("exp", 8, "complete"), ("onepeer", 4, "interrupted"), ("complete", 1, "failed")],
 )
-def test_graph_section_plots_topology_for_any_status(
+def test_training_report_plots_topology_for_any_run_status(
     graph: str, num_replicas: int, status: RunStatus, tmp_path: Path
 ) -> None:
     block = build_graph_block(TrainConfig(graph=graph, gpus=num_replicas), tmp_path, status)
@@ -37,7 +37,7 @@ def test_graph_section_plots_topology_for_any_status(
     assert (tmp_path / "figures" / f"{graph}-n{num_replicas}.svg").read_text() == block.svg
 
 
-def test_graph_section_plots_every_ada_graph_with_hundreds_of_replicas(tmp_path: Path) -> None:
+def test_training_report_plots_every_ada_graph_with_hundreds_of_replicas(tmp_path: Path) -> None:
     config = TrainConfig(graph="ada", gpus=600, epochs=4)
     block = build_graph_block(config, tmp_path)
     assert isinstance(block, FigureBlock)
@@ -46,7 +46,7 @@ def test_graph_section_plots_every_ada_graph_with_hundreds_of_replicas(tmp_path:
     assert len(block.svg) < 200_000
 
 
-def test_schedule_titles_mark_graphs_that_training_did_not_reach() -> None:
+def test_topology_schedule_titles_mark_unreached_graphs() -> None:
     schedule = build_topology_schedule(
         TrainConfig(graph="ada", gpus=16, epochs=6, k0=6, gamma="1")
     ).stages
@@ -57,14 +57,14 @@ def test_schedule_titles_mark_graphs_that_training_did_not_reach() -> None:
     ]
 
 
-def test_graph_section_has_no_plot_for_algorithm_without_topology(tmp_path: Path) -> None:
+def test_training_report_omits_graph_plot_for_algorithm_without_topology(tmp_path: Path) -> None:
     block = build_graph_block(TrainConfig(algorithm="allreduce"), tmp_path)
     assert isinstance(block, KeyValueList)
     assert "allreduce" in block.entries["topology"]
     assert not (tmp_path / "figures").exists()
 
 
-def test_graph_section_reports_missing_edge_list_file(tmp_path: Path) -> None:
+def test_training_report_notes_missing_edge_list_file(tmp_path: Path) -> None:
     block = build_graph_block(TrainConfig(graph=f"file:{tmp_path / 'edges.txt'}"), tmp_path)
     assert isinstance(block, KeyValueList)
     assert "edges.txt cannot be plotted" in block.entries["topology"]

@@ -58,7 +58,7 @@ def test_choose_device_rejects_on_failure_continue_on_gpus() -> None:
         (World(rank=0, size=3, local_rank=0, local_size=2), "; another machine has fewer GPUs"),
     ],
 )
-def test_note_explains_why_gpus_are_unused(
+def test_train_warns_about_unused_gpus(
     world: World | None, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(train, "torchrun_world", lambda: world)
@@ -66,7 +66,7 @@ def test_note_explains_why_gpus_are_unused(
     assert not train._describe_unused_gpus(TrainConfig(gpus=3, device="cpu"))
 
 
-def test_note_reports_when_only_some_replicas_are_evaluated() -> None:
+def test_train_warns_if_only_some_replicas_are_evaluated() -> None:
     assert not list(train._generate_notes(TrainConfig(gpus=4, judged=4, engine="simulate"), "cpu"))
     (note,) = train._generate_notes(TrainConfig(gpus=4, judged=3, engine="simulate"), "cpu")
     assert "3 evenly spaced replicas of 4" in note

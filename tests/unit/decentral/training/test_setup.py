@@ -25,26 +25,30 @@ def build_small_setup(**overrides: object) -> TrainingSetup:
     return build_training_setup(TrainConfig(**(SMALL_OPTIONS | overrides)))  # type: ignore[arg-type]
 
 
-def test_setup_gives_replicas_disjoint_shards_and_equal_steps() -> None:
+def test_training_setup_gives_replicas_disjoint_shards_and_equal_steps() -> None:
     setup = build_small_setup()
     assert [len(part) for part in setup.parts] == [25] * 4
     assert (setup.batch, setup.steps_per_epoch) == (8, 3)
     assert sorted(np.concatenate(setup.parts).tolist()) == list(range(100))
-    x_NB, y_NB = stack_replica_batches([setup.batches(rank, 0) for rank in range(4)], 1)
+    x_NB, y_NB = stack_replica_batches([setup.get_batches(rank, 0) for rank in range(4)], 1)
     assert (tuple(x_NB.shape), tuple(y_NB.shape)) == ((4, 8, 1, 8, 8), (4, 8))
-    x_B, y_B = setup.batches(2, 0).get_batch(1)
+    x_B, y_B = setup.get_batches(2, 0).get_batch(1)
     assert torch.equal(x_NB[2], x_B)
     assert torch.equal(y_NB[2], y_B)
 
 
-def test_setup_is_deterministic_for_a_config() -> None:
+def test_training_setup_is_deterministic() -> None:
     first, second = (
         build_small_setup(split="dirichlet", alpha=0.1),
         build_small_setup(split="dirichlet", alpha=0.1),
     )
     assert all(np.array_equal(a, b) for a, b in zip(first.parts, second.parts, strict=True))
-    assert torch.equal(first.batches(1, 4).get_batch(0)[0], second.batches(1, 4).get_batch(0)[0])
-    assert not torch.equal(first.batches(1, 4).get_batch(0)[0], first.batches(1, 5).get_batch(0)[0])
+    assert torch.equal(
+        first.get_batches(1, 4).get_batch(0)[0], second.get_batches(1, 4).get_batch(0)[0]
+    )
+    assert not torch.equal(
+        first.get_batches(1, 4).get_batch(0)[0], first.get_batches(1, 5).get_batch(0)[0]
+    )
     another = build_small_setup(split="dirichlet", alpha=0.1, seed=1)
     assert not np.array_equal(first.parts[0], another.parts[0])
 
@@ -56,7 +60,7 @@ def test_augmentation_differs_by_epoch_and_replica() -> None:
     )
     setup = dataclasses.replace(setup, task=task)
     first, same, later, other = (
-        setup.batches(rank, epoch).get_batch(0)[0]
+        setup.get_batches(rank, epoch).get_batch(0)[0]
         for rank, epoch in ((1, 0), (1, 0), (1, 1), (2, 0))
     )
     assert torch.equal(first, same)
@@ -66,16 +70,16 @@ def test_augmentation_differs_by_epoch_and_replica() -> None:
 
 def test_lr_follows_cosine_schedule() -> None:
     setup = build_small_setup(epochs=4, lr=0.4)
-    assert setup.lr(0) == pytest.approx(0.4)
-    assert setup.lr(6) == pytest.approx(0.2)
-    assert setup.lr(11) == pytest.approx(0.4 * (1 + math.cos(math.pi * 11 / 12)) / 2)
-    assert build_small_setup(epochs=4, lr=0.4, schedule="constant").lr(11) == 0.4
+    assert setup.get_lr(0) == pytest.approx(0.4)
+    assert setup.get_lr(6) == pytest.approx(0.2)
+    assert setup.get_lr(11) == pytest.approx(0.4 * (1 + math.cos(math.pi * 11 / 12)) / 2)
+    assert build_small_setup(epochs=4, lr=0.4, schedule="constant").get_lr(11) == 0.4
 
 
 def test_lr_warms_up_to_scaled_peak() -> None:
     setup = build_small_setup(epochs=4, lr=0.1, lr_scaling="linear", warmup_epochs=2)
-    assert [setup.lr(step) for step in (0, 3, 6)] == pytest.approx([0.1, 0.25, 0.4])
-    assert setup.lr(9) == pytest.approx(0.2)
+    assert [setup.get_lr(step) for step in (0, 3, 6)] == pytest.approx([0.1, 0.25, 0.4])
+    assert setup.get_lr(9) == pytest.approx(0.2)
 
 
 def test_optimizer_has_no_momentum_if_algorithm_provides_it() -> None:
@@ -116,7 +120,7 @@ def test_optimizer_has_no_momentum_if_algorithm_provides_it() -> None:
         ({"k0": 4}, "k0 and gamma do not apply to --graph exp", "use --graph ada"),
     ],
 )
-def test_setup_rejects_incompatible_options(
+def test_training_setup_rejects_incompatible_options(
     settings: dict[str, object], message: str, hint: str
 ) -> None:
     with pytest.raises(UserError) as raised:
@@ -132,7 +136,7 @@ def test_train_config_rejects_invalid_options() -> None:
         TrainConfig(gpus=0)
 
 
-def test_setup_collects_compatibility_warnings() -> None:
+def test_training_setup_collects_compatibility_warnings() -> None:
     setup = build_small_setup(graph="ring", algorithm="d2", gpus=8, max_train=100)
     (warning,) = setup.warnings
     assert "ring is -1/3" in warning
@@ -151,13 +155,13 @@ def test_evaluated_ranks_are_evenly_spaced_and_periodic() -> None:
     ]
 
 
-def test_setup_requires_plain_sgd_for_builtin_momentum() -> None:
+def test_training_setup_requires_sgd_for_algorithms_with_builtin_momentum() -> None:
     with pytest.raises(UserError, match="decentlam has built-in momentum") as caught:
         build_small_setup(algorithm="decentlam", graph="ring", optimizer="adam")
     assert caught.value.hint == "use --optimizer sgd"
 
 
-def test_setup_warns_about_options_without_effect() -> None:
+def test_training_setup_warns_about_unused_options() -> None:
     (warning,) = build_small_setup(algorithm="diloco", epochs=10).warnings  # 3 steps each
     assert warning.startswith("diloco first synchronizes after 32 steps, but training has only 30")
     assert build_small_setup(algorithm="diloco", epochs=11).warnings == ()
@@ -186,4 +190,4 @@ def test_lr_warmup_is_linear(epoch: float, expected: float) -> None:
     )
     setup = build_training_setup(config)
     setup = dataclasses.replace(setup, steps_per_epoch=10)
-    assert setup.lr(round(10 * epoch)) == pytest.approx(expected)
+    assert setup.get_lr(round(10 * epoch)) == pytest.approx(expected)

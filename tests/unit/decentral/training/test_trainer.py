@@ -43,29 +43,29 @@ def build_simulated_trainer(setup: TrainingSetup) -> Trainer:
     stack = StackedReplicas(
         task.make_model(seed), setup.config.gpus, task.loss, vmap_safe=task.vmap_safe
     )
-    return setup.trainer(stack, SimulatedMixer(setup.get_mixing, seed))
+    return setup.build_trainer(stack, SimulatedMixer(setup.get_mixing, seed))
 
 
 def run_steps(setup: TrainingSetup, trainer: Trainer, first: int, last: int) -> list[list[float]]:
     """Run steps that cycle through the first epoch's batches, and return their losses."""
     losses = []
     for step in range(first, last):
-        batches = [setup.batches(rank, 0) for rank in range(setup.config.gpus)]
+        batches = [setup.get_batches(rank, 0) for rank in range(setup.config.gpus)]
         x_NB, y_NB = stack_replica_batches(batches, step % setup.steps_per_epoch)
         losses.append(trainer.step(x_NB, y_NB, 0.1 / (1 + step)).loss.tolist())
     return losses
 
 
 @pytest.mark.parametrize("algorithm", ["atc", "awc"])
-def test_step_with_zero_lr_applies_mixing_matrix(algorithm: str) -> None:
+def test_trainer_step_with_zero_lr_only_applies_mixing_matrix(algorithm: str) -> None:
     setup = build_small_setup(algorithm=algorithm)
     trainer = build_simulated_trainer(setup)
     x_NP = trainer.replicas.x
     with torch.no_grad():
         x_NP.add_(torch.randn(x_NP.shape, generator=torch.Generator().manual_seed(0)))
-    mixing = torch.tensor(setup.get_mixing(0).dense(), dtype=torch.float32)
+    mixing = torch.tensor(setup.get_mixing(0).to_dense(), dtype=torch.float32)
     expected_NP = mixing @ x_NP.detach()
-    x_NB, y_NB = stack_replica_batches([setup.batches(rank, 0) for rank in range(4)], 0)
+    x_NB, y_NB = stack_replica_batches([setup.get_batches(rank, 0) for rank in range(4)], 0)
     trainer.step(x_NB, y_NB, 0.0)
     torch.testing.assert_close(x_NP.detach(), expected_NP)
 
@@ -133,7 +133,7 @@ def test_single_replica_matches_plain_training(task: str, max_grad_norm: float |
     )
     model = setup.task.make_model(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    batches = setup.batches(0, 0)
+    batches = setup.get_batches(0, 0)
     for step in range(3):
         x_B, y_B = batches.get_batch(step)
         loss = trainer.step(x_B, y_B, 0.1).loss
@@ -172,7 +172,7 @@ def test_nan_loss_raises_before_updating_parameters() -> None:
     trainer = build_simulated_trainer(setup)
     run_steps(setup, trainer, 0, 2)
     before = trainer.replicas.x.detach().clone()
-    x_NB, y_NB = stack_replica_batches([setup.batches(rank, 0) for rank in range(4)], 0)
+    x_NB, y_NB = stack_replica_batches([setup.get_batches(rank, 0) for rank in range(4)], 0)
     x_NB[2, 0] = float("nan")
     with pytest.raises(DivergenceError) as raised:
         trainer.step(x_NB, y_NB, 0.1)
@@ -184,7 +184,7 @@ def test_nan_loss_raises_before_updating_parameters() -> None:
 def test_train_epoch_yields_steps_and_returns_norms_before_gossip() -> None:
     setup = build_small_setup(algorithm="atc")
     trainer = build_simulated_trainer(setup)
-    batches = [setup.batches(rank, 0) for rank in range(4)]
+    batches = [setup.get_batches(rank, 0) for rank in range(4)]
     epoch = train_epoch(
         trainer, 3, lambda step: stack_replica_batches(batches, step), lambda step: 0.1
     )
@@ -195,5 +195,5 @@ def test_train_epoch_yields_steps_and_returns_norms_before_gossip() -> None:
     assert tuple(result.loss.shape) == (4,)
     assert tuple(result.norms.shape) == (4, len(trainer.replicas.layout.names))
     # Replicas differ more before gossip than after it.
-    after_NK = trainer.replicas.layout.norms(trainer.replicas.x.detach())
+    after_NK = trainer.replicas.layout.compute_norms(trainer.replicas.x.detach())
     assert result.norms.std(dim=0).sum() > after_NK.std(dim=0).sum()

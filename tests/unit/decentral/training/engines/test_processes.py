@@ -94,7 +94,7 @@ def make_heartbeats(*ranks: int) -> list[JobEvent]:
     return [JobProgressed(make_job(rank), {"step": 0}) for rank in ranks]
 
 
-def test_collector_logs_epoch_once_all_ranks_report(tmp_path: Path) -> None:
+def test_replica_collector_logs_epoch_after_all_ranks_report(tmp_path: Path) -> None:
     group = CollectorHarness(tmp_path)
     group.collect(*make_heartbeats(0, 1, 2), *(group.report(rank, 0) for rank in (2, 0)))
     assert group.evaluator.epochs == []
@@ -105,7 +105,7 @@ def test_collector_logs_epoch_once_all_ranks_report(tmp_path: Path) -> None:
     assert group.evaluator.epochs[1] == (1, [0, 1, 2], [10, 11, 12])
 
 
-def test_collector_reports_root_cause_instead_of_secondary_errors(tmp_path: Path) -> None:
+def test_replica_collector_reports_root_cause_instead_of_secondary_errors(tmp_path: Path) -> None:
     group = CollectorHarness(tmp_path, start_epoch=2)
     error = group.collect_until_failure(
         *make_heartbeats(0, 1, 2),
@@ -118,7 +118,7 @@ def test_collector_reports_root_cause_instead_of_secondary_errors(tmp_path: Path
     assert error.worker_traceback == "traceback of 2"
 
 
-def test_collector_logs_no_incomplete_epoch_after_missing_rank(tmp_path: Path) -> None:
+def test_replica_collector_skips_incomplete_epoch_after_rank_failure(tmp_path: Path) -> None:
     group = CollectorHarness(tmp_path)
     group.collect_until_failure(
         group.report(0, 0), group.report(1, 0), make_failure(1, LostRankError(2))
@@ -126,14 +126,14 @@ def test_collector_logs_no_incomplete_epoch_after_missing_rank(tmp_path: Path) -
     assert group.evaluator.epochs == []
 
 
-def test_collector_reports_missing_rank_if_no_root_cause_arrives(tmp_path: Path) -> None:
+def test_replica_collector_reports_missing_rank_without_root_cause(tmp_path: Path) -> None:
     error = CollectorHarness(tmp_path).collect_until_failure(
         make_failure(1, LostRankError(2)), JobFinished(make_job(0))
     )
     assert (error.message, error.hint) == ("rank 2 has exited; no epoch was finished", None)
 
 
-def test_collector_stops_on_divergence_and_keeps_its_hint(tmp_path: Path) -> None:
+def test_replica_collector_propagates_divergence_error_and_hint(tmp_path: Path) -> None:
     for on_failure in ("stop", "continue"):
         group = CollectorHarness(tmp_path, on_failure)
         error = group.collect_until_failure(
@@ -144,7 +144,7 @@ def test_collector_stops_on_divergence_and_keeps_its_hint(tmp_path: Path) -> Non
         assert error.hint == "lower"
 
 
-def test_collector_continues_with_survivors_if_allowed(tmp_path: Path) -> None:
+def test_replica_collector_tolerates_lost_rank_with_on_failure_continue(tmp_path: Path) -> None:
     group = CollectorHarness(tmp_path, "continue")
     group.collect(
         *make_heartbeats(0, 1, 2), group.report(0, 0), group.report(1, 0), make_failure(2)
@@ -158,7 +158,7 @@ def test_collector_continues_with_survivors_if_allowed(tmp_path: Path) -> None:
     assert "rank 1: " in group.collect_until_failure(make_failure(1)).message
 
 
-def test_collector_does_not_continue_before_rendezvous_completes(tmp_path: Path) -> None:
+def test_replica_collector_stops_if_rank_fails_before_rendezvous(tmp_path: Path) -> None:
     group = CollectorHarness(tmp_path, "continue")
     error = group.collect_until_failure(
         *make_heartbeats(0, 1), make_failure(2, UserError("no such module"))
@@ -196,7 +196,7 @@ def make_run_with_checkpoints(directory: Path, records: int, *saved_epochs: Sequ
         (4, [[], []], (0, [0, 1]), ["restarting from scratch: there is no checkpoint"]),
     ],
 )
-def test_find_resume_point(
+def test_find_resume_point_returns_epoch_and_checkpoint_source_ranks(
     records: int,
     saved_epochs: list[list[int]],
     expected: tuple[int, list[int]],

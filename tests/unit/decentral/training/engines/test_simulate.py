@@ -39,7 +39,7 @@ def make_stack_and_reference_models(
     with torch.no_grad():
         stack.x.add_(0.1 * torch.randn_like(stack.x))
         for reference, x_P in zip(models, stack.x, strict=True):
-            for name, view in stack.layout.named(x_P.detach()).items():
+            for name, view in stack.layout.named_views(x_P.detach()).items():
                 reference.get_parameter(name).copy_(view)
     return stack, models
 
@@ -54,9 +54,7 @@ def make_stack_and_reference_models(
         (make_cnn_with_batch_norm, False),
     ],
 )
-def test_stacked_gradients_losses_and_buffers_match_separate_models(
-    build: object, vmap_safe: bool
-) -> None:
+def test_stacked_replicas_match_separate_models_in_training(build: object, vmap_safe: bool) -> None:
     stack, models = make_stack_and_reference_models(build, vmap_safe=vmap_safe)
     for _ in range(2):  # running statistics accumulate
         x_NB = torch.randn(NUM_REPLICAS, 5, 1, 6, 6, dtype=torch.float64)
@@ -69,7 +67,7 @@ def test_stacked_gradients_losses_and_buffers_match_separate_models(
             expected = F.cross_entropy(reference(x_B), y_B)
             expected.backward()
             assert float(loss) == pytest.approx(float(expected.detach()), rel=1e-12)
-            for name, view in stack.layout.named(g_P).items():
+            for name, view in stack.layout.named_views(g_P).items():
                 gradient = reference.get_parameter(name).grad
                 assert gradient is not None
                 assert torch.allclose(view, gradient, rtol=1e-10, atol=1e-12), name
@@ -78,7 +76,7 @@ def test_stacked_gradients_losses_and_buffers_match_separate_models(
             assert torch.allclose(buffer, reference.get_buffer(name)), name
 
 
-def test_stacked_eval_outputs_match_separate_models() -> None:
+def test_stacked_replicas_match_separate_models_in_eval_mode() -> None:
     stack, models = make_stack_and_reference_models(make_cnn_with_batch_norm, vmap_safe=False)
     x_NB = torch.randn(NUM_REPLICAS, 5, 1, 6, 6, dtype=torch.float64)
     y_NB = torch.randint(4, (NUM_REPLICAS, 5))
@@ -107,7 +105,7 @@ def test_stacked_replicas_zero_gradients_of_unused_parameters() -> None:
         stack = StackedReplicas(Half(), 2, F.cross_entropy, vmap_safe=vmap_safe)
         stack.g.fill_(9)
         stack.forward_backward(torch.randn(2, 4, 2), torch.randint(3, (2, 4)))
-        named = stack.layout.named(stack.g)
+        named = stack.layout.named_views(stack.g)
         assert not named["unused.weight"].any()
         assert named["used.weight"].any()
 

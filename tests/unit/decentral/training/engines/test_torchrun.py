@@ -90,7 +90,7 @@ def train_and_load_parameters(run: Run, store: Any) -> torch.Tensor:
 
 
 def test_torchrun_replica_resumes_exactly(tmp_path: Path, store: Any) -> None:
-    uninterrupted = make_run(tmp_path / "whole", 3)
+    uninterrupted = make_run(tmp_path / "reference", 3)
     expected_P = train_and_load_parameters(uninterrupted, store)
     train_and_load_parameters(make_run(tmp_path / "stopped", 2), store)
     resumed = make_run(tmp_path / "stopped", 3, num_logged=3)  # epoch 3 was logged but not saved
