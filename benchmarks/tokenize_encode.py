@@ -74,9 +74,9 @@ def encode_with_mlscale(text: str, tokenizer: str) -> tuple[float, str]:
     blocks = re.findall(r"[^\0]{1,1000000}(?:\n|\Z)", text)
     loaded = load_tokenizer(tokenizer)
     start_s = time.process_time()
-    coder = make_bulk_encoder(loaded, "kept")
+    bulk_encoder = make_bulk_encoder(loaded, "kept")
     blocks_codes = [
-        coder.code(data) for data in iter_text_documents(blocks, "blank-lines", "space")
+        bulk_encoder.code(data) for data in iter_text_documents(blocks, "blank-lines", "space")
     ]
     ids = np.concatenate([codes.ids() for codes in blocks_codes])
     elapsed_s = time.process_time() - start_s
@@ -96,8 +96,8 @@ def encode_file_to_file(text: str, tokenizer: str) -> tuple[float, str]:
     from mlscale.tokenize.encoding.shards import split_into_shards
     from mlscale.tokenize.encoding.worker import encode_shards
 
-    with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / "text.txt"
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory) / "text.txt"
         file.write_text(text, encoding="utf-8")
         start_s = time.process_time()
         config = EncodeConfig(corpus=(str(file),), tokenizer=Path(tokenizer))
@@ -105,7 +105,7 @@ def encode_file_to_file(text: str, tokenizer: str) -> tuple[float, str]:
         payload = {
             "config": to_dict(config),
             "stream": "kept",
-            "folder": folder,
+            "folder": directory,
             "shards": list(enumerate(shards)),
         }
         list(encode_shards(payload, []))
@@ -192,7 +192,7 @@ BENCHMARKS = {
 MLSCALE_ENCODERS = (encode_with_mlscale, encode_file_to_file)
 
 
-def run_single_benchmark(name: str, file: str, num_mb: float, folder: str) -> None:
+def run_single_benchmark(name: str, file: str, num_mb: float, directory: str) -> None:
     """Run one benchmark in this process and print its throughput and ID hash as JSON."""
     text = Path(file).read_bytes()[: int(num_mb * BYTES_PER_MB)].decode(errors="ignore")
     text = text.replace("\r\n", "\n")
@@ -203,7 +203,7 @@ def run_single_benchmark(name: str, file: str, num_mb: float, folder: str) -> No
         if encode in MLSCALE_ENCODERS
         else sum(len(document.encode()) + 1 for document in inputs)
     )
-    seconds, digest = encode(inputs, str(Path(folder) / tokenizer))
+    seconds, digest = encode(inputs, str(Path(directory) / tokenizer))
     print(json.dumps([size / BYTES_PER_MB / seconds, digest]))
 
 
@@ -212,10 +212,10 @@ def run_in_subprocess(name: str, arguments: argparse.Namespace) -> tuple[float, 
     python = sys.executable if BENCHMARKS[name].encode in MLSCALE_ENCODERS else arguments.peers
     command = [python, __file__, arguments.file, arguments.tokenizers, "--mb", str(arguments.mb)]
     environment = {**os.environ, "TOKENIZERS_PARALLELISM": "false", "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(
+    process = subprocess.run(
         [*command, "--alone", name], stdout=subprocess.PIPE, check=True, env=environment
     )
-    rate, digest = json.loads(done.stdout)
+    rate, digest = json.loads(process.stdout)
     return rate, digest
 
 

@@ -106,7 +106,7 @@ MLSCALE_TRAINERS = {
 }
 
 
-def build_command(name: str, file: Path, peers: str, folder: str) -> list[str]:
+def build_command(name: str, file: Path, peers: str, directory: str) -> list[str]:
     """Build the command line that runs one trainer."""
     if name not in MLSCALE_TRAINERS:
         return [peers, __file__, str(file), "--alone", name]
@@ -114,7 +114,7 @@ def build_command(name: str, file: Path, peers: str, folder: str) -> list[str]:
     return [
         *(sys.executable, "-m", "mlscale", "tokenize", "train", str(file), "--quiet"),
         *("--model", model, "--spaces", spaces, "--vocab-size", str(VOCAB_SIZE), *more),
-        *("--out", str(Path(folder) / "run")),
+        *("--out", str(Path(directory) / "run")),
     ]
 
 
@@ -145,13 +145,13 @@ def _limit_cpu(limit_s: float) -> None:
     resource.setrlimit(resource.RLIMIT_CPU, (int(limit_s), int(limit_s)))
 
 
-def write_resized_corpus(file: Path, size: int, folder: str) -> Path:
+def write_resized_corpus(file: Path, size: int, directory: str) -> Path:
     """Write a corpus of about `size` bytes by truncating a file or repeating it with noise."""
     import numpy as np
 
     source = np.frombuffer(file.read_bytes(), np.uint8)
     rng = np.random.default_rng(0)
-    path = Path(folder) / f"{size}.txt"
+    path = Path(directory) / f"{size}.txt"
     with path.open("wb") as out:
         while (left := size - out.tell()) > 0:
             copy = source[:left].copy()
@@ -194,8 +194,8 @@ def main() -> None:
         if not filters or any(part in candidate for part in filters)
     ]
     for size in args.mb.split(","):
-        with tempfile.TemporaryDirectory() as folder:
-            file = write_resized_corpus(args.file, int(float(size) * BYTES_PER_MB), folder)
+        with tempfile.TemporaryDirectory() as directory:
+            file = write_resized_corpus(args.file, int(float(size) * BYTES_PER_MB), directory)
             print(
                 f"\n{file.stat().st_size / BYTES_PER_MB:,.0f} MB, {VOCAB_SIZE:,} tokens, "
                 f"{os.cpu_count()} cores"

@@ -13,7 +13,7 @@ different corpora. Markers are inserted by a reversible normalizer, so text roun
 joins a word and punctuation in one token. Unigram scores are rounded to six decimals, and Unigram
 tokens and WordPiece's initial tokens are sorted, because the trainers' order is not deterministic.
 
-The full text of the 2024 paper was not available, so none of its tables are quoted.
+No tables of the 2024 paper are quoted, because its full text was not consulted.
 """
 
 from typing import TYPE_CHECKING

@@ -26,7 +26,7 @@ TEXT = "the cat sat on the unkind cat\nkindness is unkind\n\na cat sits, kindly\
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change to a directory with a text and a tokenizer trained on it."""
     monkeypatch.chdir(tmp_path)
     words = WordCounts()
@@ -39,12 +39,12 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def run(*arguments: str) -> int:
+def run_encode(*arguments: str) -> int:
     return main.run_command(["tokenize", "encode", "--tokenizer", "bpe", *arguments])
 
 
-def test_encode_writes_named_id_file_and_prints_summary(folder: Path, capsys: Capture) -> None:
-    assert run("text.txt", "--out", "ids.bin") == 0
+def test_encode_writes_named_id_file_and_prints_summary(directory: Path, capsys: Capture) -> None:
+    assert run_encode("text.txt", "--out", "ids.bin") == 0
     out, err = capsys.readouterr()
     lines = out.splitlines()
     num_ids = len(open_ids("ids.bin"))
@@ -55,18 +55,18 @@ def test_encode_writes_named_id_file_and_prints_summary(folder: Path, capsys: Ca
     assert lines[-1] == "token IDs: ids.bin"
     assert max(map(len, lines)) <= 80
     assert err.splitlines()[-1] == "run directory: ids.run"
-    assert run("text.txt", "--out", "ids.bin") == 0
+    assert run_encode("text.txt", "--out", "ids.bin") == 0
     assert "1 of 1 shards are already encoded" in capsys.readouterr().err
 
 
-def test_encode_json_output_and_default_run_directory(folder: Path, capsys: Capture) -> None:
-    assert run("text.txt", "--spaces", "kept", "--json") == 0
+def test_encode_json_output_and_default_run_directory(directory: Path, capsys: Capture) -> None:
+    assert run_encode("text.txt", "--spaces", "kept", "--json") == 0
     document = json.loads(capsys.readouterr().out)
     jsonschema.validate(document, SCHEMA)
     assert document["protocol"]["spaces"] == "kept"
     assert document["metrics"]["words"]["value"] == 15
-    (run_folder,) = (folder / "runs" / "tokenize.encode").iterdir()
-    assert len(open_ids(run_folder)) == document["metrics"]["tokens"]["value"]
+    (run_dir,) = (directory / "runs" / "tokenize.encode").iterdir()
+    assert len(open_ids(run_dir)) == document["metrics"]["tokens"]["value"]
 
 
 @pytest.mark.parametrize(
@@ -81,34 +81,34 @@ def test_encode_json_output_and_default_run_directory(folder: Path, capsys: Capt
     ],
 )
 def test_encode_invalid_input_prints_error_and_writes_nothing(
-    folder: Path, capsys: Capture, content: bytes, arguments: list[str], message: str
+    directory: Path, capsys: Capture, content: bytes, arguments: list[str], message: str
 ) -> None:
-    (folder / "text.txt").write_bytes(content)
-    assert run("text.txt", "--out", "ids.bin", *arguments) == 2
+    (directory / "text.txt").write_bytes(content)
+    assert run_encode("text.txt", "--out", "ids.bin", *arguments) == 2
     out, err = capsys.readouterr()
     assert out == ""
     assert err.startswith(message)
-    assert sorted(path.name for path in folder.iterdir()) == ["bpe", "text.txt"]
+    assert sorted(path.name for path in directory.iterdir()) == ["bpe", "text.txt"]
 
 
-def test_encode_rejects_changed_corpus_on_rerun(folder: Path, capsys: Capture) -> None:
-    assert run("text.txt", "--out", "ids.bin") == 0
-    (folder / "text.txt").write_text("another text", encoding="utf-8")
-    assert run("text.txt", "--out", "ids.bin") == 2
+def test_encode_rejects_changed_corpus_on_rerun(directory: Path, capsys: Capture) -> None:
+    assert run_encode("text.txt", "--out", "ids.bin") == 0
+    (directory / "text.txt").write_text("another text", encoding="utf-8")
+    assert run_encode("text.txt", "--out", "ids.bin") == 2
     assert "text.txt has changed" in capsys.readouterr().err
 
 
 def test_encode_keeps_finished_shards_after_disk_full(
-    folder: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+    directory: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patched:
         patched.setattr("mlscale.tokenize.encoding.writing._write_all", full)
-        assert run("text.txt", "--out", "ids.bin") == 1
+        assert run_encode("text.txt", "--out", "ids.bin") == 1
     assert "No space left on device" in capsys.readouterr().err
-    assert not list(folder.glob("ids.*.unfinished")) + list(folder.glob("ids.bin"))
-    assert run("text.txt", "--out", "ids.bin") == 0
+    assert not list(directory.glob("ids.*.unfinished")) + list(directory.glob("ids.bin"))
+    assert run_encode("text.txt", "--out", "ids.bin") == 0
     assert "1 of 1 shards are already encoded" in capsys.readouterr().err
     assert len(open_ids("ids.bin")) > 0

@@ -26,7 +26,7 @@ GOLD = "word\tparts\nunkind\tun|kind\nkindness\tkind|ness\nkindly\tkind|ly\ncat\
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change to a directory with a text, two tokenizers, gold segmentations and labels."""
     monkeypatch.chdir(tmp_path)
     words = WordCounts()
@@ -62,12 +62,12 @@ ALL_ARGUMENTS = (
 )
 
 
-def run(*arguments: str) -> int:
+def run_eval(*arguments: str) -> int:
     return main.run_command(["tokenize", "eval", *arguments])
 
 
 def test_eval_tables_fit_80_columns(capsys: Capture) -> None:
-    assert run(*ALL_ARGUMENTS) == 0
+    assert run_eval(*ALL_ARGUMENTS) == 0
     out, err = capsys.readouterr()
     lines = out.splitlines()
     assert lines[0] == "morpheme boundaries on 3 unimorph words (%)"
@@ -81,7 +81,7 @@ def test_eval_tables_fit_80_columns(capsys: Capture) -> None:
 
 
 def test_eval_json_reports_metrics_with_and_without_space_tokens(capsys: Capture) -> None:
-    assert run(*ALL_ARGUMENTS, "--json") == 0
+    assert run_eval(*ALL_ARGUMENTS, "--json") == 0
     document: dict[str, Any] = json.loads(capsys.readouterr().out)
     jsonschema.validate(document, SCHEMA)
     default, prime = document["tables"]["tokenizers"]
@@ -100,7 +100,7 @@ def test_eval_json_reports_metrics_with_and_without_space_tokens(capsys: Capture
 
 def test_eval_flota_adds_one_row_per_tokenizer(capsys: Capture) -> None:
     assert (
-        run(
+        run_eval(
             "bpe-default",
             "bpe-prime",
             "--corpus",
@@ -119,15 +119,15 @@ def test_eval_flota_adds_one_row_per_tokenizer(capsys: Capture) -> None:
 
 
 def test_eval_single_tokenizer_without_gold_sets(capsys: Capture) -> None:
-    assert run("bpe-prime", "--corpus", "text.txt", "--gold", "none") == 0
+    assert run_eval("bpe-prime", "--corpus", "text.txt", "--gold", "none") == 0
     out, err = capsys.readouterr()
     assert out.startswith("56 words")
     assert err == ""
 
 
-def test_eval_warns_about_high_unknown_token_rate(capsys: Capture, folder: Path) -> None:
-    (folder / "greek.txt").write_text("\u03b1\u03b2\u03b3 the cat\n", encoding="utf-8")
-    assert run("bpe-prime", "--corpus", "greek.txt", "--gold", "none") == 0
+def test_eval_warns_about_high_unknown_token_rate(capsys: Capture, directory: Path) -> None:
+    (directory / "greek.txt").write_text("\u03b1\u03b2\u03b3 the cat\n", encoding="utf-8")
+    assert run_eval("bpe-prime", "--corpus", "greek.txt", "--gold", "none") == 0
     err = capsys.readouterr().err
     assert "note: bpe-prime: 60% of the text's tokens are unknown" in err
 
@@ -149,10 +149,10 @@ def test_eval_warns_about_high_unknown_token_rate(capsys: Capture, folder: Path)
     ],
 )
 def test_eval_invalid_input_prints_error_and_hint(
-    arguments: tuple[str, ...], error: str, capsys: Capture, folder: Path
+    arguments: tuple[str, ...], error: str, capsys: Capture, directory: Path
 ) -> None:
-    (folder / "empty").touch()
-    assert run(*arguments) == 2
+    (directory / "empty").touch()
+    assert run_eval(*arguments) == 2
     out, err = capsys.readouterr()
     assert out == ""
     assert err.startswith("error: ")

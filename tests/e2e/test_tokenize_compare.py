@@ -21,11 +21,11 @@ GOLD = "full_word,pt1,rest\n" + "".join(
 )
 
 
-def compare(out: Path, *flags: str) -> dict[str, Any]:
+def run_compare(out: Path, *flags: str) -> dict[str, Any]:
     command = ["tokenize", "compare", "--preset", "tiny", "--json", "--out", out, *flags]
-    done = run_mlscale(*command, env={"RAYON_NUM_THREADS": "2"})
-    assert done.returncode == 0, done.stderr
-    document: dict[str, Any] = json.loads(done.stdout)
+    process = run_mlscale(*command, env={"RAYON_NUM_THREADS": "2"})
+    assert process.returncode == 0, process.stderr
+    document: dict[str, Any] = json.loads(process.stdout)
     return document
 
 
@@ -33,7 +33,7 @@ def compare(out: Path, *flags: str) -> dict[str, Any]:
     find_installed_dictionary() is None, reason="no hunspell dictionary is installed"
 )
 def test_compare_removing_markers_improves_boundary_f1(tmp_path: Path) -> None:
-    tables = compare(tmp_path / "run")["tables"]
+    tables = run_compare(tmp_path / "run")["tables"]
     changes = {row["model"]: row["golds"]["hunspell"] for row in tables["changes"]}
     # Unigram's overall gain depends on the text and gold set; only its prefix gain is robust.
     for model, rate in (("bpe", "f1"), ("wordpiece", "f1"), ("unigram", "prefix_f1")):
@@ -58,7 +58,7 @@ def test_compare_rerun_reuses_trained_tokenizers(tmp_path: Path) -> None:
         "--words",
         "reloaded,unused",
     )
-    document = compare(out, *flags)
+    document = run_compare(out, *flags)
     rows = document["tables"]["tokenizers"]
     assert [(row["name"], row["size"]) for row in rows[:4]] == [
         ("bpe-default", 3000),
@@ -73,15 +73,15 @@ def test_compare_rerun_reuses_trained_tokenizers(tmp_path: Path) -> None:
         }
     assert 'id="explorer-data"' in (out / "report.html").read_text(encoding="utf-8")
     before = {path: path.stat().st_mtime_ns for path in (out / "tokenizers").rglob("*.json")}
-    again = compare(out, *flags)
+    again = run_compare(out, *flags)
     assert again["tables"] == document["tables"]
     assert before == {path: path.stat().st_mtime_ns for path in before}
 
 
 def test_compare_includes_existing_tokenizers_and_flota(tmp_path: Path) -> None:
-    compare(tmp_path / "first", "--gold", "none", "--models", "bpe", "--vocab-size", "1000")
+    run_compare(tmp_path / "first", "--gold", "none", "--models", "bpe", "--vocab-size", "1000")
     existing = tmp_path / "first" / "tokenizers" / "bpe-prime-1000"
-    document = compare(
+    document = run_compare(
         tmp_path / "second",
         "--gold",
         "none",

@@ -42,56 +42,58 @@ main()
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a directory with real text, a tokenizer trained on it and a small shard size."""
-    folder = tmp_path_factory.mktemp("encode")
+    directory = tmp_path_factory.mktemp("encode")
     sources = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))
     text = "\n\n".join(source.read_text(encoding="utf-8") for source in sources)[:1_500_000]
-    (folder / "text.txt").write_text(text, encoding="utf-8")
+    (directory / "text.txt").write_text(text, encoding="utf-8")
     words = WordCounts()
     words.add(text[:300_000])
     variant = TokenizerVariant(model="bpe", spaces="prime")
-    (folder / "bpe").mkdir()
+    (directory / "bpe").mkdir()
     for name, content in serialize_tokenizer(
         variant, train_vocabulary(variant, words, 1_000)
     ).items():
-        (folder / "bpe" / name).write_text(content, encoding="utf-8")
-    (folder / "small.json").write_text('{"stretch_mb": 0.2}', encoding="utf-8")
-    return folder
+        (directory / "bpe" / name).write_text(content, encoding="utf-8")
+    (directory / "small.json").write_text('{"stretch_mb": 0.2}', encoding="utf-8")
+    return directory
 
 
-def encode(
-    folder: Path, *arguments: str, head: tuple[str, ...] = ("-m", "mlscale"), code: int = 0
+def run_encode(
+    directory: Path, *arguments: str, head: tuple[str, ...] = ("-m", "mlscale"), code: int = 0
 ) -> tuple[str, str]:
-    done = run_python(*head, *ENCODE, *arguments, cwd=folder)
-    assert done.returncode == code, done.stderr
-    return done.stdout, done.stderr
+    process = run_python(*head, *ENCODE, *arguments, cwd=directory)
+    assert process.returncode == code, process.stderr
+    return process.stdout, process.stderr
 
 
-def files_at(folder: Path) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in folder.iterdir() if path.is_file()}
+def read_directory_files(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
 
-def test_encode_output_is_identical_after_kill_and_across_worker_counts(folder: Path) -> None:
-    encode(folder, "--out", "one/ids.bin", "--workers", "1")
+def test_encode_output_is_identical_after_kill_and_across_worker_counts(directory: Path) -> None:
+    run_encode(directory, "--out", "one/ids.bin", "--workers", "1")
     for signum, code, name in ((signal.SIGKILL, -9, "killed"), (signal.SIGINT, 130, "interrupted")):
         arguments = ("--out", f"{name}/ids.bin", "--workers", "2")
-        encode(folder, *arguments, head=("-c", SELF_INTERRUPTING_MAIN, str(int(signum))), code=code)
-        assert not (folder / name / "ids.json").exists()
-        assert len(read_records(folder / name / "ids.run" / "metrics.jsonl")) == 2
-        _, stderr = encode(folder, *arguments)
+        run_encode(
+            directory, *arguments, head=("-c", SELF_INTERRUPTING_MAIN, str(int(signum))), code=code
+        )
+        assert not (directory / name / "ids.json").exists()
+        assert len(read_records(directory / name / "ids.run" / "metrics.jsonl")) == 2
+        _, stderr = run_encode(directory, *arguments)
         assert "2 of 8 shards are already encoded" in stderr
-        assert files_at(folder / name) == files_at(folder / "one")
-        assert not (folder / name / "ids.run" / "unfinished").exists()
+        assert read_directory_files(directory / name) == read_directory_files(directory / "one")
+        assert not (directory / name / "ids.run" / "unfinished").exists()
 
 
-def test_encoded_document_matches_tokenizer_encode(folder: Path) -> None:
-    stdout, _ = encode(folder, "--out", "run", "--documents", "files", "--json")
+def test_encoded_document_matches_tokenizer_encode(directory: Path) -> None:
+    stdout, _ = run_encode(directory, "--out", "run", "--documents", "files", "--json")
     result = json.loads(stdout)
     assert result["metrics"]["documents"]["value"] == 1
-    ids = open_ids(folder / "run")
-    text = (folder / "text.txt").read_text(encoding="utf-8").rstrip().replace("\n", " ")
-    whole = load_tokenizer(folder / "bpe").encode(text)
+    ids = open_ids(directory / "run")
+    text = (directory / "text.txt").read_text(encoding="utf-8").rstrip().replace("\n", " ")
+    whole = load_tokenizer(directory / "bpe").encode(text)
     window = ids.document(0)
     assert np.array_equal(window.ids_W, whole.ids_T)
     assert np.array_equal(window.word_W, whole.word_T)
@@ -101,10 +103,10 @@ def test_encoded_document_matches_tokenizer_encode(folder: Path) -> None:
 @pytest.mark.parametrize("byte_level", [False, True])
 @pytest.mark.parametrize("model", ["bpe", "wordpiece", "unigram"])
 def test_bulk_encoder_matches_tokenizer_on_real_text(
-    folder: Path, model: str, byte_level: bool
+    directory: Path, model: str, byte_level: bool
 ) -> None:
     """Check all nine variants, on characters and bytes, with and without space tokens."""
-    text = (folder / "text.txt").read_text(encoding="utf-8")
+    text = (directory / "text.txt").read_text(encoding="utf-8")
     lines = [line for line in text.split("\n") if line][::10][:2000]
     assert len(lines) == 2000
     words = WordCounts()
@@ -115,7 +117,9 @@ def test_bulk_encoder_matches_tokenizer_on_real_text(
         tokenizer = build_tokenizer(variant, train_vocabulary(variant, words, 1_500))
         for stream in ("kept", "removed"):
             whole = tokenizer.encode_batch(lines, stream=stream)
-            coded = make_bulk_encoder(tokenizer, stream).code(data)
-            assert np.array_equal(coded.ids(), np.concatenate([encoded.ids_T for encoded in whole]))
+            token_codes = make_bulk_encoder(tokenizer, stream).code(data)
+            assert np.array_equal(
+                token_codes.ids(), np.concatenate([encoded.ids_T for encoded in whole])
+            )
             starts_T = np.concatenate([encoded.start_T for encoded in whole])
-            assert np.array_equal(coded.word_starts(), starts_T)
+            assert np.array_equal(token_codes.word_starts(), starts_T)

@@ -31,8 +31,10 @@ def test_removing_markers_improves_prefix_f1_and_removes_redundancy(
     assert main.run_command(["tokenize", *train, "--out", str(tmp_path / "made")]) == 0
     capsys.readouterr()
     for model in ("bpe", "wordpiece", "unigram"):
-        folders = [str(tmp_path / "made" / f"{model}-{spaces}") for spaces in ("default", "prime")]
-        arguments = ["tokenize", "eval", *folders, "--corpus", TEXT, "--json"]
+        directories = [
+            str(tmp_path / "made" / f"{model}-{spaces}") for spaces in ("default", "prime")
+        ]
+        arguments = ["tokenize", "eval", *directories, "--corpus", TEXT, "--json"]
         assert main.run_command([*arguments, "--resamples", "1000"]) == 0
         document: dict[str, Any] = json.loads(capsys.readouterr().out)
         default, prime = document["tables"]["tokenizers"]

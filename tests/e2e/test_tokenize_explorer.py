@@ -40,7 +40,8 @@ pytestmark = [
 ]
 HARNESS = """
 const { packed, texts } = JSON.parse(require("fs").readFileSync(0, "utf8"));
-const tokens = unpack(packed).map((tokenizer) => texts.map((text) => encode(text, tokenizer)));
+const tokenizers = deserializeTokenizers(packed);
+const tokens = tokenizers.map((tokenizer) => texts.map((text) => encode(text, tokenizer)));
 process.stdout.write(JSON.stringify(tokens));
 """
 EDGE_CASE_TEXTS = (
@@ -56,7 +57,7 @@ LLAMA = (
 
 
 @cache
-def words() -> WordCounts:
+def get_word_counts() -> WordCounts:
     counts = WordCounts()
     for number, block in enumerate(open_corpus(["docstrings:python"]).blocks(lambda *_: None)):
         if number < 1:
@@ -64,10 +65,10 @@ def words() -> WordCounts:
     return counts
 
 
-def texts() -> list[str]:
+def get_test_texts() -> list[str]:
     return [
         *EDGE_CASE_TEXTS,
-        *list(words().after_space)[:4000],
+        *list(get_word_counts().after_space)[:4000],
         *(" ".join(EDGE_CASE_TEXTS), *WHITESPACE),
     ]
 
@@ -76,10 +77,10 @@ def run_explorer_script(tokenizers: list[Tokenizer], texts: list[str]) -> Any:
     script = read_asset("mlscale.tokenize.explorer", "segment.js") + HARNESS
     payload = json.dumps({"packed": serialize_tokenizers(tokenizers), "texts": texts})
     assert NODE is not None
-    done = subprocess.run(
+    process = subprocess.run(
         [NODE, "-e", script], input=payload, capture_output=True, text=True, check=True
     )
-    return json.loads(done.stdout)
+    return json.loads(process.stdout)
 
 
 @pytest.mark.parametrize("byte_level", [False, True])
@@ -90,14 +91,16 @@ def test_explorer_script_matches_mlscale_tokenizers(byte_level: bool) -> None:
         for spaces in ("default", "prime")
     ]
     trained: dict[TokenizerVariant, Any] = {}
-    for _, vocabularies, _ in run_training_jobs(plan_training_jobs(variants), words(), 1500):
+    for _, vocabularies, _ in run_training_jobs(
+        plan_training_jobs(variants), get_word_counts(), 1500
+    ):
         trained |= vocabularies
     tokenizers = [build_tokenizer(variant, trained[variant]) for variant in variants]
     for tokenizer, outputs in zip(
-        tokenizers, run_explorer_script(tokenizers, texts()), strict=True
+        tokenizers, run_explorer_script(tokenizers, get_test_texts()), strict=True
     ):
-        encodings = tokenizer.backend.encode_batch(texts(), add_special_tokens=False)
-        for text, tokens, encoding in zip(texts(), outputs, encodings, strict=True):
+        encodings = tokenizer.backend.encode_batch(get_test_texts(), add_special_tokens=False)
+        for text, tokens, encoding in zip(get_test_texts(), outputs, encodings, strict=True):
             unknown = [number == tokenizer.unk_id for number in encoding.ids]
             expected = [
                 None if is_unknown else piece
@@ -105,9 +108,9 @@ def test_explorer_script_matches_mlscale_tokenizers(byte_level: bool) -> None:
             ]
             pieces = [token["piece"] if token["isKnown"] else None for token in tokens]
             assert pieces == expected, (tokenizer.name, text)
-            shown = [token["text"] for token in tokens if not token["isSpace"]]
-            if text.isalpha() and "<0x" not in "".join(shown):
-                assert shown == tokenizer.segment(text), (tokenizer.name, text)
+            selected = [token["text"] for token in tokens if not token["isSpace"]]
+            if text.isalpha() and "<0x" not in "".join(selected):
+                assert selected == tokenizer.segment(text), (tokenizer.name, text)
 
 
 def make_llama_like_trainer() -> ByteLevelBPETokenizer:
@@ -131,15 +134,17 @@ def make_llama_like_trainer() -> ByteLevelBPETokenizer:
 )
 def test_explorer_script_matches_third_party_tokenizers(make: Any, tmp_path: Path) -> None:
     trainer = make()
-    trainer.train_from_iterator(words().after_space, vocab_size=1500, show_progress=False)
+    trainer.train_from_iterator(get_word_counts().after_space, vocab_size=1500, show_progress=False)
     trainer.save(str(tmp_path / "tokenizer.json"))
     tokenizer = load_tokenizer(tmp_path)
     is_sentencepiece = make is SentencePieceUnigramTokenizer
-    shown = [text for text in texts() if text and (text.isalpha() or not is_sentencepiece)]
-    (outputs,) = run_explorer_script([tokenizer], shown)
+    selected = [
+        text for text in get_test_texts() if text and (text.isalpha() or not is_sentencepiece)
+    ]
+    (outputs,) = run_explorer_script([tokenizer], selected)
     lead = " " if make in (ByteLevelBPETokenizer, make_llama_like_trainer) else ""
-    encodings = tokenizer.backend.encode_batch([lead + text for text in shown])
-    for text, tokens, encoding in zip(shown, outputs, encodings, strict=True):
+    encodings = tokenizer.backend.encode_batch([lead + text for text in selected])
+    for text, tokens, encoding in zip(selected, outputs, encodings, strict=True):
         pieces = [token["piece"] if token["isKnown"] else "[UNK]" for token in tokens]
         if not is_sentencepiece or "[UNK]" not in pieces:
             assert pieces == encoding.tokens, text
@@ -152,15 +157,15 @@ def test_explorer_script_matches_tokenizers_without_pre_tokenizer(
     steps: list[Any], tmp_path: Path
 ) -> None:
     trainer = SentencePieceBPETokenizer()
-    trainer.train_from_iterator(words().after_space, vocab_size=1500, show_progress=False)
+    trainer.train_from_iterator(get_word_counts().after_space, vocab_size=1500, show_progress=False)
     trainer.normalizer = normalizers.Sequence([*steps, normalizers.Replace(" ", WORD_START_MARKER)])
     document = json.loads(trainer.to_str()) | {"pre_tokenizer": None}
     (tmp_path / "tokenizer.json").write_text(json.dumps(document), encoding="utf-8")
     tokenizer = load_tokenizer(tmp_path)
-    shown = [*texts(), "two words, and   a third "]
-    (outputs,) = run_explorer_script([tokenizer], shown)
+    selected = [*get_test_texts(), "two words, and   a third "]
+    (outputs,) = run_explorer_script([tokenizer], selected)
     for text, tokens, encoding in zip(
-        shown, outputs, tokenizer.backend.encode_batch(shown), strict=True
+        selected, outputs, tokenizer.backend.encode_batch(selected), strict=True
     ):
         known = [token["piece"] for token in tokens if token["isKnown"]]
         assert known == [piece for piece in encoding.tokens if piece != "<unk>"], text

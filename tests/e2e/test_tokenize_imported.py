@@ -33,7 +33,7 @@ NAMES = [
 LEGACY_FILE_PATTERNS = ("vocab.*", "merges.txt", "*.model", "config.json", "tokenizer_config.json")
 
 
-def ids(reference: Any) -> list[list[int]]:
+def encode_lines(reference: Any) -> list[list[int]]:
     return [reference.encode(line, add_special_tokens=False) for line in LINES]
 
 
@@ -43,18 +43,18 @@ def test_pretrained_tokenizer_ids_match_transformers(
 ) -> None:
     from transformers import AutoTokenizer
 
-    folder = pretrained(name)
-    tokenizer = load_tokenizer(folder)
+    directory = pretrained(name)
+    tokenizer = load_tokenizer(directory)
     assert tokenizer.name == name.partition("/")[2]
-    assert [encoded.ids_T.tolist() for encoded in tokenizer.encode_batch(LINES)] == ids(
-        AutoTokenizer.from_pretrained(folder)
+    assert [encoded.ids_T.tolist() for encoded in tokenizer.encode_batch(LINES)] == encode_lines(
+        AutoTokenizer.from_pretrained(directory)
     )
-    if any(folder.glob("*.model")):
+    if any(directory.glob("*.model")):
         pytest.importorskip("sentencepiece")
-    for file in (path for pattern in LEGACY_FILE_PATTERNS for path in folder.glob(pattern)):
+    for file in (path for pattern in LEGACY_FILE_PATTERNS for path in directory.glob(pattern)):
         shutil.copyfile(file, tmp_path / file.name)
     old = load_tokenizer(tmp_path).encode_batch(LINES)
-    assert [encoded.ids_T.tolist() for encoded in old] == ids(
+    assert [encoded.ids_T.tolist() for encoded in old] == encode_lines(
         AutoTokenizer.from_pretrained(tmp_path)
     )
 

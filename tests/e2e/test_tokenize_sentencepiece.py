@@ -35,7 +35,7 @@ EDGE_CASE_TEXTS = [
 IDENTITY_NORMALIZATION = {"add_dummy_prefix": False, "normalization_rule_name": "identity"}
 
 
-def lines(seed: int, count: int) -> list[str]:
+def generate_lines(seed: int, count: int) -> list[str]:
     rng = random.Random(seed)
     return [
         " ".join(
@@ -64,7 +64,7 @@ def test_imported_model_ids_match_sentencepiece(
 ) -> None:
     written = io.BytesIO()
     spm.SentencePieceTrainer.train(
-        sentence_iterator=iter(lines(0, 500)),
+        sentence_iterator=iter(generate_lines(0, 500)),
         model_writer=written,
         model_type=kind,
         minloglevel=2,
@@ -74,30 +74,33 @@ def test_imported_model_ids_match_sentencepiece(
     (tmp_path / "a.model").write_bytes(written.getvalue())
     reference = spm.SentencePieceProcessor(model_proto=written.getvalue())
     tokenizer = load_tokenizer(tmp_path / "a.model")
-    for line in [*lines(1, 500), *EDGE_CASE_TEXTS]:
+    for line in [*generate_lines(1, 500), *EDGE_CASE_TEXTS]:
         ids = tokenizer.backend.encode(line, add_special_tokens=False).ids
         assert ids == reference.encode(line), line
 
 
-def write(variant: TokenizerVariant, folder: Path) -> Path:
+def write_tokenizer(variant: TokenizerVariant, directory: Path) -> Path:
     words = WordCounts()
-    words.add("\n".join(lines(0, 500)))
+    words.add("\n".join(generate_lines(0, 500)))
     for name, content in serialize_tokenizer(
         variant, train_vocabulary(variant, words, 120)
     ).items():
-        (folder / name).write_text(content)
-    return folder
+        (directory / name).write_text(content)
+    return directory
 
 
 @pytest.mark.parametrize("spaces", ["default", "prime"])
-def test_exported_model_ids_match_in_sentencepiece(spaces: str, tmp_path: Path) -> None:
+def test_exported_model_gives_same_ids_in_sentencepiece(spaces: str, tmp_path: Path) -> None:
     variant = TokenizerVariant(model="unigram", spaces=spaces)  # type: ignore[arg-type]
-    folder, file = write(variant, tmp_path), tmp_path / "ours.model"
+    directory, file = write_tokenizer(variant, tmp_path), tmp_path / "ours.model"
     for path in (file, tmp_path / "ours.vocab"):
-        config = ExportConfig(tokenizer=folder, file=path)
+        config = ExportConfig(tokenizer=directory, file=path)
         export(config, Run("tokenize.export", config))
-    reference, tokenizer = spm.SentencePieceProcessor(model_file=str(file)), load_tokenizer(folder)
-    for line in [*lines(1, 500), "  the  bandit ", " ", "", "un\ttrained"]:
+    reference, tokenizer = (
+        spm.SentencePieceProcessor(model_file=str(file)),
+        load_tokenizer(directory),
+    )
+    for line in [*generate_lines(1, 500), "  the  bandit ", " ", "", "un\ttrained"]:
         ids = tokenizer.encode(line).ids_T.tolist()
         assert ids == reference.encode(line), line
         assert reference.decode(ids) == line
@@ -123,7 +126,7 @@ def test_exported_model_ids_match_in_sentencepiece(spaces: str, tmp_path: Path) 
 def test_export_rejects_variants_sentencepiece_cannot_reproduce(
     variant: TokenizerVariant, reason: str, tmp_path: Path
 ) -> None:
-    config = ExportConfig(tokenizer=write(variant, tmp_path), file=tmp_path / "a.model")
+    config = ExportConfig(tokenizer=write_tokenizer(variant, tmp_path), file=tmp_path / "a.model")
     with pytest.raises(UserError, match=reason):
         export(config, Run("tokenize.export", config))
     assert not config.file.exists()

@@ -20,13 +20,13 @@ SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").rea
 ALL_VARIANTS_FLAGS = ["--model", "all", "--spaces", "all", "--vocab-size", "2000"]
 
 
-def run(*arguments: str, code: int = 0, **options: Any) -> tuple[str, str]:
-    done = run_mlscale(*arguments, **options)
-    assert done.returncode == code, done.stderr
-    return done.stdout, done.stderr
+def run_cli(*arguments: str, code: int = 0, **options: Any) -> tuple[str, str]:
+    process = run_mlscale(*arguments, **options)
+    assert process.returncode == code, process.stderr
+    return process.stdout, process.stderr
 
 
-def result(out: str) -> dict[str, Any]:
+def parse_result(out: str) -> dict[str, Any]:
     document: dict[str, Any] = json.loads(out)
     jsonschema.validate(document, SCHEMA)
     return document
@@ -35,8 +35,10 @@ def result(out: str) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a megabyte of the standard library's sources."""
-    folder = Path(json.__file__).parent.parent
-    sources = "".join(path.read_text(errors="replace") for path in sorted(folder.glob("[a-f]*.py")))
+    directory = Path(json.__file__).parent.parent
+    sources = "".join(
+        path.read_text(errors="replace") for path in sorted(directory.glob("[a-f]*.py"))
+    )
     path = tmp_path_factory.mktemp("text") / "text.txt"
     path.write_text(sources[:1_000_000].replace("\0", ""))
     return path
@@ -44,7 +46,9 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_train_single_variant_saves_tokenizer_in_run_directory(text: Path, tmp_path: Path) -> None:
     arguments = ["tokenize", "train", str(text), "--vocab-size", "2k", "--byte-level"]
-    document = result(run(*arguments, "--out", "one", "--json", cwd=tmp_path, fresh=True)[0])
+    document = parse_result(
+        run_cli(*arguments, "--out", "one", "--json", cwd=tmp_path, fresh=True)[0]
+    )
     (row,) = document["tables"]["vocabularies"]
     tokenizer = load_tokenizer(tmp_path / "one")
     assert (row["name"], row["pieces"], row["folder"]) == ("bpe-prime", 2000, ".")
@@ -53,7 +57,7 @@ def test_train_single_variant_saves_tokenizer_in_run_directory(text: Path, tmp_p
     sample = text.read_text()[:100_000]
     ids = tokenizer.encode(sample).ids_T.tolist()
     assert tokenizer.backend.decode(ids) == sample
-    run("tokenize", "train", "--config", "one/config.json", "--out", "two", cwd=tmp_path)
+    run_cli("tokenize", "train", "--config", "one/config.json", "--out", "two", cwd=tmp_path)
     for name in ("tokenizer.json", "mlscale_tokenizer.json"):
         assert (tmp_path / "one" / name).read_bytes() == (tmp_path / "two" / name).read_bytes()
 
@@ -68,10 +72,10 @@ def test_killed_training_resumes_with_missing_variants(text: Path, tmp_path: Pat
     process.communicate(timeout=TIMEOUT_S)
     before = read_records(metrics)
     assert 0 < len(before) < 9
-    document = result(run("runs", "resume", "killed", "--json", cwd=tmp_path)[0])
+    document = parse_result(run_cli("runs", "resume", "killed", "--json", cwd=tmp_path)[0])
     assert read_records(metrics)[: len(before)] == before
-    whole = result(
-        run(
+    whole = parse_result(
+        run_cli(
             "tokenize", "train", str(text), *ALL_VARIANTS_FLAGS, "--json", cwd=tmp_path, fresh=True
         )[0]
     )
@@ -85,7 +89,7 @@ def test_killed_training_resumes_with_missing_variants(text: Path, tmp_path: Pat
     text_then = text.read_text()
     text.write_text(text_then + "more\n")
     try:
-        err = run("runs", "resume", "killed", cwd=tmp_path, code=2)[1]
+        err = run_cli("runs", "resume", "killed", cwd=tmp_path, code=2)[1]
     finally:
         text.write_text(text_then)
     assert "text.txt has changed" in err
@@ -126,7 +130,7 @@ def test_train_invalid_input_prints_error_and_creates_no_run(
     content: str, flags: list[str], message: str, tmp_path: Path
 ) -> None:
     (tmp_path / "a.txt").write_text(content)
-    _, err = run("tokenize", "train", "a.txt", *flags, "--out", "run", cwd=tmp_path, code=2)
+    _, err = run_cli("tokenize", "train", "a.txt", *flags, "--out", "run", cwd=tmp_path, code=2)
     lines = [line for line in err.splitlines() if not line.startswith("note: ")]
     assert lines[0].startswith("error: ")
     assert message in lines[0]
@@ -136,17 +140,17 @@ def test_train_invalid_input_prints_error_and_creates_no_run(
 
 def test_train_notes_when_corpus_is_too_small_for_vocab_size(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("the cat sat on the mat\n" * 3)
-    _, err = run("tokenize", "train", "a.txt", cwd=tmp_path)
+    _, err = run_cli("tokenize", "train", "a.txt", cwd=tmp_path)
     assert "bpe-prime: the corpus yields only 109 tokens, fewer than --vocab-size 32,000" in err
 
 
 def test_export_command_writes_unigram_vocab_and_rejects_bpe(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("the cat sat on the mat\n" * 3)
     both = ["--model", "unigram,bpe", "--out", "run"]
-    run("tokenize", "train", "a.txt", *both, cwd=tmp_path)
-    out, _ = run("tokenize", "export", "run/unigram-prime", "a.vocab", cwd=tmp_path)
+    run_cli("tokenize", "train", "a.txt", *both, cwd=tmp_path)
+    out, _ = run_cli("tokenize", "export", "run/unigram-prime", "a.vocab", cwd=tmp_path)
     num_pieces = len((tmp_path / "a.vocab").read_text().splitlines())
     assert out == f"a.vocab: {num_pieces} tokens; IDs match for known characters\n"
-    _, err = run("tokenize", "export", "run/bpe-prime", "b.vocab", cwd=tmp_path, code=2)
+    _, err = run_cli("tokenize", "export", "run/bpe-prime", "b.vocab", cwd=tmp_path, code=2)
     assert err.startswith("error: SentencePiece would split text differently: its BPE ")
     assert not (tmp_path / "b.vocab").exists()

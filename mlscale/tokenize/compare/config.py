@@ -76,7 +76,7 @@ def tiny_preset() -> CompareConfig:
 
 
 def paper_preset() -> CompareConfig:
-    """Return the models and vocabulary size of Gow-Smith et al. 2022; pass a corpus."""
+    """Return the preset with the models and vocabulary size of Gow-Smith et al. 2022."""
     return CompareConfig(models=("bpe", "unigram"), vocab_size=(16_000,))
 
 

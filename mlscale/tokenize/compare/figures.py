@@ -13,16 +13,16 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-PlotRow = dict[str, Any]
+TokenizerPlotRow = dict[str, Any]
 """A tokenizer's result row, extended with the values to plot."""
 MAX_PLOTTED_TOKEN_CHARS = 14
 """Tokens of this length or longer are pooled into one point."""
 OTHER_TOKENIZERS_PANEL = "other tokenizers"
 
 
-def group_rows_by_panel(rows: Sequence[PlotRow]) -> dict[str, list[PlotRow]]:
+def group_rows_by_panel(rows: Sequence[TokenizerPlotRow]) -> dict[str, list[TokenizerPlotRow]]:
     """Group rows by subword model, with a separate panel for tokenizers trained elsewhere."""
-    panels: dict[str, list[PlotRow]] = {}
+    panels: dict[str, list[TokenizerPlotRow]] = {}
     for row in rows:
         panels.setdefault(
             OTHER_TOKENIZERS_PANEL if row["size"] is None else row["kind"], []
@@ -30,7 +30,7 @@ def group_rows_by_panel(rows: Sequence[PlotRow]) -> dict[str, list[PlotRow]]:
     return panels
 
 
-def plot_f1_by_tokenizer(figure: Figure, rows: Sequence[PlotRow]) -> None:
+def plot_f1_by_tokenizer(figure: Figure, rows: Sequence[TokenizerPlotRow]) -> None:
     """Plot each tokenizer's boundary F1 with its confidence interval, one per row."""
     axes = figure.subplots()
     kinds = list(dict.fromkeys(row["spaces"] for row in rows))
@@ -46,7 +46,7 @@ def plot_f1_by_tokenizer(figure: Figure, rows: Sequence[PlotRow]) -> None:
     hide_axes_frame(axes, grid="x")
 
 
-def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[PlotRow]) -> None:
+def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[TokenizerPlotRow]) -> None:
     """Plot boundary F1 with confidence intervals against vocabulary size, one panel per model."""
     panels = group_rows_by_panel(rows)
     all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]
@@ -70,7 +70,7 @@ def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[PlotRow]) -> None:
     add_legend(figure, list(handles.values()))
 
 
-def _plot_f1_line(axes: Axes, rows: Sequence[PlotRow], k: int, label: str) -> Any:
+def _plot_f1_line(axes: Axes, rows: Sequence[TokenizerPlotRow], k: int, label: str) -> Any:
     style, sizes = get_series_style(k), [row["size"] for row in rows]
     for row in rows:
         if row["f1_ci95"]:
@@ -86,7 +86,7 @@ def _plot_f1_line(axes: Axes, rows: Sequence[PlotRow], k: int, label: str) -> An
     return handle
 
 
-def plot_token_lengths(figure: Figure, rows: Sequence[PlotRow]) -> None:
+def plot_token_lengths(figure: Figure, rows: Sequence[TokenizerPlotRow]) -> None:
     """Plot the distribution of token lengths in characters, one panel per model."""
     panels = group_rows_by_panel(rows)
     all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]

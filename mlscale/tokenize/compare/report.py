@@ -40,13 +40,13 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.tokenize.compare.results import FindingRow, PairChangeRow
+    from mlscale.tokenize.compare.results import FindingRow, MarkerChangeRow
     from mlscale.tokenize.compare.segmentations import DisagreementRow
     from mlscale.tokenize.evaluation.results import TokenizerRow
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 EXAMPLE_SENTENCE = "The unhappy tokenizer reinitialized its hyperparameters."
-NUM_EXAMPLES = 5
+NUM_EXPLORER_EXAMPLES = 5
 FIGURE_HEIGHT_IN, FIGURE_MARGIN_IN, ROW_HEIGHT_IN = 3.1, 0.8, 0.3
 CORPUS_TABLE_CAPTION = (
     "Corpus metrics with and without whitespace tokens. Relative length is compared with the "
@@ -103,22 +103,22 @@ def _build_finding_section(finding: FindingRow) -> Section:
 def _build_explorer_section(
     tokenizers: Sequence[Tokenizer], words: Sequence[str], run: Run
 ) -> Section:
-    shown = [tokenizer for tokenizer in tokenizers if is_explorer_supported(tokenizer)]
+    displayed = [tokenizer for tokenizer in tokenizers if is_explorer_supported(tokenizer)]
     for tokenizer in tokenizers:
-        if tokenizer not in shown:
+        if tokenizer not in displayed:
             run.note(
                 f"{tokenizer.name} is omitted from the report's explorer, which cannot reproduce "
                 "its pre-tokenization"
             )
     return Section(
         "Tokenizer explorer",
-        (build_explorer_widget(shown, [*words[:NUM_EXAMPLES], EXAMPLE_SENTENCE]),),
+        (build_explorer_widget(displayed, [*words[:NUM_EXPLORER_EXAMPLES], EXAMPLE_SENTENCE]),),
     )
 
 
 def _build_f1_figure(run: Run, gold: str, rows: Sequence[TokenizerRow]) -> FigureBlock:
     """Plot F1 against vocabulary size, or per tokenizer if there is only one size."""
-    shown: list[dict[str, Any]] = [
+    displayed: list[dict[str, Any]] = [
         {
             **row,
             "f1": row["golds"][gold]["f1"]["value"],
@@ -126,13 +126,13 @@ def _build_f1_figure(run: Run, gold: str, rows: Sequence[TokenizerRow]) -> Figur
         }
         for row in rows
     ]
-    trained = [row for row in shown if row["size"] is not None]
+    trained = [row for row in displayed if row["size"] is not None]
     caption = f"Morpheme boundary F1 on {gold}, with 95% bootstrap confidence intervals"
     name = f"f1_{gold}"
     if len({row["size"] for row in trained}) == 1:
-        paint = functools.partial(plot_f1_by_tokenizer, rows=shown)
+        plot = functools.partial(plot_f1_by_tokenizer, rows=displayed)
         svg = render_figure(
-            run, name, paint, height_in=FIGURE_MARGIN_IN + ROW_HEIGHT_IN * len(shown)
+            run, name, plot, height_in=FIGURE_MARGIN_IN + ROW_HEIGHT_IN * len(displayed)
         )
         return FigureBlock(svg=svg, caption=f"{caption} over words.", alt="F1 of each tokenizer")
     svg = render_figure(
@@ -168,7 +168,7 @@ def _build_lengths_section(
 
 
 def _build_cards(
-    changes: Sequence[PairChangeRow], findings: Sequence[FindingRow]
+    changes: Sequence[MarkerChangeRow], findings: Sequence[FindingRow]
 ) -> tuple[MetricCard, ...]:
     sizes = {row["size"] for row in findings}
     return tuple(

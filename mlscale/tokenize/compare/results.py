@@ -31,10 +31,14 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 MODEL_TITLES = {"bpe": "BPE", "wordpiece": "WordPiece", "unigram": "Unigram"}
-FINDING_KEYS = {"f1": "boundaries, F1", "prefix_f1": "prefixes, F1", "suffix_f1": "suffixes, F1"}
+FINDING_SENTENCE_KEYS = {
+    "f1": "boundaries, F1",
+    "prefix_f1": "prefixes, F1",
+    "suffix_f1": "suffixes, F1",
+}
 
 
-class PairChangeRow(TypedDict):
+class MarkerChangeRow(TypedDict):
     """Row of the `changes` table: metrics without markers minus those with them, by gold set."""
 
     model: str
@@ -50,7 +54,7 @@ class FindingRow(TypedDict):
     sentences: dict[str, str]
 
 
-class PairEvaluator:
+class TokenizerPairEvaluator:
     """Evaluator of tokenizers on one corpus and its gold sets.
 
     Results for each pair are cached in the run directory, so a resumed run does not repeat them.
@@ -67,7 +71,7 @@ class PairEvaluator:
         self._text, self._golds, self._config, self._run = text, golds, config, run
         self._conditions = [corpus_sha256, *(gold.source.sha256 for gold in golds)]
 
-    def evaluate_pair(self, pair: TokenizerPair) -> tuple[list[TokenizerRow], PairChangeRow]:
+    def evaluate_pair(self, pair: TokenizerPair) -> tuple[list[TokenizerRow], MarkerChangeRow]:
         """Return both tokenizers' rows and the change in metrics from removing the markers.
 
         Sequence lengths are relative to the tokenizer with markers.
@@ -111,7 +115,7 @@ class PairEvaluator:
         self._run.artifacts.append(name)
         return document
 
-    def _evaluate_uncached(self, pair: TokenizerPair) -> tuple[list[TokenizerRow], PairChangeRow]:
+    def _evaluate_uncached(self, pair: TokenizerPair) -> tuple[list[TokenizerRow], MarkerChangeRow]:
         both = (pair.default, pair.prime)
         metrics = [self._compute_metrics(trained.tokenizer) for trained in both]
         rows = []
@@ -133,7 +137,7 @@ class PairEvaluator:
     def _add_boundary_metrics(
         self, rows: Sequence[TokenizerRow], metrics: Sequence[dict[TokenStream, TokenizerMetrics]]
     ) -> dict[str, dict[str, Any]]:
-        """Add boundary metrics to the rows; return the last one's differences from the first."""
+        """Add boundary metrics to tokenizer rows; return the last row's change from the first."""
         changes = {}
         for gold in self._golds:
             bootstrap = {"num_resamples": self._config.resamples, "seed": self._config.seed}
@@ -146,7 +150,7 @@ class PairEvaluator:
 
 
 def summarize_findings(
-    rows: Sequence[TokenizerRow], changes: Sequence[PairChangeRow], size: int
+    rows: Sequence[TokenizerRow], changes: Sequence[MarkerChangeRow], size: int
 ) -> list[FindingRow]:
     """Summarize the effect of removing markers for each model at one vocabulary size.
 
@@ -165,11 +169,11 @@ def summarize_findings(
 
 
 def _describe_change(
-    default: TokenizerRow, prime: TokenizerRow, change: PairChangeRow
+    default: TokenizerRow, prime: TokenizerRow, change: MarkerChangeRow
 ) -> dict[str, str]:
     sentences = {}
     for gold, rates in change["golds"].items():
-        for rate, title in FINDING_KEYS.items():
+        for rate, title in FINDING_SENTENCE_KEYS.items():
             if rate in rates:
                 name = title if len(change["golds"]) == 1 else f"{title}, {gold}"
                 before, after = (row["golds"][gold][rate]["value"] for row in (default, prime))

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.results import Metric, Result
 from mlscale.tokenize.compare.report import write_report
-from mlscale.tokenize.compare.results import PairEvaluator, summarize_findings
+from mlscale.tokenize.compare.results import TokenizerPairEvaluator, summarize_findings
 from mlscale.tokenize.compare.segmentations import build_segmentation_tables
-from mlscale.tokenize.compare.training import PairTrainer
+from mlscale.tokenize.compare.training import TokenizerPairTrainer
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
-from mlscale.tokenize.evaluation.bootstrap import note_small_samples
+from mlscale.tokenize.evaluation.bootstrap import warn_about_small_samples
 from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
 from mlscale.tokenize.evaluation.run import load_tokenizers
 from mlscale.tokenize.evaluation.token_counts import TextCounts
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.tokenize.compare.config import CompareConfig
-    from mlscale.tokenize.compare.results import PairChangeRow
+    from mlscale.tokenize.compare.results import MarkerChangeRow
     from mlscale.tokenize.compare.training import TokenizerPair
     from mlscale.tokenize.evaluation.results import TokenizerRow
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
@@ -39,7 +39,9 @@ def run(config: CompareConfig, run: Run) -> Result:
     # Load all inputs first, so that unreadable ones fail before any work is done.
     others = load_tokenizers(config.tokenizers, run.note)
     golds = load_gold_sets(config.gold, run.note)
-    note_small_samples([(f"words in {gold.name}", len(gold.words)) for gold in golds], run.note)
+    warn_about_small_samples(
+        [(f"words in {gold.name}", len(gold.words)) for gold in golds], run.note
+    )
 
     # Read the corpus once, collecting the counts for both training and evaluation.
     text = TextCounts()
@@ -48,18 +50,20 @@ def run(config: CompareConfig, run: Run) -> Result:
     source = corpus.source().to_json()
 
     # Train and evaluate each model at each size, with and without word-boundary markers.
-    pairs = PairTrainer(config, run, source).train_pairs(words, select_alphabet(config, run, words))
-    evaluator = PairEvaluator(text, golds, config, run, source["sha256"])
+    pairs = TokenizerPairTrainer(config, run, source).train_pairs(
+        words, select_alphabet(config, run, words)
+    )
+    evaluator = TokenizerPairEvaluator(text, golds, config, run, source["sha256"])
     rows: list[TokenizerRow] = []
-    changes: list[PairChangeRow] = []
+    changes: list[MarkerChangeRow] = []
     for pair in pairs:
         pair_rows, change = evaluator.evaluate_pair(pair)
         rows += pair_rows
         changes.append(change)
 
     # Compare the segmentations of the largest vocabularies and the additional tokenizers.
-    shown = select_displayed_tokenizers(pairs, others, config.sizes[0])
-    flota = make_flota_tokenizers(shown, config.flota, run.note)
+    displayed = select_displayed_tokenizers(pairs, others, config.sizes[0])
+    flota = make_flota_tokenizers(displayed, config.flota, run.note)
     result = Result(
         study=run.study,
         metrics=_build_headline_metrics(changes),
@@ -77,10 +81,10 @@ def run(config: CompareConfig, run: Run) -> Result:
             "tokenizers": rows
             + [evaluator.evaluate_other(tokenizer, rows[0]) for tokenizer in (*others, *flota)],
             "changes": changes,
-            **build_segmentation_tables([*shown, *flota], words, config.words),
+            **build_segmentation_tables([*displayed, *flota], words, config.words),
         },
     )
-    write_report(run, result, shown)
+    write_report(run, result, displayed)
     return result
 
 
@@ -97,7 +101,7 @@ def select_displayed_tokenizers(
     return [*trained, *others]
 
 
-def _build_headline_metrics(changes: Sequence[PairChangeRow]) -> dict[str, Metric]:
+def _build_headline_metrics(changes: Sequence[MarkerChangeRow]) -> dict[str, Metric]:
     """Return the change in F1 from removing markers, by model, size and gold set."""
     return {
         f"{change['model']}.{change['size']}.{gold}.f1_change": Metric(

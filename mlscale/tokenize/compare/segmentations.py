@@ -62,9 +62,9 @@ def select_frequent_words(counts: Mapping[str, int], max_words: int) -> Frequent
         for word, count in counts.items()
         if len(word) <= MAX_WORD_CHARS and any(map(str.isalpha, word))
     }
-    kept = sorted(words, key=lambda word: (-words[word], word))[:max_words]
-    count_N = np.array([words[word] for word in kept], np.int64)
-    return FrequentWords(tuple(kept), count_N, int(count_N.sum()) / max(1, sum(words.values())))
+    selected = sorted(words, key=lambda word: (-words[word], word))[:max_words]
+    count_N = np.array([words[word] for word in selected], np.int64)
+    return FrequentWords(tuple(selected), count_N, int(count_N.sum()) / max(1, sum(words.values())))
 
 
 def segment_words(tokenizer: Tokenizer, frequent: FrequentWords) -> WordSegmentations:
@@ -86,8 +86,8 @@ def segment_words(tokenizer: Tokenizer, frequent: FrequentWords) -> WordSegmenta
     return WordSegmentations(ends_N, length_counts.astype(np.int64))
 
 
-class Disagreement(NamedTuple):
-    """Fraction of word occurrences that two tokenizers split differently, and the top indices."""
+class SegmentationDisagreement(NamedTuple):
+    """Fraction of word occurrences that two tokenizers split differently, with top examples."""
 
     fraction: float
     top_indices: tuple[int, ...]
@@ -95,10 +95,10 @@ class Disagreement(NamedTuple):
 
 def compute_disagreement(
     first: WordSegmentations, second: WordSegmentations, frequent: FrequentWords, max_examples: int
-) -> Disagreement:
+) -> SegmentationDisagreement:
     """Measure how often two tokenizers disagree, and find the most frequent such words."""
     differs_N = first.ends_N != second.ends_N
-    return Disagreement(
+    return SegmentationDisagreement(
         fraction=float(frequent.count_N[differs_N].sum() / frequent.count_N.sum()),
         top_indices=tuple(int(index) for index in np.flatnonzero(differs_N)[:max_examples]),
     )

@@ -12,7 +12,7 @@ from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
 from mlscale.tokenize.tokenizer.saving import is_saved_completely, serialize_tokenizer
 from mlscale.tokenize.train.run import TOKENIZER_FILES, get_variant_name, make_variants
 from mlscale.tokenize.train.training import (
-    TrainingJob,
+    VocabularyTrainingJob,
     plan_training_jobs,
     run_concurrently,
     run_training_job,
@@ -67,32 +67,32 @@ class TokenizerPair:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MultiSizeJob:
+class MultiSizeTrainingJob:
     """A training job and the vocabulary sizes derived from it, in descending order."""
 
-    training: TrainingJob
+    training: VocabularyTrainingJob
     sizes: tuple[int, ...]
 
     @property
     def title(self) -> str:
-        """Description of the job for notes."""
+        """Human-readable name of the training job, used in notes."""
         return f"{get_variant_name(self.training.source)}, vocabulary size {self.sizes[0]:,}"
 
 
 def plan_multi_size_jobs(
     variants: Sequence[TokenizerVariant], sizes: Sequence[int]
-) -> list[MultiSizeJob]:
+) -> list[MultiSizeTrainingJob]:
     """Plan the fewest jobs that produce every variant at every size (given in descending order)."""
     jobs = []
     for training in plan_training_jobs(variants):
         if training.source.model == "unigram":
-            jobs += [MultiSizeJob(training=training, sizes=(size,)) for size in sizes]
+            jobs += [MultiSizeTrainingJob(training=training, sizes=(size,)) for size in sizes]
         else:
-            jobs.append(MultiSizeJob(training=training, sizes=tuple(sizes)))
+            jobs.append(MultiSizeTrainingJob(training=training, sizes=tuple(sizes)))
     return jobs
 
 
-class PairTrainer:
+class TokenizerPairTrainer:
     """Trainer of a comparison's tokenizer pairs, which reuses those saved before a resume."""
 
     def __init__(self, config: CompareConfig, run: Run, corpus: dict[str, Any]) -> None:
@@ -121,12 +121,12 @@ class PairTrainer:
         missing = [job for job in jobs if not stored[job]]
         missing.sort(key=lambda job: job.training.source.model != "unigram")  # slowest first
 
-        def on_progress(done: int, seconds: float) -> None:
+        def on_progress(num_finished: int, seconds: float) -> None:
             self._run.reporter.progress(
-                done, len(missing), f"vocabularies trained in {seconds:.0f} s"
+                num_finished, len(missing), f"vocabularies trained in {seconds:.0f} s"
             )
 
-        tasks = [partial(_train, job, words, alphabet) for job in missing]
+        tasks = [partial(_run_multi_size_job, job, words, alphabet) for job in missing]
         for job, vocabularies, elapsed_s in run_concurrently(tasks, on_progress):
             tokenizers += self._save_all_sizes(job, vocabularies, elapsed_s)
         by_variant = {(trained.variant, trained.size): trained for trained in tokenizers}
@@ -138,7 +138,7 @@ class PairTrainer:
 
     def _save_all_sizes(
         self,
-        job: MultiSizeJob,
+        job: MultiSizeTrainingJob,
         vocabularies: Mapping[TokenizerVariant, Vocabulary],
         elapsed_s: float,
     ) -> Iterator[TrainedTokenizer]:
@@ -170,7 +170,7 @@ class PairTrainer:
             }
         )
 
-    def _load_saved(self, job: MultiSizeJob) -> list[TrainedTokenizer]:
+    def _load_saved(self, job: MultiSizeTrainingJob) -> list[TrainedTokenizer]:
         """Load a job's tokenizers from before a resume, or return [] if any is missing."""
         tokenizers = []
         for variant in job.training.variants:
@@ -189,26 +189,26 @@ class PairTrainer:
         self._run.artifacts += [name for name in names if name not in self._run.artifacts]
         return tokenizers
 
-    def _find_complete_directory(self, folder: str) -> Path | None:
+    def _find_complete_directory(self, directory: str) -> Path | None:
         """Return the directory of a completely saved tokenizer, or None.
 
         Raises:
             UserError: It was trained on a different corpus.
         """
-        records = [record for record in self._run.records if record.get("folder") == folder]
+        records = [record for record in self._run.records if record.get("folder") == directory]
         if not records or self._run.path is None:
             return None
         if records[-1]["corpus_sha256"] != self._corpus["sha256"]:
             raise UserError(
                 "the corpus has changed since this run started", "start a new run with --out DIR"
             )
-        path = self._run.path / folder
+        path = self._run.path / directory
         return path if is_saved_completely(path, records[-1]["sha256"]) else None
 
 
-def _train(
-    job: MultiSizeJob, words: WordCounts, alphabet: CharacterCoverage | None
-) -> tuple[MultiSizeJob, Mapping[TokenizerVariant, Vocabulary], float]:
+def _run_multi_size_job(
+    job: MultiSizeTrainingJob, words: WordCounts, alphabet: CharacterCoverage | None
+) -> tuple[MultiSizeTrainingJob, Mapping[TokenizerVariant, Vocabulary], float]:
     output = run_training_job(job.training, words, job.sizes[0], alphabet)
     return job, output.vocabularies, output.elapsed_s
 

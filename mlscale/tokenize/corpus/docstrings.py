@@ -20,7 +20,7 @@ from mlscale.core.files import write_atomic
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-STANDARD_LIBRARY = "python"
+STDLIB_PACKAGE_NAME = "python"
 DOCSTRING_PACKAGES = (
     "torch",
     "transformers",
@@ -29,10 +29,10 @@ DOCSTRING_PACKAGES = (
     "datasets",
     "matplotlib",
     "gymnasium",
-    STANDARD_LIBRARY,
+    STDLIB_PACKAGE_NAME,
 )
 DOCSTRINGS_SPEC = "docstrings"
-CACHE_VERSION = "1"
+DOCSTRING_CACHE_VERSION = "1"
 """Version of the cached corpus; increment it when the same packages yield different text."""
 
 
@@ -54,7 +54,7 @@ class PackageSelection:
 
 
 def find_packages(spec: str) -> PackageSelection:
-    """Resolve `extract_docstrings` or `docstrings:NAME,NAME` to installed packages.
+    """Resolve `docstrings` or `docstrings:NAME,NAME` to installed packages.
 
     Raises:
         UserError: A named package is not supported or not installed.
@@ -73,7 +73,7 @@ def find_packages(spec: str) -> PackageSelection:
     versions, missing = {}, []
     for name in named or DOCSTRING_PACKAGES:
         version = (
-            platform.python_version() if name == STANDARD_LIBRARY else get_package_version(name)
+            platform.python_version() if name == STDLIB_PACKAGE_NAME else get_package_version(name)
         )
         if version is None:
             missing.append(name)
@@ -94,7 +94,9 @@ def get_docstring_corpus_file(
     Raises:
         UserError: The cache cannot be written.
     """
-    key = hashlib.sha256(f"{CACHE_VERSION} {packages.describe()}".encode()).hexdigest()[:16]
+    key = hashlib.sha256(f"{DOCSTRING_CACHE_VERSION} {packages.describe()}".encode()).hexdigest()[
+        :16
+    ]
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     path = cache / "mlscale" / f"docstrings-{key}.txt"
     if path.is_file():
@@ -117,17 +119,17 @@ def get_docstring_corpus_file(
 
 def _list_source_files(package: str) -> list[Path]:
     """List a package's source files, excluding tests, sorted by relative path."""
-    if package == STANDARD_LIBRARY:
-        folder = Path(sysconfig.get_paths()["stdlib"])
+    if package == STDLIB_PACKAGE_NAME:
+        directory = Path(sysconfig.get_paths()["stdlib"])
     else:
         spec = importlib.util.find_spec(package)
         if spec is None or spec.origin is None:
             return []
-        folder = Path(spec.origin).parent
+        directory = Path(spec.origin).parent
     skipped = {"test", "tests", "testing", "site-packages", "dist-packages", "idlelib", "lib2to3"}
-    files = (path for path in folder.rglob("*.py") if path.is_file())
-    kept = (path for path in files if not skipped & set(path.relative_to(folder).parts))
-    return sorted(kept, key=lambda path: path.relative_to(folder).as_posix())
+    files = (path for path in directory.rglob("*.py") if path.is_file())
+    included = (path for path in files if not skipped & set(path.relative_to(directory).parts))
+    return sorted(included, key=lambda path: path.relative_to(directory).as_posix())
 
 
 def _extract_docstrings(file: Path) -> list[str]:

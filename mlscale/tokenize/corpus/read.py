@@ -51,7 +51,7 @@ SPLITTABLE_ENCODINGS = (*UTF8_ENCODINGS, "cp1252")
 SMALL_FILE_BYTES = 1 << 16
 DIRECTORY_TEXT_SUFFIXES = TEXT_SUFFIXES | {".jsonl", ".ndjson", ".parquet"}
 """Suffixes read from directories; other tables usually hold config or labels, not text."""
-BLOCK_CHARS = 1 << 20
+TEXT_BLOCK_CHARS = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,9 +159,9 @@ class Corpus:
         for path, size in zip(self.paths, sizes, strict=True):
 
             def on_bytes_read(
-                done: int, offset: int = offset, size: int = size, name: str = path.name
+                num_read: int, offset: int = offset, size: int = size, name: str = path.name
             ) -> None:
-                on_progress(offset + min(done, size), total, f"bytes read, {name}")
+                on_progress(offset + min(num_read, size), total, f"bytes read, {name}")
 
             yield from map(self._track_block, self._read_file(path, on_bytes_read))
             offset += size
@@ -219,7 +219,7 @@ def _join_into_blocks(texts: Iterable[str]) -> Iterator[str]:
     for text in texts:
         buffer.append(text if text.endswith("\n") else f"{text}\n")
         size += len(text)
-        if size >= BLOCK_CHARS:
+        if size >= TEXT_BLOCK_CHARS:
             yield "".join(buffer)
             buffer, size = [], 0
     if buffer:
@@ -236,7 +236,9 @@ def open_configured_corpus(config: CorpusConfig, run: Run) -> Corpus:
         config.corpus,
         rules=config.rules,
         column=config.column,
-        on_progress=lambda done, total: run.reporter.progress(done, total, "source files read"),
+        on_progress=lambda num_read, total: run.reporter.progress(
+            num_read, total, "source files read"
+        ),
     )
     corpus.on_note = run.note
     for note in corpus.notes:

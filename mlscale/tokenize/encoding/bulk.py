@@ -20,19 +20,21 @@ from mlscale.tokenize.encoding.word_encoder import UNIT_SEPARATOR
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-MAX_KEY_BYTES = 16
+MAX_HASH_KEY_BYTES = 16
 """Length of a hash table key; longer units are cached in a dict instead."""
 
 _MIX_LOW, _MIX_HIGH = np.uint64(0xD6E8FEB86659FD93), np.uint64(0x9E3779B97F4A7C15)
-_MASK_LOW = np.array([*((1 << 8 * min(n, 8)) - 1 for n in range(MAX_KEY_BYTES + 1)), 0], np.uint64)
+_MASK_LOW = np.array(
+    [*((1 << 8 * min(n, 8)) - 1 for n in range(MAX_HASH_KEY_BYTES + 1)), 0], np.uint64
+)
 _MASK_HIGH = np.array(
-    [*((1 << 8 * max(n - 8, 0)) - 1 for n in range(MAX_KEY_BYTES + 1)), 0], np.uint64
+    [*((1 << 8 * max(n - 8, 0)) - 1 for n in range(MAX_HASH_KEY_BYTES + 1)), 0], np.uint64
 )
 MAX_CACHED_UNITS = 4_000_000
 """The cache is cleared when it exceeds this many distinct units, to bound its memory."""
 
 
-def pack_keys(
+def pack_hash_keys(
     data: bytes, begin_K: NDArray[np.intp], length_K: NDArray[np.intp]
 ) -> tuple[NDArray[np.uint64], NDArray[np.uint64]]:
     """Pack substrings of `data` into 128-bit hash table keys.
@@ -40,14 +42,14 @@ def pack_keys(
     Args:
         data: Text without NUL bytes, because a trailing NUL would alias a shorter key.
         begin_K: (K,) start offsets of the substrings.
-        length_K: (K,) their lengths; those above `MAX_KEY_BYTES` get the empty key.
+        length_K: (K,) their lengths; those above `MAX_HASH_KEY_BYTES` get the empty key.
 
     Returns:
         (K,) first eight bytes and (K,) remaining bytes of each key, as integers.
     """
-    padded = np.frombuffer(data + bytes(MAX_KEY_BYTES), np.uint8)
+    padded = np.frombuffer(data + bytes(MAX_HASH_KEY_BYTES), np.uint8)
     windows = np.ndarray((len(data) + 8,), "<u8", padded.data, strides=(1,))
-    length_K = np.minimum(length_K, MAX_KEY_BYTES + 1)
+    length_K = np.minimum(length_K, MAX_HASH_KEY_BYTES + 1)
     low_K = windows[begin_K] & _MASK_LOW[length_K]
     high_K = np.zeros(len(low_K), np.uint64)
     longer = np.flatnonzero(length_K > 8)
@@ -91,7 +93,7 @@ class UnitHashTable:
     def add(
         self, low_K: NDArray[np.uint64], high_K: NDArray[np.uint64], index_K: NDArray[np.intp]
     ) -> None:
-        """Insert keys that are distinct and not yet in the table."""
+        """Insert distinct keys that are not yet in the hash table."""
         if not len(index_K):
             return
         self._num_keys += len(index_K)
@@ -123,7 +125,7 @@ class UnitHashTable:
 
 
 class UnitEncoder(Protocol):
-    """Tokenizer-specific splitting of text into units and encoding of those units."""
+    """Protocol for splitting text into cacheable units (words or chunks) and encoding them."""
 
     def normalize(self, data: bytes) -> bytes:
         """Normalize texts before they are split into units."""
@@ -139,7 +141,7 @@ class UnitEncoder(Protocol):
 
 
 class CachedBulkEncoder:
-    """Bulk encoder that tokenizes each distinct unit once, using a `UnitEncoder`."""
+    """Bulk encoder that tokenizes each distinct word or chunk once, using a `UnitEncoder`."""
 
     def __init__(self, encoder: UnitEncoder) -> None:
         self._encoder = encoder
@@ -175,7 +177,7 @@ class CachedBulkEncoder:
             codes = np.array(list(itertools.chain(*known.values())), np.uint32)
             indices = self._store_tokens(codes, np.array([len(item) for item in known.values()]))
             length = np.array([len(item) for item in known], np.intp)
-            keys = pack_keys(b"".join(known), np.cumsum(length) - length, length)
+            keys = pack_hash_keys(b"".join(known), np.cumsum(length) - length, length)
             self._table.add(*keys, indices)
 
     def _lookup_units(self, data: bytes, edges: NDArray[np.intp]) -> NDArray[np.intp]:
@@ -185,12 +187,12 @@ class CachedBulkEncoder:
         length_U = np.diff(edges)
         if b"\0" in data:  # keys cannot contain NUL
             at = np.flatnonzero(np.frombuffer(data, np.uint8) == 0)
-            length_U[np.searchsorted(edges, at, side="right") - 1] = MAX_KEY_BYTES + 1
-        low_U, high_U = pack_keys(data, edges[:-1], length_U)
+            length_U[np.searchsorted(edges, at, side="right") - 1] = MAX_HASH_KEY_BYTES + 1
+        low_U, high_U = pack_hash_keys(data, edges[:-1], length_U)
         index_U = self._table.find(low_U, high_U)
         missing = np.flatnonzero(index_U == 0)
         if len(missing):
-            is_long = length_U[missing] > MAX_KEY_BYTES
+            is_long = length_U[missing] > MAX_HASH_KEY_BYTES
             short, long = missing[~is_long], missing[is_long]
             spans = zip(edges[long].tolist(), edges[long + 1].tolist(), strict=True)
             index_U[long] = self._cache_long_units([data[begin:end] for begin, end in spans])

@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
 DUMMY_FIRST_WORD = "a"
 """Word prepended to the joined chunks, so that no chunk is at the start of the input."""
-TEXT_BREAK = b"\n"
+TEXT_BOUNDARY_BYTES = b"\n"
 """Stands in for the start of a text; no token continues across it."""
 EDGE_WHITESPACE_PATTERN = re.compile(r"\A\n\s|\s\Z")
 """Matches chunks that start a text with whitespace or that end in whitespace."""
-PROBE_TEXTS = (
+CHUNKING_PROBE_TEXTS = (
     *("a", "the end", "in 1", "1 in", ", and", "   indented"),
     "\t tab",
     "I'll say: don't, DON\u2019T and we've 1234567 or 3.14 of  them ",
@@ -75,32 +75,32 @@ class ChunkEncoder:
         """Encode separator-prefixed chunks; return (T,) token codes and (U,) token counts."""
         texts = [
             raw.decode()
-            for raw in units.replace(TEXT_START_BYTE, TEXT_BREAK).split(UNIT_SEPARATOR)[1:]
+            for raw in units.replace(TEXT_START_BYTE, TEXT_BOUNDARY_BYTES).split(UNIT_SEPARATOR)[1:]
         ]
         # Whitespace at a chunk's edge could merge with its neighbors, so encode those separately.
-        alone = [unit for unit, text in enumerate(texts) if EDGE_WHITESPACE_PATTERN.search(text)]
-        is_alone = set(alone)
-        together = [unit for unit in range(len(texts)) if unit not in is_alone]
-        joined = DUMMY_FIRST_WORD + "".join([texts[unit] for unit in together])
-        inputs = [joined, *(_to_standalone_text(texts[unit]) for unit in alone)]
+        isolated = [unit for unit, text in enumerate(texts) if EDGE_WHITESPACE_PATTERN.search(text)]
+        isolated_set = set(isolated)
+        batched = [unit for unit in range(len(texts)) if unit not in isolated_set]
+        joined = DUMMY_FIRST_WORD + "".join([texts[unit] for unit in batched])
+        inputs = [joined, *(_to_standalone_text(texts[unit]) for unit in isolated)]
         first, *rest = self._tokenizer.encode_batch(inputs, stream=self._stream)
 
         # A token belongs to the chunk in which it starts. The token of the break before a text
         # belongs to that text only if the tokenizer marks text starts like spaces.
-        ends = np.cumsum([len(DUMMY_FIRST_WORD), *(len(texts[unit]) for unit in together)])
+        ends = np.cumsum([len(DUMMY_FIRST_WORD), *(len(texts[unit]) for unit in batched)])
         has_break = np.array(
-            [*(texts[unit].startswith(TEXT_BREAK.decode()) for unit in together), False]
+            [*(texts[unit].startswith(TEXT_BOUNDARY_BYTES.decode()) for unit in batched), False]
         )
         begin_T, end_T = first.offsets_T2.T
         position_T = np.searchsorted(ends[:-1], begin_T, side="right") - 1
-        is_own_T = position_T >= 0
+        in_unit_T = position_T >= 0
         if not self._marks_starts:
-            is_own_T &= end_T > ends[position_T] + has_break[position_T]
-        units_T = [np.array([*together, -1])[position_T[is_own_T]]]
-        codes_T = [to_token_codes(first)[is_own_T]]
-        for unit, encoding in zip(alone, rest, strict=True):
-            is_own_T = encoding.offsets_T2[:, 0] >= len(DUMMY_FIRST_WORD) * (texts[unit][0] == " ")
-            codes_T.append(to_token_codes(encoding)[is_own_T])
+            in_unit_T &= end_T > ends[position_T] + has_break[position_T]
+        units_T = [np.array([*batched, -1])[position_T[in_unit_T]]]
+        codes_T = [to_token_codes(first)[in_unit_T]]
+        for unit, encoding in zip(isolated, rest, strict=True):
+            in_unit_T = encoding.offsets_T2[:, 0] >= len(DUMMY_FIRST_WORD) * (texts[unit][0] == " ")
+            codes_T.append(to_token_codes(encoding)[in_unit_T])
             units_T.append(np.full(len(codes_T[-1]), unit))
         unit_T = np.concatenate(units_T)
         order_T = np.argsort(unit_T, kind="stable")
@@ -109,12 +109,12 @@ class ChunkEncoder:
 
 def _to_standalone_text(chunk: str) -> str:
     """Convert a chunk to a text that it starts, or in which it is the second word."""
-    return chunk[1:] if chunk.startswith(TEXT_BREAK.decode()) else DUMMY_FIRST_WORD + chunk
+    return chunk[1:] if chunk.startswith(TEXT_BOUNDARY_BYTES.decode()) else DUMMY_FIRST_WORD + chunk
 
 
 def iter_probe_texts(tokenizer: Tokenizer) -> Iterator[str]:
     """Yield texts on which chunk-level and whole-text encoding are most likely to differ."""
-    yield from PROBE_TEXTS
+    yield from CHUNKING_PROBE_TEXTS
     for token in tokenizer.backend.get_added_tokens_decoder().values():
         yield f"some {token.content} text,{token.content} or{token.content} ."
     to_text = from_byte_level if tokenizer.byte_level else str

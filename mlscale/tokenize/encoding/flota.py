@@ -77,18 +77,18 @@ class Flota:
         markers.
         """
         marked = marked or self._always_starts
-        taken: list[FlotaPiece] = []
+        selected: list[FlotaPiece] = []
         for length in range(min(len(word), self._longest), 0, -1):
             for begin in range(len(word) - length + 1):
                 end = begin + length
-                if any(begin < piece.end and piece.begin < end for piece in taken):
+                if any(begin < piece.end and piece.begin < end for piece in selected):
                     continue
                 token_id = self._find_token_id(word[begin:end], starts=marked and not begin)
                 if token_id is not None:
-                    taken.append(FlotaPiece(begin, end, token_id))
-                    if len(taken) == self._max_pieces:
-                        return sorted(taken)
-        return sorted(taken)
+                    selected.append(FlotaPiece(begin, end, token_id))
+                    if len(selected) == self._max_pieces:
+                        return sorted(selected)
+        return sorted(selected)
 
     def _find_token_id(self, part: str, *, starts: bool) -> int | None:
         """Look up a substring, preferring the form (marked or not) that suits its position."""

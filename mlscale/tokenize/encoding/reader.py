@@ -16,14 +16,16 @@ from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.tokenize.encoding.writing import (
+    ID_FILE_SCHEMA,
     ID_FILE_SUFFIXES,
-    IDS_SCHEMA,
     TOKENS_PER_FLAG_BYTE,
     append_suffix,
     compute_document_word_indices,
 )
 
-ENCODE_HINT = "create it with `mlscale tokenize encode FILE --tokenizer DIR --out ids.bin`"
+RUN_ENCODE_COMMAND_HINT = (
+    "create it with `mlscale tokenize encode FILE --tokenizer DIR --out ids.bin`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +83,11 @@ class TokenIdFile:
     def window(self, begin: int, end: int) -> TokenWindow:
         """Return the tokens in the range [begin, end), truncated at the end of the file."""
         end = min(end, len(self.ids_T))
-        starts_W, of_word_W = self._read_word_flags(begin, end)
-        starts_W[np.flatnonzero(of_word_W)[:1]] = True
+        starts_W, has_word_W = self._read_word_flags(begin, end)
+        starts_W[np.flatnonzero(has_word_W)[:1]] = True
         first, last = np.searchsorted(self.begin_D, [begin, end - 1], side="right") - 1
         edges = np.maximum(self.begin_D[first : last + 1] - begin, 0)
-        word_W, in_word_W = compute_document_word_indices(starts_W, of_word_W, edges)
+        word_W, in_word_W = compute_document_word_indices(starts_W, has_word_W, edges)
         return TokenWindow(
             ids_W=np.array(self.ids_T[begin:end]),
             document_W=np.repeat(np.arange(first, last + 1), np.diff(edges, append=end - begin)),
@@ -97,8 +99,8 @@ class TokenIdFile:
         first = begin // TOKENS_PER_FLAG_BYTE
         packed = self.word_bits[first : -(-end // TOKENS_PER_FLAG_BYTE)]
         bits = np.unpackbits(packed).astype(bool).reshape(-1, 2)
-        starts_W, of_word_W = bits[begin - first * TOKENS_PER_FLAG_BYTE :][: end - begin].T.copy()
-        return starts_W, of_word_W
+        starts_W, has_word_W = bits[begin - first * TOKENS_PER_FLAG_BYTE :][: end - begin].T.copy()
+        return starts_W, has_word_W
 
 
 def open_ids(path: Path | str) -> TokenIdFile:
@@ -115,21 +117,24 @@ def open_ids(path: Path | str) -> TokenIdFile:
     description = append_suffix(target, ".json")
     try:
         metadata = json.loads(description.read_text(encoding="utf-8"))
-        if not isinstance(metadata, dict) or metadata.get("schema") != IDS_SCHEMA:
-            raise ValueError(f"expected schema {IDS_SCHEMA}")
+        if not isinstance(metadata, dict) or metadata.get("schema") != ID_FILE_SCHEMA:
+            raise ValueError(f"expected schema {ID_FILE_SCHEMA} for token ID metadata")
         dtypes = (metadata["dtype"], "u1", "<i8")
         files = [append_suffix(target, suffix) for suffix in ID_FILE_SUFFIXES]
         ids, words, documents = map(_memmap, files, dtypes)
     except FileNotFoundError as error:
-        raise UserError(f"token ID file not found: {error.filename}", ENCODE_HINT) from None
+        raise UserError(
+            f"token ID file not found: {error.filename}", RUN_ENCODE_COMMAND_HINT
+        ) from None
     except (OSError, ValueError, KeyError) as error:
         raise UserError(
-            f"invalid token ID metadata in {description}: {summarize_error(error)}", ENCODE_HINT
+            f"invalid token ID metadata in {description}: {summarize_error(error)}",
+            RUN_ENCODE_COMMAND_HINT,
         ) from error
     if len(ids) != metadata["num_tokens"]:
         raise UserError(
             f"{files[0]} has {len(ids):,} token IDs; expected {metadata['num_tokens']:,}",
-            ENCODE_HINT,
+            RUN_ENCODE_COMMAND_HINT,
         )
     return TokenIdFile(metadata, ids, documents, words)
 

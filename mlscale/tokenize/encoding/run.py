@@ -44,11 +44,11 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.tokenize.corpus.read import Corpus
     from mlscale.tokenize.encoding.config import EncodeConfig
-    from mlscale.tokenize.encoding.shards import Shard
+    from mlscale.tokenize.encoding.shards import CorpusShard
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 WORKER_ENTRY_POINT = "mlscale.tokenize.encoding.worker:encode_shards"
-UNFINISHED_DIR = "unfinished"
+UNMERGED_SHARDS_DIR = "unfinished"
 """Directory of the encoded shards that have not been merged yet."""
 SHARD_COUNT_KEYS = {
     "num_documents": "documents",
@@ -82,7 +82,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
     totals = sum_shard_records(run.records)
     if not totals["num_documents"]:
         run.rewind(0)
-        shutil.rmtree(encoding.folder, ignore_errors=True)
+        shutil.rmtree(encoding.directory, ignore_errors=True)
         raise UserError("the corpus is empty", "pass files that contain text")
     metadata = {
         **totals,
@@ -107,7 +107,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
             "text_bytes": Metric(totals["text_bytes"], "bytes", 1),
         },
         protocol=metadata,
-        tables={"files": [str(path) for path in encoding.files()]},
+        tables={"files": [str(path) for path in encoding.get_output_paths()]},
     )
 
 
@@ -115,7 +115,7 @@ class CorpusEncodingRun:
     """Resumable encoding of one corpus with one tokenizer.
 
     Attributes:
-        folder: Directory of the encoded shards that have not been merged yet.
+        directory: Directory of the encoded shards that have not been merged yet.
         stream: Whether whitespace tokens are kept or removed.
     """
 
@@ -125,19 +125,19 @@ class CorpusEncodingRun:
         # Resolve a Hub ID once, so that all workers read the same files even if the Hub changes.
         config = replace(config, tokenizer=resolve_model_path(config.tokenizer, weights=False))
         self._config, self._run = config, run
-        self.folder: Path = run.path / UNFINISHED_DIR
+        self.directory: Path = run.path / UNMERGED_SHARDS_DIR
         self._target: Path = config.file or run.path / DEFAULT_OUTPUT_STEM
         self._tokenizer: Tokenizer = load_tokenizer(config.tokenizer, note=run.note)
         self.stream: TokenStream = (
             self._tokenizer.default_stream if config.spaces == "own" else config.spaces
         )
-        coder = make_bulk_encoder(
+        bulk_encoder = make_bulk_encoder(
             self._tokenizer, self.stream, max_pieces=config.flota
         )  # validates --flota
-        if isinstance(coder, WholeTextEncoder):
+        if isinstance(bulk_encoder, WholeTextEncoder):
             run.note("tokens may span spaces, so each text is encoded whole, which is slow")
 
-    def compute_fingerprint(self, corpus: Corpus, shards: Sequence[Shard]) -> str:
+    def compute_fingerprint(self, corpus: Corpus, shards: Sequence[CorpusShard]) -> str:
         """Compute a fingerprint of the corpus and tokenizer, to detect changes on resume.
 
         Earlier versions put every file in its own shard, so their unfinished runs are restarted.
@@ -185,7 +185,7 @@ class CorpusEncodingRun:
             "vocabulary_size": max(self._tokenizer.vocabulary.values()) + 1,
         }
 
-    def find_missing_shards(self, shards: Sequence[Shard], plan: str) -> list[int]:
+    def find_missing_shards(self, shards: Sequence[CorpusShard], plan: str) -> list[int]:
         """Return the indices of the shards that still need to be encoded.
 
         Raises:
@@ -195,22 +195,22 @@ class CorpusEncodingRun:
         if any(record["plan"] != plan for record in run.records):
             raise UserError(
                 "the corpus or the tokenizer has changed since this run started",
-                "start a new run with --out",
+                "start a new run with --out DIR",
             )
-        done = {record["stretch"] for record in run.records}
-        is_complete = len(done) == len(shards) and self.is_written()
+        finished_shards = {record["stretch"] for record in run.records}
+        is_complete = len(finished_shards) == len(shards) and self.is_written()
         parts_exist = (
-            has_all_shard_parts(self.folder, record["stretch"], record["files"])
+            has_all_shard_parts(self.directory, record["stretch"], record["files"])
             for record in run.records
         )
         if not is_complete and not all(parts_exist):
             run.rewind(0)
-            done = set()
-        if done:
-            run.note(f"{len(done)} of {len(shards)} shards are already encoded")
-        return [index for index in range(len(shards)) if index not in done]
+            finished_shards = set()
+        if finished_shards:
+            run.note(f"{len(finished_shards)} of {len(shards)} shards are already encoded")
+        return [index for index in range(len(shards)) if index not in finished_shards]
 
-    def encode(self, missing: list[int], shards: Sequence[Shard], plan: str) -> None:
+    def encode(self, missing: list[int], shards: Sequence[CorpusShard], plan: str) -> None:
         """Encode the given shards, distributed over worker processes."""
         num_workers = self._config.workers or get_default_num_workers(1)
         tokenizer = self._get_worker_tokenizer_path()
@@ -220,7 +220,7 @@ class CorpusEncodingRun:
                 {
                     "config": to_dict(replace(self._config, tokenizer=tokenizer)),
                     "stream": self.stream,
-                    "folder": str(self.folder.absolute()),
+                    "folder": str(self.directory.absolute()),
                     "shards": [(index, shards[index]) for index in group],
                 },
             )
@@ -238,7 +238,7 @@ class CorpusEncodingRun:
                     )
                 elif isinstance(event, JobFailed):
                     if not self._run.records:
-                        shutil.rmtree(self.folder, ignore_errors=True)
+                        shutil.rmtree(self.directory, ignore_errors=True)
                     raise event.error
                 progress.update(event)
 
@@ -253,13 +253,13 @@ class CorpusEncodingRun:
         is_single = bool(self._tokenizer.facts) or not self._config.tokenizer.is_dir()
         if is_single or backend.encode_special_tokens:  # this setting is not serialized
             return self._config.tokenizer
-        file = self.folder.absolute() / "backend.json"
+        file = self.directory.absolute() / "backend.json"
         with translate_write_errors(file):
-            self.folder.mkdir(parents=True, exist_ok=True)
+            self.directory.mkdir(parents=True, exist_ok=True)
         write_atomic(file, backend.to_str())
         return file
 
-    def files(self) -> list[Path]:
+    def get_output_paths(self) -> list[Path]:
         """Return the output paths, with the ID file first and the last-written file last."""
         if self._config.format == "parquet":
             return [append_suffix(self._target, ".parquet")]
@@ -267,23 +267,24 @@ class CorpusEncodingRun:
 
     def is_written(self) -> bool:
         """Return whether the shards have been merged into the final output."""
-        return self.files()[-1].is_file() and not self.folder.exists()
+        return self.get_output_paths()[-1].is_file() and not self.directory.exists()
 
     def write(self, metadata: dict[str, Any]) -> None:
         """Merge all shards into the output file and delete them."""
         write = write_parquet if self._config.format == "parquet" else write_ids
         in_order = sorted(self._run.records, key=lambda record: record["stretch"])
         parts = (
-            read_shard_parts(self.folder, record["stretch"], record["files"]) for record in in_order
+            read_shard_parts(self.directory, record["stretch"], record["files"])
+            for record in in_order
         )
         write(self._target, chain.from_iterable(parts), metadata)
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
 
 class _ProgressTracker:
-    """Reports the megabytes read across all shards."""
+    """Progress reporter that sums the megabytes read across all shards."""
 
-    def __init__(self, run: Run, shards: Sequence[Shard], missing: Sequence[int]) -> None:
+    def __init__(self, run: Run, shards: Sequence[CorpusShard], missing: Sequence[int]) -> None:
         sizes = {index: shards[index]["size"] for index in missing}
         self._reporter, self._sizes = run.reporter, sizes
         self._total_mb = sum(sizes.values()) / 1e6 if all(sizes.values()) else None
@@ -291,7 +292,7 @@ class _ProgressTracker:
         self._start_s = time.monotonic()
 
     def update(self, event: JobEvent) -> None:
-        """Update the progress from an engine event."""
+        """Update the megabytes read from a worker's progress event."""
         if isinstance(event, JobProgressed):
             self._read[int(event.values["stretch"] or 0)] = float(event.values["bytes_read"] or 0)
         elif isinstance(event, JobRecorded):

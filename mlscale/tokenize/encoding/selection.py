@@ -62,7 +62,7 @@ def make_bulk_encoder(
 
 
 def _make_third_party_encoder(tokenizer: Tokenizer, stream: TokenStream) -> BulkEncoder:
-    """Use chunk caching if it matches whole-text encoding on probe texts; else fall back."""
+    """Build a chunk-caching encoder if it is exact on probe texts, or a whole-text encoder."""
     data = b"".join(TEXT_START_BYTE + text.encode() for text in iter_probe_texts(tokenizer))
     whole_text_encoder = WholeTextEncoder(tokenizer, stream)
     expected = whole_text_encoder.code(data)

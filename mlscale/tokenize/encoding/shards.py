@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 NEWLINE_PATTERN, BLANK_LINE_PATTERN = re.compile(rb"\n"), re.compile(rb"\n[ \t\r]*\n")
 TRAILING_BLANK_PATTERN = re.compile(rb"\n[ \t\r]*\Z")
-SCAN_WINDOW_BYTES = 1 << 16
+SEPARATOR_SCAN_BYTES = 1 << 16
 MAX_MERGED_FILE_BYTES = 1 << 20
 """Files up to this size are merged into a shared shard."""
 
@@ -41,7 +41,7 @@ class SourceSpan(TypedDict):
     encoding: str
 
 
-class Shard(TypedDict):
+class CorpusShard(TypedDict):
     """Unit of encoding work: one span of a large file, or several small files.
 
     Attributes:
@@ -53,7 +53,9 @@ class Shard(TypedDict):
     size: int
 
 
-def split_into_shards(corpus: Corpus, documents: DocumentBoundary, shard_bytes: int) -> list[Shard]:
+def split_into_shards(
+    corpus: Corpus, documents: DocumentBoundary, shard_bytes: int
+) -> list[CorpusShard]:
     """Split a corpus into shards deterministically.
 
     Compressed files, tables, Hub datasets and single-document text files are not split.
@@ -61,7 +63,7 @@ def split_into_shards(corpus: Corpus, documents: DocumentBoundary, shard_bytes: 
     Raises:
         UserError: A file is not text, or its encoding cannot be detected.
     """
-    shards: list[Shard] = []
+    shards: list[CorpusShard] = []
     for path in corpus.paths:
         for span in _iter_file_spans(path, corpus.get_format(path), documents, shard_bytes):
             if shards and _fits_previous_shard(span, shard_bytes - shards[-1]["size"]):
@@ -75,38 +77,40 @@ def split_into_shards(corpus: Corpus, documents: DocumentBoundary, shard_bytes: 
     return shards
 
 
-def _fits_previous_shard(span: SourceSpan, room_bytes: int) -> bool:
+def _fits_previous_shard(span: SourceSpan, remaining_bytes: int) -> bool:
     """Return whether a span is a small file to append to the previous shard, saving overhead."""
-    return span["end"] is None and span["size"] <= min(MAX_MERGED_FILE_BYTES, room_bytes)
+    return span["end"] is None and span["size"] <= min(MAX_MERGED_FILE_BYTES, remaining_bytes)
 
 
 def _iter_file_spans(
-    path: Path, form: CorpusFileFormat, documents: DocumentBoundary, shard_bytes: int
+    path: Path, file_format: CorpusFileFormat, documents: DocumentBoundary, shard_bytes: int
 ) -> Iterator[SourceSpan]:
     size, begin = path.stat().st_size, 0
-    pattern = _get_document_separator(form, documents)
+    pattern = _get_document_separator(file_format, documents)
     if pattern is None or size <= shard_bytes:
-        yield _span(path, form, 0, None, size)
+        yield _make_span(path, file_format, 0, None, size)
         return
     while begin < size:
         end = _find_next_document_end(path, min(begin + shard_bytes, size), pattern)
-        yield _span(path, form, begin, end, end - begin)
+        yield _make_span(path, file_format, begin, end, end - begin)
         begin = end
 
 
-def _span(path: Path, form: CorpusFileFormat, begin: int, end: int | None, size: int) -> SourceSpan:
+def _make_span(
+    path: Path, file_format: CorpusFileFormat, begin: int, end: int | None, size: int
+) -> SourceSpan:
     return {
         "source": str(path),
         "begin": begin,
         "end": end,
         "size": size,
-        "kind": form.kind,
-        "encoding": form.encoding,
+        "kind": file_format.kind,
+        "encoding": file_format.encoding,
     }
 
 
 def assign_shards_to_workers(
-    missing: Sequence[int], shards: Sequence[Shard], num_workers: int
+    missing: Sequence[int], shards: Sequence[CorpusShard], num_workers: int
 ) -> list[list[int]]:
     """Partition the shard indices `missing` into at most `num_workers` groups of similar size.
 
@@ -128,12 +132,12 @@ def fingerprint_corpus(corpus: Corpus) -> list[Any]:
 
 
 def _get_document_separator(
-    form: CorpusFileFormat, documents: DocumentBoundary
+    file_format: CorpusFileFormat, documents: DocumentBoundary
 ) -> re.Pattern[bytes] | None:
     """Return the pattern that ends a document, or None if the file cannot be split."""
-    if form.is_compressed or form.encoding not in SPLITTABLE_ENCODINGS:
+    if file_format.is_compressed or file_format.encoding not in SPLITTABLE_ENCODINGS:
         return None
-    if form.kind == "records":
+    if file_format.kind == "records":
         return NEWLINE_PATTERN
     return {"lines": NEWLINE_PATTERN, "blank-lines": BLANK_LINE_PATTERN, "files": None}[documents]
 
@@ -143,7 +147,7 @@ def _find_next_document_end(path: Path, position: int, pattern: re.Pattern[bytes
     with path.open("rb") as file:
         file.seek(position)
         buffer = b""
-        while window := file.read(SCAN_WINDOW_BYTES):
+        while window := file.read(SEPARATOR_SCAN_BYTES):
             buffer += window
             if match := pattern.search(buffer):
                 return position + match.end()

@@ -20,7 +20,7 @@ WORD_START_BIT, NON_WORD_BIT, TOKEN_ID_SHIFT = 1, 2, 2
 
 @dataclass(frozen=True, slots=True)
 class TokenCodes:
-    """Concatenated token codes of several texts.
+    """Token codes (IDs packed with word flags) of several concatenated texts.
 
     Attributes:
         codes_T: (T,) token IDs combined with their word flags.
@@ -50,7 +50,7 @@ def to_token_codes(text: EncodedText) -> NDArray[np.uint32]:
 
 
 class BulkEncoder(Protocol):
-    """Encoder of batches of texts to token codes."""
+    """Protocol for encoding batches of texts to token IDs with word flags."""
 
     def code(self, data: bytes) -> TokenCodes:
         """Encode a batch of non-empty UTF-8 texts, each prefixed with the text start byte."""

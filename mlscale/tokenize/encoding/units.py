@@ -78,9 +78,9 @@ def find_unit_boundaries(data: bytes, classifier: CharClassifier) -> NDArray[np.
     """Return the (U + 1,) start offsets of the units in a batch of texts, and the data's end."""
     kind_N, inside_N = _classify_bytes(data, classifier)
     begins_N = np.ones(len(kind_N) + 1, bool)
-    before, here = kind_N[:-1], kind_N[1:]
-    begins_N[1:-1] = (here >= WHITESPACE_CLASS) | (
-        (here != before) & (before != LEADING_SPACE_CLASS)
+    previous, current = kind_N[:-1], kind_N[1:]
+    begins_N[1:-1] = (current >= WHITESPACE_CLASS) | (
+        (current != previous) & (previous != LEADING_SPACE_CLASS)
     )
     if inside_N is not None:
         begins_N[:-1] &= ~inside_N

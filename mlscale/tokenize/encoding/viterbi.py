@@ -1,8 +1,10 @@
 """Vectorized Viterbi segmentation of many short words with a Unigram model, in NumPy.
 
-`tokenizers` spends most of its per-word time allocating strings. Here all words advance in lockstep
-through a trie of the tokens, from each start position. Scores are summed in the same order and in
-float64, and ties go to the earlier start, so the segmentations match those of `tokenizers`.
+Segmenting each distinct word with the Unigram model of `tokenizers` would take about half of the
+total encoding time, mostly to allocate strings. This module instead runs Viterbi on thousands of
+words at once: they advance in lockstep through a trie of the tokens, from each start position.
+Scores are summed in the same order and in float64, and ties go to the earlier start, so the
+segmentations match those of `tokenizers`.
 
 Shape suffixes: N bytes; U words; K active words; T tokens; V vocabulary; L bytes per token.
 
@@ -23,9 +25,9 @@ if TYPE_CHECKING:
     Index = NDArray[np.intp]
 
 MAX_WORD_BYTES = 24
-"""Longest word handled here; the number of steps grows quadratically with it."""
+"""Longest word that `ViterbiSegmenter` handles; the number of steps grows quadratically with it."""
 WORD_SEPARATOR = ord("\n")
-NO_NODE, ROOT_NODE = 0, 1
+NO_TRIE_NODE, TRIE_ROOT_NODE = 0, 1
 TRIE_FANOUT = 16
 """Children per trie node; branching on nibbles takes an eighth of the memory of bytes."""
 
@@ -44,18 +46,18 @@ class ViterbiSegmenter:
         )
 
         # Build the trie level by level; a node's index follows from that of its incoming edge.
-        node_V, edges = np.full(len(encoded), ROOT_NODE), np.zeros(0, np.intp)
+        node_V, edges = np.full(len(encoded), TRIE_ROOT_NODE), np.zeros(0, np.intp)
         for depth in range(MAX_WORD_BYTES):
             longer = ids[self._length_V[ids] > depth]
             for half in np.divmod(bytes_VL[longer, depth], TRIE_FANOUT):
                 new, edge_index = np.unique(
                     TRIE_FANOUT * node_V[longer] + half, return_inverse=True
                 )
-                node_V[longer] = ROOT_NODE + 1 + len(edges) + edge_index
+                node_V[longer] = TRIE_ROOT_NODE + 1 + len(edges) + edge_index
                 edges = np.append(edges, new)
-        num_nodes = ROOT_NODE + 1 + len(edges)
-        self._child = np.full(TRIE_FANOUT * num_nodes, NO_NODE, np.int32)
-        self._child[edges] = np.arange(ROOT_NODE + 1, num_nodes)
+        num_nodes = TRIE_ROOT_NODE + 1 + len(edges)
+        self._child = np.full(TRIE_FANOUT * num_nodes, NO_TRIE_NODE, np.int32)
+        self._child[edges] = np.arange(TRIE_ROOT_NODE + 1, num_nodes)
         self._id, self._score = np.zeros(num_nodes, np.uint32), np.full(num_nodes, -np.inf)
         self._id[node_V[ids]] = ids
         self._score[node_V[ids]] = np.array([score for _, score in pieces])[ids]
@@ -94,11 +96,11 @@ class ViterbiSegmenter:
         is_unknown_N = np.zeros(len(text_N), np.bool_)
         while len(start_K := start_K[text_N[start_K] != WORD_SEPARATOR]):
             is_unknown_N[start_K] = True  # until it matches a single-character token
-            from_K, node_K, depth = start_K, np.full(len(start_K), ROOT_NODE, np.int32), 0
+            from_K, node_K, depth = start_K, np.full(len(start_K), TRIE_ROOT_NODE, np.int32), 0
             while len(from_K):
                 for half_N in halves:
                     node_K = self._child.take(TRIE_FANOUT * node_K + half_N[depth:].take(from_K))
-                alive = np.flatnonzero(node_K != NO_NODE)
+                alive = np.flatnonzero(node_K != NO_TRIE_NODE)
                 from_K, node_K, depth = from_K.take(alive), node_K.take(alive), depth + 1
                 score_K = self._score.take(node_K)
                 is_unknown_N[from_K[(size_N.take(from_K) == depth) & (score_K > -np.inf)]] = False

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from mlscale.core.engine.jobs import Record
     from mlscale.tokenize.corpus.config import TextReadOptions
     from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
-    from mlscale.tokenize.encoding.shards import Shard, SourceSpan
+    from mlscale.tokenize.encoding.shards import CorpusShard, SourceSpan
     from mlscale.tokenize.encoding.token_codes import BulkEncoder
 
 DOCUMENT_SEPARATORS = {
@@ -45,29 +45,29 @@ DOCUMENT_SEPARATORS = {
     "files": None,
 }
 """Pattern that separates two documents in a text file, for each `--documents` mode."""
-INITIAL_SEPARATORS = {"lines": b"\n", "blank-lines": b"\n\n", "files": TEXT_START_BYTE}
+INITIAL_DOCUMENT_SEPARATORS = {"lines": b"\n", "blank-lines": b"\n\n", "files": TEXT_START_BYTE}
 """Separator prepended to a file so that its first document is treated like the others."""
 
 
 def encode_shards(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress]:
-    """Encode a job's unfinished shards.
+    """Encode the unfinished corpus shards assigned to a worker and write their token codes.
 
     Yields:
         Periodic progress in bytes read, and one record per written shard.
     """
     config = from_dict(EncodeConfig, payload["config"], where="the job")
     tokenizer = load_tokenizer(config.tokenizer)
-    coder = make_bulk_encoder(tokenizer, payload["stream"], max_pieces=config.flota)
-    done = {record["stretch"] for record in finished}
+    bulk_encoder = make_bulk_encoder(tokenizer, payload["stream"], max_pieces=config.flota)
+    finished_shards = {record["stretch"] for record in finished}
     for index, shard in payload["shards"]:
-        if index in done:
+        if index in finished_shards:
             continue
         texts = _ShardReader(config, index, shard)
         parts = texts if has_known_pre_tokenization(tokenizer) else _align_to_documents(texts)
         writer = ShardWriter(Path(payload["folder"]), index)
-        yield from _encode(coder, parts, writer, texts, tokenizer.unk_id)
+        yield from _encode_shard(bulk_encoder, parts, writer, texts, tokenizer.unk_id)
 
 
 class _ShardReader:
@@ -80,7 +80,7 @@ class _ShardReader:
         digest: Running SHA-256 hash of the text.
     """
 
-    def __init__(self, config: EncodeConfig, index: int, shard: Shard) -> None:
+    def __init__(self, config: EncodeConfig, index: int, shard: CorpusShard) -> None:
         self._config, self._shard = config, shard
         self.index = index
         self.num_bytes, self.num_read = 0, 0
@@ -117,8 +117,8 @@ def _align_to_documents(parts: Iterable[bytes]) -> Iterator[bytes]:
         yield buffer
 
 
-def _encode(
-    coder: BulkEncoder,
+def _encode_shard(
+    bulk_encoder: BulkEncoder,
     parts: Iterable[bytes],
     writer: ShardWriter,
     texts: _ShardReader,
@@ -126,7 +126,7 @@ def _encode(
 ) -> Iterator[Record | Progress]:
     documents = tokens = words = unknown = 0
     for part in parts:
-        codes = coder.code(part)
+        codes = bulk_encoder.code(part)
         writer.add(codes)
         documents += len(codes.starts_S)
         tokens += len(codes.codes_T)
@@ -155,7 +155,7 @@ def iter_text_documents(
     `line_ends`, and trailing ones are dropped.
     """
     separator = DOCUMENT_SEPARATORS[documents]
-    pending = INITIAL_SEPARATORS[documents]
+    pending = INITIAL_DOCUMENT_SEPARATORS[documents]
     for block in blocks:
         data = pending + block.encode().replace(b"\r\n", b"\n")
         text = data.rstrip(b" \t\n")
@@ -196,7 +196,7 @@ def iter_record_documents(texts: Iterable[str], line_ends: NewlineMode) -> Itera
 
 
 def read_shard(
-    shard: Shard,
+    shard: CorpusShard,
     *,
     rules: TextReadOptions,
     column: str,
@@ -212,8 +212,8 @@ def read_shard(
     offset, buffer = 0, b""
     for span in shard["spans"]:
 
-        def on_span_progress(done: int, offset: int = offset) -> None:
-            on_progress(offset + done)
+        def on_span_progress(num_read: int, offset: int = offset) -> None:
+            on_progress(offset + num_read)
 
         for part in _read_span(span, rules, column, documents, line_ends, on_span_progress):
             buffer += part

@@ -28,29 +28,29 @@ if TYPE_CHECKING:
 
 ID_FILE_SUFFIXES = (".bin", ".words.bin", ".documents.bin")
 TOKENS_PER_FLAG_BYTE = 4
-IDS_SCHEMA = "mlscale.ids/1"
+ID_FILE_SCHEMA = "mlscale.ids/1"
 TOKENS_PER_PART_FILE = 1 << 24
 """Approximate size of a shard's part files; a shard from a compressed file may exceed memory."""
 
 
 def compute_document_word_indices(
-    start_T: NDArray[np.bool_], of_word_T: NDArray[np.bool_], begin_D: NDArray[np.int64]
+    start_T: NDArray[np.bool_], has_word_T: NDArray[np.bool_], begin_D: NDArray[np.int64]
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Compute each token's word index within its document and its position within the word.
 
     Args:
         start_T: (T,) whether each token starts a word.
-        of_word_T: (T,) whether each token belongs to a word.
+        has_word_T: (T,) whether each token belongs to a word.
         begin_D: (D,) token offset of each document, starting with 0.
 
     Returns:
         (T,) word indices and (T,) positions, both zero-based and -1 for whitespace tokens.
     """
     words_T = np.cumsum(start_T, dtype=np.int64)
-    word_T, in_word_T = compute_word_indices(words_T, of_word_T)
+    word_T, in_word_T = compute_word_indices(words_T, has_word_T)
     before_D = np.concatenate([[0], words_T])[begin_D]
     before_T = np.repeat(before_D, np.diff(begin_D, append=len(start_T)))
-    word_T[of_word_T] -= before_T[of_word_T]
+    word_T[has_word_T] -= before_T[has_word_T]
     return word_T, in_word_T
 
 
@@ -64,18 +64,18 @@ def append_suffix(target: Path, suffix: str) -> Path:
     return target.with_name(target.name + suffix)
 
 
-def write_ids(target: Path, parts: Iterable[TokenCodes], facts: dict[str, Any]) -> None:
+def write_ids(target: Path, parts: Iterable[TokenCodes], metadata: dict[str, Any]) -> None:
     """Write the binary token ID files, replacing existing ones only after writing succeeds.
 
     Args:
         target: Output path without a suffix.
         parts: Token codes in corpus order.
-        facts: Metadata to store in `ids.json`, in addition to the schema and dtype.
+        metadata: Metadata to store in `ids.json`, in addition to the schema and dtype.
 
     Raises:
         WorkFailed: The disk is full.
     """
-    dtype = select_id_dtype(facts["tokenizer"]["vocabulary_size"])
+    dtype = select_id_dtype(metadata["tokenizer"]["vocabulary_size"])
     files = [append_suffix(target, suffix) for suffix in ID_FILE_SUFFIXES]
     unfinished = [append_suffix(target, f"{suffix}.unfinished") for suffix in ID_FILE_SUFFIXES]
     with translate_write_errors(target), ExitStack() as stack:
@@ -94,19 +94,19 @@ def write_ids(target: Path, parts: Iterable[TokenCodes], facts: dict[str, Any]) 
             path.replace(final)
     write_atomic(
         append_suffix(target, ".json"),
-        to_json({"schema": IDS_SCHEMA, "dtype": dtype, **facts}) + "\n",
+        to_json({"schema": ID_FILE_SCHEMA, "dtype": dtype, **metadata}) + "\n",
     )
 
 
 def _write_all(
     parts: Iterable[TokenCodes], dtype: str, ids: BinaryIO, words: BinaryIO, documents: BinaryIO
 ) -> None:
-    done = 0
+    num_written = 0
     pending = np.zeros((0, 2), bool)  # flags that do not fill a byte yet
     for part in parts:
         ids.write(part.ids().astype(dtype).data)
-        documents.write((part.starts_S + done).astype("<i8").data)
-        done += len(part.codes_T)
+        documents.write((part.starts_S + num_written).astype("<i8").data)
+        num_written += len(part.codes_T)
         bits = np.concatenate(
             [pending, np.stack([part.word_starts(), part.in_word_mask()], axis=1)]
         )
@@ -152,33 +152,33 @@ def _to_arrow_columns(part: TokenCodes, id_type: Any) -> list[Any]:
     import pyarrow as pa
 
     edges = pa.array(np.append(part.starts_S, len(part.codes_T)))
-    of_word_T = part.in_word_mask()
-    word_T, _ = compute_document_word_indices(part.word_starts(), of_word_T, part.starts_S)
+    has_word_T = part.in_word_mask()
+    word_T, _ = compute_document_word_indices(part.word_starts(), has_word_T, part.starts_S)
     return [
         pa.LargeListArray.from_arrays(
             edges, pa.array(part.ids().astype(id_type.to_pandas_dtype()))
         ),
-        pa.LargeListArray.from_arrays(edges, pa.array(word_T.astype(np.int32), mask=~of_word_T)),
+        pa.LargeListArray.from_arrays(edges, pa.array(word_T.astype(np.int32), mask=~has_word_T)),
     ]
 
 
 class ShardWriter:
     """Writer of a shard's token codes to temporary part files, counted by `num_files`."""
 
-    def __init__(self, folder: Path, shard: int) -> None:
-        self._folder, self._shard = folder, shard
+    def __init__(self, directory: Path, shard: int) -> None:
+        self._directory, self._shard = directory, shard
         self._buffer = [TokenCodes(np.zeros(0, np.uint32), np.zeros(0, np.int64))]
         self._num_buffered, self._capacity = 0, TOKENS_PER_PART_FILE
         self.num_files = 0
 
-    def add(self, coded: TokenCodes) -> None:
+    def add(self, token_codes: TokenCodes) -> None:
         """Buffer tokens, and write the completed documents when the buffer is full.
 
         Raises:
             WorkFailed: The disk is full.
         """
-        self._buffer.append(coded)
-        self._num_buffered += len(coded.codes_T)
+        self._buffer.append(token_codes)
+        self._num_buffered += len(token_codes.codes_T)
         if self._num_buffered < self._capacity:
             return
         buffered = _concatenate(self._buffer)
@@ -193,26 +193,26 @@ class ShardWriter:
         """Write the remaining buffered tokens."""
         self._write(_concatenate(self._buffer))
 
-    def _write(self, coded: TokenCodes) -> None:
-        path = _get_part_path(self._folder, self._shard, self.num_files)
+    def _write(self, token_codes: TokenCodes) -> None:
+        path = _get_part_path(self._directory, self._shard, self.num_files)
         with translate_write_errors(path):
-            self._folder.mkdir(parents=True, exist_ok=True)
+            self._directory.mkdir(parents=True, exist_ok=True)
         content = io.BytesIO()
-        np.savez(content, codes_T=coded.codes_T, starts_S=coded.starts_S)
+        np.savez(content, codes_T=token_codes.codes_T, starts_S=token_codes.starts_S)
         write_atomic(path, content.getvalue())
         self.num_files += 1
 
 
-def read_shard_parts(folder: Path, shard: int, num_files: int) -> Iterator[TokenCodes]:
+def read_shard_parts(directory: Path, shard: int, num_files: int) -> Iterator[TokenCodes]:
     """Yield a shard's token codes, one part file at a time."""
     for index in range(num_files):
-        with np.load(_get_part_path(folder, shard, index), allow_pickle=False) as part:
+        with np.load(_get_part_path(directory, shard, index), allow_pickle=False) as part:
             yield TokenCodes(part["codes_T"], part["starts_S"])
 
 
-def has_all_shard_parts(folder: Path, shard: int, num_files: int) -> bool:
+def has_all_shard_parts(directory: Path, shard: int, num_files: int) -> bool:
     """Return whether all part files of a shard exist."""
-    return all(_get_part_path(folder, shard, index).is_file() for index in range(num_files))
+    return all(_get_part_path(directory, shard, index).is_file() for index in range(num_files))
 
 
 def _concatenate(parts: list[TokenCodes]) -> TokenCodes:
@@ -222,5 +222,5 @@ def _concatenate(parts: list[TokenCodes]) -> TokenCodes:
     return TokenCodes(np.concatenate([part.codes_T for part in parts]), np.concatenate(starts))
 
 
-def _get_part_path(folder: Path, shard: int, index: int) -> Path:
-    return folder / f"{shard:06}-{index:04}.npz"
+def _get_part_path(directory: Path, shard: int, index: int) -> Path:
+    return directory / f"{shard:06}-{index:04}.npz"

@@ -17,21 +17,21 @@ if TYPE_CHECKING:
 
 NUM_RESAMPLES = 10_000
 MIN_RESAMPLES = 100
-MAX_TOTAL_DRAWS = 100_000_000
-"""Limit on units drawn over all resamples; large sets get fewer, down to `MIN_RESAMPLES`."""
-DRAWS_PER_CHUNK = 500_000
-"""Units drawn at a time, to fit in the CPU cache; it does not affect the result."""
-MIN_UNITS_FOR_COVERAGE = 30
+MAX_BOOTSTRAP_DRAWS = 100_000_000
+"""Limit on units sampled over all resamples; large sets get fewer, down to `MIN_RESAMPLES`."""
+BOOTSTRAP_DRAWS_PER_CHUNK = 500_000
+"""Units sampled at a time, to fit in the CPU cache; it does not affect the result."""
+MIN_BOOTSTRAP_SAMPLE_SIZE = 30
 """With fewer words, lines or texts, a note warns that percentile intervals are too narrow."""
 
 
-def note_small_samples(sizes: Iterable[tuple[str, int]], note: Callable[[str], None]) -> None:
-    """Warn about each (description, number of units) that is too small for the bootstrap."""
+def warn_about_small_samples(sizes: Iterable[tuple[str, int]], note: Callable[[str], None]) -> None:
+    """Warn about each sample, given as (description, size), that is too small to bootstrap."""
     for description, num_units in sizes:
-        if num_units < MIN_UNITS_FOR_COVERAGE:
+        if num_units < MIN_BOOTSTRAP_SAMPLE_SIZE:
             note(
                 f"too few {description} for reliable confidence intervals ({num_units}): "
-                f"bootstrap intervals are too narrow below about {MIN_UNITS_FOR_COVERAGE}"
+                f"bootstrap intervals are too narrow below about {MIN_BOOTSTRAP_SAMPLE_SIZE}"
             )
 
 
@@ -41,16 +41,16 @@ def bootstrap_sums(
     """Resample the rows of (W, K) counts with replacement and return the (B, K) column sums.
 
     All columns use the same resamples, so comparisons between them are paired. B is
-    `num_resamples`, or fewer if `MAX_TOTAL_DRAWS` would be exceeded.
+    `num_resamples`, or fewer if `MAX_BOOTSTRAP_DRAWS` would be exceeded.
     """
     num_words = len(counts_WK)
-    num_resamples = min(num_resamples, max(MIN_RESAMPLES, MAX_TOTAL_DRAWS // num_words))
-    rng, chunk_size = np.random.default_rng(seed), max(1, DRAWS_PER_CHUNK // num_words)
+    num_resamples = min(num_resamples, max(MIN_RESAMPLES, MAX_BOOTSTRAP_DRAWS // num_words))
+    rng, chunk_size = np.random.default_rng(seed), max(1, BOOTSTRAP_DRAWS_PER_CHUNK // num_words)
     small_WK = counts_WK.astype(np.float32)  # exact for sums below 2^24
     sums = []
     with threadpool_limits(1):  # threading overhead dominates for matmuls this small
-        for done in range(0, num_resamples, chunk_size):
-            size = min(chunk_size, num_resamples - done)
+        for first_resample in range(0, num_resamples, chunk_size):
+            size = min(chunk_size, num_resamples - first_resample)
             sampled_BW = rng.integers(0, num_words, (size, num_words), dtype=np.int32)
             sampled_BW += num_words * np.arange(size, dtype=np.int32)[:, None]
             multiplicity = np.bincount(sampled_BW.ravel(), minlength=size * num_words)

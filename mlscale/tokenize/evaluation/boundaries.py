@@ -58,38 +58,43 @@ class BoundaryCounts:
     affix_W: NDArray[np.str_]
 
     def values(self) -> dict[str, float]:
-        """Compute every metric on the full gold set; undefined metrics are NaN."""
-        metrics = self.rates(self.subsets().sum(0, keepdims=True).astype(np.float64))
+        """Compute every boundary metric on the full gold set; undefined metrics are NaN."""
+        metrics = self.compute_metrics_from_sums(
+            self.stack_subset_counts().sum(0, keepdims=True).astype(np.float64)
+        )
         return {name: float(value_B[0]) for name, value_B in metrics.items()}
 
     def num_words(self) -> dict[str, int]:
         """Return the number of words on which each metric is computed."""
-        sums_SK = self.subsets().sum(0).reshape(-1, len(WORD_COUNT_FIELDS))
+        sums_SK = self.stack_subset_counts().sum(0).reshape(-1, len(WORD_COUNT_FIELDS))
         num_all, num_scored = sums_SK[:, 0], sums_SK[:, WORD_COUNT_FIELDS.index("scored")]
         return {
             prefix + name: int((num_scored if name == "morph_score" else num_all)[index])
-            for index, prefix in enumerate(self.prefixes())
+            for index, prefix in enumerate(self.get_metric_prefixes())
             for name in BOUNDARY_METRICS
         }
 
-    def prefixes(self) -> tuple[str, ...]:
+    def get_metric_prefixes(self) -> tuple[str, ...]:
         """Return the metric name prefixes: "" and one for each affix type present."""
         return ("", *(f"{affix}_" for affix in ("prefix", "suffix") if affix in self.affix_W))
 
-    def subsets(self) -> NDArray[np.int64]:
+    def stack_subset_counts(self) -> NDArray[np.int64]:
         """Return (W, S * K) counts, repeated for each of S word subsets and zeroed outside it.
 
         This lets all metrics share the same bootstrap resamples.
         """
-        masks = [np.isin(self.affix_W, prefix[:-1]) | (prefix == "") for prefix in self.prefixes()]
+        masks = [
+            np.isin(self.affix_W, prefix[:-1]) | (prefix == "")
+            for prefix in self.get_metric_prefixes()
+        ]
         return np.hstack([self.counts_WK * mask_W[:, None] for mask_W in masks])
 
-    def rates(self, sums_BJ: NDArray[np.float64]) -> BootstrapMetrics:
-        """Compute every metric from sums of `subsets()` over words."""
-        parts = np.hsplit(sums_BJ, len(self.prefixes()))
+    def compute_metrics_from_sums(self, sums_BJ: NDArray[np.float64]) -> BootstrapMetrics:
+        """Compute every boundary metric from `stack_subset_counts()` summed over words."""
+        parts = np.hsplit(sums_BJ, len(self.get_metric_prefixes()))
         return {
             prefix + name: value_B
-            for prefix, sums_BK in zip(self.prefixes(), parts, strict=True)
+            for prefix, sums_BK in zip(self.get_metric_prefixes(), parts, strict=True)
             for name, value_B in compute_boundary_metrics(sums_BK).items()
         }
 
@@ -132,11 +137,14 @@ def bootstrap_boundary_metrics(
     """
     golds = {(counts.gold, len(counts.counts_WK)) for counts in all_counts}
     if len(golds) != 1:
-        raise ValueError(f"expected one gold set, got {sorted(golds)}")
-    counts_WJ = np.hstack([counts.subsets() for counts in all_counts])
+        raise ValueError(f"boundary counts must all come from one gold set, got {sorted(golds)}")
+    counts_WJ = np.hstack([counts.stack_subset_counts() for counts in all_counts])
     sums_BJ = bootstrap_sums(counts_WJ, num_resamples=num_resamples, seed=seed)
     parts = np.hsplit(sums_BJ, len(all_counts))
-    return [counts.rates(part) for counts, part in zip(all_counts, parts, strict=True)]
+    return [
+        counts.compute_metrics_from_sums(part)
+        for counts, part in zip(all_counts, parts, strict=True)
+    ]
 
 
 def compute_paired_differences(
@@ -196,7 +204,7 @@ def safe_divide(numerator: CountSums, denominator: CountSums) -> CountSums:
 
 
 def count_word_matches(pieces: Sequence[str], parts: Sequence[str]) -> tuple[int, ...]:
-    """Return the K counts of one word, given its predicted `pieces` and gold `parts`.
+    """Count one word's `WORD_COUNT_FIELDS` from its predicted `pieces` and gold `parts`.
 
     MorphScore excludes words that the tokenizer keeps whole. Words with more than one gold boundary
     are also excluded here, since MorphScore's own datasets have none.

@@ -81,9 +81,9 @@ def read_parallel_text(specs: Sequence[str]) -> ParallelText:
         texts[language] = text.removesuffix("\n").split("\n")
     line_counts = {language: len(lines) for language, lines in texts.items()}
     if len(set(line_counts.values())) > 1:
-        shown = ", ".join(f"{language} {count:,}" for language, count in line_counts.items())
+        listing = ", ".join(f"{language} {count:,}" for language, count in line_counts.items())
         raise UserError(
-            f"--parallel: the files have different numbers of lines: {shown}", PARALLEL_USAGE_HINT
+            f"--parallel: the files have different numbers of lines: {listing}", PARALLEL_USAGE_HINT
         )
     if len(texts) < 2:
         raise UserError("--parallel requires at least two languages", PARALLEL_USAGE_HINT)

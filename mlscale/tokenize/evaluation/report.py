@@ -20,7 +20,7 @@ FINDING_LABELS = {
     "there twice": "redundancy",
 }
 """Display label of each stored key of a comparison finding's `sentences`."""
-BOUNDARY_COLUMNS = {
+BOUNDARY_METRIC_COLUMNS = {
     "precision": Column("precision, %", "percent", 1, short="P"),
     "recall": Column("recall, %", "percent", 1, short="R"),
     "prefix_f1": Column("prefix F1, %", "percent", 1, short="prefix"),
@@ -29,7 +29,7 @@ BOUNDARY_COLUMNS = {
     "morph_score": Column("MorphScore, %", "percent", 1, short="MorphS"),
 }
 """Columns of the boundary metrics other than F1, which is shown with its interval."""
-TEXT_COLUMNS = {
+CORPUS_METRIC_COLUMNS = {
     "num_tokens": Column("tokens", "number", 0),
     "fertility": Column("tokens per word", "number", 2, short="tok/word"),
     "bytes_per_token": Column("bytes per token", "number", 2, short="B/tok"),
@@ -55,7 +55,9 @@ def build_boundary_table(
 
     `rates` has one mapping per tokenizer row, holding its metrics or their paired differences.
     """
-    shown = {name: column for name, column in BOUNDARY_COLUMNS.items() if name in rates[0]}
+    available = {
+        name: column for name, column in BOUNDARY_METRIC_COLUMNS.items() if name in rates[0]
+    }
     return SortableTable(
         caption=caption,
         columns=(
@@ -69,29 +71,29 @@ def build_boundary_table(
                 help="half-width of the 95% confidence interval of F1",
                 short="±",
             ),
-            *shown.values(),
+            *available.values(),
         ),
         rows=tuple(
             (
                 row["name"],
                 row["vocabulary_size"],
                 metrics["f1"]["value"],
-                _half_width(metrics["f1"]["ci95"]),
-                *(metrics[name]["value"] for name in shown),
+                _compute_half_width(metrics["f1"]["ci95"]),
+                *(metrics[name]["value"] for name in available),
             )
             for row, metrics in zip(rows, rates, strict=True)
         ),
     )
 
 
-def _half_width(ci95: Sequence[float] | None) -> float | None:
+def _compute_half_width(ci95: Sequence[float] | None) -> float | None:
     return (ci95[1] - ci95[0]) / 2 if ci95 else None
 
 
 def build_text_metrics_table(
     rows: Sequence[TokenizerRow], streams: Iterable[str] = STREAM_LABELS, caption: str = ""
 ) -> SortableTable:
-    """Build the table of corpus metrics, with one row per tokenizer and stream.
+    """Build the table of corpus metrics, with one row per tokenizer and whitespace mode.
 
     A stream is "kept" (whitespace tokens are counted) or "removed" (they are not).
     """
@@ -101,7 +103,7 @@ def build_text_metrics_table(
             Column("tokenizer", short="tokenizer"),
             Column("vocabulary size", "number", 0, short="vocab"),
             Column("spaces"),
-            *TEXT_COLUMNS.values(),
+            *CORPUS_METRIC_COLUMNS.values(),
             Column(
                 "redundancy, %",
                 "percent",
@@ -115,7 +117,7 @@ def build_text_metrics_table(
                 row["name"],
                 row["vocabulary_size"],
                 STREAM_LABELS[stream],
-                *(row["streams"][stream][name] for name in TEXT_COLUMNS),
+                *(row["streams"][stream][name] for name in CORPUS_METRIC_COLUMNS),
                 row["redundancy"],
             )
             for row in rows

@@ -34,7 +34,7 @@ CORPUS_METRICS = (
     "renyi",
 )
 """Corpus metrics that a result row stores for each stream."""
-UNKNOWN_WARNING_FRACTION = 0.01
+UNK_RATE_WARNING_THRESHOLD = 0.01
 """A note is shown if more than this fraction of the non-whitespace tokens is unknown."""
 
 
@@ -65,10 +65,10 @@ class TokenizerRow(TypedDict):
 def evaluate_tokenizer(
     tokenizer: Tokenizer, text: TextCounts, golds: Sequence[GoldSet], run: Run, *, alpha: float
 ) -> dict[TokenStream, TokenizerMetrics]:
-    """Compute a tokenizer's metrics for both streams; gold sets are scored only in the first."""
+    """Compute a tokenizer's metrics with whitespace tokens (also scoring gold sets) and without."""
 
-    def on_progress(done: int, total: int) -> None:
-        run.reporter.progress(done, total, f"distinct words, {tokenizer.name}")
+    def on_progress(num_encoded: int, total: int) -> None:
+        run.reporter.progress(num_encoded, total, f"distinct words, {tokenizer.name}")
 
     tokens = count_tokens(tokenizer, text, on_progress)
     if tokens.by_line:
@@ -85,7 +85,7 @@ def evaluate_tokenizer(
         for stream in TOKEN_STREAMS
     }
     unknown = metrics["removed"].unknown
-    if unknown > UNKNOWN_WARNING_FRACTION:
+    if unknown > UNK_RATE_WARNING_THRESHOLD:
         run.note(
             f"{tokenizer.name}: {format_significant(100 * unknown, 2)}% of the text's tokens are "
             "unknown, which makes its token count look lower than it would otherwise be"

@@ -10,7 +10,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
-from mlscale.tokenize.evaluation.bootstrap import note_small_samples
+from mlscale.tokenize.evaluation.bootstrap import warn_about_small_samples
 from mlscale.tokenize.evaluation.classification import compare_classification_f1, read_labeled_texts
 from mlscale.tokenize.evaluation.parallel import compute_language_costs, read_parallel_text
 from mlscale.tokenize.evaluation.results import (
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 def run(config: EvalConfig, run: Run) -> Result:
-    """Evaluate every tokenizer and compare it with the first.
+    """Evaluate every tokenizer and compare it with the first, which is the baseline.
 
     Raises:
         UserError: A tokenizer, the corpus or a gold set cannot be read.
@@ -53,7 +53,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     sizes = [(f"words in {gold.name}", len(gold.words)) for gold in golds]
     sizes += [("labeled texts", len(texts.texts)) for texts in labeled]
     sizes += [("parallel lines", len(parallel.lines[0]))] if parallel else []
-    note_small_samples(sizes, run.note)
+    warn_about_small_samples(sizes, run.note)
     corpus, text = count_evaluation_text(config, run)
 
     # Corpus metrics: token counts, fertility and vocabulary usage.
@@ -83,19 +83,19 @@ def run(config: EvalConfig, run: Run) -> Result:
             )
 
     # Optional text classification and cross-lingual parity.
-    for done, texts in enumerate(labeled):
-        run.reporter.progress(done, len(labeled), f"labeled datasets, {texts.name}")
+    for index, texts in enumerate(labeled):
+        run.reporter.progress(index, len(labeled), f"labeled datasets, {texts.name}")
         scores = compare_classification_f1(
             tokenizers, texts, num_resamples=config.resamples, seed=config.seed
         )
         for row, score in zip(rows, scores, strict=True):
             row.setdefault("labelled", {})[texts.name] = score
     if parallel is not None:
-        for done, tokenizer in enumerate(tokenizers):
+        for index, tokenizer in enumerate(tokenizers):
             run.reporter.progress(
-                done, len(tokenizers), f"tokenizers on parallel text, {tokenizer.name}"
+                index, len(tokenizers), f"tokenizers on parallel text, {tokenizer.name}"
             )
-            rows[done]["languages"] = _evaluate_parallel_text(tokenizer, parallel, config)
+            rows[index]["languages"] = _evaluate_parallel_text(tokenizer, parallel, config)
 
     return Result(
         study=run.study,

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 _SPACED_WORDS = re.compile(r"\s*\S+|\s+")
 _LINE_ENDS = re.compile(r"\r?\n")
-SAMPLE_CHARS, SAMPLE_INTERVAL_CHARS = 10_000, 1_000_000
-"""The sample keeps `SAMPLE_CHARS` characters out of every `SAMPLE_INTERVAL_CHARS`."""
+LINE_SAMPLE_CHARS, LINE_SAMPLE_INTERVAL_CHARS = 10_000, 1_000_000
+"""The sample keeps `LINE_SAMPLE_CHARS` characters out of every `LINE_SAMPLE_INTERVAL_CHARS`."""
 WeightedSegments: TypeAlias = list[tuple[str, int]]
 """Consecutive segments of a text, each with the weight of its tokens."""
 IntArray: TypeAlias = NDArray[np.int64]
@@ -66,8 +66,8 @@ class TextCounts:
         """Count a block of whole lines; all blocks must be added before reading the counts."""
         self._seen.update(_SPACED_WORDS.findall("\n" + block))
         if self._until_sample <= 0:
-            self.sample += split_nonempty_lines(block[:SAMPLE_CHARS])
-            self._until_sample = SAMPLE_INTERVAL_CHARS
+            self.sample += split_nonempty_lines(block[:LINE_SAMPLE_CHARS])
+            self._until_sample = LINE_SAMPLE_INTERVAL_CHARS
         self._until_sample -= len(block)
 
     @property
@@ -87,7 +87,7 @@ class TextCounts:
 
     @cached_property
     def _counts_by_position(self) -> tuple[Counter[str], Counter[str], Counter[str]]:
-        firsts: Counter[str] = Counter()
+        line_start_counts: Counter[str] = Counter()
         inner: Counter[str] = Counter()
         ends: Counter[str] = Counter()
         for segment, count in self._seen.items():
@@ -97,11 +97,11 @@ class TextCounts:
                 continue
             end, *blank = ended.split("\n")
             ends[end.removesuffix("\r")] += count
-            firsts[rest] += count
+            line_start_counts[rest] += count
             for line in blank:
-                firsts[line.removesuffix("\r")] += count
-        del firsts[""], ends[""]
-        return firsts, inner, ends
+                line_start_counts[line.removesuffix("\r")] += count
+        del line_start_counts[""], ends[""]
+        return line_start_counts, inner, ends
 
     @cached_property
     def num_words(self) -> int:
@@ -142,7 +142,7 @@ class TokenCounts:
     num_whole: int
     by_line: bool = False
 
-    def stream(self, stream: TokenStream) -> IntArray:
+    def get_stream_counts(self, stream: TokenStream) -> IntArray:
         """Return the (V,) token counts with whitespace tokens kept or removed."""
         return self.kept_V if stream == "kept" else self.removed_V
 
@@ -191,7 +191,7 @@ def _count_weighted_tokens(
 ) -> TokenCounts:
     size = max(tokenizer.vocabulary.values(), default=0) + 1
     kept_V, removed_V = np.zeros(size, np.int64), np.zeros(size, np.int64)
-    num_words = num_whole = done = 0
+    num_words = num_whole = num_encoded = 0
     source = iter(texts)
     while batch := list(islice(source, TEXTS_PER_BATCH)):
         strings = ["".join(part for part, _ in text) for text in batch]
@@ -202,8 +202,8 @@ def _count_weighted_tokens(
         whole = others.select(_find_whole_word_tokens(tokenizer, others, chars))
         num_whole += int(chars.weight_C[whole.begin_T].sum())
         num_words += int(chars.weight_C[chars.word_starts()].sum())
-        done += sum(len(text) for text in batch)
-        on_progress(min(done, num_segments), num_segments)
+        num_encoded += sum(len(text) for text in batch)
+        on_progress(min(num_encoded, num_segments), num_segments)
     return TokenCounts(
         kept_V=kept_V,
         removed_V=removed_V,
@@ -216,7 +216,7 @@ def _count_weighted_tokens(
 class _Characters(NamedTuple):
     """Per-character classes and weights of concatenated texts, each followed by a newline."""
 
-    white_C: BoolArray
+    is_whitespace_C: BoolArray
     letter_C: BoolArray
     weight_C: IntArray
 
@@ -248,13 +248,13 @@ def _classify_characters(texts: Sequence[WeightedSegments], strings: Sequence[st
         "".join(f"{string}\n" for string in strings).encode("utf-32-le"), np.uint32
     )
     distinct = np.flatnonzero(np.bincount(codes_C))
-    is_white, is_letter = np.zeros((2, distinct[-1] + 1), bool)
-    is_white[distinct] = [chr(code).isspace() for code in distinct]
+    is_whitespace, is_letter = np.zeros((2, distinct[-1] + 1), bool)
+    is_whitespace[distinct] = [chr(code).isspace() for code in distinct]
     is_letter[distinct] = [_is_letter(chr(code)) for code in distinct]
     sizes = [len(part) for text in texts for part, _ in (*text, ("\n", 0))]
     counts = [count for text in texts for _, count in (*text, ("\n", 0))]
     return _Characters(
-        is_white[codes_C], is_letter[codes_C], np.repeat(np.array(counts, np.int64), sizes)
+        is_whitespace[codes_C], is_letter[codes_C], np.repeat(np.array(counts, np.int64), sizes)
     )
 
 
@@ -278,7 +278,7 @@ def _encode_strings(tokenizer: Tokenizer, strings: Sequence[str]) -> _Tokens:
 def _find_whitespace_tokens(tokenizer: Tokenizer, tokens: _Tokens, chars: _Characters) -> BoolArray:
     """Return a (T,) mask of whitespace tokens, identified by ID or by the text they cover."""
     blank_T = (tokens.end_T > tokens.begin_T) & _all_in_class(
-        chars.white_C, tokens.begin_T, tokens.end_T
+        chars.is_whitespace_C, tokens.begin_T, tokens.end_T
     )
     is_space_T: BoolArray = blank_T | np.isin(tokens.ids_T, sorted(tokenizer.space_ids))
     return is_space_T
@@ -286,7 +286,7 @@ def _find_whitespace_tokens(tokenizer: Tokenizer, tokens: _Tokens, chars: _Chara
 
 def _find_whole_word_tokens(tokenizer: Tokenizer, tokens: _Tokens, chars: _Characters) -> BoolArray:
     """Return a (T,) mask of tokens that cover a whole letter run, plus any leading space."""
-    begin_T = tokens.begin_T + chars.white_C[tokens.begin_T]
+    begin_T = tokens.begin_T + chars.is_whitespace_C[tokens.begin_T]
     begins_C = chars.word_starts()
     whole_T = (
         (tokens.end_T > begin_T)
@@ -295,10 +295,10 @@ def _find_whole_word_tokens(tokenizer: Tokenizer, tokens: _Tokens, chars: _Chara
         & ~chars.letter_C[tokens.end_T]
     )
     # The byte tokens of one character share an offset; such a character is not a whole token.
-    shares_T = np.diff(begin_T, prepend=-1) == 0
-    shares_T |= np.append(shares_T[1:], False)
+    same_offset_T = np.diff(begin_T, prepend=-1) == 0
+    same_offset_T |= np.append(same_offset_T[1:], False)
     unknown = -1 if tokenizer.unk_id is None else tokenizer.unk_id
-    is_word_T: BoolArray = whole_T & ~shares_T & (tokens.ids_T != unknown)
+    is_word_T: BoolArray = whole_T & ~same_offset_T & (tokens.ids_T != unknown)
     return is_word_T
 
 

@@ -32,12 +32,12 @@ GPT2_PATTERN = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s
 """Built-in pre-tokenization regex of the ByteLevel pre-tokenizer."""
 PORTABLE_REGEX_PATTERN = re.compile(r"(?:\\[rnsS]|\\p\{[A-Z][a-z]?\}|\((?!\?)|\(\?[!:]|[^\\(])*")
 """Matches regexes that use only syntax with the same meaning in JavaScript."""
-SUPPORTED_MODELS = ("bpe", "wordpiece", "unigram")
-SCORE_SCALE = 1_000_000
-UNKNOWN_PENALTY = 10.0
+EXPLORER_SUPPORTED_MODELS = ("bpe", "wordpiece", "unigram")
+UNIGRAM_SCORE_SCALE = 1_000_000
+UNIGRAM_UNK_PENALTY = 10.0
 """Penalty of an unknown character relative to the rarest token, as in `tokenizers`."""
-WIDGET_NAME = "explorer"
-SCRIPT_FILES = ("segment.js", "page.js")
+EXPLORER_WIDGET_NAME = "explorer"
+EXPLORER_SCRIPT_FILES = ("segment.js", "page.js")
 
 
 class BrowserPipeline(NamedTuple):
@@ -119,12 +119,12 @@ def expand_case_insensitive_groups(pattern: str) -> str:
     """Rewrite the `(?i:...)` groups of a regex with explicit character classes for both cases."""
     return re.sub(
         r"\(\?i:([^()]*)\)",
-        lambda group: f"(?:{re.sub('[a-z]', _both_cases, group[1])})",
+        lambda group: f"(?:{re.sub('[a-z]', _to_case_insensitive_class, group[1])})",
         pattern,
     )
 
 
-def _both_cases(letter: re.Match[str]) -> str:
+def _to_case_insensitive_class(letter: re.Match[str]) -> str:
     return f"[{letter[0]}{letter[0].upper()}]"
 
 
@@ -158,7 +158,7 @@ def is_explorer_supported(tokenizer: Tokenizer) -> bool:
     """Return whether the explorer's script can reproduce a tokenizer's segmentation."""
     document = json.loads(tokenizer.backend.to_str())
     return (
-        tokenizer.kind in SUPPORTED_MODELS
+        tokenizer.kind in EXPLORER_SUPPORTED_MODELS
         and find_browser_pipeline(tokenizer, document) is not None
     )
 
@@ -182,12 +182,12 @@ def serialize_tokenizers(tokenizers: Sequence[Tokenizer]) -> dict[str, Any]:
             {
                 "name": tokenizer.name,
                 "model": tokenizer.kind,
-                "form": steps.form,
+                "normalizer": steps.form,
                 "splitter": steps.splitter,
                 "pattern": steps.pattern,
-                "isOnBytes": tokenizer.byte_level,
-                "fallsBackToBytes": bool(model.get("byte_fallback")),
-                "takesWholeWords": bool(model.get("ignore_merges")),
+                "isByteLevel": tokenizer.byte_level,
+                "byteFallback": bool(model.get("byte_fallback")),
+                "ignoreMerges": bool(model.get("ignore_merges")),
                 "prefix": model.get("continuing_subword_prefix") or "",
                 "vocabulary": _intern_vocabulary(
                     _serialize_vocabulary(tokenizer.kind, model), vocabularies
@@ -210,9 +210,9 @@ def _intern_vocabulary(vocabulary: dict[str, Any], known: list[dict[str, Any]]) 
 
 
 def _has_same_tokens(pieces: dict[str, Any], merges: dict[str, Any]) -> bool:
-    if pieces.keys() != {"letters", "pieces"} or "cuts" not in merges:
+    if pieces.keys() != {"alphabet", "pieces"} or "mergeOffsets" not in merges:
         return False
-    return set(pieces["pieces"]) == {*merges["letters"], *merges["pieces"]}
+    return set(pieces["pieces"]) == {*merges["alphabet"], *merges["pieces"]}
 
 
 def _serialize_vocabulary(kind: str, model: dict[str, Any]) -> dict[str, Any]:
@@ -220,30 +220,30 @@ def _serialize_vocabulary(kind: str, model: dict[str, Any]) -> dict[str, Any]:
         return _serialize_unigram(model["vocab"])
     pieces = sorted(model["vocab"].keys() - set(SPECIAL_TOKENS))  # sorted tokens compress better
     if kind == "wordpiece":
-        return {"letters": [], "pieces": pieces}
+        return {"alphabet": [], "pieces": pieces}
     joined = [left + right for left, right in model["merges"]]
-    made = set(joined)
+    merged_tokens = set(joined)
     return {
-        "letters": [piece for piece in pieces if piece not in made],
+        "alphabet": [piece for piece in pieces if piece not in merged_tokens],
         "pieces": joined,
-        "cuts": [_utf16_length(left) for left, _ in model["merges"]],
+        "mergeOffsets": [_utf16_length(left) for left, _ in model["merges"]],
     }
 
 
 def _serialize_unigram(vocabulary: list[tuple[str, float]]) -> dict[str, Any]:
     """Serialize Unigram tokens by descending score, with delta-encoded scores in millionths."""
     costs = {
-        piece: round(-score * SCORE_SCALE)
+        piece: round(-score * UNIGRAM_SCORE_SCALE)
         for piece, score in vocabulary
         if piece not in SPECIAL_TOKENS
     }
     pieces = sorted(costs, key=costs.__getitem__)
     ordered = [0, *(costs[piece] for piece in pieces)]
     return {
-        "letters": [],
+        "alphabet": [],
         "pieces": pieces,
-        "drops": [after - before for before, after in itertools.pairwise(ordered)],
-        "unknownScore": min(score for _, score in vocabulary) - UNKNOWN_PENALTY,
+        "scoreDeltas": [after - before for before, after in itertools.pairwise(ordered)],
+        "unknownScore": min(score for _, score in vocabulary) - UNIGRAM_UNK_PENALTY,
     }
 
 
@@ -256,11 +256,13 @@ def build_explorer_widget(tokenizers: Sequence[Tokenizer], examples: Sequence[st
     """Build the widget that tokenizes typed text; the first example is shown initially."""
     document = to_json(serialize_tokenizers(tokenizers), indent=None).encode()
     return ReportWidget(
-        name=WIDGET_NAME,
+        name=EXPLORER_WIDGET_NAME,
         data={
             "packed": base64.b64encode(zlib.compress(document, 9)).decode(),
             "examples": list(examples),
         },
-        script="\n".join(read_asset("mlscale.tokenize.explorer", name) for name in SCRIPT_FILES),
+        script="\n".join(
+            read_asset("mlscale.tokenize.explorer", name) for name in EXPLORER_SCRIPT_FILES
+        ),
         style=read_asset("mlscale.tokenize.explorer", "explorer.css"),
     )

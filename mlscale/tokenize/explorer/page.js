@@ -10,63 +10,63 @@ async function inflate(packed) {
   return new Response(stream).json();
 }
 
-function make(tag, properties, ...children) {
+function createElement(tag, properties, ...children) {
   const element = Object.assign(document.createElement(tag), properties);
   element.append(...children);
   return element;
 }
 
-function drawPiece({ text, mark, isSpace, isKnown }) {
-  if (isSpace) return make("span", { className: "piece space" }, WHITESPACE_SYMBOLS[text] ?? "\u2423");
+function renderToken({ text, mark, isSpace, isKnown }) {
+  if (isSpace) return createElement("span", { className: "piece space" }, WHITESPACE_SYMBOLS[text] ?? "\u2423");
   const title = isKnown ? "" : "not in the vocabulary";
-  const shown = mark ? [make("i", {}, mark === " " ? WHITESPACE_SYMBOLS[mark] : mark), text] : [text];
-  return make("span", { className: isKnown ? "piece" : "piece unknown", title }, ...shown);
+  const children = mark ? [createElement("i", {}, mark === " " ? WHITESPACE_SYMBOLS[mark] : mark), text] : [text];
+  return createElement("span", { className: isKnown ? "piece" : "piece unknown", title }, ...children);
 }
 
-function drawWords(tokens) {
+function renderWords(tokens) {
   const words = [];
-  for (const token of tokens) (words[token.word] ??= []).push(drawPiece(token));
-  return words.map((pieces) => make("span", { className: "word" }, ...pieces));
+  for (const token of tokens) (words[token.word] ??= []).push(renderToken(token));
+  return words.map((pieces) => createElement("span", { className: "word" }, ...pieces));
 }
 
-function count(tokens) {
-  const spaces = tokens.filter(({ isSpace }) => isSpace).length;
-  const all = `${tokens.length} ${tokens.length === 1 ? "token" : "tokens"}`;
-  return spaces ? `${all}, ${tokens.length - spaces} without spaces` : all;
+function formatTokenCount(tokens) {
+  const numSpaces = tokens.filter(({ isSpace }) => isSpace).length;
+  const total = `${tokens.length} ${tokens.length === 1 ? "token" : "tokens"}`;
+  return numSpaces ? `${total}, ${tokens.length - numSpaces} without spaces` : total;
 }
 
-function draw(text, tokenizers, list) {
+function renderSegmentations(text, tokenizers, list) {
   const rows = tokenizers.map((tokenizer) => {
     const tokens = encode(text, tokenizer);
-    return make(
+    return createElement(
       "li",
       {},
-      make("span", { className: "name" }, tokenizer.name),
-      make("span", { className: "count" }, count(tokens)),
-      make("span", { className: "pieces" }, ...drawWords(tokens)),
+      createElement("span", { className: "name" }, tokenizer.name),
+      createElement("span", { className: "count" }, formatTokenCount(tokens)),
+      createElement("span", { className: "pieces" }, ...renderWords(tokens)),
     );
   });
   list.replaceChildren(...rows);
 }
 
-function start(tokenizers) {
-  const input = make("input", { type: "text", value: data.examples[0], autocomplete: "off", spellcheck: false });
+function initExplorer(tokenizers) {
+  const input = createElement("input", { type: "text", value: data.examples[0], autocomplete: "off", spellcheck: false });
   input.setAttribute("autocapitalize", "none");
-  const list = make("ul", {});
-  const update = () => draw(input.value, tokenizers, list);
+  const list = createElement("ul", {});
+  const update = () => renderSegmentations(input.value, tokenizers, list);
   const examples = data.examples.map((text) =>
-    make("button", { type: "button", onclick: () => { input.value = text; update(); } }, text),
+    createElement("button", { type: "button", onclick: () => { input.value = text; update(); } }, text),
   );
   input.addEventListener("input", update);
   container.replaceChildren(
-    make("label", {}, "Type a word or a sentence", input),
-    make("p", { className: "examples" }, "or try ", ...examples),
+    createElement("label", {}, "Type a word or a sentence", input),
+    createElement("p", { className: "examples" }, "or try ", ...examples),
     list,
   );
   update();
 }
 
 inflate(data.packed).then(
-  (packed) => start(unpack(packed)),
+  (packed) => initExplorer(deserializeTokenizers(packed)),
   () => container.replaceChildren("This browser cannot decompress the vocabularies. Please use a newer browser."),
 );

@@ -180,5 +180,5 @@ def cell_to_text(cell: Any) -> str:
 
 
 def _format_column_names(names: Iterable[str]) -> str:
-    shown = [name for name in names if name]
-    return ", ".join(shown[:10]) + (", ..." if len(shown) > 10 else "")
+    nonempty_names = [name for name in names if name]
+    return ", ".join(nonempty_names[:10]) + (", ..." if len(nonempty_names) > 10 else "")

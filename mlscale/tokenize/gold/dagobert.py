@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 FIELD_SEPARATOR = "|||"
-MIN_FIELDS = 3
+MIN_DAGOBERT_FIELDS = 3
 """Required fields per line: source, derivative and base. The sentence follows them."""
 
 
 def read_dagobert(path: Path) -> GoldSet:
-    """Read each distinct derivative that contains its base, segmented around that base.
+    """Read the DagoBERT derivatives that contain their base, segmented around that base.
 
     Raises:
         UserError: The file is not in DagoBERT format.
@@ -26,9 +26,9 @@ def read_dagobert(path: Path) -> GoldSet:
     bases = {}
     for line_number, line in enumerate(text.split("\n"), 1):
         fields = [field.strip() for field in line.split(FIELD_SEPARATOR)]
-        if line.strip() and len(fields) < MIN_FIELDS:
+        if line.strip() and len(fields) < MIN_DAGOBERT_FIELDS:
             raise UserError(
-                f"{path}, line {line_number:,}: expected at least {MIN_FIELDS} fields for "
+                f"{path}, line {line_number:,}: expected at least {MIN_DAGOBERT_FIELDS} fields for "
                 f"DagoBERT, got {len(fields)}",
                 f"separate the fields with {FIELD_SEPARATOR}",
             )

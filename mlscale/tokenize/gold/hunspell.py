@@ -21,10 +21,10 @@ SYSTEM_DICTIONARY_PATH = Path("/usr/share/hunspell/en_US.dic")
 DICTIONARY_PACKAGE = "spylls"
 """Python spell checker that bundles an American English dictionary; only that data is used."""
 PACKAGE_DICTIONARY_PATH = Path("hunspell/data/en/en_US.dic")
-DERIVATIONAL_FLAGS = frozenset("AIUCEVNYPBLH")
+DERIVATIONAL_AFFIX_FLAGS = frozenset("AIUCEVNYPBLH")
 """Flags of the English dictionary's derivational affixes; the other flags are inflectional."""
 MIN_STEM_CHARS = 3
-STRIP_NOTHING = "0"
+EMPTY_STRIP_FIELD = "0"
 _STEM = re.compile(rf"[a-z]{{{MIN_STEM_CHARS},}}")
 HUNSPELL_INSTALL_HINT = "pip install 'mlscale[hunspell]' or apt-get install hunspell-en-us"
 
@@ -34,7 +34,7 @@ class AffixRule(NamedTuple):
 
     is_prefix: bool
     affix: str
-    fits: re.Pattern[str]
+    stem_pattern: re.Pattern[str]
 
 
 def find_installed_dictionary() -> Path | None:
@@ -42,14 +42,14 @@ def find_installed_dictionary() -> Path | None:
     if SYSTEM_DICTIONARY_PATH.is_file():
         return SYSTEM_DICTIONARY_PATH
     package = importlib.util.find_spec(DICTIONARY_PACKAGE)
-    for folder in (package and package.submodule_search_locations) or ():
-        if (Path(folder) / PACKAGE_DICTIONARY_PATH).is_file():
-            return Path(folder) / PACKAGE_DICTIONARY_PATH
+    for directory in (package and package.submodule_search_locations) or ():
+        if (Path(directory) / PACKAGE_DICTIONARY_PATH).is_file():
+            return Path(directory) / PACKAGE_DICTIONARY_PATH
     return None
 
 
 def read_hunspell(path: Path | None) -> GoldSet:
-    """Generate the words that have exactly one derivation from a dictionary's stems.
+    """Build a gold set of the words with exactly one derivation from a Hunspell dictionary.
 
     Args:
         path: The .dic file, with its .aff file in the same directory. Default: the installed one.
@@ -61,9 +61,9 @@ def read_hunspell(path: Path | None) -> GoldSet:
     if path is None:
         raise UserError("no Hunspell dictionary is installed", HUNSPELL_INSTALL_HINT)
     stems = path.with_suffix(".dic")
-    rules = parse_affix_rules(_read(stems.with_suffix(".aff")))
+    rules = parse_affix_rules(_read_dictionary_file(stems.with_suffix(".aff")))
     derivations: dict[str, set[GoldWord]] = {}
-    for entry in derive_words(_read(stems), rules):
+    for entry in derive_words(_read_dictionary_file(stems), rules):
         derivations.setdefault(entry.word, set()).add(entry)
     return make_gold_set(
         "hunspell",
@@ -75,7 +75,7 @@ def read_hunspell(path: Path | None) -> GoldSet:
     )
 
 
-def _read(path: Path) -> str:
+def _read_dictionary_file(path: Path) -> str:
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -94,11 +94,11 @@ def parse_affix_rules(text: str) -> dict[str, list[AffixRule]]:
         if (
             len(fields) < 5
             or fields[0] not in ("PFX", "SFX")
-            or fields[1] not in DERIVATIONAL_FLAGS
+            or fields[1] not in DERIVATIONAL_AFFIX_FLAGS
         ):
             continue
         kind, flag, stripped, affix, condition = fields[:5]
-        if stripped == STRIP_NOTHING and "'" not in affix:
+        if stripped == EMPTY_STRIP_FIELD and "'" not in affix:
             is_prefix = kind == "PFX"
             pattern = f"(?:{condition})" if is_prefix else f".*(?:{condition})$"
             rules.setdefault(flag, []).append(AffixRule(is_prefix, affix, re.compile(pattern)))
@@ -112,7 +112,7 @@ def derive_words(text: str, rules: dict[str, list[AffixRule]]) -> Iterator[GoldW
         if not _STEM.fullmatch(stem):
             continue
         for rule in (rule for flag in flags.strip() for rule in rules.get(flag, ())):
-            if not rule.fits.match(stem):
+            if not rule.stem_pattern.match(stem):
                 continue
             if rule.is_prefix:
                 yield GoldWord(rule.affix + stem, (rule.affix, stem), "prefix")

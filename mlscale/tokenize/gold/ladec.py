@@ -14,7 +14,7 @@ LADEC_COLUMNS = ("c1", "c2", "stim")
 
 
 def read_ladec(path: Path) -> GoldSet:
-    """Read the compounds that appear once; repeated ones have ambiguous segmentations.
+    """Read the LADEC compounds that appear once; repeated ones have ambiguous segmentations.
 
     Raises:
         UserError: The file is not in LADEC format.

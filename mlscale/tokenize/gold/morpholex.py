@@ -55,14 +55,14 @@ def _iter_workbook_rows(path: Path) -> Iterator[tuple[str, ...]]:
             "reading the MorphoLex workbook requires openpyxl", "pip install 'mlscale[excel]'"
         ) from None
     try:
-        book = openpyxl.load_workbook(path, read_only=True)
+        workbook = openpyxl.load_workbook(path, read_only=True)
     except Exception as error:
         raise UserError(
             f"{path} is not a valid Excel workbook: {summarize_error(error)}"
         ) from error
     has_words, names = False, []
-    with closing(book):
-        for sheet in book.worksheets:
+    with closing(workbook):
+        for sheet in workbook.worksheets:
             rows = sheet.iter_rows(values_only=True)
             names = [cell_to_text(name) for name in next(rows, ())]
             if set(MORPHOLEX_COLUMNS) <= set(names):

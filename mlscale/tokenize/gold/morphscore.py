@@ -17,9 +17,9 @@ from mlscale.tokenize.gold.base import (
 if TYPE_CHECKING:
     from pathlib import Path
 
-TWO_PART_COLUMNS = ("full_word", "pt1", "rest")
+MORPHSCORE_TWO_PART_COLUMNS = ("full_word", "pt1", "rest")
 """Columns of the original datasets, which have one boundary per word."""
-STEM_COLUMNS = ("wordform", "preceding_part", "stem", "following_part")
+MORPHSCORE_STEM_COLUMNS = ("wordform", "preceding_part", "stem", "following_part")
 """Columns of the newer datasets; the parts before and after the stem may be empty."""
 
 
@@ -29,10 +29,12 @@ def read_morphscore(path: Path) -> GoldSet:
     Raises:
         UserError: The file is not in MorphScore format.
     """
-    with open_table(path, known=TWO_PART_COLUMNS + STEM_COLUMNS) as table:
-        is_newer = normalize_column_name(STEM_COLUMNS[0]) in map(normalize_column_name, table.names)
+    with open_table(path, known=MORPHSCORE_TWO_PART_COLUMNS + MORPHSCORE_STEM_COLUMNS) as table:
+        is_newer = normalize_column_name(MORPHSCORE_STEM_COLUMNS[0]) in map(
+            normalize_column_name, table.names
+        )
     rows, notes = read_named_columns(
-        path, STEM_COLUMNS if is_newer else TWO_PART_COLUMNS, "MorphScore"
+        path, MORPHSCORE_STEM_COLUMNS if is_newer else MORPHSCORE_TWO_PART_COLUMNS, "MorphScore"
     )
     if is_newer:
         words = [

@@ -9,19 +9,19 @@ from mlscale.tokenize.gold.base import GoldSet, GoldWord, make_gold_set, read_he
 if TYPE_CHECKING:
     from pathlib import Path
 
-MIN_FIELDS = 6
+MIN_MORPHYNET_FIELDS = 6
 """Required fields: source word, derived word, their parts of speech, affix and affix type."""
 
 
 def read_morphynet(path: Path) -> GoldSet:
-    """Read derived words, segmented at the affix listed in the file.
+    """Read MorphyNet's derived words, segmented at the affix listed in the file.
 
     The source word does not determine the boundary: route, router and `er` give rout|er.
 
     Raises:
         UserError: The file is not in MorphyNet format.
     """
-    rows, notes = read_headerless_rows(path, MIN_FIELDS, "MorphyNet")
+    rows, notes = read_headerless_rows(path, MIN_MORPHYNET_FIELDS, "MorphyNet")
     words = (_split_at_affix(derived, affix, kind) for _, derived, _, _, affix, kind, *_ in rows)
     return make_gold_set("morphynet", words, origin=str(path), notes=notes)
 

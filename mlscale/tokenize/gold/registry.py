@@ -29,7 +29,7 @@ GOLD_READERS = {
 }
 """Reader of each gold format, as `module:function` within this package."""
 
-FORMAT_BY_COLUMN = {
+GOLD_FORMAT_BY_COLUMN = {
     "stim": "ladec",
     "full_word": "morphscore",
     "following_part": "morphscore",
@@ -37,7 +37,7 @@ FORMAT_BY_COLUMN = {
 }
 """Column names that identify a gold format."""
 
-NO_GOLD = "none"
+NO_GOLD_SET_SPEC = "none"
 GOLD_USAGE_HINT = f"use --gold NAME:FILE or --gold FILE; formats: {', '.join(GOLD_READERS)}"
 
 
@@ -49,14 +49,14 @@ def load_gold_set(spec: str) -> GoldSet:
     """
     name, colon, rest = spec.partition(":")
     if name in GOLD_READERS and colon:
-        return _read(name, _require_file(Path(rest)))
+        return _read_gold_set(name, _require_file(Path(rest)))
     if name == "hunspell":
-        return _read(name, None)
+        return _read_gold_set(name, None)
     if name in GOLD_READERS:
         raise UserError(f"--gold {name} requires a file", f"use --gold {name}:FILE")
     if Path(spec).is_file() or "/" in spec or "." in spec:
         path = _require_file(Path(spec))
-        return _read(detect_gold_format(path), path)
+        return _read_gold_set(detect_gold_format(path), path)
     raise make_unknown_name_error("gold set", name, GOLD_READERS, listing=GOLD_USAGE_HINT)
 
 
@@ -75,7 +75,7 @@ def load_gold_sets(specs: Sequence[str], note: Callable[[str], None]) -> list[Go
             f"{HUNSPELL_INSTALL_HINT}"
         )
         return []
-    golds = [load_gold_set(spec) for spec in specs or ("hunspell",) if spec != NO_GOLD]
+    golds = [load_gold_set(spec) for spec in specs or ("hunspell",) if spec != NO_GOLD_SET_SPEC]
     for gold in golds:
         if [other.name for other in golds].count(gold.name) > 1:
             raise UserError(
@@ -86,7 +86,7 @@ def load_gold_sets(specs: Sequence[str], note: Callable[[str], None]) -> list[Go
     return golds
 
 
-def _read(name: str, path: Path | None) -> GoldSet:
+def _read_gold_set(name: str, path: Path | None) -> GoldSet:
     module, _, function = GOLD_READERS[name].partition(":")
     read = getattr(importlib.import_module(f"mlscale.tokenize.gold.{module}"), function)
     gold: GoldSet = read(path)
@@ -113,9 +113,9 @@ def detect_gold_format(path: Path) -> str:
             first = stream.read(4096).replace(b"\0", b"").partition(b"\n")[0]  # also handles UTF-16
         if b"|||" in first:
             return "dagobert"
-    with open_table(path, known=FORMAT_BY_COLUMN) as table:
+    with open_table(path, known=GOLD_FORMAT_BY_COLUMN) as table:
         names = [normalize_column_name(name) for name in table.names]
-    for column, format_name in FORMAT_BY_COLUMN.items():
+    for column, format_name in GOLD_FORMAT_BY_COLUMN.items():
         if normalize_column_name(column) in names:
             return format_name
     if is_workbook and is_morpholex(path):  # the words may be on a later sheet

@@ -20,26 +20,26 @@ from mlscale.tokenize.gold.base import (
 if TYPE_CHECKING:
     from pathlib import Path
 
-MIN_FIELDS = 2
+MIN_SEGMENTATION_FIELDS = 2
 NUM_UNIMORPH_FIELDS = 4
-CUSTOM_COLUMNS = ("word", "parts")
+CUSTOM_GOLD_COLUMNS = ("word", "parts")
 """Columns of custom files with a header; UniMorph files have no header."""
 
 
 def read_unimorph(path: Path) -> GoldSet:
-    """Read the words whose morphemes concatenate to their surface form.
+    """Read the UniMorph-style entries whose morphemes concatenate to their surface form.
 
     Raises:
         UserError: The file is not in a supported format.
     """
-    with open_table(path, known=CUSTOM_COLUMNS) as table:
+    with open_table(path, known=CUSTOM_GOLD_COLUMNS) as table:
         has_header = len(
-            table.find_columns({column: (column,) for column in CUSTOM_COLUMNS})
-        ) == len(CUSTOM_COLUMNS)
+            table.find_columns({column: (column,) for column in CUSTOM_GOLD_COLUMNS})
+        ) == len(CUSTOM_GOLD_COLUMNS)
     rows, notes = (
-        read_named_columns(path, CUSTOM_COLUMNS, "UniMorph")
+        read_named_columns(path, CUSTOM_GOLD_COLUMNS, "UniMorph")
         if has_header
-        else read_headerless_rows(path, MIN_FIELDS, "UniMorph")
+        else read_headerless_rows(path, MIN_SEGMENTATION_FIELDS, "UniMorph")
     )
     return make_gold_set("unimorph", map(_parse_word, rows), origin=str(path), notes=notes)
 

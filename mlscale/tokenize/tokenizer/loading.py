@@ -12,7 +12,7 @@ from mlscale.core.tokenizer_files import is_legacy_model
 from mlscale.tokenize.tokenizer.saving import METADATA_FILE, TOKENIZER_JSON, parse_metadata
 from mlscale.tokenize.tokenizer.sentencepiece_import import load_sentencepiece_model
 from mlscale.tokenize.tokenizer.third_party import (
-    SENTENCEPIECE_NAMES,
+    SENTENCEPIECE_FILES,
     TOKENIZER_FORMATS_HINT,
     compare_with_auto_tokenizer,
     load_from_directory,
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-DIRECTORY_MEMBER_FILES = (TOKENIZER_JSON, "vocab.txt", "vocab.json", "merges.txt")
+FILES_LOADED_WITH_DIRECTORY = (TOKENIZER_JSON, "vocab.txt", "vocab.json", "merges.txt")
 """Tokenizer files that are loaded together with the other files in their directory."""
 
 
 def load_tokenizer(
     path_or_name: Path | str, *, note: Callable[[str], None] | None = None, legacy: bool = False
 ) -> Tokenizer:
-    """Load a tokenizer from a path or the Hugging Face Hub. `tokenizer.json` is used as written.
+    """Load a tokenizer from a path or the Hugging Face Hub, using `tokenizer.json` as written.
 
     Args:
         path_or_name: An mlscale or Transformers directory, a `tokenizer.json`, a SentencePiece
@@ -51,22 +51,24 @@ def load_tokenizer(
     path = resolve_model_path(path_or_name, weights=False)
     if not path.exists():
         raise UserError(f"tokenizer not found: {path}", TOKENIZER_FORMATS_HINT)
-    folder = path.parent if path.name in DIRECTORY_MEMBER_FILES else path
-    if (folder / METADATA_FILE).is_file():
-        tokenizer = _load_mlscale_tokenizer(folder)
-        if legacy or not _was_edited(tokenizer, folder / TOKENIZER_JSON):
+    directory = path.parent if path.name in FILES_LOADED_WITH_DIRECTORY else path
+    if (directory / METADATA_FILE).is_file():
+        tokenizer = _load_mlscale_tokenizer(directory)
+        if legacy or not _was_edited(tokenizer, directory / TOKENIZER_JSON):
             return tokenizer
-    if not folder.is_dir():
+    if not directory.is_dir():
         tokenizer = (
             load_sentencepiece_model(path) if path.suffix == ".model" else load_from_json(path)
         )
-    elif legacy or (path.name != TOKENIZER_JSON and is_legacy_model(folder)):
-        tokenizer = load_from_legacy_directory(folder)
+    elif legacy or (path.name != TOKENIZER_JSON and is_legacy_model(directory)):
+        tokenizer = load_from_legacy_directory(directory)
     else:
-        tokenizer = load_from_directory(folder)
+        tokenizer = load_from_directory(directory)
     tokenizer.name = _derive_name(path)
-    should_compare = (legacy or path.name != TOKENIZER_JSON) and (folder / TOKENIZER_JSON).is_file()
-    if note and should_compare and (message := compare_with_auto_tokenizer(tokenizer, folder)):
+    should_compare = (legacy or path.name != TOKENIZER_JSON) and (
+        directory / TOKENIZER_JSON
+    ).is_file()
+    if note and should_compare and (message := compare_with_auto_tokenizer(tokenizer, directory)):
         note(f"{tokenizer.name}: {message}")
     return tokenizer
 
@@ -86,32 +88,32 @@ def _was_edited(tokenizer: Tokenizer, file: Path) -> bool:
 
 def _derive_name(path: Path) -> str:
     """Name a tokenizer after its file, or after its directory if the file name is generic."""
-    is_generic_name = path.name in (*DIRECTORY_MEMBER_FILES, *SENTENCEPIECE_NAMES)
-    folder = path.absolute().parent if is_generic_name else path.absolute()
-    if folder.parent.name == "snapshots":  # Hub cache: models--OWNER--NAME/snapshots/HASH
-        return folder.parent.parent.name.rpartition("--")[2]
-    return folder.name if path.is_dir() or is_generic_name else path.stem
+    is_generic_name = path.name in (*FILES_LOADED_WITH_DIRECTORY, *SENTENCEPIECE_FILES)
+    directory = path.absolute().parent if is_generic_name else path.absolute()
+    if directory.parent.name == "snapshots":  # Hub cache: models--OWNER--NAME/snapshots/HASH
+        return directory.parent.parent.name.rpartition("--")[2]
+    return directory.name if path.is_dir() or is_generic_name else path.stem
 
 
-def _load_mlscale_tokenizer(folder: Path) -> Tokenizer:
+def _load_mlscale_tokenizer(directory: Path) -> Tokenizer:
     """Load a tokenizer from an output directory of `mlscale tokenize train`."""
     try:
-        metadata = parse_metadata((folder / METADATA_FILE).read_text(encoding="utf-8"))
+        metadata = parse_metadata((directory / METADATA_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise UserError(
-            f"cannot read {folder / METADATA_FILE}: {summarize_error(error)}",
+            f"cannot read {directory / METADATA_FILE}: {summarize_error(error)}",
             "train the tokenizer again",
         ) from error
     variant = parse_variant(metadata)
     try:
-        model = json.loads((folder / TOKENIZER_JSON).read_text(encoding="utf-8"))["model"]
-        vocabulary, name = parse_vocabulary(model, variant), folder.absolute().name
-        return build_tokenizer(variant, vocabulary, name=name, path=folder, facts=metadata)
+        model = json.loads((directory / TOKENIZER_JSON).read_text(encoding="utf-8"))["model"]
+        vocabulary, name = parse_vocabulary(model, variant), directory.absolute().name
+        return build_tokenizer(variant, vocabulary, name=name, path=directory, facts=metadata)
     except OSError as error:
-        raise UserError(f"cannot read {folder / TOKENIZER_JSON}: {error.strerror}") from error
+        raise UserError(f"cannot read {directory / TOKENIZER_JSON}: {error.strerror}") from error
     except Exception as error:  # truncated or edited
         raise UserError(
-            f"cannot read {folder / TOKENIZER_JSON}: {summarize_error(error)}",
+            f"cannot read {directory / TOKENIZER_JSON}: {summarize_error(error)}",
             "train the tokenizer again",
         ) from error
 

@@ -55,10 +55,10 @@ def serialize_tokenizer(
     }
 
 
-def is_saved_completely(folder: Path, vocabulary_sha256: str) -> bool:
+def is_saved_completely(directory: Path, vocabulary_sha256: str) -> bool:
     """Return whether a directory contains the given vocabulary; the metadata is written last."""
     try:
-        metadata = parse_metadata((folder / METADATA_FILE).read_text(encoding="utf-8"))
+        metadata = parse_metadata((directory / METADATA_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
     return bool(metadata.get("vocabulary_sha256") == vocabulary_sha256)
@@ -72,5 +72,5 @@ def parse_metadata(text: str) -> dict[str, Any]:
     """
     metadata = json.loads(text)
     if not isinstance(metadata, dict) or metadata.get("schema") != METADATA_SCHEMA:
-        raise ValueError(f"expected schema {METADATA_SCHEMA}")
+        raise ValueError(f"expected schema {METADATA_SCHEMA} for tokenizer metadata")
     return metadata

@@ -35,7 +35,7 @@ NORMAL_PIECE, UNKNOWN_PIECE, CONTROL_PIECE, USER_DEFINED_PIECE, UNUSED_PIECE, BY
     5,
     6,
 )
-UNREACHABLE_SCORE = -1e6
+UNREACHABLE_PIECE_SCORE = -1e6
 """Score of pieces that are never selected, unless the text spells one in unknown characters."""
 SENTENCEPIECE_INSTALL_HINT = "pip install 'mlscale[sentencepiece]'"
 
@@ -109,7 +109,7 @@ def _convert_model(model: Any, file: Path) -> Any:
     pieces = [
         (
             entry.piece,
-            UNREACHABLE_SCORE
+            UNREACHABLE_PIECE_SCORE
             if entry.type in (CONTROL_PIECE, UNKNOWN_PIECE, UNUSED_PIECE)
             else entry.score,
         )
@@ -152,7 +152,7 @@ def reconstruct_merges(pieces: list[tuple[str, float]]) -> list[tuple[str, str]]
     ids = {piece: token_id for token_id, (piece, _) in enumerate(pieces)}
     candidates = []
     for piece, score in pieces:
-        for split in range(1, len(piece) if score > UNREACHABLE_SCORE else 0):
+        for split in range(1, len(piece) if score > UNREACHABLE_PIECE_SCORE else 0):
             left, right = piece[:split], piece[split:]
             if left in ids and right in ids:
                 candidates.append((-score, ids[left], ids[right], left, right))

@@ -41,43 +41,43 @@ MODEL_TYPES = {
     "Unigram": "unigram",
     "WordLevel": "wordlevel",
 }
-PLAIN_SENTENCEPIECE_NAMES = ("tokenizer.model", "spiece.model")
+PLAIN_SENTENCEPIECE_FILES = ("tokenizer.model", "spiece.model")
 """File names of SentencePiece models whose token IDs are used unchanged."""
-XLMR_SENTENCEPIECE_NAME = "sentencepiece.bpe.model"
+XLMR_SENTENCEPIECE_FILE = "sentencepiece.bpe.model"
 """File name used by XLM-R and related models, which shift IDs to put special tokens first."""
-SENTENCEPIECE_NAMES = (*PLAIN_SENTENCEPIECE_NAMES, XLMR_SENTENCEPIECE_NAME)
+SENTENCEPIECE_FILES = (*PLAIN_SENTENCEPIECE_FILES, XLMR_SENTENCEPIECE_FILE)
 TOKENIZER_FORMATS_HINT = (
     "expected a directory with tokenizer.json, a tokenizer.json file, or a SentencePiece .model "
     "file"
 )
 
 
-def load_from_directory(folder: Path) -> Tokenizer:
+def load_from_directory(directory: Path) -> Tokenizer:
     """Load the `tokenizer.json` in a directory, or convert its legacy tokenizer files.
 
     Raises:
         UserError: The directory has no tokenizer, or its type is not supported.
     """
-    if (folder / TOKENIZER_JSON).is_file():
-        return load_from_json(folder / TOKENIZER_JSON)
+    if (directory / TOKENIZER_JSON).is_file():
+        return load_from_json(directory / TOKENIZER_JSON)
     try:
-        backend = _load_auto_backend(folder)
+        backend = _load_auto_backend(directory)
     except Exception as error:  # noqa: BLE001 - config is missing, invalid or needs custom code
-        return _load_by_file_names(folder, error)
+        return _load_by_file_names(directory, error)
     return wrap_third_party_backend(backend, path=None)
 
 
-def load_from_legacy_directory(folder: Path) -> Tokenizer:
-    """Load a directory as earlier versions did, with `AutoTokenizer`'s IDs.
+def load_from_legacy_directory(directory: Path) -> Tokenizer:
+    """Load a tokenizer directory with `AutoTokenizer`'s IDs, as earlier mlscale versions did.
 
     If these are not the IDs of `tokenizer.json`, the result has no `path`, so that an export
     writes the pipeline that is in use instead of copying the file.
     """
-    tokenizer = load_from_directory(folder)
+    tokenizer = load_from_directory(directory)
     if tokenizer.path is None or tokenizer.path.name != TOKENIZER_JSON:
         return tokenizer
     try:
-        backend = _load_auto_backend(folder)
+        backend = _load_auto_backend(directory)
     except Exception:  # noqa: BLE001 - earlier versions also fell back to the file
         return tokenizer
     return (
@@ -87,14 +87,14 @@ def load_from_legacy_directory(folder: Path) -> Tokenizer:
     )
 
 
-def compare_with_auto_tokenizer(tokenizer: Tokenizer, folder: Path) -> str | None:
+def compare_with_auto_tokenizer(tokenizer: Tokenizer, directory: Path) -> str | None:
     """Return a note if `AutoTokenizer` and a directory's `tokenizer.json` give different IDs."""
     try:
-        auto = load_auto_tokenizer(folder)
+        auto = load_auto_tokenizer(directory)
     except Exception:  # noqa: BLE001 - there is nothing to compare with
         return None
     is_legacy = tokenizer.path is None
-    backend = read_tokenizer_json(folder / TOKENIZER_JSON) if is_legacy else tokenizer.backend
+    backend = read_tokenizer_json(directory / TOKENIZER_JSON) if is_legacy else tokenizer.backend
     example = find_encoding_difference(backend, auto, add_special_tokens=False)
     if example is None:
         return None
@@ -105,9 +105,9 @@ def compare_with_auto_tokenizer(tokenizer: Tokenizer, folder: Path) -> str | Non
     )
 
 
-def _load_auto_backend(folder: Path, **settings: Any) -> Backend:
+def _load_auto_backend(directory: Path, **settings: Any) -> Backend:
     """Return the backend that `AutoTokenizer` builds from a directory."""
-    auto = load_auto_tokenizer(folder, **settings)
+    auto = load_auto_tokenizer(directory, **settings)
     backend = get_backend(auto)
     if backend is None:
         raise TypeError(
@@ -116,33 +116,33 @@ def _load_auto_backend(folder: Path, **settings: Any) -> Backend:
     return backend
 
 
-def _load_by_file_names(folder: Path, error: Exception) -> Tokenizer:
+def _load_by_file_names(directory: Path, error: Exception) -> Tokenizer:
     """Load a legacy directory that has no usable config, inferring the type from file names."""
-    names = {file.name for file in folder.iterdir()}
-    if names & {*SENTENCEPIECE_NAMES} and not (find_spec("sentencepiece") and _has_protobuf()):
+    names = {file.name for file in directory.iterdir()}
+    if names & {*SENTENCEPIECE_FILES} and not (find_spec("sentencepiece") and _has_protobuf()):
         raise UserError(
             "loading a SentencePiece model requires sentencepiece and protobuf",
             SENTENCEPIECE_INSTALL_HINT,
         ) from error
     settings: dict[str, Any] = {}
     if "vocab.txt" in names:
-        text = (folder / "vocab.txt").read_text("utf-8", "replace")
+        text = (directory / "vocab.txt").read_text("utf-8", "replace")
         pieces = (token for token in text.split() if not token.startswith("["))  # skip [MASK] etc.
         settings = {"tokenizer_type": "bert", "do_lower_case": not any(map(_is_cased, pieces))}
     elif {"vocab.json", "merges.txt"} <= names:
-        text = (folder / "vocab.json").read_text("utf-8", "replace")
+        text = (directory / "vocab.json").read_text("utf-8", "replace")
         settings = {"tokenizer_type": "roberta" if '"<mask>"' in text else "gpt2"}
-    elif XLMR_SENTENCEPIECE_NAME in names:
+    elif XLMR_SENTENCEPIECE_FILE in names:
         settings = {"tokenizer_type": "xlm-roberta"}
-    elif sentencepiece_names := [name for name in PLAIN_SENTENCEPIECE_NAMES if name in names]:
-        return load_sentencepiece_model(folder / sentencepiece_names[0])
+    elif sentencepiece_names := [name for name in PLAIN_SENTENCEPIECE_FILES if name in names]:
+        return load_sentencepiece_model(directory / sentencepiece_names[0])
     else:
-        raise UserError(f"{folder} has no {TOKENIZER_JSON}", TOKENIZER_FORMATS_HINT) from error
+        raise UserError(f"{directory} has no {TOKENIZER_JSON}", TOKENIZER_FORMATS_HINT) from error
     try:
-        return wrap_third_party_backend(_load_auto_backend(folder, **settings), path=None)
+        return wrap_third_party_backend(_load_auto_backend(directory, **settings), path=None)
     except Exception as cause:
         raise UserError(
-            f"cannot load the tokenizer in {folder}: {summarize_error(cause)}",
+            f"cannot load the tokenizer in {directory}: {summarize_error(cause)}",
             TOKENIZER_FORMATS_HINT,
         ) from cause
 

@@ -245,11 +245,11 @@ class Tokenizer:
     def _convert_encoding(self, text: str, encoding: Encoding, stream: TokenStream) -> EncodedText:
         ids_T = np.array(encoding.ids, np.int64)
         offsets_T2 = np.array(encoding.offsets, np.int64).reshape(-1, 2)
-        white_C = np.array([char.isspace() for char in text], bool)
-        is_space_T = self._find_whitespace_tokens(ids_T, offsets_T2, white_C)
+        is_whitespace_C = np.array([char.isspace() for char in text], bool)
+        is_space_T = self._find_whitespace_tokens(ids_T, offsets_T2, is_whitespace_C)
         has_word_T = ~is_space_T & ~np.isin(ids_T, self._special_array)
         word_T, in_word_T = compute_word_indices(
-            self._group_by_word(encoding, offsets_T2, white_C), has_word_T
+            self._group_by_word(encoding, offsets_T2, is_whitespace_C), has_word_T
         )
         keep_T = ~is_space_T if stream == "removed" else np.ones(len(ids_T), bool)
         return EncodedText(
@@ -270,26 +270,29 @@ class Tokenizer:
         return np.array(sorted(self.space_ids), np.int64)
 
     def _find_whitespace_tokens(
-        self, ids_T: NDArray[np.int64], offsets_T2: NDArray[np.int64], white_C: NDArray[np.bool_]
+        self,
+        ids_T: NDArray[np.int64],
+        offsets_T2: NDArray[np.int64],
+        is_whitespace_C: NDArray[np.bool_],
     ) -> NDArray[np.bool_]:
         """Return a (T,) mask of whitespace tokens, identified by ID or by the text they cover."""
-        ends_C = np.concatenate([[0], np.cumsum(~white_C)])
+        ends_C = np.concatenate([[0], np.cumsum(~is_whitespace_C)])
         begin_T, end_T = offsets_T2.T
         blank_T = (end_T > begin_T) & (ends_C[end_T] == ends_C[begin_T])
         is_space_T: NDArray[np.bool_] = blank_T | np.isin(ids_T, self._space_array)
         return is_space_T
 
     def _group_by_word(
-        self, encoding: Encoding, offsets_T2: NDArray[np.int64], white_C: NDArray[np.bool_]
+        self, encoding: Encoding, offsets_T2: NDArray[np.int64], is_whitespace_C: NDArray[np.bool_]
     ) -> NDArray[np.int64]:
         """Assign (T,) labels that are equal for adjacent tokens only if they share a word."""
         if self.punctuation_is_word:
             return np.array(
                 [-1 if word_id is None else word_id for word_id in encoding.word_ids], np.int64
             )
-        if not len(white_C):
+        if not len(is_whitespace_C):
             return np.zeros(len(offsets_T2), np.int64)
-        starts_C = np.diff(white_C.astype(np.int8), prepend=np.int8(1)) < 0
+        starts_C = np.diff(is_whitespace_C.astype(np.int8), prepend=np.int8(1)) < 0
         chunk_C: NDArray[np.int64] = np.cumsum(starts_C, dtype=np.int64)
         return chunk_C[np.maximum(offsets_T2[:, 1] - 1, 0)]
 

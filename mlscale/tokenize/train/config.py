@@ -77,7 +77,7 @@ def tiny_preset() -> TrainConfig:
 
 
 def paper_preset() -> TrainConfig:
-    """Return all nine variants at the vocabulary size of Gow-Smith et al. 2022; pass a corpus."""
+    """Return the preset that trains nine variants at Gow-Smith et al. 2022's vocabulary size."""
     return TrainConfig(model=(ALL_CHOICE,), spaces=(ALL_CHOICE,), vocab_size=16_000)
 
 

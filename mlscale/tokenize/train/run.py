@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.tokenize.train.config import TrainConfig, VocabularyConfig
-    from mlscale.tokenize.train.training import TrainingOutput
+    from mlscale.tokenize.train.training import VocabularyTrainingOutput
 
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", METADATA_FILE)
 
@@ -40,19 +40,21 @@ def run(config: TrainConfig, run: Run) -> Result:
 
     # Skip variants finished before a resume, and train equivalent variants only once.
     variants = make_variants(config, config.models, config.treatments)
-    folders = {
+    directories = {
         variant: "." if len(variants) == 1 else get_variant_name(variant) for variant in variants
     }
-    finished = _find_finished_variants(run, folders, source["sha256"])
+    finished = _find_finished_variants(run, directories, source["sha256"])
     missing = [job for job in plan_training_jobs(variants) if not finished.issuperset(job.variants)]
 
-    def on_progress(done: int, seconds: float) -> None:
-        run.reporter.progress(done, len(missing), f"vocabularies trained in {seconds:.0f} s")
+    def on_progress(num_finished: int, seconds: float) -> None:
+        run.reporter.progress(
+            num_finished, len(missing), f"vocabularies trained in {seconds:.0f} s"
+        )
 
     # Save each vocabulary as soon as it is trained.
     alphabet = select_alphabet(config, run, words)
     for output in run_training_jobs(missing, words, config.vocab_size, alphabet, on_progress):
-        _save_vocabularies(output, folders, source, run)
+        _save_vocabularies(output, directories, source, run)
         trained_as = get_variant_name(output.training.source)
         num_tokens = len(output.vocabularies[output.training.variants[-1]].pieces)
         if num_tokens < config.vocab_size:
@@ -94,7 +96,7 @@ def get_variant_name(variant: TokenizerVariant) -> str:
 
 
 def _find_finished_variants(
-    run: Run, folders: Mapping[TokenizerVariant, str], corpus_sha256: str
+    run: Run, directories: Mapping[TokenizerVariant, str], corpus_sha256: str
 ) -> set[TokenizerVariant]:
     """Return the variants that were saved completely before this run was resumed.
 
@@ -104,32 +106,34 @@ def _find_finished_variants(
     records = {record["name"]: record for record in run.records}
     finished = {
         variant: records[get_variant_name(variant)]
-        for variant, folder in folders.items()
+        for variant, directory in directories.items()
         if run.path is not None
         and get_variant_name(variant) in records
-        and is_saved_completely(run.path / folder, records[get_variant_name(variant)]["sha256"])
+        and is_saved_completely(run.path / directory, records[get_variant_name(variant)]["sha256"])
     }
     if any(record["corpus_sha256"] != corpus_sha256 for record in finished.values()):
         raise UserError(
             "the corpus has changed since this run started", "start a new run with --out DIR"
         )
     for variant in finished:
-        run.artifacts += [_get_relative_path(folders[variant], file) for file in TOKENIZER_FILES]
+        run.artifacts += [
+            _get_relative_path(directories[variant], file) for file in TOKENIZER_FILES
+        ]
     if finished:
         run.note(f"already finished: {', '.join(map(get_variant_name, finished))}")
     return set(finished)
 
 
 def _save_vocabularies(
-    output: TrainingOutput,
-    folders: Mapping[TokenizerVariant, str],
+    output: VocabularyTrainingOutput,
+    directories: Mapping[TokenizerVariant, str],
     source: dict[str, Any],
     run: Run,
 ) -> None:
     """Save the vocabularies of one training job and log a record for each."""
     for variant, vocabulary in output.vocabularies.items():
         for file, content in serialize_tokenizer(variant, vocabulary, corpus=source).items():
-            run.write(_get_relative_path(folders[variant], file), content)
+            run.write(_get_relative_path(directories[variant], file), content)
         run.log(
             {
                 "name": get_variant_name(variant),
@@ -138,7 +142,7 @@ def _save_vocabularies(
                 "pieces": len(vocabulary.pieces),
                 "lossless": variant.is_lossless,
                 "sha256": vocabulary.sha256(),
-                "folder": folders[variant],
+                "folder": directories[variant],
                 "training_s": round(output.elapsed_s, 3),
                 "trained_as": get_variant_name(output.training.source),
                 "corpus_sha256": source["sha256"],
@@ -146,6 +150,6 @@ def _save_vocabularies(
         )
 
 
-def _get_relative_path(folder: str, file: str) -> str:
+def _get_relative_path(directory: str, file: str) -> str:
     """Return a tokenizer file's path relative to the run directory."""
-    return (PurePath(folder) / file).as_posix()
+    return (PurePath(directory) / file).as_posix()

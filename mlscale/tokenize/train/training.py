@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class TrainingJob:
+class VocabularyTrainingJob:
     """One vocabulary training run and the variants that share its result.
 
     Attributes:
@@ -46,20 +46,23 @@ class TrainingJob:
     variants: tuple[TokenizerVariant, ...]
 
 
-class TrainingOutput(NamedTuple):
+class VocabularyTrainingOutput(NamedTuple):
     """Vocabularies produced by one training job, by variant, and the elapsed seconds."""
 
-    training: TrainingJob
+    training: VocabularyTrainingJob
     vocabularies: dict[TokenizerVariant, Vocabulary]
     elapsed_s: float
 
 
-def plan_training_jobs(variants: Iterable[TokenizerVariant]) -> list[TrainingJob]:
+def plan_training_jobs(variants: Iterable[TokenizerVariant]) -> list[VocabularyTrainingJob]:
     """Group variants into the fewest training jobs, in order of first use."""
     groups: dict[TokenizerVariant, list[TokenizerVariant]] = {}
     for variant in variants:
         groups.setdefault(get_source_variant(variant), []).append(variant)
-    return [TrainingJob(source=source, variants=tuple(group)) for source, group in groups.items()]
+    return [
+        VocabularyTrainingJob(source=source, variants=tuple(group))
+        for source, group in groups.items()
+    ]
 
 
 def get_source_variant(variant: TokenizerVariant) -> TokenizerVariant:
@@ -71,12 +74,12 @@ def get_source_variant(variant: TokenizerVariant) -> TokenizerVariant:
 
 
 def run_training_jobs(
-    jobs: Sequence[TrainingJob],
+    jobs: Sequence[VocabularyTrainingJob],
     words: WordCounts,
     size: int,
     alphabet: CharacterCoverage | None = None,
     on_progress: Callable[[int, float], None] | None = None,
-) -> Iterator[TrainingOutput]:
+) -> Iterator[VocabularyTrainingOutput]:
     """Run training jobs two at a time and yield their outputs in order of completion.
 
     Args:
@@ -96,12 +99,15 @@ def run_training_jobs(
 
 
 def run_training_job(
-    training: TrainingJob, words: WordCounts, size: int, alphabet: CharacterCoverage | None = None
-) -> TrainingOutput:
+    training: VocabularyTrainingJob,
+    words: WordCounts,
+    size: int,
+    alphabet: CharacterCoverage | None = None,
+) -> VocabularyTrainingOutput:
     """Run one training job; see `run_training_jobs` for the arguments."""
     start_s = time.monotonic()
     trained = train_vocabulary(training.source, words, size, alphabet)
-    return TrainingOutput(
+    return VocabularyTrainingOutput(
         training=training,
         vocabularies={
             variant: trained if variant.model == trained.model else bpe_to_wordpiece(trained)
@@ -120,7 +126,7 @@ def run_concurrently(
     the elapsed seconds.
     """
     waiting = deque(tasks)
-    done: SimpleQueue[tuple[T | None, BaseException | None]] = SimpleQueue()
+    results: SimpleQueue[tuple[T | None, BaseException | None]] = SimpleQueue()
 
     def work() -> None:
         while True:
@@ -129,9 +135,9 @@ def run_concurrently(
             except IndexError:
                 return
             try:
-                done.put((task(), None))
+                results.put((task(), None))
             except BaseException as error:  # noqa: BLE001 - re-raised in the consuming thread
-                done.put((None, error))
+                results.put((None, error))
 
     for _ in range(min(MAX_CONCURRENT_JOBS, count_usable_cpus(), len(tasks))):
         threading.Thread(target=work, daemon=True).start()
@@ -141,7 +147,7 @@ def run_concurrently(
             if on_progress is not None:
                 on_progress(finished, time.monotonic() - start_s)
             try:
-                result, error = done.get(timeout=PROGRESS_INTERVAL_S)
+                result, error = results.get(timeout=PROGRESS_INTERVAL_S)
             except Empty:
                 continue
             if error is not None:

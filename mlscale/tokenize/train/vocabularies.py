@@ -2,7 +2,8 @@
 
 The trainers accept only text, so each word is repeated according to its count and separated by a
 delimiter that no word contains. This yields the same vocabulary as training on the original text
-with the variant's own pre-tokenizer.
+with the variant's own pre-tokenizer. The repetitions are joined into texts of up to 1,000 words,
+because passing single words or lists of words is more than twice as slow.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ PRINTABLE_ASCII = tuple(map(chr, range(0x21, 0x7F)))
 """Printable ASCII characters, which are included even if absent from the corpus."""
 WORD_DELIMITER = "\0"
 MAX_REPEATS_PER_TEXT = 1_000
-SCORE_DECIMALS = 6
+"""Maximum number of words in each text that is passed to a trainer."""
+UNIGRAM_SCORE_DECIMALS = 6
 """Unigram scores are rounded to this; run-to-run noise is smaller for all but the rarest token."""
 
 
@@ -231,7 +233,7 @@ def train_unigram(words: Mapping[str, int], size: int, alphabet: Sequence[str]) 
     )
     model = _run_trainer(models.Unigram(), trainer, words)
     token_scores = {
-        str(piece): round(float(score), SCORE_DECIMALS) for piece, score in model["vocab"]
+        str(piece): round(float(score), UNIGRAM_SCORE_DECIMALS) for piece, score in model["vocab"]
     }
     pieces = sorted(
         token_scores.keys() - set(SPECIAL_TOKENS), key=lambda piece: (-token_scores[piece], piece)
@@ -243,12 +245,12 @@ def train_unigram(words: Mapping[str, int], size: int, alphabet: Sequence[str]) 
 def iter_repeated_words(words: Mapping[str, int]) -> Iterator[str]:
     """Yield training texts that repeat each delimiter-terminated word according to its count."""
     for word, count in words.items():
-        ended = word + WORD_DELIMITER
+        delimited_word = word + WORD_DELIMITER
         num_full, rest = divmod(count, MAX_REPEATS_PER_TEXT)
         for _ in range(num_full):
-            yield ended * MAX_REPEATS_PER_TEXT
+            yield delimited_word * MAX_REPEATS_PER_TEXT
         if rest:
-            yield ended * rest
+            yield delimited_word * rest
 
 
 def _run_trainer(model: Any, trainer: Any, words: Mapping[str, int]) -> dict[str, Any]:

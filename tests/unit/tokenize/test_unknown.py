@@ -22,7 +22,7 @@ MODELS: list[tuple[dict[str, Any], int | None]] = [
 
 
 @pytest.mark.parametrize(("model", "unk_id"), MODELS)
-def test_unk_id_of_third_party_tokenizers(
+def test_unk_id_is_detected_for_third_party_tokenizers(
     model: dict[str, Any], unk_id: int | None, tmp_path: Path
 ) -> None:
     path = tmp_path / "tokenizer.json"
@@ -30,7 +30,7 @@ def test_unk_id_of_third_party_tokenizers(
     assert load_tokenizer(path).unk_id == unk_id
 
 
-def test_unk_id_of_mlscale_tokenizers() -> None:
+def test_unk_id_is_detected_for_mlscale_tokenizers() -> None:
     scored = Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, "a"), scores=(0.0,) * 5 + (-1.0,))
     for vocabulary in (scored, Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, "a"))):
         variant = TokenizerVariant(model=vocabulary.model, spaces="prime")

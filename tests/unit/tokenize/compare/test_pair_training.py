@@ -13,7 +13,7 @@ from mlscale.tokenize.compare import training as trained
 from mlscale.tokenize.compare.config import CompareConfig
 from mlscale.tokenize.compare.training import (
     COMPARED_SPACE_TREATMENTS,
-    PairTrainer,
+    TokenizerPairTrainer,
     get_tokenizer_directory,
     plan_multi_size_jobs,
 )
@@ -25,7 +25,7 @@ from mlscale.tokenize.train.words import WordCounts, compute_character_coverage
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.tokenize.train.training import TrainingJob
+    from mlscale.tokenize.train.training import VocabularyTrainingJob
 
 SOURCE = {"sha256": "abc"}
 CONFIG = CompareConfig(models=("bpe", "wordpiece"), vocab_size=(45, 60, 45))
@@ -53,7 +53,9 @@ def test_plan_multi_size_jobs_retrains_only_unigram_per_size() -> None:
 
 
 def test_pair_trainer_matches_training_each_size_separately(words: WordCounts) -> None:
-    pairs = PairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).train_pairs(words, None)
+    pairs = TokenizerPairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).train_pairs(
+        words, None
+    )
     assert [(pair.model, pair.size) for pair in pairs] == [
         ("bpe", 60),
         ("bpe", 45),
@@ -73,7 +75,7 @@ def test_pair_trainer_retrains_only_incomplete_tokenizers_on_resume(
     def train(sha256: str) -> list[dict[str, int]]:
         run = open_run("tokenize.compare", CONFIG, out=tmp_path / "run")
         try:
-            pairs = PairTrainer(CONFIG, run, {"sha256": sha256}).train_pairs(words, None)
+            pairs = TokenizerPairTrainer(CONFIG, run, {"sha256": sha256}).train_pairs(words, None)
         finally:
             run.finish(Result(study="tokenize.compare", status="interrupted"))
         return [
@@ -89,7 +91,7 @@ def test_pair_trainer_retrains_only_incomplete_tokenizers_on_resume(
     (lost / "mlscale_tokenizer.json").unlink()
     trained_names, train_one = [], trained.run_training_job
 
-    def train_again(training: TrainingJob, *rest: Any) -> Any:
+    def train_again(training: VocabularyTrainingJob, *rest: Any) -> Any:
         trained_names.append(get_variant_name(training.source))
         return train_one(training, *rest)
 
@@ -116,4 +118,6 @@ def test_pair_trainer_rejects_too_small_vocab_size_before_training(
     config = CompareConfig(models=("bpe",), vocab_size=(size, 400), byte_level=byte_level)
     alphabet = None if coverage is None else compute_character_coverage(words, coverage)
     with pytest.raises(UserError, match=f"--vocab-size {size} is too small"):
-        PairTrainer(config, Run("tokenize.compare", config), SOURCE).train_pairs(words, alphabet)
+        TokenizerPairTrainer(config, Run("tokenize.compare", config), SOURCE).train_pairs(
+            words, alphabet
+        )

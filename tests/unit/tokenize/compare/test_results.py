@@ -11,17 +11,17 @@ from mlscale.tokenize.compare.results import format_metric_change, summarize_fin
 MINUS = "\N{MINUS SIGN}"
 
 
-def change(value: float, ci95: tuple[float, float] | None) -> dict[str, Any]:
+def make_change(value: float, ci95: tuple[float, float] | None) -> dict[str, Any]:
     return {"value": value, "ci95": ci95}
 
 
 @pytest.mark.parametrize(
     ("difference", "sentence"),
     [
-        (change(0.1, (0.08, 0.12)), "30 % to 40 %, +10.0 points (95% CI +8.0 to +12.0)"),
-        (change(0.1, (-0.01, 0.12)), f"no significant change (95% CI {MINUS}1.0 to +12.0)"),
-        (change(-0.1, (-0.2, -0.05)), f", {MINUS}10.0 points (95% CI {MINUS}20.0 to"),
-        (change(0.1, None), "30 % to 40 %, +10.0 points"),
+        (make_change(0.1, (0.08, 0.12)), "30 % to 40 %, +10.0 points (95% CI +8.0 to +12.0)"),
+        (make_change(0.1, (-0.01, 0.12)), f"no significant change (95% CI {MINUS}1.0 to +12.0)"),
+        (make_change(-0.1, (-0.2, -0.05)), f", {MINUS}10.0 points (95% CI {MINUS}20.0 to"),
+        (make_change(0.1, None), "30 % to 40 %, +10.0 points"),
     ],
 )
 def test_format_metric_change_is_significant_only_if_ci_excludes_zero(
@@ -35,7 +35,7 @@ def test_format_metric_change_is_significant_only_if_ci_excludes_zero(
     assert sentence in text.replace("40.0", "40")
 
 
-def row(f1: float, kept: int, removed: int, redundancy: float) -> dict[str, Any]:
+def make_row(f1: float, kept: int, removed: int, redundancy: float) -> dict[str, Any]:
     return {
         "golds": {"g": {"f1": {"value": f1}}},
         "streams": {"kept": {"num_tokens": kept}, "removed": {"num_tokens": removed}},
@@ -44,9 +44,10 @@ def row(f1: float, kept: int, removed: int, redundancy: float) -> dict[str, Any]
 
 
 def test_summarize_findings_covers_only_requested_vocab_size() -> None:
-    rows = [row(0.3, 100, 100, 0.1), row(0.4, 150, 95, 0.0)] * 2
+    rows = [make_row(0.3, 100, 100, 0.1), make_row(0.4, 150, 95, 0.0)] * 2
     changes = [
-        {"model": "bpe", "size": size, "golds": {"g": {"f1": change(0.1, None)}}} for size in (9, 5)
+        {"model": "bpe", "size": size, "golds": {"g": {"f1": make_change(0.1, None)}}}
+        for size in (9, 5)
     ]
     (finding,) = summarize_findings(rows, changes, 9)
     assert finding["size"] == 9

@@ -20,19 +20,19 @@ TEXTS = ["one fine day", "caf\xe9 \u4e2d\u6587\nsecond line", "the end"]
 FULL_TEXT = "".join(f"{text}\n" for text in TEXTS)
 
 
-def read(*names: Path | str, **settings: object) -> str:
+def read_corpus(*names: Path | str, **settings: object) -> str:
     corpus = open_corpus([str(name) for name in names], **settings)  # type: ignore[arg-type]
     return "".join(corpus.blocks(lambda done, total, text: None))
 
 
-def zstd(text: str) -> bytes:
+def compress_zstd(text: str) -> bytes:
     sink = pa.BufferOutputStream()
     with pa.CompressedOutputStream(sink, "zstd") as stream:
         stream.write(text.encode())
     return bytes(sink.getvalue())
 
 
-def write(path: Path) -> Path:
+def write_corpus_file(path: Path) -> Path:
     """Write the sample texts in the format implied by the file name."""
     lines = "".join(json.dumps({"n": 1, "text": text}) + "\n" for text in TEXTS)
     text = lines if "json" in path.name else FULL_TEXT
@@ -50,7 +50,7 @@ def write(path: Path) -> Path:
     elif path.suffix == ".gz":
         path.write_bytes(gzip.compress(text[:20].encode()) + gzip.compress(text[20:].encode()))
     elif path.suffix == ".zst":
-        path.write_bytes(zstd(text[:20]) + zstd(text[20:]))
+        path.write_bytes(compress_zstd(text[:20]) + compress_zstd(text[20:]))
     else:
         path.write_text(text)
     return path
@@ -76,7 +76,7 @@ def write(path: Path) -> Path:
     ],
 )
 def test_corpus_text_is_identical_in_every_file_format(name: str, tmp_path: Path) -> None:
-    assert read(write(tmp_path / name)) == FULL_TEXT
+    assert read_corpus(write_corpus_file(tmp_path / name)) == FULL_TEXT
 
 
 def test_corpus_directory_reads_text_files_in_path_order(tmp_path: Path) -> None:
@@ -91,14 +91,14 @@ def test_corpus_directory_reads_text_files_in_path_order(tmp_path: Path) -> None
     }.items():
         (tmp_path / name).write_text(f"{text}\n")
     (tmp_path / ".hidden" / "a.txt").write_text("no\n")
-    assert read(tmp_path) == "1\n2\n3\n"
+    assert read_corpus(tmp_path) == "1\n2\n3\n"
     (tmp_path / "empty").mkdir()
     with pytest.raises(UserError, match="has no text files"):
-        read(tmp_path / "empty")
+        read_corpus(tmp_path / "empty")
 
 
 def test_corpus_progress_reaches_total_bytes_and_hash_covers_text(tmp_path: Path) -> None:
-    paths = [write(tmp_path / "a.txt.gz"), write(tmp_path / "b.parquet")]
+    paths = [write_corpus_file(tmp_path / "a.txt.gz"), write_corpus_file(tmp_path / "b.parquet")]
     progress: list[tuple[float, float | None]] = []
     corpus = open_corpus([str(path) for path in paths])
     for _ in corpus.blocks(lambda done, total, text: progress.append((done, total))):
@@ -136,32 +136,35 @@ def test_corpus_reports_corrupt_file_in_one_line(
 ) -> None:
     (tmp_path / name).write_bytes(content)
     with pytest.raises(UserError, match=message) as caught:
-        read(tmp_path / name)
+        read_corpus(tmp_path / name)
     assert "\n" not in caught.value.message
 
 
 def test_corpus_selects_and_validates_column_by_name(tmp_path: Path) -> None:
     pq.write_table(pa.table({"body": ["a"], "number": [1]}), tmp_path / "a.parquet")
-    assert read(tmp_path / "a.parquet", column="body") == "a\n"
+    assert read_corpus(tmp_path / "a.parquet", column="body") == "a\n"
     with pytest.raises(UserError, match="no text in column 'bodi'") as caught:
-        read(tmp_path / "a.parquet", column="bodi")
+        read_corpus(tmp_path / "a.parquet", column="bodi")
     assert "did you mean 'body'?" in str(caught.value.hint)
     with pytest.raises(UserError, match="row 1: column 'number' contains 1"):
-        read(tmp_path / "a.parquet", column="number")
+        read_corpus(tmp_path / "a.parquet", column="number")
 
 
 def test_corpus_skips_null_texts_and_replaces_lone_surrogates(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"text": null}\n{"text": "cut \\ud83d"}\n')
-    assert read(tmp_path / "a.jsonl") == "cut \ufffd\n"
+    assert read_corpus(tmp_path / "a.jsonl") == "cut \ufffd\n"
     categories = pa.array(["a", None, "a"]).dictionary_encode()
     pq.write_table(pa.table({"text": categories}), tmp_path / "a.parquet")
-    assert read(tmp_path / "a.parquet") == "a\na\n"
+    assert read_corpus(tmp_path / "a.parquet") == "a\na\n"
 
 
 def test_max_line_bytes_does_not_apply_to_jsonl_records(tmp_path: Path) -> None:
     long = "a" * 3_000_000
     (tmp_path / "a.jsonl").write_text(json.dumps({"text": long}) + "\n" + '{"text": "b"}\n')
-    assert read(tmp_path / "a.jsonl", rules=TextReadOptions(max_line_bytes=1_000)) == f"{long}\nb\n"
+    assert (
+        read_corpus(tmp_path / "a.jsonl", rules=TextReadOptions(max_line_bytes=1_000))
+        == f"{long}\nb\n"
+    )
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "one.jsonl", "a.json", "a.csv", "a.parquet"])
@@ -180,14 +183,14 @@ def test_column_matching_and_empty_cells_are_consistent_across_formats(
     else:
         lines = list(map(json.dumps, records))
         path.write_text("\n".join(lines) if name == "a.jsonl" else f"[{','.join(lines)}]")
-    assert read(path) == expected
+    assert read_corpus(path) == expected
 
 
 def test_jsonl_error_line_number_counts_across_chunks(tmp_path: Path) -> None:
     line = json.dumps({"text": "a" * 1000}) + "\n"
     (tmp_path / "a.jsonl").write_text(line * 3000 + "{}\n")  # spans three 1 MiB chunks
     with pytest.raises(UserError, match="line 3,001 has no text"):
-        read(tmp_path / "a.jsonl")
+        read_corpus(tmp_path / "a.jsonl")
 
 
 def test_decode_error_mode_applies_to_text_csv_and_jsonl(tmp_path: Path) -> None:
@@ -197,8 +200,10 @@ def test_decode_error_mode_applies_to_text_csv_and_jsonl(tmp_path: Path) -> None
         "a.jsonl": b'{"text": "caf\xe9"}\n',
     }.items():
         (tmp_path / name).write_bytes(content)
-        assert read(tmp_path / name, rules=TextReadOptions(errors="replace")) == "caf\ufffd\n"
-        assert read(tmp_path / name) == "caf\xe9\n"
+        assert (
+            read_corpus(tmp_path / name, rules=TextReadOptions(errors="replace")) == "caf\ufffd\n"
+        )
+        assert read_corpus(tmp_path / name) == "caf\xe9\n"
 
 
 def test_open_corpus_rejects_missing_file_and_unknown_package() -> None:
@@ -219,9 +224,9 @@ def test_corpus_streams_hub_datasets(monkeypatch: pytest.MonkeyPatch) -> None:
         return [{"body": text} for text in TEXTS]
 
     monkeypatch.setitem(sys.modules, "datasets", SimpleNamespace(load_dataset=load_dataset))
-    assert read("hf:a/b:test:body") == FULL_TEXT
+    assert read_corpus("hf:a/b:test:body") == FULL_TEXT
     assert calls == [(("a/b", None), {"split": "test", "streaming": True})]
     with pytest.raises(UserError, match="has no text in column 'text'"):
-        read("hf:a/b")
+        read_corpus("hf:a/b")
     with pytest.raises(UserError, match=r"no/where.*no network$"):
-        read("hf:no/where")
+        read_corpus("hf:no/where")

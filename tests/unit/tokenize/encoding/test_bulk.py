@@ -54,19 +54,22 @@ def train_tokenizer(
 def assert_matches_whole_text_encoding(tokenizer: Tokenizer, texts: list[str]) -> None:
     data = b"".join(TEXT_START_BYTE + text.encode() for text in texts)
     for stream in STREAMS:
-        coded = make_bulk_encoder(tokenizer, stream).code(data)
+        token_codes = make_bulk_encoder(tokenizer, stream).code(data)
         whole = tokenizer.encode_batch(texts, stream=stream)
-        assert coded.ids().tolist() == [value for text in whole for value in text.ids_T]
-        assert coded.word_starts().tolist() == [value for text in whole for value in text.start_T]
-        assert coded.in_word_mask().tolist() == [
+        assert token_codes.ids().tolist() == [value for text in whole for value in text.ids_T]
+        assert token_codes.word_starts().tolist() == [
+            value for text in whole for value in text.start_T
+        ]
+        assert token_codes.in_word_mask().tolist() == [
             value >= 0 for text in whole for value in text.word_T
         ]
         assert (
-            coded.starts_S.tolist() == np.cumsum([0, *(len(t.ids_T) for t in whole)])[:-1].tolist()
+            token_codes.starts_S.tolist()
+            == np.cumsum([0, *(len(t.ids_T) for t in whole)])[:-1].tolist()
         )
         if stream == "kept" and tokenizer.spaces != "removed":
             encodings = tokenizer.backend.encode_batch(texts, add_special_tokens=False)
-            assert coded.ids().tolist() == [token for text in encodings for token in text.ids]
+            assert token_codes.ids().tolist() == [token for text in encodings for token in text.ids]
 
 
 @pytest.mark.parametrize("byte_level", [False, True])
@@ -81,7 +84,7 @@ def test_bulk_encoder_matches_whole_text_encoding(
 @pytest.mark.parametrize("normalise", ["nfc", "nfkc"])
 @pytest.mark.parametrize("spaces", SPACES)
 @given(texts=TEXTS)
-def test_bulk_encoder_matches_with_unicode_normalization(
+def test_bulk_encoder_matches_tokenizer_with_unicode_normalization(
     spaces: str, normalise: UnicodeNormalization, texts: list[str]
 ) -> None:
     assert_matches_whole_text_encoding(train_tokenizer("bpe", spaces, normalise=normalise), texts)
@@ -91,34 +94,36 @@ def test_bulk_encoder_handles_table_growth_and_long_units() -> None:
     """Use more units than the initial table capacity, with lengths around the key size."""
     text = " ".join(f"{number:x}" * (1 + number % 7) for number in range(17_000))
     tokenizer = train_tokenizer("wordpiece", "prime")
-    coded = make_bulk_encoder(tokenizer, "kept").code(TEXT_START_BYTE + text.encode())
-    assert coded.ids().tolist() == tokenizer.backend.encode(text).ids
+    token_codes = make_bulk_encoder(tokenizer, "kept").code(TEXT_START_BYTE + text.encode())
+    assert token_codes.ids().tolist() == tokenizer.backend.encode(text).ids
 
 
 @pytest.mark.parametrize("spaces", SPACES)
-def test_bulk_encoder_matches_on_vectorized_viterbi_path(spaces: str) -> None:
+def test_bulk_encoder_matches_tokenizer_with_vectorized_viterbi(spaces: str) -> None:
     rng, letters = np.random.default_rng(0), [*LETTERS * 6, *"z_.,", "the"]
     words = ["".join(rng.choice(letters, rng.integers(1, 30))) for _ in range(4_000)]
     assert_matches_whole_text_encoding(train_tokenizer("unigram", spaces), [" ".join(words)])
 
 
 def test_bulk_encoder_continues_text_across_calls() -> None:
-    coder = make_bulk_encoder(train_tokenizer("bpe", "default"), "kept")
-    whole = coder.code(TEXT_START_BYTE + b"the rein\nthere" + TEXT_START_BYTE + b"dune")
+    bulk_encoder = make_bulk_encoder(train_tokenizer("bpe", "default"), "kept")
+    whole = bulk_encoder.code(TEXT_START_BYTE + b"the rein\nthere" + TEXT_START_BYTE + b"dune")
     parts = [
-        coder.code(TEXT_START_BYTE + b"the rein"),
-        coder.code(b"\nthere" + TEXT_START_BYTE + b"dune"),
+        bulk_encoder.code(TEXT_START_BYTE + b"the rein"),
+        bulk_encoder.code(b"\nthere" + TEXT_START_BYTE + b"dune"),
     ]
     assert whole.ids().tolist() == [token_id for part in parts for token_id in part.ids().tolist()]
     assert whole.starts_S.tolist() == [0, len(parts[0].codes_T) + parts[1].starts_S[0]]
 
 
-def test_bulk_encoder_is_unchanged_after_cache_reset(monkeypatch: pytest.MonkeyPatch) -> None:
-    coder = make_bulk_encoder(train_tokenizer("unigram", "prime"), "kept")
-    first = coder.code(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist()
+def test_bulk_encoder_output_is_unchanged_after_cache_reset(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bulk_encoder = make_bulk_encoder(train_tokenizer("unigram", "prime"), "kept")
+    first = bulk_encoder.code(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist()
     monkeypatch.setattr("mlscale.tokenize.encoding.bulk.MAX_CACHED_UNITS", 10)
-    coder.code(TEXT_START_BYTE + b"another")
-    assert coder.code(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist() == first
+    bulk_encoder.code(TEXT_START_BYTE + b"another")
+    assert bulk_encoder.code(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist() == first
 
 
 def test_whole_text_encoder_matches_cached_encoder() -> None:

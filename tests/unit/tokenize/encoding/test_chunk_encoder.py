@@ -91,21 +91,21 @@ def test_chunk_encoder_matches_whole_text_encoding(
     name: str, stream: str, texts: list[str]
 ) -> None:
     tokenizer = train_tokenizer(name)
-    coder = copy.deepcopy(get_fresh_encoder(name, stream), {id(tokenizer): tokenizer})
-    assert isinstance(coder, CachedBulkEncoder)
+    bulk_encoder = copy.deepcopy(get_fresh_encoder(name, stream), {id(tokenizer): tokenizer})
+    assert isinstance(bulk_encoder, CachedBulkEncoder)
     data = b"".join(TEXT_START_BYTE + text.encode() for text in texts)
-    cached, whole = coder.code(data), WholeTextEncoder(tokenizer, stream).code(data)
+    cached, whole = bulk_encoder.code(data), WholeTextEncoder(tokenizer, stream).code(data)
     assert cached.codes_T.tolist() == whole.codes_T.tolist()
     assert cached.starts_S.tolist() == whole.starts_S.tolist()
 
 
-def test_tokens_spanning_spaces_select_whole_text_encoder() -> None:
+def test_make_bulk_encoder_falls_back_when_tokens_span_spaces() -> None:
     tokenizer = train_tokenizer("across spaces")
     assert any("e\u0120t" in piece for piece in tokenizer.vocabulary)
     assert isinstance(make_bulk_encoder(tokenizer, "kept"), WholeTextEncoder)
 
 
-def test_rstrip_special_token_selects_whole_text_encoder() -> None:
+def test_make_bulk_encoder_falls_back_for_rstrip_special_token() -> None:
     tokenizer = dataclasses.replace(train_tokenizer("gpt2"))
     backend = Backend.from_str(tokenizer.backend.to_str())
     backend.add_special_tokens([AddedToken("<mask>", rstrip=True)])
@@ -116,7 +116,7 @@ def test_rstrip_special_token_selects_whole_text_encoder() -> None:
 
 def test_chunk_encoder_encodes_each_distinct_chunk_once(monkeypatch: pytest.MonkeyPatch) -> None:
     tokenizer = train_tokenizer("gpt2")
-    coder = make_bulk_encoder(tokenizer, "kept")
+    bulk_encoder = make_bulk_encoder(tokenizer, "kept")
     text = "the end, the end of the trend, " * 50 + "the end"
     inputs: list[str] = []
     encode_batch = Tokenizer.encode_batch
@@ -126,6 +126,6 @@ def test_chunk_encoder_encodes_each_distinct_chunk_once(monkeypatch: pytest.Monk
         return encode_batch(self, texts, **options)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Tokenizer, "encode_batch", spy)
-    codes = coder.code(TEXT_START_BYTE + text.encode())
+    codes = bulk_encoder.code(TEXT_START_BYTE + text.encode())
     assert 0 < sum(map(len, inputs)) < 60
     assert np.array_equal(codes.ids(), tokenizer.backend.encode(text).ids)

@@ -11,7 +11,11 @@ from mlscale.core.errors import UserError
 from mlscale.tokenize.corpus.config import TextReadOptions
 from mlscale.tokenize.corpus.read import open_corpus
 from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
-from mlscale.tokenize.encoding.shards import Shard, assign_shards_to_workers, split_into_shards
+from mlscale.tokenize.encoding.shards import (
+    CorpusShard,
+    assign_shards_to_workers,
+    split_into_shards,
+)
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.worker import iter_record_documents, iter_text_documents, read_shard
 
@@ -58,7 +62,7 @@ def test_iter_record_documents_skips_empty_records() -> None:
     assert split_documents(data) == ["a b", "c"]
 
 
-def read(shard: Shard, documents: DocumentBoundary) -> list[str]:
+def read_documents(shard: CorpusShard, documents: DocumentBoundary) -> list[str]:
     parts = read_shard(
         shard,
         rules=TextReadOptions(),
@@ -72,18 +76,18 @@ def read(shard: Shard, documents: DocumentBoundary) -> list[str]:
 
 @pytest.mark.parametrize("documents", ["lines", "blank-lines", "files"])
 @pytest.mark.parametrize("window_bytes", [3, 1 << 16])
-def test_shards_contain_whole_documents(
+def test_split_into_shards_never_splits_documents(
     tmp_path: Path, documents: DocumentBoundary, window_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.tokenize.encoding.shards.SCAN_WINDOW_BYTES", window_bytes)
+    monkeypatch.setattr("mlscale.tokenize.encoding.shards.SEPARATOR_SCAN_BYTES", window_bytes)
     text = "".join(f"line {n}\n" + "\n" * (n % 3) + " \r\n" * (n % 2) for n in range(60))
     (tmp_path / "a.txt").write_text(text, encoding="utf-8", newline="")
     corpus = open_corpus([str(tmp_path)])
     for size in (1, 7, 50, 10_000):
         shards = split_into_shards(corpus, documents, size)
         assert sum(shard["size"] for shard in shards) == len(text)
-        actual = [document for shard in shards for document in read(shard, documents)]
-        whole = read(split_into_shards(corpus, documents, 10_000)[0], documents)
+        actual = [document for shard in shards for document in read_documents(shard, documents)]
+        whole = read_documents(split_into_shards(corpus, documents, 10_000)[0], documents)
         assert actual == whole
         assert re.findall(r"\d+", " ".join(actual)) == [str(n) for n in range(60)]
     assert (len(split_into_shards(corpus, documents, 50)) == 1) == (documents == "files")
@@ -93,16 +97,16 @@ def test_windows_1252_files_are_split_into_shards(tmp_path: Path) -> None:
     file = tmp_path / "a.txt"
     file.write_bytes(b"good\n" * 20 + b"b\xe9d\n")
     shards = split_into_shards(open_corpus([str(file)]), "lines", 50)
-    assert read(shards[-1], "lines")[-1] == "b\xe9d"
+    assert read_documents(shards[-1], "lines")[-1] == "b\xe9d"
 
 
-def test_small_files_share_a_shard(tmp_path: Path) -> None:
+def test_split_into_shards_merges_small_files(tmp_path: Path) -> None:
     for number in range(5):
         (tmp_path / f"{number}.txt").write_text(f"a{number}\n\nb{number}")
     corpus = open_corpus([str(tmp_path)])
     shards = split_into_shards(corpus, "blank-lines", 14)  # each file has six bytes
     assert [len(shard["spans"]) for shard in shards] == [2, 2, 1]
-    documents = [document for shard in shards for document in read(shard, "blank-lines")]
+    documents = [document for shard in shards for document in read_documents(shard, "blank-lines")]
     assert documents == [f"{letter}{number}" for number in range(5) for letter in "ab"]
 
 
@@ -112,12 +116,12 @@ def test_jsonl_shard_error_reports_absolute_line_number(tmp_path: Path) -> None:
     shards = split_into_shards(open_corpus([str(file)]), "files", 50)
     assert len(shards) > 1
     with pytest.raises(UserError, match=r"a\.jsonl, line 11 has no text"):
-        read(shards[-1], "files")
+        read_documents(shards[-1], "files")
 
 
 def test_assign_shards_to_workers_balances_contiguous_groups() -> None:
     sizes = [50, 10, 10, 10, 10, 10, 0]
-    shards: list[Shard] = [{"pieces": [], "size": size} for size in sizes]
+    shards: list[CorpusShard] = [{"pieces": [], "size": size} for size in sizes]
     assert assign_shards_to_workers(range(7), shards, 2) == [[0], [1, 2, 3, 4, 5, 6]]
     assert assign_shards_to_workers([1, 3, 5], shards, 3) == [[1], [3], [5]]
     assert assign_shards_to_workers([4], shards, 8) == [[4]]

@@ -86,14 +86,32 @@ def test_flota_matches_reference_for_any_vocabulary(
 
 def test_flota_bulk_encoder_keeps_space_tokens() -> None:
     tokenizer = make_tokenizer("un", "desir", "able", ",")
-    coded = make_bulk_encoder(tokenizer, "kept", max_pieces=2).code(
+    token_codes = make_bulk_encoder(tokenizer, "kept", max_pieces=2).code(
         TEXT_START_BYTE + "undesirable,  é un".encode()
     )
     by_id = {number: piece for piece, number in tokenizer.vocabulary.items()}
-    tokens = [by_id[number] for number in coded.ids().tolist()]
+    tokens = [by_id[number] for number in token_codes.ids().tolist()]
     assert tokens == ["desir", "able", ",", " ", " ", "[UNK]", " ", "un"]
-    assert coded.word_starts().tolist() == [True, False, True, False, False, True, False, True]
-    assert coded.in_word_mask().tolist() == [True, True, True, False, False, True, False, True]
+    assert token_codes.word_starts().tolist() == [
+        True,
+        False,
+        True,
+        False,
+        False,
+        True,
+        False,
+        True,
+    ]
+    assert token_codes.in_word_mask().tolist() == [
+        True,
+        True,
+        True,
+        False,
+        False,
+        True,
+        False,
+        True,
+    ]
 
 
 def test_flota_bulk_encoder_rejects_third_party_tokenizer() -> None:

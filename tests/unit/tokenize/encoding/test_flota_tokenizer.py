@@ -43,12 +43,12 @@ TOKENIZERS = [
 def test_flota_tokenizer_matches_bulk_encoder(
     tokenizer: Tokenizer, stream: TokenStream, text: str, max_pieces: int
 ) -> None:
-    coded = make_bulk_encoder(tokenizer, stream, max_pieces=max_pieces).code(
+    token_codes = make_bulk_encoder(tokenizer, stream, max_pieces=max_pieces).code(
         TEXT_START_BYTE + text.encode()
     )
     encoded = make_flota_tokenizer(tokenizer, max_pieces).encode(text, stream=stream)
-    assert encoded.ids_T.tolist() == coded.ids().tolist()
-    assert encoded.start_T.tolist() == coded.word_starts().tolist()
+    assert encoded.ids_T.tolist() == token_codes.ids().tolist()
+    assert encoded.start_T.tolist() == token_codes.word_starts().tolist()
 
 
 def test_flota_tokenizer_segmentation_and_token_counts() -> None:

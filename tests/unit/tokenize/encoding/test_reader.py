@@ -64,7 +64,7 @@ def test_token_id_file_round_trip(tmp_path: Path, size: int, dtype: str) -> None
     ]
 
 
-def test_window_restarts_word_index_at_truncated_word(tmp_path: Path) -> None:
+def test_token_window_restarts_word_index_at_truncated_word(tmp_path: Path) -> None:
     write_ids(tmp_path / "ids", PARTS, make_metadata(100))
     window = open_ids(tmp_path / "ids.bin").window(5, 10)
     assert window.ids_W.tolist() == [5, 6, 7, 8, 9]

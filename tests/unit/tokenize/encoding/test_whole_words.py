@@ -25,8 +25,10 @@ def test_word_ids_separate_words_when_spaces_are_tokens(tmp_path: Path) -> None:
     pieces = (*SPECIAL_TOKENS, " ", "the", "un", "kind", "cat", ",", "re")
     vocabulary = Vocabulary(model="wordpiece", pieces=pieces)
     tokenizer = build_tokenizer(TokenizerVariant(model="wordpiece", spaces="prime"), vocabulary)
-    coded = make_bulk_encoder(tokenizer, "kept").code(TEXT_START_BYTE + TEXT.encode())
-    write_ids(tmp_path / "ids", [coded], {"num_tokens": 10, "tokenizer": {"vocabulary_size": 12}})
+    token_codes = make_bulk_encoder(tokenizer, "kept").code(TEXT_START_BYTE + TEXT.encode())
+    write_ids(
+        tmp_path / "ids", [token_codes], {"num_tokens": 10, "tokenizer": {"vocabulary_size": 12}}
+    )
     word_W = open_ids(tmp_path).document(0).word_W
     assert [np.flatnonzero(word_W == number).tolist() for number in range(5)] == WORDS
 
@@ -34,7 +36,7 @@ def test_word_ids_separate_words_when_spaces_are_tokens(tmp_path: Path) -> None:
         tokenizer_object=tokenizer.backend, mask_token="[MASK]", pad_token="[PAD]"
     )
     features = fast(TEXT, return_offsets_mapping=True, return_special_tokens_mask=True)
-    assert features["input_ids"] == coded.ids().tolist()
+    assert features["input_ids"] == token_codes.ids().tolist()
     masked = set()
     for seed in range(20):
         collator = DataCollatorForLanguageModeling(

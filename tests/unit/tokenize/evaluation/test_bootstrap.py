@@ -7,8 +7,8 @@ import pytest
 
 from mlscale.tokenize.evaluation.bootstrap import (
     bootstrap_sums,
-    note_small_samples,
     percentile_interval,
+    warn_about_small_samples,
 )
 
 
@@ -34,8 +34,8 @@ def test_percentile_interval_covers_central_95_percent() -> None:
     assert percentile_interval(np.array([1.0, np.nan])) is None
 
 
-def test_note_small_samples_names_only_small_samples() -> None:
+def test_warn_about_small_samples_names_only_small_samples() -> None:
     notes: list[str] = []
-    note_small_samples([("words in tiny", 29), ("parallel lines", 30)], notes.append)
+    warn_about_small_samples([("words in tiny", 29), ("parallel lines", 30)], notes.append)
     (note,) = notes
     assert "words in tiny" in note

@@ -25,15 +25,15 @@ def make_char_tokenizer() -> Tokenizer:
     return build_tokenizer(TokenizerVariant(model="bpe", spaces="prime"), vocabulary)
 
 
-def write(folder: Path, **texts: str) -> list[str]:
+def write_parallel_files(directory: Path, **texts: str) -> list[str]:
     for language, text in texts.items():
-        (folder / language).write_text(text, encoding="utf-8", newline="")
-    return [f"{language}={folder / language}" for language in texts]
+        (directory / language).write_text(text, encoding="utf-8", newline="")
+    return [f"{language}={directory / language}" for language in texts]
 
 
-def test_language_costs_match_reference_for_two_languages(tmp_path: Path) -> None:
+def test_compute_language_costs_matches_reference_for_two_languages(tmp_path: Path) -> None:
     text = read_parallel_text(
-        write(tmp_path, en="a cat\r\n\r\nsat\r\n", de="ein tier\nfehlt\nsitzt\n")
+        write_parallel_files(tmp_path, en="a cat\r\n\r\nsat\r\n", de="ein tier\nfehlt\nsitzt\n")
     )
     assert text.languages == ("en", "de")
     assert text.lines == (("a cat", "sat"), ("ein tier", "sitzt"))
@@ -52,7 +52,7 @@ def test_language_costs_match_reference_for_two_languages(tmp_path: Path) -> Non
 
 
 def test_read_parallel_text_rejects_misaligned_or_invalid_input(tmp_path: Path) -> None:
-    specs = write(tmp_path, en="a\nb\n", de="a\nb\nc\n", fr="\n\n")
+    specs = write_parallel_files(tmp_path, en="a\nb\n", de="a\nb\nc\n", fr="\n\n")
     with pytest.raises(UserError, match="different numbers of lines: en 2, de 3"):
         read_parallel_text(specs[:2])
     with pytest.raises(UserError, match="at least two languages"):

@@ -64,7 +64,7 @@ def test_count_tokens_matches_encoding_every_line(name: str, text: str) -> None:
     tokenizer = TOKENIZERS[name]
     tokens = count_tokens(tokenizer, TextCounts.from_text(text))
     for stream in ("kept", "removed"):
-        ids_V = tokens.stream(stream)
+        ids_V = tokens.get_stream_counts(stream)
         assert Counter({n: int(ids_V[n]) for n in ids_V.nonzero()[0]}) == count_line_by_line(
             tokenizer, text, stream
         )

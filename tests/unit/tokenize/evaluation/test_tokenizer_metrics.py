@@ -116,5 +116,5 @@ def test_paired_difference_is_zero_for_identical_tokenizers() -> None:
 
 def test_bootstrap_boundary_metrics_rejects_different_gold_sets() -> None:
     counts = compute_tokenizer_metrics(make_tokenizer(), "a", [GOLD]).golds["small"]
-    with pytest.raises(ValueError, match="expected one gold set"):
+    with pytest.raises(ValueError, match="one gold set"):
         bootstrap_boundary_metrics([counts, dataclasses.replace(counts, gold="other")])

@@ -41,10 +41,10 @@ def test_bpe_merges_are_serialized_as_tokens_and_split_offsets() -> None:
     utf16 = [piece.encode("utf-16-le") for piece in vocabulary["pieces"]]
     pairs = [
         (piece[: 2 * split].decode("utf-16-le"), piece[2 * split :].decode("utf-16-le"))
-        for piece, split in zip(utf16, vocabulary["cuts"], strict=True)
+        for piece, split in zip(utf16, vocabulary["mergeOffsets"], strict=True)
     ]
     assert tuple(pairs) == MERGES
-    assert {*vocabulary["letters"], *vocabulary["pieces"]} == {*BPE_VOCAB.pieces} - {
+    assert {*vocabulary["alphabet"], *vocabulary["pieces"]} == {*BPE_VOCAB.pieces} - {
         *SPECIAL_TOKENS
     }
 
@@ -65,7 +65,7 @@ def test_unigram_scores_are_delta_encoded_in_millionths() -> None:
         "vocabularies"
     ]
     assert vocabulary["pieces"] == ["a", "ab", "b", "c"]
-    assert [-total / 1e6 for total in accumulate(vocabulary["drops"])] == list(SCORES)
+    assert [-total / 1e6 for total in accumulate(vocabulary["scoreDeltas"])] == list(SCORES)
     assert vocabulary["unknownScore"] == -23.25
 
 
@@ -83,8 +83,8 @@ def test_each_space_treatment_selects_its_browser_pre_tokenizer() -> None:
     )["tokenizers"]
     assert [entry["splitter"] for entry in document] == ["removed", "marked", "spaced", "kept"]
     assert [entry["prefix"] for entry in document] == [CONTINUATION_PREFIX, "", "", ""]
-    assert [entry["form"] for entry in document] == ["", "", "", "NFKC"]
-    assert [entry["isOnBytes"] for entry in document] == [False, False, True, True]
+    assert [entry["normalizer"] for entry in document] == ["", "", "", "NFKC"]
+    assert [entry["isByteLevel"] for entry in document] == [False, False, True, True]
 
 
 def test_explorer_widget_embeds_compressed_tokenizers() -> None:

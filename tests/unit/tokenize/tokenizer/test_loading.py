@@ -32,19 +32,19 @@ ALL_VARIANTS = [
 ]
 
 
-def write(variant: TokenizerVariant, folder: Path) -> Path:
+def write_tokenizer(variant: TokenizerVariant, directory: Path) -> Path:
     words = WordCounts()
     words.add(TEXT)
     vocabulary = train_vocabulary(variant, words, 70)
-    folder.mkdir(exist_ok=True)
+    directory.mkdir(exist_ok=True)
     for name, content in serialize_tokenizer(variant, vocabulary).items():
-        (folder / name).write_text(content)
+        (directory / name).write_text(content)
     expected = build_tokenizer(variant, vocabulary)
-    loaded = load_tokenizer(folder)
+    loaded = load_tokenizer(directory)
     assert loaded.vocabulary == expected.vocabulary == vocabulary.ids()
     assert loaded.encode(LINE).ids_T.tolist() == expected.encode(LINE).ids_T.tolist()
     assert (loaded.marker, loaded.spaces) == (expected.marker, variant.spaces)
-    return folder
+    return directory
 
 
 @pytest.mark.parametrize(
@@ -55,10 +55,10 @@ def test_saved_tokenizer_loads_in_transformers_with_same_ids(
 ) -> None:
     from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
-    folder = write(variant, tmp_path / "one")
-    expected = load_tokenizer(folder).encode(LINE).ids_T.tolist()
+    directory = write_tokenizer(variant, tmp_path / "one")
+    expected = load_tokenizer(directory).encode(LINE).ids_T.tolist()
     for kind in (PreTrainedTokenizerFast, AutoTokenizer):
-        reference = kind.from_pretrained(folder)
+        reference = kind.from_pretrained(directory)
         ids = reference.encode(LINE, add_special_tokens=False)
         assert ids == expected
         assert reference.mask_token_id == SPECIAL_TOKENS.index("[MASK]")
@@ -72,9 +72,9 @@ def test_saved_tokenizer_loads_in_transformers_with_same_ids(
 def test_loaded_tokenizer_has_standard_tokenizers_methods(
     to_argument: type, tmp_path: Path
 ) -> None:
-    folder = write(TokenizerVariant(model="bpe", spaces="prime"), tmp_path / "bpe")
-    tokenizer = load_tokenizer(to_argument(folder))
-    reference = Backend.from_file(str(folder / "tokenizer.json"))
+    directory = write_tokenizer(TokenizerVariant(model="bpe", spaces="prime"), tmp_path / "bpe")
+    tokenizer = load_tokenizer(to_argument(directory))
+    reference = Backend.from_file(str(directory / "tokenizer.json"))
     encoded, expected = tokenizer.encode("the theatre"), reference.encode("the theatre")
     assert (encoded.ids, encoded.offsets) == (expected.ids, expected.offsets)
     assert encoded.word_ids[:3] == [0, None, 1]
@@ -199,16 +199,16 @@ def test_tokenizer_is_named_after_file_or_directory(tmp_path: Path) -> None:
     (tmp_path / "llama").mkdir()
     for file in (tmp_path / "llama" / "tokenizer.model", tmp_path / "own.model"):
         file.write_bytes(model)
-    folder = write(variant, tmp_path / "one")
-    (folder / "mlscale_tokenizer.json").unlink()
+    directory = write_tokenizer(variant, tmp_path / "one")
+    (directory / "mlscale_tokenizer.json").unlink()
     paths = (tmp_path / "llama", tmp_path / "llama" / "tokenizer.model", tmp_path / "own.model")
-    assert [load_tokenizer(path).name for path in (*paths, folder)] == [
+    assert [load_tokenizer(path).name for path in (*paths, directory)] == [
         "llama",
         "llama",
         "own",
         "one",
     ]
-    other = (folder / "tokenizer.json").rename(folder / "other.json")
+    other = (directory / "tokenizer.json").rename(directory / "other.json")
     assert load_tokenizer(other).name == "other"
 
 
@@ -217,7 +217,7 @@ def test_load_tokenizer_rejects_missing_path_and_unknown_schema(tmp_path: Path) 
         load_tokenizer(tmp_path / "nowhere")
     with pytest.raises(UserError, match=r"has no tokenizer\.json"):
         load_tokenizer(tmp_path)
-    folder = write(ALL_VARIANTS[0], tmp_path / "one")
-    (folder / "mlscale_tokenizer.json").write_text(json.dumps({"schema": "mlscale.tokenizer/9"}))
+    directory = write_tokenizer(ALL_VARIANTS[0], tmp_path / "one")
+    (directory / "mlscale_tokenizer.json").write_text(json.dumps({"schema": "mlscale.tokenizer/9"}))
     with pytest.raises(UserError, match="expected schema"):
-        load_tokenizer(folder)
+        load_tokenizer(directory)

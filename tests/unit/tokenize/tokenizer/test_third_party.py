@@ -16,11 +16,11 @@ GPT2 = {"vocab.json": json.dumps(BYTE_PAIRS), "merges.txt": "#version: 0.2\nt h\
 CASED = {"tokenizer_config.json": '{"do_lower_case": false}'}
 
 
-def write(folder: Path, files: dict[str, str]) -> Path:
-    folder.mkdir(exist_ok=True)
+def write_files(directory: Path, files: dict[str, str]) -> Path:
+    directory.mkdir(exist_ok=True)
     for name, content in files.items():
-        (folder / name).write_text(content, encoding="utf-8")
-    return folder
+        (directory / name).write_text(content, encoding="utf-8")
+    return directory
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_legacy_tokenizer_directory_ids_match_transformers(
 ) -> None:
     from transformers import AutoTokenizer
 
-    tokenizer = load_tokenizer(write(tmp_path, files))
+    tokenizer = load_tokenizer(write_files(tmp_path, files))
     reference = AutoTokenizer.from_pretrained(tmp_path)
     expected = [reference.encode(line, add_special_tokens=False) for line in LINES]
     assert [encoded.ids_T.tolist() for encoded in tokenizer.encode_batch(LINES)] == expected
@@ -49,11 +49,11 @@ def test_legacy_tokenizer_directory_ids_match_transformers(
 
 
 def test_legacy_directory_without_config_is_detected_by_file_names(tmp_path: Path) -> None:
-    lower = load_tokenizer(write(tmp_path / "lower", BERT))
+    lower = load_tokenizer(write_files(tmp_path / "lower", BERT))
     assert lower.encode("The thed [MASK]").ids_T.tolist() == [5, 5, 6, 4]
-    upper = load_tokenizer(write(tmp_path / "upper", {"vocab.txt": "[UNK]\nthe\nThe"}))
+    upper = load_tokenizer(write_files(tmp_path / "upper", {"vocab.txt": "[UNK]\nthe\nThe"}))
     assert upper.encode("The the").ids_T.tolist() == [2, 1]
-    assert load_tokenizer(write(tmp_path / "bpe", GPT2)).encode("the").ids_T.tolist() == [7]
+    assert load_tokenizer(write_files(tmp_path / "bpe", GPT2)).encode("the").ids_T.tolist() == [7]
     assert load_tokenizer(tmp_path / "bpe" / "vocab.json").name == "bpe"
 
 
@@ -66,9 +66,9 @@ def test_load_tokenizer_never_runs_custom_code(tmp_path: Path) -> None:
         "tokenizer_config.json": json.dumps(settings),
         "own.py": f"open({str(ran)!r}, 'w')",
     }
-    folder = write(tmp_path / "own", files)
+    directory = write_files(tmp_path / "own", files)
     with pytest.raises(UserError, match=r"has no tokenizer\.json"):
-        load_tokenizer(folder)
-    write(folder, BERT)
-    assert load_tokenizer(folder).encode("The").ids_T.tolist() == [5]
+        load_tokenizer(directory)
+    write_files(directory, BERT)
+    assert load_tokenizer(directory).encode("The").ids_T.tolist() == [5]
     assert not ran.exists()

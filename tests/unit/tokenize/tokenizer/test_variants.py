@@ -69,7 +69,9 @@ def test_special_tokens_in_text_are_encoded_as_plain_text(
 
 @pytest.mark.parametrize("model", MODELS)
 @given(text=st.text(st.sampled_from(KNOWN + "x")))
-def test_removed_variant_equals_prime_without_space_tokens(model: str, text: str) -> None:
+def test_spaces_removed_variant_equals_prime_variant_without_space_tokens(
+    model: str, text: str
+) -> None:
     prime, removed = train_tokenizer(model, "prime"), train_tokenizer(model, "removed")
     assert prime.vocabulary == removed.vocabulary
     pieces = [piece for piece in prime.vocabulary if piece not in SPECIAL_TOKENS]

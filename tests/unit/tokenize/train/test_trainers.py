@@ -78,7 +78,7 @@ def test_train_vocabulary_is_deterministic(variant: TokenizerVariant, words: Wor
     assert len(hashes) == 1
 
 
-def test_nine_variants_need_five_jobs_and_match_separate_training(
+def test_shared_training_jobs_match_training_each_variant_separately(
     words: WordCounts,
 ) -> None:
     jobs = plan_training_jobs(ALL_VARIANTS)
@@ -120,7 +120,9 @@ class PanicException(BaseException):
     """Stand-in for the Rust panic exception, which cannot be imported."""
 
 
-def test_trainer_panic_becomes_single_line_work_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trainer_panic_raises_work_failed_with_one_line_message(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     class Panics:
         def __init__(self, model: object) -> None: ...
 

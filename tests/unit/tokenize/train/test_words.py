@@ -21,7 +21,7 @@ TEXTS = st.text(st.sampled_from(EDGE_CASE_CHARS + WHITESPACE_CHARS + "   \n\n"),
 ANY = st.text(st.characters(exclude_characters="\0\u2581", exclude_categories=["Cs"]), max_size=60)
 
 
-def count(text: str) -> WordCounts:
+def count_words(text: str) -> WordCounts:
     words = WordCounts()
     words.add(text)
     return words
@@ -52,7 +52,7 @@ def test_count_pre_tokens_matches_variant_pre_tokenizer(
 ) -> None:
     variant = TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
     counted, expected = (
-        Counter(count_pre_tokens(variant, count(text))),
+        Counter(count_pre_tokens(variant, count_words(text))),
         reference_pre_token_counts(variant, text),
     )
     assert not expected - counted
@@ -66,7 +66,7 @@ def test_count_pre_tokens_matches_variant_pre_tokenizer(
 
 
 def test_word_counts_match_reference_values() -> None:
-    words = count("one two  two\r\n\nthree\tone, two\n")
+    words = count_words("one two  two\r\n\nthree\tone, two\n")
     assert words.after_space == {"one": 1, "two": 3, "three": 1}
     assert words.after_other == {"one,": 1}
     assert words.whitespace == {" ": 4, "\t": 1}
@@ -88,7 +88,7 @@ def test_word_counts_are_independent_of_block_boundaries(blocks: list[str]) -> N
     parts = WordCounts()
     for block in blocks:
         parts.add(block + "\n")
-    whole = count("".join(f"{block}\n" for block in blocks))
+    whole = count_words("".join(f"{block}\n" for block in blocks))
     assert parts.count_space_prefixed() == whole.count_space_prefixed()
     assert (parts.num_lines, parts.num_chars) == (whole.num_lines, whole.num_chars)
 
@@ -103,20 +103,20 @@ def test_split_chunks_in_bulk_matches_split_chunk(chunks: list[str]) -> None:
 
 
 def test_drop_long_words_keeps_long_chunks_of_short_words() -> None:
-    words = count("abcdef abc,def,ghi ab abcdef\tabcdef")
+    words = count_words("abcdef abc,def,ghi ab abcdef\tabcdef")
     assert words.count_plain()["abcdef"] == 3
     assert words.drop_long_words(5) == 3
     assert words.count_plain() == {"abc": 1, "def": 1, "ghi": 1, ",": 2, "ab": 1, " ": 3, "\t": 1}
 
 
 def test_character_coverage_excludes_rarest_non_ascii_characters() -> None:
-    words = count("\u00e4\u00e4\u00e4\u00e4 \u00f6\u00f6\u00f6\t\u00fc d")
+    words = count_words("\u00e4\u00e4\u00e4\u00e4 \u00f6\u00f6\u00f6\t\u00fc d")
     alphabet = compute_character_coverage(words, coverage=0.7)
     assert alphabet.excluded == {"\u00fc"}
     assert alphabet.excluded_fraction == pytest.approx(1 / 9)
     assert compute_character_coverage(words, coverage=1).excluded == frozenset()
     variant = TokenizerVariant(model="unigram", spaces="prime")
-    counts = count_pre_tokens(variant, count("d\u00fc\u00fcd d\u00f6"), alphabet)
+    counts = count_pre_tokens(variant, count_words("d\u00fc\u00fcd d\u00f6"), alphabet)
     assert counts == {"d": 2, "d\u00f6": 1, **dict.fromkeys(REQUIRED_WHITESPACE, 1)}
     assert WORD_START_MARKER not in counts
 

@@ -33,7 +33,7 @@ AT_SPACES = SPLIT | {"pattern": {"String": " "}, "behavior": "MergedWithPrevious
 PLAIN_BYTES = BYTES | {"use_regex": False}
 
 
-def make_tokenizer(folder: Path, normalizer: Any, pre_tokenizer: Any) -> Tokenizer:
+def make_tokenizer(directory: Path, normalizer: Any, pre_tokenizer: Any) -> Tokenizer:
     document = {
         "version": "1.0",
         "added_tokens": [],
@@ -41,8 +41,8 @@ def make_tokenizer(folder: Path, normalizer: Any, pre_tokenizer: Any) -> Tokeniz
         "pre_tokenizer": pre_tokenizer,
         "model": {"type": "BPE", "vocab": {"a": 0, "b": 1, "ab": 2}, "merges": ["a b"]},
     }
-    (folder / "tokenizer.json").write_text(json.dumps(document), encoding="utf-8")
-    return load_tokenizer(folder)
+    (directory / "tokenizer.json").write_text(json.dumps(document), encoding="utf-8")
+    return load_tokenizer(directory)
 
 
 @pytest.mark.parametrize(

@@ -16,19 +16,19 @@ from mlscale.tokenize.encoding.writing import ShardWriter, has_all_shard_parts, 
 def test_shard_writer_splits_part_files_at_document_boundaries(
     tmp_path_factory: pytest.TempPathFactory, sizes: list[int], step: int
 ) -> None:
-    folder = tmp_path_factory.mktemp("parts")
+    directory = tmp_path_factory.mktemp("parts")
     codes, starts = np.arange(sum(sizes), dtype=np.uint32), np.cumsum([0, *sizes])[:-1]
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("mlscale.tokenize.encoding.writing.TOKENS_PER_PART_FILE", 10)
-        writer = ShardWriter(folder, 3)
+        writer = ShardWriter(directory, 3)
         for begin in range(0, max(len(codes), 1), step):
             is_last = begin + step >= len(codes)
             in_block = (starts >= begin) & ((starts < begin + step) | is_last)
             writer.add(TokenCodes(codes[begin : begin + step], starts[in_block] - begin))
         writer.close()
-    assert has_all_shard_parts(folder, 3, writer.num_files)
-    assert not has_all_shard_parts(folder, 3, writer.num_files + 1)
-    parts = list(read_shard_parts(folder, 3, writer.num_files))
+    assert has_all_shard_parts(directory, 3, writer.num_files)
+    assert not has_all_shard_parts(directory, 3, writer.num_files + 1)
+    parts = list(read_shard_parts(directory, 3, writer.num_files))
     assert np.array_equal(np.concatenate([part.codes_T for part in parts]), codes)
     before = np.cumsum([0, *(len(part.codes_T) for part in parts)])
     offsets = [part.starts_S + at for part, at in zip(parts, before, strict=False)]

@@ -21,7 +21,7 @@ from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
     ("name", "split_digits", "num_notes"),
     [("", True, 1), ("", False, 0), ("tokenizer.json", True, 0)],
 )
-def test_load_tokenizer_follows_file(name, split_digits, num_notes, tmp_path):
+def test_load_tokenizer_uses_tokenizer_json_as_written(name, split_digits, num_notes, tmp_path):
     oracle, notes = write_tokenizer(tmp_path, split_digits=split_digits), []
     tokenizer = load_tokenizer(tmp_path / name, note=notes.append)
     ids = [encoded.ids_T.tolist() for encoded in tokenizer.encode_batch(TEXTS)]
@@ -30,7 +30,7 @@ def test_load_tokenizer_follows_file(name, split_digits, num_notes, tmp_path):
 
 
 @pytest.mark.parametrize("edit", ["add_token", "lowercase"])
-def test_load_tokenizer_follows_edits_to_mlscale_tokenizer(edit, tmp_path):
+def test_load_tokenizer_applies_edits_to_mlscale_tokenizer_json(edit, tmp_path):
     vocabulary = Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, "a", "b"))
     for name, content in serialize_tokenizer(
         TokenizerVariant(model="bpe", spaces="prime"), vocabulary
