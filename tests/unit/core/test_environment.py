@@ -65,9 +65,10 @@ def test_describe_environment_records_git_commit_and_dirty_state(
 ) -> None:
     package = tmp_path / "mlscale"
     package.mkdir()
-    code = package / "__init__.py"
+    (package / "core").mkdir()
+    code = package / "core" / "environment.py"
     code.write_text("")
-    monkeypatch.setattr(mlscale, "__file__", str(code))
+    monkeypatch.setattr(environment, "__file__", str(code))
 
     def state() -> tuple[str, bool]:
         info = environment.describe_environment()
