@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.rl.dqn.training.components import ExperienceCollector
-    from mlscale.rl.dqn.training.environments import VectorStep
+    from mlscale.rl.dqn.training.environments import VectorEnvStep
 
 GAMES = (
     "freeway",
@@ -93,7 +93,7 @@ class CoverageTracker:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._experience, name)
 
-    def step(self, a_L: NDArray[np.int64]) -> VectorStep:
+    def step(self, a_L: NDArray[np.int64]) -> VectorEnvStep:
         """Step the wrapped collector and update the counts."""
         step = self._experience.step(a_L)
         frames_LHW = step.s_t_LD[:, -1].astype(np.float32)

@@ -213,7 +213,7 @@ def measure_layer_errors(
 ) -> tuple[dict[str, list[float]], list[float]]:
     """Measure the output error per sequence with each layer quantized separately, then all."""
     end_s = time.monotonic() + time_limit_s
-    handler = prober.swap(calibration, PRIMARY_SCHEME)
+    handler = prober.make_quantizing_handler(calibration, PRIMARY_SCHEME)
     names = np.random.default_rng(0).permutation(list(prober.linears)).tolist()
     by_layer: dict[str, list[float]] = {name: [] for name in names}
     together: list[float] = []

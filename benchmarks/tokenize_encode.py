@@ -76,7 +76,8 @@ def encode_with_mlscale(text: str, tokenizer: str) -> tuple[float, str]:
     start_s = time.process_time()
     bulk_encoder = make_bulk_encoder(loaded, "kept")
     blocks_codes = [
-        bulk_encoder.code(data) for data in iter_text_documents(blocks, "blank-lines", "space")
+        bulk_encoder.encode_bytes(data)
+        for data in iter_text_documents(blocks, "blank-lines", "space")
     ]
     ids = np.concatenate([codes.ids() for codes in blocks_codes])
     elapsed_s = time.process_time() - start_s

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.report.numbers import format_count
 from mlscale.core.summary import (
     Document,
     SummaryBlock,
@@ -16,26 +15,15 @@ from mlscale.core.summary import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-TRAINING_METRIC_LABELS = {
-    "accuracy": ("test accuracy", "fraction correct"),
-    "test_loss": ("test loss", "nats"),
-    "steps": ("optimizer steps", "steps"),
-    "mean_batch": ("mean batch size", "samples"),
-}
-"""Display name and unit of the metrics of `batch train`."""
+TRAINING_METRIC_LABELS = {"accuracy": "test accuracy", "mean_batch": "mean batch size"}
 
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     """Summarize a training run's final metrics and projected training times."""
-    displayed = {}
-    for key, metric in document["metrics"].items():
-        label, unit = TRAINING_METRIC_LABELS.get(key, (key, metric["unit"]))
-        if key.startswith("time_"):
-            label = f"projected time, {format_count(int(key.removeprefix('time_')), 'worker')}"
-            unit = "seconds"
-        displayed[label] = {**metric, "unit": unit}
-    if displayed:
-        yield metrics_table(displayed)
+    metrics = document["metrics"]
+    time_labels = {key: "training time" for key in metrics if key.startswith("time_")}
+    if metrics:
+        yield metrics_table(metrics, labels=TRAINING_METRIC_LABELS | time_labels)
 
 
 def summarize_probe(document: Document) -> Iterator[SummaryBlock]:

@@ -33,16 +33,15 @@ MAX_PRINTED_ROWS = 20
 MAX_PRINTED_CLASSES = 10
 """Per-class metrics are printed only for tasks with at most this many classes."""
 PRETRAINING_METRIC_LABELS = {
-    "validation_nll_per_char": ("validation NLL", "nats per character"),
-    "validation_words_right": ("validation accuracy", "fraction of masked words"),
-    "loss": ("training loss", "nats per masked token"),
-    "accuracy": ("training accuracy", "fraction of masked tokens"),
-    "tokens": ("tokens processed", "tokens"),
-    "chars": ("characters processed", "characters"),
-    "tokens_per_s": ("throughput", "tokens per second"),
-    "flops_utilisation": ("FLOPs utilization", "fraction of measured peak"),
+    "validation_nll_per_char": "validation NLL",
+    "validation_words_right": "validation accuracy",
+    "loss": "training loss",
+    "accuracy": "training accuracy",
+    "tokens": "tokens processed",
+    "chars": "characters processed",
+    "tokens_per_s": "throughput",
+    "flops_utilisation": "FLOPs utilization",
 }
-"""Display name and unit of each metric of `pretrain run`."""
 
 
 def summarize_run(document: Document) -> Iterator[SummaryBlock]:
@@ -50,11 +49,7 @@ def summarize_run(document: Document) -> Iterator[SummaryBlock]:
     metrics, protocol = document["metrics"], document["protocol"]
     if not metrics:
         return
-    displayed = {}
-    for key, metric in metrics.items():
-        label, unit = PRETRAINING_METRIC_LABELS.get(key, (key, metric["unit"]))
-        displayed[label] = {**metric, "unit": unit}
-    yield metrics_table(displayed)
+    yield metrics_table(metrics, labels=PRETRAINING_METRIC_LABELS)
     yield (
         f"{document['config']['architecture']}, {protocol['parameters'] / 1e6:,.1f} M parameters, "
         f"boundary {protocol['boundary']}, tokenizer {protocol['tokenizer']}, "

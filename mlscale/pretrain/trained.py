@@ -138,6 +138,12 @@ class LoadedEncoder:
         """
         return self.collate(self.tokenize([[text] for text in texts], length=length))
 
+    # Released names.
+    most_tokens = max_length
+    for_tuning = for_finetuning
+    read = tokenize
+    batch = collate
+
 
 def collapse_whitespace(text: str) -> str:
     """Collapse each run of whitespace to one space, as in pretraining."""

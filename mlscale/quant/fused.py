@@ -36,10 +36,12 @@ VLLM_FUSED_MODULE_NAMES = (
 )
 """Attribute names that vLLM fuses when they have the same parent module and input width."""
 
-Group = tuple[str, ...]
+FusedGroup = tuple[str, ...]
 
 
-def find_fused_groups(linears: Sequence[Linear], same_input_as: Mapping[str, str]) -> list[Group]:
+def find_fused_groups(
+    linears: Sequence[Linear], same_input_as: Mapping[str, str]
+) -> list[FusedGroup]:
     """Find the groups of linear layers that vLLM fuses, such as q/k/v, each in model order.
 
     The groups are disjoint and have at least two layers.
@@ -69,14 +71,14 @@ def find_fused_groups(linears: Sequence[Linear], same_input_as: Mapping[str, str
     return [tuple(names) for names in ordered.values()]
 
 
-def split_into_units(names: Iterable[str], groups: Sequence[Group]) -> list[Group]:
+def split_into_fused_units(names: Iterable[str], groups: Sequence[FusedGroup]) -> list[FusedGroup]:
     """Map layer names to their fused groups, or to singletons, in order of first appearance."""
     group_by_name = {name: group for group in groups for name in group}
     return list(dict.fromkeys(group_by_name.get(name, (name,)) for name in names))
 
 
-def expand_to_groups(names: Iterable[str], groups: Sequence[Group]) -> list[str]:
+def expand_to_fused_groups(names: Iterable[str], groups: Sequence[FusedGroup]) -> list[str]:
     """Return the layer names, followed by the missing members of their fused groups."""
     given = list(names)
-    members = (name for unit in split_into_units(given, groups) for name in unit)
+    members = (name for unit in split_into_fused_units(given, groups) for name in unit)
     return list(dict.fromkeys([*given, *members]))

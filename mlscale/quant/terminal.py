@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from mlscale.quant.diff.rows import TensorDiffRow
-    from mlscale.quant.quantize.rows import TaskRow, VerificationTable
+    from mlscale.quant.quantize.rows import TaskMetricRow, VerificationTable
 
 NUM_WORST_LAYERS = 10
 MAX_LISTED_NAMES = 3
@@ -137,7 +137,7 @@ def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
     yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 
 
-def _describe_task(task: TaskRow) -> str:
+def _describe_task(task: TaskMetricRow) -> str:
     """Describe the task metric before and after quantization, with the CI of the change."""
     is_accuracy = task["measured"] == "accuracy"
     format_value = "{:.1%}".format if is_accuracy else "{:.4g}".format

@@ -16,7 +16,7 @@ from mlscale.core.summary import (
 )
 from mlscale.tokenize.evaluation.report import (
     FINDING_LABELS,
-    STREAM_LABELS,
+    WHITESPACE_MODE_LABELS,
     build_boundary_table,
     build_text_metrics_table,
 )
@@ -24,7 +24,7 @@ from mlscale.tokenize.evaluation.report import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.tokenize.compare.results import FindingRow
+    from mlscale.tokenize.compare.results import MarkerFindingRow
     from mlscale.tokenize.evaluation.results import TokenizerRow
 
 
@@ -118,7 +118,7 @@ def _summarize_text(
     rows: Sequence[TokenizerRow], protocol: Document, baseline: str
 ) -> Iterator[SummaryBlock]:
     """Summarize the corpus metrics; `baseline` describes what token counts are relative to."""
-    for stream, title in STREAM_LABELS.items():
+    for stream, title in WHITESPACE_MODE_LABELS.items():
         table = build_text_metrics_table(rows, [stream])
         yield short_table(table, first_header=f"{title} spaces")
     yield "tok/word: tokens per word (fertility); B/tok: bytes per token"
@@ -132,7 +132,7 @@ def _summarize_languages(rows: Sequence[TokenizerRow]) -> Iterator[SummaryBlock]
     cells = [
         (
             row["name"],
-            STREAM_LABELS[stream],
+            WHITESPACE_MODE_LABELS[stream],
             f"{costs['gini']:.3f}",
             *(f"{costs['parity'][name]:.2f}" for name in others),
         )
@@ -169,7 +169,7 @@ def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
     yield f"\n{protocol['meaning']}"
 
 
-def _summarize_finding(finding: FindingRow) -> Iterator[SummaryBlock]:
+def _summarize_finding(finding: MarkerFindingRow) -> Iterator[SummaryBlock]:
     yield f"\n{finding['model']} without word-boundary markers, vocabulary size {finding['size']:,}"
     table = TextTable([TextColumn(), TextColumn()], show_header=False)
     for key, sentence in finding["sentences"].items():

@@ -61,12 +61,12 @@ def test_short_table_keeps_columns_with_short_headers() -> None:
 def test_metrics_table_shows_labels_and_intervals() -> None:
     metrics = {
         "test_loss": {"value": -1.5, "ci95": [-2.0, -1.0], "unit": "nats"},
-        "iod": {"value": None, "ci95": None, "unit": ""},
+        "iod": {"value": None, "ci95": None, "unit": "share of cells"},
     }
     table = metrics_table(metrics, str, show_intervals=True, labels={"iod": "dispersion"})
     assert table.rows == [
         ("test loss", "-1.5", "-2.0 to -1.0", "nats"),
-        ("dispersion", "None", "", ""),
+        ("dispersion", "None", "", "fraction of cells"),
     ]
 
 

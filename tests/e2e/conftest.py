@@ -9,7 +9,7 @@ import pytest
 from mlscale.cli import main
 
 
-class Done(NamedTuple):
+class CommandResult(NamedTuple):
     """The outcome of a command, with the field names of `subprocess.CompletedProcess`."""
 
     returncode: int
@@ -18,13 +18,13 @@ class Done(NamedTuple):
 
 
 @pytest.fixture
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+def run_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
     """Return a function that runs a command in this process, which avoids repeated imports."""
     monkeypatch.chdir(tmp_path)
 
-    def run(*arguments: str) -> Done:
+    def run(*arguments: str) -> CommandResult:
         capsys.readouterr()
-        return Done(main.run_command(list(arguments)), *capsys.readouterr())
+        return CommandResult(main.run_command(list(arguments)), *capsys.readouterr())
 
     return run
 

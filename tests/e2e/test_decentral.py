@@ -148,7 +148,7 @@ def reference_runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize("engine", ["processes", "simulate"])
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
 def test_killed_or_interrupted_training_resumes_exactly(
-    engine: str, number: int, code: int, reference_runs: Path, tmp_path: Path, here
+    engine: str, number: int, code: int, reference_runs: Path, tmp_path: Path, run_cli
 ) -> None:
     stopped = tmp_path / "stopped"
     process = start_training(*SHORT_RUN_ARGS, "--engine", engine, "--out", "stopped", cwd=tmp_path)
@@ -159,7 +159,7 @@ def test_killed_or_interrupted_training_resumes_exactly(
         assert "hint: resume with: mlscale runs resume stopped" in stderr
         assert json.loads((stopped / "result.json").read_text())["status"] == "interrupted"
     assert len(read_records(stopped / "metrics.jsonl")) < EPOCHS
-    resumed = here("runs", "resume", "stopped")
+    resumed = run_cli("runs", "resume", "stopped")
     assert resumed.returncode == 0, resumed.stderr
     assert "note: resuming from the checkpoint of epoch" in resumed.stderr
     records = [
@@ -265,7 +265,7 @@ def test_surviving_replicas_reach_consensus_after_rank_is_killed(tmp_path: Path)
     assert records[-1]["accuracy"] > 0.8
 
 
-def test_lost_rank_rejoins_when_run_is_resumed(tmp_path: Path, here) -> None:
+def test_lost_rank_rejoins_when_run_is_resumed(tmp_path: Path, run_cli) -> None:
     arguments = ["--gpus", "3", "--epochs", "60", "--batch", "32", "--on-failure", "continue"]
     process = start_training(*arguments, "--out", "run", cwd=tmp_path)
     wait_for_records(2, process, tmp_path / "run")
@@ -273,7 +273,7 @@ def test_lost_rank_rejoins_when_run_is_resumed(tmp_path: Path, here) -> None:
     wait_for_records(8, process, tmp_path / "run")
     process.kill()
     process.communicate()
-    resumed = here("runs", "resume", "run")
+    resumed = run_cli("runs", "resume", "run")
     assert resumed.returncode == 0, resumed.stderr
     assert "note: rank 1 was lost and resumes as a copy of rank 0" in resumed.stderr
     records = read_records(tmp_path / "run" / "metrics.jsonl")
@@ -297,8 +297,8 @@ def test_briefly_stalled_rank_does_not_change_result(tmp_path: Path, reference_r
 
 
 @pytest.mark.parametrize("engine", ["processes", "simulate"])
-def test_diverged_training_exits_1_without_traceback(engine: str, tmp_path: Path, here) -> None:
-    completed = here(
+def test_diverged_training_exits_1_without_traceback(engine: str, tmp_path: Path, run_cli) -> None:
+    completed = run_cli(
         "decentral", "train", "--gpus", "2", "--lr", "1e9", "--engine", engine, "--out", "run"
     )
     assert completed.returncode == 1
@@ -346,9 +346,9 @@ def test_rank_startup_failure_gives_one_error_line(
         assert "Traceback" not in err
 
 
-def test_decentral_train_succeeds_with_single_replica(here) -> None:
+def test_decentral_train_succeeds_with_single_replica(run_cli) -> None:
     for engine in ("processes", "simulate"):
-        completed = here(
+        completed = run_cli(
             "decentral", "train", "--gpus", "1", "--epochs", "3", "--engine", engine, "--json"
         )
         assert completed.returncode == 0, completed.stderr

@@ -21,9 +21,9 @@ Run: TypeAlias = Callable[..., dict[str, Any]]
 
 
 @pytest.fixture
-def run_json_command(here) -> Run:
+def run_json_command(run_cli) -> Run:
     def run(*arguments: str) -> dict[str, Any]:
-        completed = here(*arguments, "--json")
+        completed = run_cli(*arguments, "--json")
         assert completed.returncode == 0, completed.stderr
         document: dict[str, Any] = json.loads(completed.stdout)
         jsonschema.validate(document, SCHEMA)

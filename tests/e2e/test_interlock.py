@@ -89,7 +89,7 @@ def test_pipeline_schedule_matches_backpropagation(
 
 @pytest.mark.usefixtures("blank_figures")
 def test_pipeline_stages_wait_for_slow_evaluation(
-    tmp_path: Path, here, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, run_cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Evaluation reads the stages' checkpoints, and only the last two are kept."""
     load = PipelineEvaluator.load_checkpoints
@@ -103,7 +103,7 @@ def test_pipeline_stages_wait_for_slow_evaluation(
     (tmp_path / "text").mkdir()
     (tmp_path / "text" / "fox.txt").write_text("the quick brown fox jumps over the dog\n" * 200)
     task = ("--task", "text-gpt", "--data-dir", "text", "--max-train", "4", "--batch", "4")
-    completed = here(
+    completed = run_cli(
         "interlock", *TINY_TRAIN_ARGS, *task, "--epochs", "4", "--stages", "2", "--out", "run"
     )
     assert completed.returncode == 0, completed.stderr

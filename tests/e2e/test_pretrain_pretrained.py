@@ -39,11 +39,11 @@ def test_text_pair_encoding_matches_transformers_tokenizer(
 
 
 def test_predict_reranker_score_matches_transformers_pipeline(
-    pretrained: Callable[[str], Path], here: Callable[..., Any]
+    pretrained: Callable[[str], Path], run_cli: Callable[..., Any]
 ) -> None:
     directory = pretrained("cross-encoder/ms-marco-MiniLM-L6-v2")
     pair = {"text": "how old is Rome?", "text_pair": "Rome is a city."}
-    process = here(
+    process = run_cli(
         "pretrain", "predict", str(directory), pair["text"], "--pair", pair["text_pair"], "--json"
     )
     assert process.returncode == 0, process.stderr
@@ -53,7 +53,7 @@ def test_predict_reranker_score_matches_transformers_pipeline(
 
 
 def test_finetuned_hub_model_predictions_match_transformers_pipeline(
-    pretrained: Callable[[str], Path], here: Callable[..., Any], tmp_path: Path
+    pretrained: Callable[[str], Path], run_cli: Callable[..., Any], tmp_path: Path
 ) -> None:
     directory, table = pretrained("sentence-transformers/all-MiniLM-L6-v2"), tmp_path / "films.csv"
     rows = [
@@ -62,7 +62,7 @@ def test_finetuned_hub_model_predictions_match_transformers_pipeline(
         for word, label in (("charming", "good"), ("dreadful", "bad"))
     ]
     table.write_text("\n".join(["text,label", *rows]))
-    process = here(
+    process = run_cli(
         "pretrain",
         "finetune",
         str(directory),
@@ -81,7 +81,7 @@ def test_finetuned_hub_model_predictions_match_transformers_pipeline(
     )
     assert process.returncode == 0, process.stderr
     classifier: Any = pipeline("text-classification", "tuned/model")
-    process = here("pretrain", "predict", "tuned", "films.csv", "--json")
+    process = run_cli("pretrain", "predict", "tuned", "films.csv", "--json")
     predictions = json.loads(process.stdout)["tables"]["predictions"]
     assert [row["predicted"] for row in predictions] == [
         row["label"] for row in classifier([row["text"] for row in predictions])

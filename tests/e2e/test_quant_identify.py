@@ -96,7 +96,7 @@ def test_read_checkpoint_rejects_tokenizer_of_another_vocabulary():
 def test_probe_infers_head_count_offline_without_base_model(capsys, monkeypatch, tmp_path):
     save_state_dict(DISTILGPT2, "AutoModelForCausalLM")
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "empty"))
-    monkeypatch.setattr(catalog, "load_catalog", tuple)
+    monkeypatch.setattr(catalog, "load_base_model_catalog", tuple)
     result = probe_json(capsys, "model.pt", "--num-sequences", "2", "--seq-len", "32")
     identification = result["protocol"]["identification"]
     assert (identification["num_heads"], identification["heads_method"]) == (12, "weights")

@@ -117,7 +117,7 @@ def test_bulk_encoder_matches_tokenizer_on_real_text(
         tokenizer = build_tokenizer(variant, train_vocabulary(variant, words, 1_500))
         for stream in ("kept", "removed"):
             whole = tokenizer.encode_batch(lines, stream=stream)
-            token_codes = make_bulk_encoder(tokenizer, stream).code(data)
+            token_codes = make_bulk_encoder(tokenizer, stream).encode_bytes(data)
             assert np.array_equal(
                 token_codes.ids(), np.concatenate([encoded.ids_T for encoded in whole])
             )

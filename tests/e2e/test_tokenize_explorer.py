@@ -59,7 +59,7 @@ LLAMA = (
 @cache
 def get_word_counts() -> WordCounts:
     counts = WordCounts()
-    for number, block in enumerate(open_corpus(["docstrings:python"]).blocks(lambda *_: None)):
+    for number, block in enumerate(open_corpus(["docstrings:python"]).iter_blocks(lambda *_: None)):
         if number < 1:
             counts.add(block[:400_000])
     return counts

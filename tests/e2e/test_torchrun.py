@@ -40,7 +40,7 @@ def read_result(directory: Path) -> dict[str, Any]:
     return document
 
 
-def test_torchrun_training_matches_local_processes(tmp_path: Path, here) -> None:
+def test_torchrun_training_matches_local_processes(tmp_path: Path, run_cli) -> None:
     launched = run_python(
         *make_torchrun_args(*MODULE_ARGS, "--epochs", "2", "--out", "launched", "--json"),
         cwd=tmp_path,
@@ -48,7 +48,7 @@ def test_torchrun_training_matches_local_processes(tmp_path: Path, here) -> None
     )
     assert launched.returncode == 0, launched.stderr
     assert json.loads(launched.stdout)["config"]["gpus"] == 2  # only rank 0 prints JSON
-    local = here(*TRAIN_ARGS, "--epochs", "2", "--gpus", "2", "--out", "local")
+    local = run_cli(*TRAIN_ARGS, "--epochs", "2", "--gpus", "2", "--out", "local")
     assert local.returncode == 0, local.stderr
     assert read_records_without_timing(tmp_path / "launched") == read_records_without_timing(
         tmp_path / "local"
@@ -112,7 +112,7 @@ def test_torchrun_divergence_is_printed_and_recorded(tmp_path: Path) -> None:
     assert read_result(tmp_path / "wild")["status"] == "failed"
 
 
-def test_torchrun_run_resumes_locally_after_rank_is_killed(tmp_path: Path, here) -> None:
+def test_torchrun_run_resumes_locally_after_rank_is_killed(tmp_path: Path, run_cli) -> None:
     directory = tmp_path / "killed"
     training = [*MODULE_ARGS, "--epochs", "40", "--out", str(directory)]
     launch = start_python(*make_torchrun_args(*training, processes=3), cwd=tmp_path)
@@ -136,9 +136,9 @@ def test_torchrun_run_resumes_locally_after_rank_is_killed(tmp_path: Path, here)
             "error: ((rank 2|another rank) has exited; the checkpoint of epoch|interrupted; )", line
         )
 
-    resumed = here("runs", "resume", str(directory))
+    resumed = run_cli("runs", "resume", str(directory))
     assert resumed.returncode == 0, resumed.stderr
     assert "note: resuming from the checkpoint of epoch" in resumed.stderr
-    uninterrupted = here(*TRAIN_ARGS, "--epochs", "40", "--gpus", "3", "--out", "w")
+    uninterrupted = run_cli(*TRAIN_ARGS, "--epochs", "40", "--gpus", "3", "--out", "w")
     assert uninterrupted.returncode == 0, uninterrupted.stderr
     assert read_records_without_timing(directory) == read_records_without_timing(tmp_path / "w")

@@ -3,6 +3,7 @@
 import functools
 import itertools
 import json
+import tarfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -123,6 +124,19 @@ def test_result_keeps_released_keys(name: str, result_of: Callable[[str], dict[s
     assert released
     for commit, keys in released.items():
         assert not find_missing_keys(keys, today), commit
+
+
+@functools.cache
+def list_released_files() -> list[str]:
+    with tarfile.open(Path(__file__).parent / "9c5f501" / "runs.tar.xz") as archive:
+        return archive.getnames()
+
+
+@each_command
+def test_run_keeps_released_table_file_names(name, result_of, folder):
+    result_of(name)
+    tables = [path for path in list_released_files() if path.startswith(f"{name}/tables/")]
+    assert not [path for path in tables if not (folder / path).is_file()]
 
 
 @each_command

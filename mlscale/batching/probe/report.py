@@ -45,13 +45,23 @@ def write_report(run: Run, result: Result) -> None:
         svg=svg, caption=caption, alt="Gradient noise scale versus training samples"
     )
     sections = [
-        Section("Gradient noise scale", (block, build_noise_table(tables["noise"]))),
+        Section(
+            "Gradient noise scale", (block, build_noise_table(tables["noise"])), export_name="noise"
+        ),
         Section("Findings", (KeyValueList(tables["found"]),)),
-        Section("Predicted cost of other batch sizes", (build_forecast_table(tables["forecast"]),)),
+        Section(
+            "Predicted cost of other batch sizes",
+            (build_forecast_table(tables["forecast"]),),
+            export_name="other_batches",
+        ),
     ]
     if tables["branches"]:
         sections.append(
-            Section("Branched training runs", (build_branches_table(tables["branches"]),))
+            Section(
+                "Branched training runs",
+                (build_branches_table(tables["branches"]),),
+                export_name="branches",
+            )
         )
     sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     card = MetricCard(

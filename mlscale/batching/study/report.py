@@ -60,7 +60,11 @@ def write_report(run: Run, result: Result) -> None:
     )
     sections = (
         Section("Training curves", (block,)),
-        Section("Findings", (KeyValueList(result.tables["found"]), build_methods_table(rows))),
+        Section(
+            "Findings",
+            (KeyValueList(result.tables["found"]), build_methods_table(rows)),
+            export_name="contenders",
+        ),
         Section("Protocol", (KeyValueList.from_values(protocol),)),
     )
     title = f"Adaptive and fixed batch sizes on {protocol['task']}"

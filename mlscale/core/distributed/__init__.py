@@ -7,7 +7,7 @@ from mlscale.core.distributed.monitor import (
     MissingRankError,
     RankMonitor,
 )
-from mlscale.core.distributed.session import Session
+from mlscale.core.distributed.session import RankSession
 
 backend_for = get_backend  # the released name
 
@@ -16,7 +16,7 @@ __all__ = [
     "LostRankError",
     "MissingRankError",
     "RankMonitor",
-    "Session",
+    "RankSession",
     "backend_for",
     "get_backend",
     "join_world",

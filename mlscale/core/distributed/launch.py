@@ -22,9 +22,9 @@ from mlscale.core.distributed.network import (
 )
 from mlscale.core.distributed.session import (
     RANK_TIMEOUT_HINT,
+    RankSession,
     ReportedRankFailure,
     ReportedUserError,
-    Session,
 )
 from mlscale.core.distributed.store import (
     POST_FAILURE_STORE_TIMEOUT_S,
@@ -56,7 +56,7 @@ def join_world(
     *,
     choose_device: Callable[[], str],
     timeout_s: float,
-) -> Iterator[Session]:
+) -> Iterator[RankSession]:
     """Check that all ranks agree, and initialize the default process group for the block.
 
     Args:
@@ -72,7 +72,7 @@ def join_world(
         ToldElsewhereError: The same, and rank 0 prints it on this machine.
     """
     _join_started.set()
-    session = Session(_connect(world, timeout_s), world, timeout_s)
+    session = RankSession(_connect(world, timeout_s), world, timeout_s)
     with _publish_failures(session):
         session.join()
         launch = describe_launch(study, settings, world.size)
@@ -102,12 +102,12 @@ def report_startup_failure(world: World, error: MlscaleError) -> None:
         # Fail immediately if the store has shut down: torch would keep retrying.
         socket.create_connection(_get_store_address(), POST_FAILURE_STORE_TIMEOUT_S).close()
         timeout_s = STARTUP_REPORT_TIMEOUT_S
-        session = Session(_connect(world, timeout_s), world, timeout_s)
+        session = RankSession(_connect(world, timeout_s), world, timeout_s)
         session.join()
         session.report_failure(_attribute_to_rank(session, error))
 
 
-def explain_missing_rank(session: Session, error: MissingRankError) -> MlscaleError:
+def explain_missing_rank(session: RankSession, error: MissingRankError) -> MlscaleError:
     """Publish that a rank is missing, and return the first failure that any rank has published."""
     world, rank = session.world, error.rank
     if rank is None and world.size == 2:
@@ -144,7 +144,7 @@ def _connect(world: World, timeout_s: float) -> Store:
         ) from error
 
 
-def _init_process_group(session: Session) -> None:
+def _init_process_group(session: RankSession) -> None:
     """Initialize the default process group, on the interface that reaches the other machines."""
     world = session.world
     if world.size > world.local_size:
@@ -181,7 +181,7 @@ def _init_process_group(session: Session) -> None:
 
 
 @contextlib.contextmanager
-def _publish_failures(session: Session) -> Iterator[None]:
+def _publish_failures(session: RankSession) -> Iterator[None]:
     """Publish this rank's failure, and replace a follow-up error with its published cause."""
     world = session.world
     try:
@@ -221,7 +221,7 @@ def to_missing_rank_error(world: World, error: BaseException) -> MissingRankErro
     return None
 
 
-def _attribute_to_rank(session: Session, error: Exception) -> MlscaleError:
+def _attribute_to_rank(session: RankSession, error: Exception) -> MlscaleError:
     name = session.describe_rank(session.world.rank)
     if isinstance(error, UserError):
         return ReportedUserError(f"{name}: {error.message}", error.hint)

@@ -63,6 +63,11 @@ class MissingRankError(WorkFailed):
         self.original_message = self.describe("another rank" if rank is None else f"rank {rank}")
         super().__init__(self.original_message)
 
+    @property
+    def said(self) -> str:
+        """Released alias of `original_message`."""
+        return self.original_message
+
     def describe(self, rank_name: str) -> str:
         """Return the error message, given the name of the missing rank."""
         raise NotImplementedError

@@ -41,7 +41,7 @@ MAX_LISTED_RANKS = 4
 RANK_TIMEOUT_HINT = "check that machine's log; silence_limit_s in a --config file sets the timeout"
 
 
-class Session:
+class RankSession:
     """This rank's connection to the others. All ranks must call its exchanges in the same order.
 
     An exchange raises the error that another rank has reported, `WorkFailed` if a rank does not

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from mlscale.core.data.source import DataSource
-    from mlscale.core.distributed.session import Session
+    from mlscale.core.distributed.session import RankSession
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import World
 
@@ -41,7 +41,7 @@ def join_training(
     check_config: Callable[[], None],
     device: str = "auto",
     timeout_s: float,
-) -> AbstractContextManager[Session]:
+) -> AbstractContextManager[RankSession]:
     """Return a context in which this process is one rank of a torchrun training run.
 
     Like `join_world`, but uses the CPU if a machine has too few GPUs. `check_config` runs after
@@ -75,7 +75,7 @@ def choose_rank_device(requested: str, world: World) -> str:
     return device if device.startswith("cuda") else "cpu"
 
 
-def check_same_data(session: Session, source: DataSource) -> None:
+def check_same_data(session: RankSession, source: DataSource) -> None:
     """Check that all ranks have read the same files and loaded the same dataset.
 
     Args:
@@ -91,7 +91,7 @@ def check_same_data(session: Session, source: DataSource) -> None:
 
 
 @contextlib.contextmanager
-def explain_failures(run: Run, session: Session, directory_prefix: str) -> Iterator[None]:
+def explain_failures(run: Run, session: RankSession, directory_prefix: str) -> Iterator[None]:
     """On rank 0, extend another rank's failure message with the last checkpoint on disk.
 
     Args:
@@ -140,7 +140,7 @@ def find_common_checkpoint(run: Run, world_size: int, directory_prefix: str) -> 
     return max(epochs, default=0)
 
 
-def find_shared_checkpoint_dir(run: Run, session: Session, *, resumes: bool) -> Path | None:
+def find_shared_checkpoint_dir(run: Run, session: RankSession, *, resumes: bool) -> Path | None:
     """Return the checkpoint directory, or None if a rank does not see the run directory.
 
     Args:

@@ -5,6 +5,7 @@ Command declarations import this module, so it must depend on the standard libra
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -24,8 +25,11 @@ class Panel:
 
 METRIC_TITLES = {
     "batch": "Batch size",
+    "chars": "Characters processed",
     "cv": "Coefficient of variation",
-    "disagreement": "Disagreement between replicas",
+    "disagreement": "Consensus distance",
+    "first_success_step": "Steps to first success",
+    "flops_utilisation": "FLOPs utilization",
     "gini": "Gini coefficient",
     "grad_norm": "Gradient norm",
     "iod": "Index of dispersion",
@@ -33,6 +37,7 @@ METRIC_TITLES = {
     "local_accuracy_max": "Maximum replica accuracy",
     "local_accuracy_min": "Minimum replica accuracy",
     "lr": "Learning rate",
+    "mean_batch": "Mean batch size",
     "neighbours": "Neighbors per replica",
     "noise_scale": "Gradient noise scale",
     "qcd": "Quartile coefficient of dispersion",
@@ -54,6 +59,8 @@ def format_metric_title(key: str) -> str:
     """Return a readable title for a logged key, e.g. "Tokens per second" for `tokens_per_s`."""
     if key in METRIC_TITLES:
         return METRIC_TITLES[key]
+    if re.fullmatch(r"time_\d+", key):  # The unit gives the number of workers.
+        return "Training time"
     suffix = next((suffix for suffix in _UNIT_SUFFIXES if key.endswith(suffix)), "")
     words = [_WORD_SPELLINGS.get(word, word) for word in key.removesuffix(suffix).split("_")]
     title = " ".join(words) + _UNIT_SUFFIXES.get(suffix, "")

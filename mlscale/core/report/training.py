@@ -11,6 +11,7 @@ from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, choose_x_axis, extract_curves
 from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import format_metric_title
+from mlscale.core.report.units import format_unit
 from mlscale.core.safe_text import format_shell_command
 from mlscale.core.trust import format_resume_command
 
@@ -65,7 +66,9 @@ def write_training_report(
         sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     cards = tuple(
         MetricCard(
-            name=format_metric_title(name), value=format_headline(metric.value), unit=metric.unit
+            name=format_metric_title(name),
+            value=format_headline(metric.value),
+            unit=format_unit(metric.unit),
         )
         for name, metric in result.metrics.items()
     )

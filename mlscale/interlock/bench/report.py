@@ -55,13 +55,17 @@ def write_report(run: Run, result: Result) -> None:
         for row in rows
     )
     sections = (
-        Section("Accuracy and speedup", (block, build_strategies_table(rows))),
+        Section(
+            "Accuracy and speedup", (block, build_strategies_table(rows)), export_name="strategies"
+        ),
         Section(
             "Is it worth leaving 1F1B?",
             (KeyValueList({"summary": result.tables["answer"], **result.tables["found"]}),),
         ),
         Section(
-            "Activation memory and communication", (build_costs_table(result.tables["costs"]),)
+            "Activation memory and communication",
+            (build_costs_table(result.tables["costs"]),),
+            export_name="memory_and_messages",
         ),
         Section("Protocol", (KeyValueList.from_values(protocol),)),
     )

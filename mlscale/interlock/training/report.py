@@ -11,6 +11,7 @@ from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
 from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import Panel
+from mlscale.core.report.units import format_unit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -76,7 +77,7 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
         MetricCard(
             name=name.replace("_", " ").capitalize(),
             value=format_headline(metric.value),
-            unit=metric.unit,
+            unit=format_unit(metric.unit),
         )
         for name, metric in result.metrics.items()
     )

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.core.distributed import Session
+    from mlscale.core.distributed import RankSession
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import World
     from mlscale.interlock.config import TrainConfig
@@ -45,7 +45,9 @@ WEIGHTS_MESSAGE_TAG = 1 << 20
 """Message tag for gathering weights. It is larger than any activation or gradient tag."""
 
 
-def join_stage_process_group(config: TrainConfig, world: World) -> AbstractContextManager[Session]:
+def join_stage_process_group(
+    config: TrainConfig, world: World
+) -> AbstractContextManager[RankSession]:
     """Return the context in which this process is one stage of a torchrun launch."""
     return join_training(
         world,
@@ -67,7 +69,7 @@ def check_torchrun_config(config: TrainConfig, world: World) -> None:
 
 
 def broadcast_pipeline(
-    start: tuple[PipelineSetup, int] | None, config: TrainConfig, session: Session
+    start: tuple[PipelineSetup, int] | None, config: TrainConfig, session: RankSession
 ) -> tuple[PipelineSetup, int]:
     """Return the pipeline with rank 0's split points, and the number of finished epochs.
 
@@ -91,7 +93,7 @@ def train_torchrun_stage(
     observer: PipelineEvaluator,
     *,
     run: Run,
-    session: Session,
+    session: RankSession,
 ) -> None:
     """Train this torchrun process's pipeline stage, and log each epoch on rank 0.
 

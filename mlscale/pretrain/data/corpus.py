@@ -188,7 +188,7 @@ def write_tokenized_corpus(
     """Read the corpus, hold out validation documents, and write the rest to disk as token IDs."""
     corpus = open_configured_corpus(config, run)
     held_out: list[str] = []
-    documents = iter_documents(corpus.blocks(run.reporter.progress), config.passage_chars)
+    documents = iter_documents(corpus.iter_blocks(run.reporter.progress), config.passage_chars)
     chars = write_tokenized_documents(
         _split_off_validation(documents, held_out, config.validation_chars),
         tokenizer,
@@ -246,7 +246,9 @@ def write_tokenized_documents(
         remaining = iter(texts)
         while group := list(itertools.islice(remaining, DOCUMENTS_PER_CHUNK)):
             chars.extend(map(len, group))
-            encoded = coder.code(b"".join(TEXT_START_BYTE + text.encode() for text in group))
+            encoded = coder.encode_bytes(
+                b"".join(TEXT_START_BYTE + text.encode() for text in group)
+            )
             metadata["num_tokens"] += len(encoded.codes_T)  # `write_ids` writes the metadata last
             yield encoded
 

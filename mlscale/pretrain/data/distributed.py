@@ -105,7 +105,7 @@ def _hash_local_corpus(config: RunConfig, run: Run) -> str:
     if not config.corpus or not all(Path(name).exists() for name in config.corpus):
         return ""
     corpus = open_configured_corpus(config, run)
-    for _ in corpus.blocks(run.reporter.progress):  # the digest is computed while reading
+    for _ in corpus.iter_blocks(run.reporter.progress):  # the digest is computed while reading
         pass
     return corpus.source().sha256
 

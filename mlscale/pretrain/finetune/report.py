@@ -37,7 +37,13 @@ def write_report(run: Run, result: Result) -> None:
         ]
     sections = [Section("Scores", tuple(blocks))]
     if tables["classes"]:
-        sections.append(Section("Per-class metrics", (build_classes_table(tables["classes"]),)))
+        sections.append(
+            Section(
+                "Per-class metrics",
+                (build_classes_table(tables["classes"]),),
+                export_name="by_class",
+            )
+        )
     if tables["confusion"]:
         maps = tuple(
             _build_confusion_heat_map(model, tables["confusion"]["labels"], counts)

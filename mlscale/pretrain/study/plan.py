@@ -40,7 +40,9 @@ def run(config: StudyConfig, run: Run) -> Result:
         * min(1.0, (config.train_texts or len(task.train)) / len(task.train))
         for task in tasks
     )
-    num_chars = sum(map(len, open_configured_corpus(config, run).blocks(run.reporter.progress)))
+    num_chars = sum(
+        map(len, open_configured_corpus(config, run).iter_blocks(run.reporter.progress))
+    )
     # Estimate the cost of each model size.
     cells = make_grid_cells(config)
     rows: list[dict[str, Any]] = []

@@ -226,7 +226,11 @@ def _build_pretraining_section(run: Run, scale: str, rows: Sequence[PretrainingR
                 alt="Pretraining learning curves of all word-boundary methods",
             )
         )
-    return Section(f"Pretraining, {scale}", (*curves, table))
+    return Section(
+        f"Pretraining, {scale}",
+        (*curves, table),
+        export_name=f"pre_training_{scale}".replace("-", "_"),
+    )
 
 
 def _build_forest_figure(

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.distributed import Session
+    from mlscale.core.distributed import RankSession
     from mlscale.pretrain.model.objective import PretrainingObjective
     from mlscale.pretrain.training.config import RunConfig
 
@@ -101,7 +101,7 @@ class TrainingGroup:
 class DdpGroup(TrainingGroup):
     """A torchrun process group that trains with DistributedDataParallel."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: RankSession) -> None:
         super().__init__(session.device)
         world, self._session = session.world, session
         self.rank, self.local_rank, self.size = world.rank, world.local_rank, world.size

@@ -25,8 +25,8 @@ from mlscale.quant.metrics.values import (
     crest_factor_per_token,
     find_massive_activations,
     kurtosis_per_token,
-    make_deviation_rule,
-    make_magnitude_rule,
+    make_deviation_outlier_rule,
+    make_magnitude_outlier_rule,
     predict_int8_activation_sqnr,
     std_per_token,
 )
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
 MAX_INPUT_SAMPLE_ROWS = 256
 """Maximum number of rows per call that are sampled for mean statistics."""
 OUTLIER_RULES = {
-    "6.0": make_magnitude_rule(6.0),
-    "4.2": make_magnitude_rule(4.2),
-    "mean + 4 std": make_deviation_rule(4.0),
+    "6.0": make_magnitude_outlier_rule(6.0),
+    "4.2": make_magnitude_outlier_rule(4.2),
+    "mean + 4 std": make_deviation_outlier_rule(4.0),
 }
 OUTLIER_THRESHOLD = 6.0
 
@@ -206,7 +206,7 @@ class _MassiveFeature:
     sequences: set[int]
 
 
-class ResidualMonitor:
+class ResidualStreamMonitor:
     """Records massive activations and maximum magnitudes in the output of each block."""
 
     def __init__(self, model: nn.Module, blocks: Sequence[str]) -> None:
@@ -256,8 +256,8 @@ class ResidualMonitor:
             if abs(hit.value) > abs(record.value):
                 record.value, record.times_median = hit.value, hit.times_median
 
-    def massive(self) -> list[MassiveActivationRow]:
-        """Return the `massive` table: one row per block and feature, in block order."""
+    def build_massive_rows(self) -> list[MassiveActivationRow]:
+        """Return the `build_massive_rows` table: one row per block and feature, in block order."""
         return [
             {
                 "site": _strip_single_call_suffix(site, self._calls),
@@ -271,7 +271,7 @@ class ResidualMonitor:
             for (site, feature), record in self._massive.items()
         ]
 
-    def largest(self) -> list[ResidualMaximumRow]:
+    def build_maximum_rows(self) -> list[ResidualMaximumRow]:
         """Return the `residual` table: the maximum magnitude in each block's output."""
         return [
             {"site": _strip_single_call_suffix(site, self._calls), "max_abs": value}

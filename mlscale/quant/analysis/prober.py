@@ -19,7 +19,7 @@ from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import WorkFailed
 from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.quant.analysis.forward import make_forward, make_lazy_logits_forward
-from mlscale.quant.analysis.inputs import InputStatisticsPass, ResidualMonitor
+from mlscale.quant.analysis.inputs import InputStatisticsPass, ResidualStreamMonitor
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import (
     SensitivityEstimator,
@@ -82,7 +82,7 @@ class CalibrationStats:
     """
 
     inputs: InputStatisticsPass
-    residual: ResidualMonitor
+    residual: ResidualStreamMonitor
     scales: dict[str, Tensor]
 
 
@@ -130,9 +130,9 @@ class Prober:
             self.kind = self.forward(trace_inputs).kind
 
         self.wiring = trace_connectivity(model, self.coverage.linears, run_trace)
-        self.lean_forward = self.forward
+        self.lazy_logits_forward = self.forward
         if self.kind == "words":
-            self.lean_forward = make_lazy_logits_forward(model, self.forward, trace_inputs)
+            self.lazy_logits_forward = make_lazy_logits_forward(model, self.forward, trace_inputs)
 
     def num_batches(self) -> int:
         """Return the number of batches in one pass over the calibration data."""
@@ -146,7 +146,7 @@ class Prober:
         """
         features_in = {name: linear.weight.shape[1] for name, linear in self.linears.items()}
         inputs = InputStatisticsPass(self.wiring, features_in)
-        residual = ResidualMonitor(self.model, self.wiring.blocks)
+        residual = ResidualStreamMonitor(self.model, self.wiring.blocks)
         for batch in self._batches():
             inputs.begin()
             with residual.record(batch.numbers):
@@ -185,7 +185,9 @@ class Prober:
         return_freed_memory()
         self._on_progress("per-layer error")
         for name, comparison in comparisons.items():
-            comparison.add(batch, reference, self._run(batch, self.swap(calibration, name)))
+            comparison.add(
+                batch, reference, self._run(batch, self.make_quantizing_handler(calibration, name))
+            )
             return_freed_memory()
             self._on_progress(f"end-to-end error: {name}")
 
@@ -201,7 +203,9 @@ class Prober:
         for batch in self._batches():
             reference = self._run(batch, None)
             accumulator.add(
-                batch, reference, self._run(batch, self.swap(calibration, scheme, kept))
+                batch,
+                reference,
+                self._run(batch, self.make_quantizing_handler(calibration, scheme, kept)),
             )
         return accumulator.quantization_error
 
@@ -220,7 +224,9 @@ class Prober:
         """Return heatmaps of the given layers' input magnitudes on the first example."""
         recorder = HeatmapRecorder(names)
         with torch.inference_mode(), intercept_matmuls(self.model, self.coverage.linears, recorder):
-            self.lean_forward(to_truncated_batch(self.examples.inputs[0], UNLIMITED_CONTEXT_LENGTH))
+            self.lazy_logits_forward(
+                to_truncated_batch(self.examples.inputs[0], UNLIMITED_CONTEXT_LENGTH)
+            )
         return recorder.by_name
 
     def _batches(self) -> Sequence[CalibrationBatch]:
@@ -229,11 +235,11 @@ class Prober:
     def _run(self, batch: CalibrationBatch, handler: MatmulHandler | None) -> ForwardOutput:
         with torch.inference_mode():
             if handler is None:
-                return self.lean_forward(batch.inputs)
+                return self.lazy_logits_forward(batch.inputs)
             with intercept_matmuls(self.model, self.coverage.linears, handler):
-                return self.lean_forward(batch.inputs)
+                return self.lazy_logits_forward(batch.inputs)
 
-    def swap(
+    def make_quantizing_handler(
         self, calibration: CalibrationStats, scheme: str, kept: Collection[str] = ()
     ) -> QuantizingHandler:
         """Create a matmul handler that quantizes every layer except those in `kept`."""

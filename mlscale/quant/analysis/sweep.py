@@ -56,7 +56,7 @@ def run_sensitivity_sweep(
         SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
         for batch in subset.batches(subset.num_positions)
     ]
-    handler = prober.swap(calibration, PRIMARY_SCHEME)
+    handler = prober.make_quantizing_handler(calibration, PRIMARY_SCHEME)
 
     def measure_error(linears: Sequence[Linear]) -> float:
         accumulator = make_error_accumulator(prober.kind)

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
-from mlscale.quant.fused import Group, find_fused_groups
+from mlscale.quant.fused import FusedGroup, find_fused_groups
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -49,7 +49,7 @@ class LayerConnectivity:
     gains: dict[str, Tensor]
     stacks: tuple[tuple[str, ...], ...]
     order: tuple[str, ...]
-    fused: tuple[Group, ...] = ()
+    fused: tuple[FusedGroup, ...] = ()
 
     @property
     def blocks(self) -> tuple[str, ...]:

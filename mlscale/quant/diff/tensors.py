@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from mlscale.quant.loading.checks import deduplicate_tied
+from mlscale.quant.loading.checks import deduplicate_tied_weights
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import power_ratio_db, sum_of_squares
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER
@@ -111,7 +111,7 @@ def _read_float_checkpoint(path: Path, *, trust: bool) -> CheckpointTensors:
     checkpoint = load_checkpoint(path, trust=trust)
     model = None
     if checkpoint.model is not None:
-        model = _wrap_tensors(deduplicate_tied(checkpoint.model.state_dict())[0])
+        model = _wrap_tensors(deduplicate_tied_weights(checkpoint.model.state_dict())[0])
     weight_notes = (f"{path}: {checkpoint.weights_note}",) if checkpoint.weights_note else ()
     return CheckpointTensors(
         checkpoint.kind, _wrap_tensors(checkpoint.state), model, (*checkpoint.notes, *weight_notes)

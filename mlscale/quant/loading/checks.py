@@ -118,7 +118,9 @@ def check_finite(weights: Mapping[str, Tensor], path: Path) -> None:
         )
 
 
-def deduplicate_tied(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, str]]:
+def deduplicate_tied_weights(
+    weights: Mapping[str, Tensor],
+) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Remove weights that are aliases of another tensor in the state dict.
 
     Returns:

@@ -14,7 +14,7 @@ from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, Ra
 from mlscale.quant.loading.checks import (
     PartitionedTensors,
     check_finite,
-    deduplicate_tied,
+    deduplicate_tied_weights,
     partition_tensors,
 )
 from mlscale.quant.loading.dequantize import dequantize_state_dict, is_compressed_tensors
@@ -76,7 +76,7 @@ class CheckpointContents:
 
     def to_float32(self) -> CheckpointContents:
         """Return the contents in float32, so that models built from them share their memory."""
-        unique, tied = deduplicate_tied(self.tensors.weights)
+        unique, tied = deduplicate_tied_weights(self.tensors.weights)
         converted = {name: tensor.float() for name, tensor in unique.items()}
         weights = {name: converted[tied.get(name, name)] for name in self.tensors.weights}
         return replace(self, tensors=replace(self.tensors, weights=weights))
@@ -194,6 +194,6 @@ def build_checkpoint(
 
 def drop_tied_weights(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:
     """Return the weights with each tied tensor listed once, and a note if any were tied."""
-    unique, tied = deduplicate_tied(weights)
+    unique, tied = deduplicate_tied_weights(weights)
     pairs = [f"{name} = {original}" for name, original in tied.items()]
     return unique, [f"tied weights, counted once: {format_name_list(pairs)}"] if tied else []

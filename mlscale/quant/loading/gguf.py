@@ -22,7 +22,7 @@ from mlscale.quant.loading.build import (
 )
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.gguf_config import restore_gguf_config_values
-from mlscale.quant.loading.gguf_header import GgufHeader, read_header
+from mlscale.quant.loading.gguf_header import GgufHeader, read_gguf_header
 from mlscale.quant.loading.gguf_vocabulary import build_tokenizer, read_vocabulary
 
 GGUF_REQUIRED_PACKAGES = ("gguf", "accelerate")
@@ -60,7 +60,7 @@ def read_gguf(path: Path) -> GgufModel:
     Raises:
         UserError: The `gguf` extra is missing, or the file is corrupt or unsupported.
     """
-    header = read_header(path)
+    header = read_gguf_header(path)
     absent = [name for name in GGUF_REQUIRED_PACKAGES if find_spec(name) is None]
     if absent:
         raise UserError(

@@ -53,7 +53,7 @@ class GgufHeader:
     rope_factors: tuple[float, ...] = ()
 
 
-def read_header(path: Path) -> GgufHeader:
+def read_gguf_header(path: Path) -> GgufHeader:
     """Read the header of a GGUF file.
 
     Raises:

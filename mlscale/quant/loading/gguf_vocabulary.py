@@ -69,7 +69,7 @@ class PreTokenizer(NamedTuple):
     ignore_merges: bool = False
 
 
-GPT2_PATTERN = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
+GPT2_SPLIT_PATTERN = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
 DIGIT_PATTERN = r"\p{N}"
 _START = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?"
 _END = r"|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -77,8 +77,8 @@ LLAMA3_SPLIT_PATTERN = _START + r"\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*" +
 QWEN2_SPLIT_PATTERN = _START + r"\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*" + _END
 QWEN35_SPLIT_PATTERN = _START + r"[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*" + _END
 PRE_TOKENIZERS = {
-    "gpt-2": PreTokenizer((GPT2_PATTERN,)),
-    "smollm": PreTokenizer((DIGIT_PATTERN, GPT2_PATTERN)),
+    "gpt-2": PreTokenizer((GPT2_SPLIT_PATTERN,)),
+    "smollm": PreTokenizer((DIGIT_PATTERN, GPT2_SPLIT_PATTERN)),
     "llama-bpe": PreTokenizer((LLAMA3_SPLIT_PATTERN,), ignore_merges=True),
     "smaug-bpe": PreTokenizer((LLAMA3_SPLIT_PATTERN,)),
     "qwen2": PreTokenizer((QWEN2_SPLIT_PATTERN,)),

@@ -220,12 +220,12 @@ OUTLIER_MIN_POSITION_FRACTION = 0.06
 OUTLIER_POOLING_DESCRIPTION = "averaged over sites"
 
 
-def make_magnitude_rule(threshold: float = 6.0) -> OutlierMaskFn:
+def make_magnitude_outlier_rule(threshold: float = 6.0) -> OutlierMaskFn:
     """Create an outlier rule that flags |x| >= `threshold`. LLM.int8() uses 6.0."""
     return lambda x_TI: x_TI.abs() >= threshold
 
 
-def make_deviation_rule(num_stds: float = 4.0) -> OutlierMaskFn:
+def make_deviation_outlier_rule(num_stds: float = 4.0) -> OutlierMaskFn:
     """Create an outlier rule that flags values over `num_stds` deviations above the token mean.
 
     Source: Ahmadian et al. 2023, who consider only large positive values.
@@ -259,7 +259,7 @@ class OutlierFeatureCounter:
     """Counts outlier activations by site and feature."""
 
     def __init__(self, mask_fn: OutlierMaskFn | None = None) -> None:
-        self._mask_fn = mask_fn or make_magnitude_rule()
+        self._mask_fn = mask_fn or make_magnitude_outlier_rule()
         self._counts: dict[str, Tensor] = {}
         self._tokens: dict[str, int] = {}
 

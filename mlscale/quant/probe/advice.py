@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.files import to_json
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
-from mlscale.quant.fused import expand_to_groups, split_into_units
+from mlscale.quant.fused import expand_to_fused_groups, split_into_fused_units
 from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.schemes.hadamard import RotatedW8A8
 from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
@@ -67,7 +67,9 @@ def write_quantization_advice(
     }
     groups = prober.wiring.fused
     if target is None:
-        keep = expand_to_groups((row["name"] for row in by_rank if row["remedy"] == "keep"), groups)
+        keep = expand_to_fused_groups(
+            (row["name"] for row in by_rank if row["remedy"] == "keep"), groups
+        )
     else:
         keep, selection = _search_for_target(
             target, prober, calibration, [row["name"] for row in by_rank], run
@@ -83,7 +85,7 @@ def write_quantization_advice(
         if target is not None:
             return keep
         names = find_layers_below_sqnr(by_rank, scheme, floor_db)
-        expanded = expand_to_groups(names, groups)
+        expanded = expand_to_fused_groups(names, groups)
         if len(expanded) > len(names):
             run.note(
                 "the recommendation keeps fused layers (q/k/v, gate/up) together, as vLLM requires"
@@ -132,7 +134,7 @@ def _search_for_target(
         )
     num_evaluations = 0
     # The search sees one name per fused group, at the rank of the group's worst layer
-    units = {unit[0]: unit for unit in split_into_units(ranked, prober.wiring.fused)}
+    units = {unit[0]: unit for unit in split_into_fused_units(ranked, prober.wiring.fused)}
 
     def expand(leaders: Sequence[str]) -> list[str]:
         return [name for leader in leaders for name in units[leader]]

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.quant.analysis.forward import ForwardOutput
-    from mlscale.quant.quantize.rows import TaskRow
+    from mlscale.quant.quantize.rows import TaskMetricRow
 
 SEVERE_KL_THRESHOLD = 0.3
 """Nats per position. If the original model is calibrated, perplexity rises by 35% at this KL."""
@@ -44,7 +44,7 @@ def _center_logits(logits_NV: Tensor) -> Tensor:
 
 
 def find_severe_degradation(
-    row: Mapping[str, Any], logit_error: float | None, task: TaskRow | None
+    row: Mapping[str, Any], logit_error: float | None, task: TaskMetricRow | None
 ) -> list[str]:
     """Return one phrase for each metric that indicates severe degradation.
 

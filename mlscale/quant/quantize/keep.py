@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, find_closest_match
-from mlscale.quant.fused import expand_to_groups
+from mlscale.quant.fused import expand_to_fused_groups
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.quantize.transforms import SkippedLayer
 
@@ -42,13 +42,13 @@ def select_layers(
     coverage, groups = prober.coverage, prober.wiring.fused
     names = [linear.name for linear in coverage.linears]
     failed = [layer.name for layer in irreplaceable]
-    siblings = expand_to_groups(failed, groups)[len(failed) :]
+    siblings = expand_to_fused_groups(failed, groups)[len(failed) :]
     skipped = [
         *irreplaceable,
         *(SkippedLayer(name, "replacement", REASON_FUSED_WITH_SKIPPED_LAYER) for name in siblings),
     ]
     requested = resolve_kept_layers(keep, names, coverage.heads)
-    expanded = expand_to_groups(requested, groups)
+    expanded = expand_to_fused_groups(requested, groups)
     if added := expanded[len(requested) :]:
         run.note(
             f"also kept because vLLM needs one scheme per fused layer: {format_name_list(added, 2)}"

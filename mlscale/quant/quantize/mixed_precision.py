@@ -17,7 +17,7 @@ import torch
 from mlscale.core.errors import UserError
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
-from mlscale.quant.fused import Group, split_into_units
+from mlscale.quant.fused import FusedGroup, split_into_fused_units
 from mlscale.quant.loading.formatting import format_bytes
 from mlscale.quant.runtime.convert import get_half_precision_params
 from mlscale.quant.schemes.plain import choose_group_size
@@ -54,7 +54,7 @@ class PrecisionUpgrade:
         gain: Predicted decrease in quantization error.
     """
 
-    names: Group
+    names: FusedGroup
     scheme: str
     num_bytes: int
     gain: float
@@ -109,7 +109,7 @@ def allocate_bits(
 def rank_upgrades(
     layers: Sequence[Linear],
     errors: Mapping[str, Mapping[str, float]],
-    groups: Sequence[Group] = (),
+    groups: Sequence[FusedGroup] = (),
 ) -> list[PrecisionUpgrade]:
     """Return the precision upgrades from 4 bits, sorted by decreasing error reduction per byte.
 
@@ -120,7 +120,7 @@ def rank_upgrades(
     """
     linears = {linear.name: linear for linear in layers}
     upgrades = []
-    for unit in split_into_units(linears, groups):
+    for unit in split_into_fused_units(linears, groups):
         int4_bytes, int8_bytes, half_bytes = (
             sum(compute_layer_bytes(linears[name], scheme) for name in unit)
             for scheme in (INT4_SCHEME, INT8_SCHEME, UNQUANTIZED)
@@ -187,7 +187,7 @@ def _select_upgrades_for_size(
             f"use at least --target-mb {-(-size // 10**6)}",
         )
     applied: list[PrecisionUpgrade] = []
-    rejected: set[Group] = set()
+    rejected: set[FusedGroup] = set()
     for upgrade in upgrades:  # a smaller upgrade may fit after a larger one was rejected
         if upgrade.num_bytes <= budget and upgrade.names not in rejected:
             applied.append(upgrade)
@@ -258,4 +258,4 @@ def evaluate_fake_quantized(
     quantized = [layer for layer in layers if layer.name in schemes]
     for batch, reference in zip(batches, reference_outputs, strict=True):
         with intercept_matmuls(prober.model, quantized, fake_quantize):
-            comparison.add(batch, reference, prober.lean_forward(batch.inputs))
+            comparison.add(batch, reference, prober.lazy_logits_forward(batch.inputs))

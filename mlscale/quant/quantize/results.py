@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.rows import TaskRow, VerificationTable
+    from mlscale.quant.quantize.rows import TaskMetricRow, VerificationTable
 
 METRIC_DEFINITIONS = {
     "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
@@ -71,7 +71,7 @@ def build_result(
     num_bytes_before: int,
     eval_examples: CalibrationData,
     model_row: OutputMetrics | None,
-    task_row: TaskRow | None,
+    task_row: TaskMetricRow | None,
     degradation: Sequence[str],
     verification: VerificationTable | None,
 ) -> Result:

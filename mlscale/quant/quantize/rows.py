@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Literal, NotRequired, TypedDict
 
 
-class TaskRow(TypedDict):
+class TaskMetricRow(TypedDict):
     """A task metric before and after quantization, evaluated on `texts` examples.
 
     `change` is a difference for accuracy and a relative change for perplexity. `ci95` is its 95%

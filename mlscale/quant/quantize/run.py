@@ -237,7 +237,7 @@ def _compare_outputs(
     comparison = make_output_comparison(prober.kind)
     logit_error = None
     for index, (batch, before) in enumerate(zip(batches, reference_outputs, strict=True)):
-        after = prober.lean_forward(batch.inputs)
+        after = prober.lazy_logits_forward(batch.inputs)
         comparison.add(batch, before, after)
         if index == 0:
             logit_error = compute_logit_error(after, before)

@@ -131,7 +131,7 @@ def _find_cacheable_stacks(
     """Return the block stacks if a cached output can replace the blocks before it, or else []."""
     stacks = [[prober.model.get_submodule(name) for name in names] for names in block_names]
     is_cacheable = bool(stacks) and can_skip_blocks(
-        stacks, lambda: prober.lean_forward(batch.inputs).values
+        stacks, lambda: prober.lazy_logits_forward(batch.inputs).values
     )
     return stacks if is_cacheable else []
 

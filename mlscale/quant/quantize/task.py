@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.quantize.rows import TaskRow
+    from mlscale.quant.quantize.rows import TaskMetricRow
 
 LABEL_COLUMNS = ("label", "labels", "class", "category", "target", "sentiment", "intent")
 MAX_SEQ2SEQ_EXAMPLES = 100_000
@@ -156,7 +156,7 @@ class TaskEvaluator:
         self._task, self._forward = task, forward
         self._before = self._score_examples()
 
-    def compare(self) -> TaskRow:
+    def compare(self) -> TaskMetricRow:
         """Score the model again; return the metric before and after, and its change with a CI."""
         after = self._score_examples()
         num_examples = len(after)
@@ -198,7 +198,7 @@ class TaskEvaluator:
         return [scores[index] for index in range(len(scores))]
 
 
-def build_task_metrics(row: TaskRow) -> dict[str, Metric]:
+def build_task_metrics(row: TaskMetricRow) -> dict[str, Metric]:
     """Convert a task evaluation row to result metrics."""
     name, num_examples = row["measured"], row["texts"]
     unit = "relative" if name == "perplexity" else "share of texts"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from mlscale.quant.analysis.inputs import InputStatistics, ResidualMonitor
+from mlscale.quant.analysis.inputs import InputStatistics, ResidualStreamMonitor
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.linears import find_linears
 from mlscale.quant.metrics.outputs import (
@@ -25,8 +25,8 @@ from mlscale.quant.metrics.values import (
     OutlierFeatureCounter,
     crest_factor_per_token,
     gain_std,
-    make_deviation_rule,
-    make_magnitude_rule,
+    make_deviation_outlier_rule,
+    make_magnitude_outlier_rule,
     spectral_norm,
 )
 from mlscale.quant.recipe.model import (
@@ -155,9 +155,9 @@ def _compute_mean_metrics(sums: dict[str, LossAccumulator], num_positions: int) 
 
 
 OUTLIER_RULES = {
-    "features_6": make_magnitude_rule(6.0),
-    "features_4_2": make_magnitude_rule(4.2),
-    "features_4_sigma": make_deviation_rule(4.0),
+    "features_6": make_magnitude_outlier_rule(6.0),
+    "features_4_2": make_magnitude_outlier_rule(4.2),
+    "features_4_sigma": make_deviation_outlier_rule(4.0),
 }
 NORM_FED_LAYERS = ("attn.c_attn", "mlp.c_fc")
 """Layers whose inputs are checked for outlier features: q/k/v and the first MLP layer."""
@@ -184,7 +184,7 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
         inputs[linear.name] = InputStatistics(zeros_I, zeros_I, max_rows=None)
     w8a8 = FakeQuantHandler(EVALUATED_SCHEMES["w8a8"], linears)
     rules = {name: OutlierFeatureCounter(criterion) for name, criterion in OUTLIER_RULES.items()}
-    residual = ResidualMonitor(
+    residual = ResidualStreamMonitor(
         model, [f"transformer.h.{k}" for k in range(len(get_transformer_blocks(model)))]
     )
 
@@ -213,8 +213,8 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
         "weight_crest": float(
             np.mean([float(crest_factor_per_token(w_OI).mean()) for w_OI in weights])
         ),
-        "residual_max_abs": max(row["max_abs"] for row in residual.largest()),
-        "massive": float(sum(row["hits"] for row in residual.massive())),
+        "residual_max_abs": max(row["max_abs"] for row in residual.build_maximum_rows()),
+        "massive": float(sum(row["hits"] for row in residual.build_massive_rows())),
         **{name: float(len(rule.pooled())) for name, rule in rules.items()},
     }
 

@@ -94,18 +94,36 @@ def write_report(run: Run, result: Result) -> None:
     if trained:
         sections.append(
             Section(
-                "Results by recipe", (build_conditions_table(rows), *_build_detail_tables(trained))
+                "Results by recipe",
+                (build_conditions_table(rows), *_build_detail_tables(trained)),
+                export_name="conditions",
             )
         )
     if tables["effects"]:
         sections.append(
-            Section("Effect of each factor", (_build_effects_table(tables["effects"]),))
+            Section(
+                "Effect of each factor",
+                (_build_effects_table(tables["effects"]),),
+                export_name="what_each_factor_does",
+            )
         )
     if tables["correlations"]:
         correlations = _build_correlations_table(tables["correlations"])
-        sections.append(Section("Correlation with quantization error", (correlations,)))
+        sections.append(
+            Section(
+                "Correlation with quantization error",
+                (correlations,),
+                export_name="what_ranks_with_damage",
+            )
+        )
     if trained:
-        sections.append(Section("Activation statistics by site", (_build_sites_table(trained),)))
+        sections.append(
+            Section(
+                "Activation statistics by site",
+                (_build_sites_table(trained),),
+                export_name="by_site",
+            )
+        )
     sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     report = build_report(
         run,

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.config import ScoringOptions
     from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
         EpisodeStats,
         GameScoreRow,
     )
@@ -112,7 +112,7 @@ def build_score_notes(tables: Mapping[str, Any], reference: ReferenceScores) -> 
     ]
 
 
-def _note_normalized_input(agents: Sequence[AgentRow]) -> Iterator[str]:
+def _note_normalized_input(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
     suspects = [
         (agent["agent"], row)
         for agent in agents
@@ -155,14 +155,16 @@ def _is_informative_baseline(random: float) -> bool:
     return random >= 100 or random <= -1000
 
 
-def _note_missing_records(agents: Sequence[AgentRow], reference: ReferenceScores) -> Iterator[str]:
+def _note_missing_records(
+    agents: Sequence[AgentScoreRow], reference: ReferenceScores
+) -> Iterator[str]:
     skipped = sorted({game for agent in agents for game in agent["without_record"]})
     if skipped:
         names = ", ".join(find_game(game).display_name for game in skipped)
         yield f"no record in {reference.name} for {names}: excluded from world record metrics"
 
 
-def _note_confidence_intervals(agents: Sequence[AgentRow]) -> Iterator[str]:
+def _note_confidence_intervals(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
     without_intervals = [agent["agent"] for agent in agents if not agent["num_resamples"]]
     if without_intervals:
         yield (
@@ -206,7 +208,7 @@ def _note_confidence_intervals(agents: Sequence[AgentRow]) -> Iterator[str]:
         )
 
 
-def _note_different_games(agents: Sequence[AgentRow]) -> Iterator[str]:
+def _note_different_games(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
     if len({len(agent["record_games"]) for agent in agents}) > 1:
         yield (
             "the agents cover different games, so their aggregates are not directly comparable; "
@@ -215,7 +217,7 @@ def _note_different_games(agents: Sequence[AgentRow]) -> Iterator[str]:
 
 
 def _note_reference_caveats(
-    agents: Sequence[AgentRow], reference: ReferenceScores
+    agents: Sequence[AgentScoreRow], reference: ReferenceScores
 ) -> Iterator[str]:
     if any(_has_video_pinball_zero(agent, reference) for agent in agents):
         yield VIDEO_PINBALL_NOTE
@@ -238,13 +240,13 @@ def _note_table_scope(tables: Mapping[str, Any]) -> Iterator[str]:
         )
 
 
-def _note_agent_caveats(agents: Sequence[AgentRow]) -> Iterator[str]:
+def _note_agent_caveats(agents: Sequence[AgentScoreRow]) -> Iterator[str]:
     caveats = [agent["agent"] for agent in agents if agent["caveats"]]
     if caveats:
         yield f"caveats apply to {format_name_list(caveats)}; see the report or --json"
 
 
-def _has_video_pinball_zero(agent: AgentRow, reference: ReferenceScores) -> bool:
+def _has_video_pinball_zero(agent: AgentScoreRow, reference: ReferenceScores) -> bool:
     played = str(agent["origin"]).startswith("played")
     return (
         played and "video_pinball" in agent["hns_games"] and not reference.random["video_pinball"]

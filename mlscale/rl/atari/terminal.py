@@ -17,7 +17,7 @@ from mlscale.core.summary import (
     to_plain_text,
 )
 from mlscale.rl.atari.report.figure_games import rank_games
-from mlscale.rl.atari.report.labels import describe_scored_games, with_short_labels
+from mlscale.rl.atari.report.labels import describe_scored_games, shorten_agent_labels
 from mlscale.rl.atari.report.tables import (
     COMPARISON_AGGREGATES,
     build_agents_table,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
         ImprovementRow,
     )
     from mlscale.rl.atari.metrics.scales import ScoreScale
@@ -84,7 +84,7 @@ def summarize_score(document: Document) -> Iterator[SummaryBlock]:
     from mlscale.rl.atari.metrics.atari5 import PREDICTED_MEDIAN_KEY
     from mlscale.rl.atari.metrics.scales import get_metric_scales
 
-    tables = with_short_labels(document["tables"])
+    tables = shorten_agent_labels(document["tables"])
     agents, scales = tables["agents"], get_metric_scales(document["config"]["metric"])
     names = {name for scale in scales for name in COMPARISON_AGGREGATES[scale.name]}
     if len(agents) == 1:
@@ -119,7 +119,7 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
         yield from summarize_score(document)
 
 
-def _summarize_game_scores(agent: AgentRow, scale: ScoreScale) -> Iterator[SummaryBlock]:
+def _summarize_game_scores(agent: AgentScoreRow, scale: ScoreScale) -> Iterator[SummaryBlock]:
     """Tabulate an agent's games in descending order of normalized score, with a bar each."""
     rows = sorted(
         agent["games"], key=lambda row: (row[scale.name] is None, -(row[scale.name] or 0))
@@ -148,7 +148,7 @@ def _format_bar(value: float | None, width: int) -> str:
 
 
 def _summarize_pairs(
-    agents: list[AgentRow], scale: ScoreScale, improvement: list[ImprovementRow]
+    agents: list[AgentScoreRow], scale: ScoreScale, improvement: list[ImprovementRow]
 ) -> Iterator[SummaryBlock]:
     """Tabulate per-game scores with one column per agent (best in bold), then P(X > Y)."""
     names = [agent["agent"] for agent in agents]
@@ -164,7 +164,7 @@ def _summarize_pairs(
 
 
 def _summarize_protocol(
-    protocol: dict[str, Any], agents: list[AgentRow], scales: Sequence[ScoreScale]
+    protocol: dict[str, Any], agents: list[AgentScoreRow], scales: Sequence[ScoreScale]
 ) -> Iterator[SummaryBlock]:
     """Describe the evaluation protocol, the scoring options and the games that were scored."""
     if "sticky_prob" in protocol:

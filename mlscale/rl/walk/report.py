@@ -12,6 +12,7 @@ from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
 from mlscale.core.report.numbers import format_fixed
 from mlscale.core.report.panels import Panel
+from mlscale.core.report.units import format_unit
 from mlscale.core.safe_text import format_shell_command
 from mlscale.core.trust import format_resume_command
 from mlscale.rl.robots.motion import build_motion_widget
@@ -74,7 +75,11 @@ def write_report(
         Section("Setup", (KeyValueList.from_values(result.protocol),)),
     ]
     cards = tuple(
-        MetricCard(name=METRIC_TITLES[name], value=format_metric(metric.value), unit=metric.unit)
+        MetricCard(
+            name=METRIC_TITLES[name],
+            value=format_metric(metric.value),
+            unit=format_unit(metric.unit),
+        )
         for name, metric in result.metrics.items()
     )
     title = f"Quadruped locomotion with PPO: {run.path.resolve().name}"

@@ -52,11 +52,11 @@ def summarize_export(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the results for each number of parallel environments."""
-    from mlscale.rl.walk.study.report import build_splits_table
+    from mlscale.rl.walk.study.report import build_env_counts_table
 
     rows = document["tables"].get("splits")
     if rows:
-        yield short_table(build_splits_table(rows))
+        yield short_table(build_env_counts_table(rows))
 
 
 def _summarize_metrics(document: Document) -> Iterator[SummaryBlock]:

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.tokenize.compare.results import FindingRow, MarkerChangeRow
+    from mlscale.tokenize.compare.results import MarkerChangeRow, MarkerFindingRow
     from mlscale.tokenize.compare.segmentations import DisagreementRow
     from mlscale.tokenize.evaluation.results import TokenizerRow
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
@@ -93,7 +93,7 @@ def write_report(run: Run, result: Result, tokenizers: Sequence[Tokenizer]) -> N
     write_html_report(run, report)
 
 
-def _build_finding_section(finding: FindingRow) -> Section:
+def _build_finding_section(finding: MarkerFindingRow) -> Section:
     """Build the section that summarizes the effect of removing one model's markers."""
     title = f"{MODEL_TITLES[finding['model']]} without markers, vocabulary size {finding['size']:,}"
     sentences = {FINDING_LABELS.get(key, key): text for key, text in finding["sentences"].items()}
@@ -168,7 +168,7 @@ def _build_lengths_section(
 
 
 def _build_cards(
-    changes: Sequence[MarkerChangeRow], findings: Sequence[FindingRow]
+    changes: Sequence[MarkerChangeRow], findings: Sequence[MarkerFindingRow]
 ) -> tuple[MetricCard, ...]:
     sizes = {row["size"] for row in findings}
     return tuple(

@@ -46,7 +46,7 @@ class MarkerChangeRow(TypedDict):
     golds: dict[str, dict[str, Any]]
 
 
-class FindingRow(TypedDict):
+class MarkerFindingRow(TypedDict):
     """Row of the `findings` table: sentences on the effect of removing one model's markers."""
 
     model: str
@@ -151,7 +151,7 @@ class TokenizerPairEvaluator:
 
 def summarize_findings(
     rows: Sequence[TokenizerRow], changes: Sequence[MarkerChangeRow], size: int
-) -> list[FindingRow]:
+) -> list[MarkerFindingRow]:
     """Summarize the effect of removing markers for each model at one vocabulary size.
 
     `rows` alternates between the tokenizers with and without markers, in the order of `changes`.

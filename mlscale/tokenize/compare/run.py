@@ -46,7 +46,7 @@ def run(config: CompareConfig, run: Run) -> Result:
     # Read the corpus once, collecting the counts for both training and evaluation.
     text = TextCounts()
     corpus, words = count_corpus_words(config, run, on_block=text.add)
-    text.reread = lambda: corpus.blocks(run.reporter.progress)
+    text.reread = lambda: corpus.iter_blocks(run.reporter.progress)
     source = corpus.source().to_json()
 
     # Train and evaluate each model at each size, with and without word-boundary markers.

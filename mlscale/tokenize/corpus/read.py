@@ -144,7 +144,7 @@ class Corpus:
         self.num_bytes = 0
         self._digest = hashlib.sha256()
 
-    def blocks(self, on_progress: Callable[[float, float | None, str], None]) -> Iterator[str]:
+    def iter_blocks(self, on_progress: Callable[[float, float | None, str], None]) -> Iterator[str]:
         """Yield the text in blocks of whole lines, counting and hashing its bytes.
 
         `on_progress` receives the bytes read, the total (None if Hub datasets are included), and a
@@ -172,7 +172,7 @@ class Corpus:
                 on_progress(self.num_bytes, None, f"bytes of text read, {spec}")
 
     def source(self) -> DataSource:
-        """Return the corpus's provenance and hash; valid after `blocks` has been consumed."""
+        """Return the corpus's provenance and hash; valid after `iter_blocks` has been consumed."""
         return DataSource(
             name=", ".join(self.names),
             origin=self.origin,

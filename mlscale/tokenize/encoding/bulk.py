@@ -147,7 +147,7 @@ class CachedBulkEncoder:
         self._encoder = encoder
         self._reset_cache()
 
-    def code(self, data: bytes) -> TokenCodes:
+    def encode_bytes(self, data: bytes) -> TokenCodes:
         """Encode a batch of non-empty UTF-8 texts, each prefixed with the text start byte.
 
         A text may continue in the next call, provided that the break is before a whitespace

@@ -29,7 +29,7 @@ class WholeTextEncoder:
     def __init__(self, tokenizer: Tokenizer, stream: TokenStream) -> None:
         self._tokenizer, self._stream = tokenizer, stream
 
-    def code(self, data: bytes) -> TokenCodes:
+    def encode_bytes(self, data: bytes) -> TokenCodes:
         """Encode a batch of complete, non-empty UTF-8 texts, each after the text start byte."""
         texts = [raw.decode() for raw in data.split(TEXT_START_BYTE)[1:]]
         encodings = self._tokenizer.encode_batch(texts, stream=self._stream)
@@ -65,10 +65,10 @@ def _make_third_party_encoder(tokenizer: Tokenizer, stream: TokenStream) -> Bulk
     """Build a chunk-caching encoder if it is exact on probe texts, or a whole-text encoder."""
     data = b"".join(TEXT_START_BYTE + text.encode() for text in iter_probe_texts(tokenizer))
     whole_text_encoder = WholeTextEncoder(tokenizer, stream)
-    expected = whole_text_encoder.code(data)
+    expected = whole_text_encoder.encode_bytes(data)
     for marks_starts in (False, True):
         encoder = ChunkEncoder(tokenizer, stream, marks_starts=marks_starts)
-        actual = CachedBulkEncoder(encoder).code(data)
+        actual = CachedBulkEncoder(encoder).encode_bytes(data)
         if all(map(np.array_equal, astuple(actual), astuple(expected))):
             return CachedBulkEncoder(encoder)
     return whole_text_encoder

@@ -52,5 +52,5 @@ def to_token_codes(text: EncodedText) -> NDArray[np.uint32]:
 class BulkEncoder(Protocol):
     """Protocol for encoding batches of texts to token IDs with word flags."""
 
-    def code(self, data: bytes) -> TokenCodes:
+    def encode_bytes(self, data: bytes) -> TokenCodes:
         """Encode a batch of non-empty UTF-8 texts, each prefixed with the text start byte."""

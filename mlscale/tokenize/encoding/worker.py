@@ -126,7 +126,7 @@ def _encode_shard(
 ) -> Iterator[Record | Progress]:
     documents = tokens = words = unknown = 0
     for part in parts:
-        codes = bulk_encoder.code(part)
+        codes = bulk_encoder.encode_bytes(part)
         writer.add(codes)
         documents += len(codes.starts_S)
         tokens += len(codes.codes_T)

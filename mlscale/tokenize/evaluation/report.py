@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from mlscale.tokenize.evaluation.results import TokenizerRow
 
-STREAM_LABELS = {"kept": "with", "removed": "without"}
+WHITESPACE_MODE_LABELS = {"kept": "with", "removed": "without"}
 FINDING_LABELS = {
     "boundaries, F1": "boundary F1",
     "prefixes, F1": "prefix F1",
@@ -91,7 +91,7 @@ def _compute_half_width(ci95: Sequence[float] | None) -> float | None:
 
 
 def build_text_metrics_table(
-    rows: Sequence[TokenizerRow], streams: Iterable[str] = STREAM_LABELS, caption: str = ""
+    rows: Sequence[TokenizerRow], streams: Iterable[str] = WHITESPACE_MODE_LABELS, caption: str = ""
 ) -> SortableTable:
     """Build the table of corpus metrics, with one row per tokenizer and whitespace mode.
 
@@ -116,7 +116,7 @@ def build_text_metrics_table(
             (
                 row["name"],
                 row["vocabulary_size"],
-                STREAM_LABELS[stream],
+                WHITESPACE_MODE_LABELS[stream],
                 *(row["streams"][stream][name] for name in CORPUS_METRIC_COLUMNS),
                 row["redundancy"],
             )

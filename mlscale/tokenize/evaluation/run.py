@@ -141,8 +141,8 @@ def count_evaluation_text(config: EvalConfig, run: Run) -> tuple[Corpus, TextCou
         UserError: The corpus is unreadable or contains no words.
     """
     corpus = open_configured_corpus(config, run)
-    text = TextCounts(lambda: corpus.blocks(run.reporter.progress))
-    for block in corpus.blocks(run.reporter.progress):
+    text = TextCounts(lambda: corpus.iter_blocks(run.reporter.progress))
+    for block in corpus.iter_blocks(run.reporter.progress):
         text.add(block)
     if not text.num_words:
         raise UserError(

@@ -177,7 +177,7 @@ def count_corpus_words(
     """
     corpus = open_configured_corpus(config, run)
     words = WordCounts(config.normalise)
-    for block in corpus.blocks(run.reporter.progress):
+    for block in corpus.iter_blocks(run.reporter.progress):
         words.add(block)
         if on_block is not None:
             on_block(block)

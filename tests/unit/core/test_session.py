@@ -8,7 +8,7 @@ import pytest
 import torch.distributed as dist
 
 from mlscale.core.config import SeededConfig
-from mlscale.core.distributed import LostRankError, Session, launch, network, session
+from mlscale.core.distributed import LostRankError, RankSession, launch, network, session
 from mlscale.core.distributed.agreement import check_launch_configs_match, describe_launch
 from mlscale.core.distributed.store import StoreUnreachableError, TimeoutStore
 from mlscale.core.distributed.training import explain_failures, find_shared_checkpoint_dir
@@ -24,7 +24,7 @@ def fast_polling(monkeypatch):
 
 
 def make_session(store, rank, timeout_s=60.0):
-    return Session(store, World(rank, 2, 0, 1), timeout_s)
+    return RankSession(store, World(rank, 2, 0, 1), timeout_s)
 
 
 def run_ranks(function, store=None):

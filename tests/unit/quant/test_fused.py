@@ -12,7 +12,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.cli.main import run_command
 from mlscale.quant.analysis.wiring import trace_connectivity
-from mlscale.quant.fused import expand_to_groups, find_fused_groups
+from mlscale.quant.fused import expand_to_fused_groups, find_fused_groups
 from mlscale.quant.linears import find_linears
 
 if TYPE_CHECKING:
@@ -62,7 +62,12 @@ def test_fused_groups_include_unknown_siblings_with_same_input() -> None:
 
 
 def test_expand_to_fused_groups_appends_the_missing_members() -> None:
-    assert expand_to_groups(["v", "o"], [("q", "k", "v"), ("gate", "up")]) == ["v", "o", "q", "k"]
+    assert expand_to_fused_groups(["v", "o"], [("q", "k", "v"), ("gate", "up")]) == [
+        "v",
+        "o",
+        "q",
+        "k",
+    ]
 
 
 @pytest.fixture(autouse=True)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.distributed import Session
+    from mlscale.core.distributed import RankSession
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import World
     from mlscale.decentral.training.config import TrainConfig
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 def join_replica_process_group(
     config: TrainConfig, world: World
-) -> AbstractContextManager[Session]:
+) -> AbstractContextManager[RankSession]:
     """Return the context in which this process is one replica of a torchrun launch."""
     graph = f"file:{ANY_PATH}" if config.graph.startswith("file:") else config.graph
     return join_training(
@@ -57,7 +57,7 @@ def join_replica_process_group(
 
 
 def train_torchrun_replica(
-    setup: TrainingSetup, run: Run, observer: EpochEvaluator, *, session: Session
+    setup: TrainingSetup, run: Run, observer: EpochEvaluator, *, session: RankSession
 ) -> None:
     """Train the replica of this process, from the last checkpoint that all ranks have.
 
@@ -91,7 +91,7 @@ def check_torchrun_config(config: TrainConfig, world: World) -> None:
         )
 
 
-def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator, session: Session) -> None:
+def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator, session: RankSession) -> None:
     config, task, world = setup.config, setup.task, session.world
     rank = world.rank
     keep_freed_memory()

@@ -60,7 +60,7 @@ class BaseModelEntry:
 
 
 @functools.cache
-def load_catalog() -> tuple[BaseModelEntry, ...]:
+def load_base_model_catalog() -> tuple[BaseModelEntry, ...]:
     """Load the base model catalog; among models with equal shapes, the most popular is first."""
     text = (resources.files(__package__) / "base_models.toml").read_text(encoding="utf-8")
     return tuple(
@@ -71,7 +71,9 @@ def load_catalog() -> tuple[BaseModelEntry, ...]:
 
 def find_base_model_by_name(name: str) -> BaseModelEntry | None:
     """Return the catalog entry for a Hub ID without its owner, e.g. "bert-base-uncased"."""
-    return next((base for base in load_catalog() if base.repo.partition("/")[2] == name), None)
+    return next(
+        (base for base in load_base_model_catalog() if base.repo.partition("/")[2] == name), None
+    )
 
 
 def find_base_models_by_shapes(weights: Mapping[str, Tensor]) -> list[BaseModelEntry]:
@@ -87,7 +89,7 @@ def find_base_models_by_shapes(weights: Mapping[str, Tensor]) -> list[BaseModelE
     sizes = {size for shape in shapes for size in shape}
     candidates = [
         base
-        for base in load_catalog()
+        for base in load_base_model_catalog()
         if _count_added_tokens(base, None if table is None else len(table)) is not None
         and base.get_first(NUM_LAYERS_KEYS) in (depth, None)
         and base.get_first(HIDDEN_SIZE_KEYS) in (*sizes, None)
@@ -102,12 +104,12 @@ def find_base_models_by_vocabulary(vocab_size: int, model_type: str | None) -> l
     """Return the base models whose tokenizers may fit an embedding table, most likely first."""
     ranked = sorted(
         (base.config["model_type"] != model_type, added, base.gated, index)
-        for index, base in enumerate(load_catalog())
+        for index, base in enumerate(load_base_model_catalog())
         if (added := _count_added_tokens(base, vocab_size)) is not None
     )
     distinct: dict[tuple[str, int | None], BaseModelEntry] = {}
     for *_, index in ranked:
-        base = load_catalog()[index]
+        base = load_base_model_catalog()[index]
         distinct.setdefault((base.config["model_type"], base.vocab_size), base)
     return list(distinct.values())[:MAX_CANDIDATE_TOKENIZERS]
 

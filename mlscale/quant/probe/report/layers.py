@@ -123,7 +123,7 @@ def build_ranking_section(
     )
     points = [row for row in rows if (row["kl"] or 0) > 0 and (row["rank_score"] or 0) > 0]
     if not has_predicted_ranking(protocol) or not points:
-        return [Section("Ranking accuracy", (facts,))]
+        return [Section("Ranking accuracy", (facts,), export_name="how_good_the_ranking_is")]
     svg = render_figure(
         run,
         "predictions",
@@ -138,7 +138,7 @@ def build_ranking_section(
         ),
         alt="Predicted versus measured layer sensitivity",
     )
-    return [Section("Ranking accuracy", (figure, facts))]
+    return [Section("Ranking accuracy", (figure, facts), export_name="how_good_the_ranking_is")]
 
 
 def _build_sqnr_columns(rows: Sequence[LayerRow], schemes: Iterable[str]) -> list[ColumnSpec]:
@@ -221,7 +221,7 @@ def build_recommendations_section(
         )
         for name, caption in TOOL_CAPTIONS.items()
     ]
-    return [Section("Recommendations", tuple(blocks))]
+    return [Section("Recommendations", tuple(blocks), export_name="what_to_do")]
 
 
 def _summarize_advice(advice: AdviceTable, protocol: Mapping[str, Any]) -> dict[str, str]:

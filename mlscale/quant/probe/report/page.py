@@ -99,7 +99,11 @@ def _build_model_sections(
         *_build_heatmap_section(run, rows, protocol),
         *build_identification_section(protocol),
         *build_end_to_end_section(run, tables.get("model") or [], list_measured_schemes(rows)),
-        Section("Most sensitive layers", (build_sensitive_layers_table(rows, protocol),)),
+        Section(
+            "Most sensitive layers",
+            (build_sensitive_layers_table(rows, protocol),),
+            export_name="the_ten_worst_matrices",
+        ),
         *build_recommendations_section(tables.get("advice"), rows, protocol, floor_db=floor_db),
         *build_sqnr_distribution_section(run, rows, key="sqnr_db", floor_db=floor_db),
         *build_activations_section(run, tables.get("sites") or []),
@@ -107,7 +111,11 @@ def _build_model_sections(
         *build_massive_activations_section(
             run, tables.get("massive") or [], tables.get("residual") or [], protocol
         ),
-        Section("All linear layers", (build_all_layers_table(rows, protocol),)),
+        Section(
+            "All linear layers",
+            (build_all_layers_table(rows, protocol),),
+            export_name="all_matrices",
+        ),
         *build_ranking_section(run, rows, tables.get("additivity"), protocol),
         *build_coverage_section(tables.get("coverage")),
     ]

@@ -180,6 +180,7 @@ def build_end_to_end_section(
         Section(
             "End-to-end quantization error",
             (*blocks, build_end_to_end_table(rows), describe_schemes(schemes)),
+            export_name="the_whole_model",
         )
     ]
 
@@ -286,6 +287,7 @@ def build_sqnr_distribution_section(
                     rows=tuple(_summarize_scheme(rows, scheme, key) for scheme in schemes),
                 ),
             ),
+            export_name="schemes",
         )
     ]
 

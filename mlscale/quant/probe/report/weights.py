@@ -49,7 +49,11 @@ def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
     )
     report_sections = [
         _build_heatmap_section(run, rows),
-        Section("Lowest-SQNR layers", (build_lowest_sqnr_table(tables["weights"]),)),
+        Section(
+            "Lowest-SQNR layers",
+            (build_lowest_sqnr_table(tables["weights"]),),
+            export_name="the_ten_worst_weights",
+        ),
         *build_sqnr_distribution_section(run, rows, key=WEIGHT_SQNR_KEY, floor_db=None),
         Section(
             "All weights",
@@ -57,7 +61,12 @@ def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
         ),
     ]
     return (
-        [*report_sections, Section("Normalization gains", (_build_gains_table(gains),))]
+        [
+            *report_sections,
+            Section(
+                "Normalization gains", (_build_gains_table(gains),), export_name="gains_of_norms"
+            ),
+        ]
         if gains
         else report_sections
     )

@@ -13,7 +13,7 @@ from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.loading.gguf_vocabulary import (
     BYTE_LEVEL_TOKENIZER_MODEL,
     DIGIT_PATTERN,
-    GPT2_PATTERN,
+    GPT2_SPLIT_PATTERN,
     PRE_TOKENIZERS,
     SENTENCEPIECE_TOKENIZER_MODEL,
     SPACE_MARKER,
@@ -149,7 +149,7 @@ def _get_patterns(steps: list[Mapping[str, Any]]) -> tuple[str, ...]:
             raise make_unsupported_tokenizer_error(
                 f"its {step['type']} pre-tokenizer has no equivalent"
             )
-    return (*patterns, GPT2_PATTERN) if last["use_regex"] else tuple(patterns)
+    return (*patterns, GPT2_SPLIT_PATTERN) if last["use_regex"] else tuple(patterns)
 
 
 def _find_pre_tokenizer(

@@ -14,7 +14,7 @@ import torch
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.loading.gguf import GGUF_REQUIRED_PACKAGES, read_gguf
-from mlscale.quant.loading.gguf_header import read_header
+from mlscale.quant.loading.gguf_header import read_gguf_header
 from mlscale.quant.loading.gguf_vocabulary import read_vocabulary
 from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.architecture import (
@@ -128,7 +128,7 @@ def _mismatch_error(detail: str) -> WorkFailed:
 
 def _compare_stored_vocabulary(path: Path, converted: ConvertedTokenizer) -> None:
     try:
-        stored = read_vocabulary(read_header(path))
+        stored = read_vocabulary(read_gguf_header(path))
     except UserError as error:
         raise _mismatch_error(error.message) from None
     if stored is None:

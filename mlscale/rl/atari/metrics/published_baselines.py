@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.rl.atari.metrics.rows import AgentRow
+from mlscale.rl.atari.metrics.rows import AgentScoreRow
 from mlscale.rl.atari.metrics.scoring import AgentRuns, build_agent_row
 from mlscale.rl.atari.published import PublishedAgent, get_published_scores, load_published_agents
 
@@ -28,7 +28,7 @@ class PublishedBaselines:
             aggregates over different games are not comparable.
     """
 
-    scored: tuple[tuple[PublishedAgent, AgentRow], ...]
+    scored: tuple[tuple[PublishedAgent, AgentScoreRow], ...]
     excluded: tuple[tuple[PublishedAgent, tuple[str, ...]], ...]
 
 

@@ -56,7 +56,7 @@ class GameScoreRow(EpisodeStats):
     hwrns_ci95: ConfidenceInterval
 
 
-class AgentRow(TypedDict):
+class AgentScoreRow(TypedDict):
     """A row of the `agents` table. `full_name` is added for display if `agent` is shortened."""
 
     agent: str

@@ -44,7 +44,7 @@ from mlscale.rl.atari.metrics.scales import SABER_SCALE, get_metric_scales
 if TYPE_CHECKING:
     from mlscale.rl.atari.config import ScoringOptions
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
         AggregateScoreRow,
         GameScoreRow,
     )
@@ -199,7 +199,7 @@ def collect_aggregate_metrics(tables: Mapping[str, Any]) -> dict[str, Metric]:
 
 def build_agent_row(
     runs: AgentRuns, config: ScoringOptions, reference: ReferenceScores
-) -> AgentRow:
+) -> AgentScoreRow:
     """Compute an agent's row of the `agents` table: per-game scores, aggregates and budget.
 
     Raises:
@@ -309,7 +309,7 @@ def _compute_profiles(
 
 def _build_improvement_tables(
     agents: Sequence[AgentRuns],
-    agent_rows: Sequence[AgentRow],
+    agent_rows: Sequence[AgentScoreRow],
     scale: ScoreScale,
     config: ScoringOptions,
     reference: ReferenceScores,

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
     )
     from mlscale.rl.atari.metrics.scales import ScoreScale
 
@@ -33,7 +33,7 @@ INTERPOLATION_CAPTION = (
 
 
 def build_learning_curve_figures(
-    run: Run, curves: Mapping[str, Any], agents: Sequence[AgentRow]
+    run: Run, curves: Mapping[str, Any], agents: Sequence[AgentScoreRow]
 ) -> tuple[FigureBlock, ...]:
     """Plot the `learning_curves` table and save the figures in the run directory.
 

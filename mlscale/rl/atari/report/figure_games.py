@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
     )
     from mlscale.rl.atari.metrics.scales import ScoreScale
 
@@ -41,7 +41,7 @@ GAME_ROW_HEIGHT_IN = 0.185
 
 
 def rank_games(
-    agents: Sequence[AgentRow], scale: ScoreScale
+    agents: Sequence[AgentScoreRow], scale: ScoreScale
 ) -> list[tuple[str, list[float | None]]]:
     """Return (game name, normalized score per agent) pairs, sorted by ascending best score."""
     names: dict[str, str] = {}
@@ -55,7 +55,7 @@ def rank_games(
     return [(names[game], values[game]) for game in ranked]
 
 
-def compute_games_axis_range(agents: Sequence[AgentRow], scale: ScoreScale) -> LogAxisRange:
+def compute_games_axis_range(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> LogAxisRange:
     """Return the log axis range that covers the normalized game scores of all agents."""
     ranked = rank_games(agents, scale)
     return LogAxisRange.from_values(
@@ -68,7 +68,7 @@ def get_games_figure_height(num_games: int) -> float:
     return GAME_ROW_HEIGHT_IN * max(num_games, 4) + 1.2
 
 
-def plot_game_scores(figure: Figure, agents: Sequence[AgentRow], scale: ScoreScale) -> None:
+def plot_game_scores(figure: Figure, agents: Sequence[AgentScoreRow], scale: ScoreScale) -> None:
     """Plot per-game normalized scores on a log axis: bars for one agent, dots for several."""
     games = rank_games(agents, scale)
     span = compute_games_axis_range(agents, scale)
@@ -132,7 +132,7 @@ def _plot_bars(
 
 def _plot_dots(
     axes: Axes,
-    agents: Sequence[AgentRow],
+    agents: Sequence[AgentScoreRow],
     games: Sequence[tuple[str, list[float | None]]],
     span: LogAxisRange,
 ) -> list[Any]:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
         AggregateScoreRow,
         ImprovementRow,
     )
@@ -43,7 +43,7 @@ MAX_ANNOTATED_COLUMNS = 12
 
 
 def plot_performance_profiles(
-    figure: Figure, profiles: Mapping[str, Any], agents: Sequence[AgentRow]
+    figure: Figure, profiles: Mapping[str, Any], agents: Sequence[AgentScoreRow]
 ) -> None:
     """Plot the fraction of runs above each normalized score, with 95% confidence bands if any."""
     order = [agent["agent"] for agent in agents]
@@ -74,12 +74,14 @@ def plot_performance_profiles(
     add_legend(figure, handles)
 
 
-def has_efficiency_data(agent: AgentRow, scale: ScoreScale) -> bool:
+def has_efficiency_data(agent: AgentScoreRow, scale: ScoreScale) -> bool:
     """Return whether an agent has both a training budget and aggregates on the given scale."""
     return bool(agent["frames"]) and f"{scale.name}_mean" in agent["aggregates"]
 
 
-def plot_learning_efficiency(figure: Figure, agents: Sequence[AgentRow], scale: ScoreScale) -> None:
+def plot_learning_efficiency(
+    figure: Figure, agents: Sequence[AgentScoreRow], scale: ScoreScale
+) -> None:
     """Plot the mean and median normalized score against training frames."""
     panels = figure.subplots(1, 2)
     for axes, name in zip(panels, ("mean", "median"), strict=True):
@@ -119,7 +121,7 @@ def _set_frame_ticks(axes: Axes) -> None:
 
 
 def _annotate_points(
-    axes: Axes, points: Sequence[tuple[float, float, int]], agents: Sequence[AgentRow]
+    axes: Axes, points: Sequence[tuple[float, float, int]], agents: Sequence[AgentScoreRow]
 ) -> None:
     """Label each point with its agent's name, moving labels vertically to avoid overlap."""
     bottom, top = axes.get_ylim()
@@ -166,7 +168,9 @@ def get_aggregates_figure_height(num_agents: int) -> float:
     return 2 * (0.24 * num_agents + 0.75)
 
 
-def plot_aggregate_intervals(figure: Figure, agents: Sequence[AgentRow], scale: ScoreScale) -> None:
+def plot_aggregate_intervals(
+    figure: Figure, agents: Sequence[AgentScoreRow], scale: ScoreScale
+) -> None:
     """Plot one panel per aggregate, showing each agent's value and 95% confidence interval."""
     shown = COMPARISON_AGGREGATES[scale.name]
     panels = figure.subplots(2, len(shown) // 2, sharey=True)
@@ -213,7 +217,7 @@ def get_improvement_figure_height(num_agents: int) -> float:
 def plot_improvement_heatmap(
     figure: Figure,
     improvement: Sequence[ImprovementRow],
-    agents: Sequence[AgentRow],
+    agents: Sequence[AgentScoreRow],
     against: Sequence[str] | None = None,
 ) -> None:
     """Plot P(X > Y) as a heatmap with X in rows and Y (all agents, or `against`) in columns.

@@ -18,7 +18,7 @@ from mlscale.rl.atari.report.curves import build_learning_curve_figures
 from mlscale.rl.atari.report.labels import (
     describe_scored_games,
     get_extra_legend_height,
-    with_short_labels,
+    shorten_agent_labels,
 )
 from mlscale.rl.atari.report.published_comparison import build_published_section
 from mlscale.rl.atari.report.tables import (
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
     )
     from mlscale.rl.atari.metrics.scales import ScoreScale
 
@@ -97,7 +97,7 @@ def write_scoring_report(
         return
     metric = str(getattr(run.config, "metric", "hwr"))
     scales = get_metric_scales(metric)
-    tables = with_short_labels(result.tables)
+    tables = shorten_agent_labels(result.tables)
     agents = tables["agents"]
 
     # Building the sections also saves their figures.
@@ -154,7 +154,7 @@ def write_scoring_report(
     run.write("games.tex", to_latex(printed))
 
 
-def _build_cards(agents: Sequence[AgentRow], wanted: Sequence[str]) -> tuple[MetricCard, ...]:
+def _build_cards(agents: Sequence[AgentScoreRow], wanted: Sequence[str]) -> tuple[MetricCard, ...]:
     """Build summary cards: all `wanted` aggregates for one agent, or the first one per agent."""
     if len(agents) == 1:
         named = [(format_aggregate_title(name), agents[0], name) for name in wanted]
@@ -175,7 +175,7 @@ def _build_cards(agents: Sequence[AgentRow], wanted: Sequence[str]) -> tuple[Met
     return (*cards[:MAX_SUMMARY_CARDS], more)
 
 
-def _build_card(title: str, agent: AgentRow, name: str) -> MetricCard:
+def _build_card(title: str, agent: AgentScoreRow, name: str) -> MetricCard:
     def show(value: float | None) -> str:
         return format_fixed(value, 0) if is_count_aggregate(name) else format_percent(value)
 
@@ -195,7 +195,7 @@ def _get_figure_name(name: str, scale: ScoreScale, scales: Sequence[ScoreScale])
 
 
 def _build_aggregate_figures(
-    run: Run, agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
+    run: Run, agents: Sequence[AgentScoreRow], scales: Sequence[ScoreScale]
 ) -> tuple[FigureBlock, ...]:
     has_intervals = any(
         aggregate["ci95"] for agent in agents for aggregate in agent["aggregates"].values()
@@ -225,14 +225,14 @@ def _build_aggregate_figures(
 
 
 def _build_game_figures(
-    run: Run, agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
+    run: Run, agents: Sequence[AgentScoreRow], scales: Sequence[ScoreScale]
 ) -> tuple[FigureBlock, ...]:
     figures = (_build_game_figure(run, agents, scale) for scale in scales)
     return tuple(block for block in figures if block)
 
 
 def _build_game_figure(
-    run: Run, agents: Sequence[AgentRow], scale: ScoreScale
+    run: Run, agents: Sequence[AgentScoreRow], scale: ScoreScale
 ) -> FigureBlock | None:
     num_games = len(figure_games.rank_games(agents, scale))
     if not num_games:
@@ -275,7 +275,10 @@ def _build_cross_game_blocks(
 
 
 def _build_profile_figure(
-    run: Run, profiles: Mapping[str, Any], agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
+    run: Run,
+    profiles: Mapping[str, Any],
+    agents: Sequence[AgentScoreRow],
+    scales: Sequence[ScoreScale],
 ) -> FigureBlock | None:
     if not profiles["curves"]:
         return None
@@ -296,7 +299,7 @@ def _build_profile_figure(
 
 
 def _build_efficiency_figure(
-    run: Run, agents: Sequence[AgentRow], scale: ScoreScale, scales: Sequence[ScoreScale]
+    run: Run, agents: Sequence[AgentScoreRow], scale: ScoreScale, scales: Sequence[ScoreScale]
 ) -> FigureBlock | None:
     omitted = [
         agent["agent"] for agent in agents if not figures_overall.has_efficiency_data(agent, scale)
@@ -354,7 +357,7 @@ def _build_curve_blocks(run: Run, tables: Mapping[str, Any]) -> tuple[FigureBloc
 
 
 def _build_protocol_facts(
-    result: Result, agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
+    result: Result, agents: Sequence[AgentScoreRow], scales: Sequence[ScoreScale]
 ) -> KeyValueList:
     """List the metric, evaluation protocol, scoring options and games behind the scores."""
     shown = "; ".join(f"{scale.title}, 100% is the {scale.full}" for scale in scales)

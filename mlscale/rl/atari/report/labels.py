@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
     )
 
 MAX_LABEL_LENGTH = 22
@@ -61,7 +61,7 @@ def make_unique_labels(names: Iterable[str]) -> dict[str, str]:
     return label_by_name
 
 
-def with_short_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
+def shorten_agent_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the result tables with agent names replaced by short labels.
 
     A shortened name is preserved as the agent's `full_name`.
@@ -89,7 +89,7 @@ def with_short_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
     return relabeled
 
 
-def get_extra_legend_height(agents: Sequence[AgentRow]) -> float:
+def get_extra_legend_height(agents: Sequence[AgentScoreRow]) -> float:
     """Return the extra figure height, in inches, for a legend with more than two rows."""
     longest = max(len(agent["agent"]) for agent in agents)
     columns = max(1, int(FIGURE_WIDTH_IN / (0.56 + 0.077 * longest)))
@@ -114,7 +114,7 @@ def format_origin(origin: str) -> str:
     return origin
 
 
-def describe_scored_games(agents: Sequence[AgentRow]) -> dict[str, str]:
+def describe_scored_games(agents: Sequence[AgentScoreRow]) -> dict[str, str]:
     """Describe which games each agent's aggregates include, as {label: description}.
 
     Agents with the same games share an entry. If there are several entries, labels name the agents.
@@ -129,7 +129,7 @@ def describe_scored_games(agents: Sequence[AgentRow]) -> dict[str, str]:
     }
 
 
-def _describe_agent_games(agent: AgentRow) -> str:
+def _describe_agent_games(agent: AgentScoreRow) -> str:
     names = [row["game"] for row in agent["games"]]
     missing = [game.rom_id for game in get_benchmark_games() if game.rom_id not in names]
     if not missing:

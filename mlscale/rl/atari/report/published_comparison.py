@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from mlscale.core.report.blocks import Cell
     from mlscale.core.runs import Run
     from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
-    from mlscale.rl.atari.metrics.rows import AgentRow
+    from mlscale.rl.atari.metrics.rows import AgentScoreRow
     from mlscale.rl.atari.metrics.scales import ScoreScale
 
 PROTOCOL_CAVEAT = (
@@ -45,7 +45,7 @@ PUBLISHED_AGENT_COLOR = "#8a8a8a"
 
 
 def build_published_section(
-    run: Run, agent: AgentRow, protocol: str, baselines: PublishedBaselines, scale: ScoreScale
+    run: Run, agent: AgentScoreRow, protocol: str, baselines: PublishedBaselines, scale: ScoreScale
 ) -> Section:
     """Build the figure and tables that rank an evaluated agent among the published agents.
 
@@ -81,7 +81,7 @@ def build_published_section(
 
 
 def plot_published_ranking(
-    figure: Figure, ranked: Sequence[AgentRow], evaluated: AgentRow, scale: ScoreScale
+    figure: Figure, ranked: Sequence[AgentScoreRow], evaluated: AgentScoreRow, scale: ScoreScale
 ) -> None:
     """Plot each agent's mean and median normalized score, highlighting the evaluated agent."""
     from matplotlib.lines import Line2D
@@ -149,7 +149,7 @@ def plot_published_ranking(
     add_legend(figure, [*markers, handles["reference"]])
 
 
-def _format_label(agent: AgentRow) -> str:
+def _format_label(agent: AgentScoreRow) -> str:
     """Return an agent's name followed by its training budget, which some names already include."""
     budget = (
         "budget unknown" if agent["frames"] is None else f"{format_compact(agent['frames'])} frames"
@@ -157,7 +157,7 @@ def _format_label(agent: AgentRow) -> str:
     return f"{agent['agent'].removesuffix(f' ({budget})')}, {budget}"
 
 
-def _build_caption(agent: AgentRow, baselines: PublishedBaselines, scale: ScoreScale) -> str:
+def _build_caption(agent: AgentScoreRow, baselines: PublishedBaselines, scale: ScoreScale) -> str:
     games = [row["name"] for row in agent["games"] if row[scale.name] is not None]
     caption = (
         f"{scale.title} of {agent['agent']} and "
@@ -176,7 +176,7 @@ def _build_caption(agent: AgentRow, baselines: PublishedBaselines, scale: ScoreS
 
 
 def _build_ranking_table(
-    entries: Sequence[tuple[AgentRow, str]], evaluated: AgentRow, scale: ScoreScale
+    entries: Sequence[tuple[AgentScoreRow, str]], evaluated: AgentScoreRow, scale: ScoreScale
 ) -> SortableTable:
     """Build a table of each agent's aggregates, training budget and evaluation protocol."""
     scales = (scale, HWRNS_SCALE if scale is HNS_SCALE else HNS_SCALE)
@@ -190,7 +190,7 @@ def _build_ranking_table(
             return Column(title, "number", 0)
         return Column(f"{title} (%)", "percent")
 
-    def build_row(row: AgentRow, protocol: str) -> tuple[Cell, ...]:
+    def build_row(row: AgentScoreRow, protocol: str) -> tuple[Cell, ...]:
         return (
             f"{row['agent']} (this run)" if row is evaluated else row["agent"],
             None if row["frames"] is None else row["frames"] / 1e6,

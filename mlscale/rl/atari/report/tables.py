@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.report.blocks import Cell
     from mlscale.rl.atari.metrics.rows import (
-        AgentRow,
+        AgentScoreRow,
         GameScoreRow,
         ImprovementRow,
         ScoreKey,
@@ -79,13 +79,13 @@ def is_count_aggregate(name: str) -> bool:
     return name == "records_broken"
 
 
-def count_aggregate_games(agent: AgentRow, name: str) -> int:
+def count_aggregate_games(agent: AgentScoreRow, name: str) -> int:
     """Return the number of games included in one of an agent's aggregates."""
     by_human = name.startswith(("hns", "chns", "atari57"))
     return len(agent["hns_games"] if by_human else agent["record_games"])
 
 
-def build_games_table(agents: Sequence[AgentRow], scale: ScoreScale) -> SortableTable:
+def build_games_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> SortableTable:
     """Build a table with one row per game and agent. The terminal shows only `scale`'s columns."""
 
     def short(title: str, *scales: str) -> str:
@@ -173,11 +173,11 @@ def _format_end_reasons(row: GameScoreRow) -> str | None:
     return ", ".join(f"{end} {count}" for end, count in ends.items()) if ends else None
 
 
-def build_agents_table(agents: Sequence[AgentRow], scale: ScoreScale) -> SortableTable:
+def build_agents_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> SortableTable:
     """Build a table of each agent's records broken, training budget and learning efficiency."""
     has_full_names = any("full_name" in agent for agent in agents)
 
-    def cells(agent: AgentRow) -> tuple[Cell, ...]:
+    def cells(agent: AgentScoreRow) -> tuple[Cell, ...]:
         broken = agent["aggregates"].get("records_broken", {"value": None, "ci95": None})
         frames, efficiency = agent["frames"], agent["learning_efficiency"] or {}
         return (
@@ -218,14 +218,14 @@ def _per_million_frames(per_frame: float | None) -> float | None:
     return None if per_frame is None else per_frame * MILLION_FRAMES
 
 
-def build_comparison_table(agents: Sequence[AgentRow], scale: ScoreScale) -> SortableTable:
+def build_comparison_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> SortableTable:
     """Build a table with one row per agent and one column per aggregate of a scale."""
     titles = COMPARISON_AGGREGATES[scale.name]
 
     def short(title: str) -> str:
         return title.removesuffix(f" {scale.title}").removeprefix("optimality ")
 
-    def get_value(agent: AgentRow, name: str) -> float | None:
+    def get_value(agent: AgentScoreRow, name: str) -> float | None:
         return agent["aggregates"][name]["value"] if name in agent["aggregates"] else None
 
     return _build_table(
@@ -239,7 +239,7 @@ def build_comparison_table(agents: Sequence[AgentRow], scale: ScoreScale) -> Sor
 
 
 def build_aggregates_table(
-    agents: Sequence[AgentRow], names: Collection[str] | None = None
+    agents: Sequence[AgentScoreRow], names: Collection[str] | None = None
 ) -> SortableTable:
     """Build a table with one row per normalized aggregate and agent, including its 95% CI.
 
@@ -297,7 +297,7 @@ def build_improvement_table(pairs: Sequence[ImprovementRow]) -> SortableTable:
     )
 
 
-def build_aggregates_csv_table(agents: Sequence[AgentRow]) -> ExportTable:
+def build_aggregates_csv_table(agents: Sequence[AgentScoreRow]) -> ExportTable:
     """Build the `aggregates.csv` table of every agent's aggregates, as ratios."""
     return ExportTable.from_records(
         [
@@ -315,7 +315,7 @@ def build_aggregates_csv_table(agents: Sequence[AgentRow]) -> ExportTable:
     )
 
 
-def build_games_csv_table(agents: Sequence[AgentRow]) -> ExportTable:
+def build_games_csv_table(agents: Sequence[AgentScoreRow]) -> ExportTable:
     """Build the `games.csv` table (one row per agent and game), which `atari score` can read."""
     metric_keys: tuple[ScoreKey, ...] = (
         "score",
@@ -342,7 +342,7 @@ def build_games_csv_table(agents: Sequence[AgentRow]) -> ExportTable:
     )
 
 
-def build_publication_table(agents: Sequence[AgentRow], scale: ScoreScale) -> ExportTable:
+def build_publication_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> ExportTable:
     """Build the Markdown and LaTeX table: one row per game in percent, aggregates in the footer.
 
     A single agent is shown with both HNS and HWRNS. Several agents are shown on `scale` only.
@@ -350,7 +350,7 @@ def build_publication_table(agents: Sequence[AgentRow], scale: ScoreScale) -> Ex
     chosen = {"hns", "hwrns", scale.name} if len(agents) == 1 else {scale.name}
     metric_keys = [name for name in _TITLES if name == "score" or name in chosen]
 
-    def header(agent: AgentRow, metric: ScoreKey) -> str:
+    def header(agent: AgentScoreRow, metric: ScoreKey) -> str:
         name = _TITLES[metric]
         return f"{agent['agent']} {name}" if len(agents) > 1 else name
 

@@ -24,7 +24,7 @@ from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.play.async_env import make_emulator
 from mlscale.rl.atari.play.episode_score import EpisodeScore
 from mlscale.rl.dqn.training.components import ExperienceCollector
-from mlscale.rl.dqn.training.environments import FinishedEpisode, VectorStep
+from mlscale.rl.dqn.training.environments import FinishedEpisode, VectorEnvStep
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -128,11 +128,13 @@ class AtariVectorEnv:
         ]
         self.states_LFHW = np.zeros((num_envs, *OBSERVATION_SHAPE), np.uint8)
         self.lost_L = np.zeros(num_envs, np.bool_)
-        self._step = VectorStep.zeros_like(self.states_LFHW)
+        self._step = VectorEnvStep.zeros_like(self.states_LFHW)
         for index, emulator in enumerate(self.emulators):
             self.states_LFHW[index] = emulator.begin(0, 0)
 
-    def step(self, a_L: NDArray[np.int64], active_L: NDArray[np.bool_] | None = None) -> VectorStep:
+    def step(
+        self, a_L: NDArray[np.int64], active_L: NDArray[np.bool_] | None = None
+    ) -> VectorEnvStep:
         """Step the environments with action indices (L,); only those in `active_L`, if given."""
         step, emulators = self._step, self.emulators
         active = range(len(emulators)) if active_L is None else np.flatnonzero(active_L).tolist()
@@ -188,13 +190,13 @@ class FrameCollector(ExperienceCollector):
             [(0, 0)] for _ in emulators.emulators
         ]  # (index, first row) of each segment
 
-    def step(self, a_L: NDArray[np.int64]) -> VectorStep:
+    def step(self, a_L: NDArray[np.int64]) -> VectorEnvStep:
         """Step every environment with actions (L,), then store and return the transitions."""
         step = self._emulators.step(a_L)
         self._store(a_L, step)
         return step
 
-    def _store(self, a_L: NDArray[np.int64], step: VectorStep) -> None:
+    def _store(self, a_L: NDArray[np.int64], step: VectorEnvStep) -> None:
         ends = step.terminated_L, step.truncated_L, self._lost_L
         self._replay.add(step.s_tm1_LD, a_L, step.r_t_L, step.s_t_LD, *ends)
         self._actions += a_L.astype(np.uint8).tobytes()

@@ -59,7 +59,7 @@ def bundle_weights(
     protocol: str = "saber",
     allow_dirty: bool = False,
     fresh: bool = False,
-    output_dir: Path = DEFAULT_OUTPUT_DIR,
+    folder: Path = DEFAULT_OUTPUT_DIR,
 ) -> WeightsManifest:
     """Write the weights of training runs and their manifest entries into the package.
 
@@ -69,7 +69,7 @@ def bundle_weights(
         protocol: The protocol that every training and evaluation run must use.
         allow_dirty: Whether to accept runs made with uncommitted code.
         fresh: Whether to discard the previously bundled weights.
-        output_dir: Output directory for the weight files and the manifest.
+        folder: Output directory for the weight files and the manifest.
 
     Returns:
         The manifest entries by agent and game.
@@ -80,7 +80,7 @@ def bundle_weights(
     checkpoints = [read_trained_checkpoint(path) for path in runs]
     game_evaluations = [evaluation for path in evaluations for evaluation in read_evaluations(path)]
     _check_pairs(checkpoints, game_evaluations)
-    manifest: WeightsManifest = {} if fresh else shipped.read_manifest(output_dir)
+    manifest: WeightsManifest = {} if fresh else shipped.read_manifest(folder)
     data = {}
     for checkpoint in checkpoints:
         (evaluation,) = (
@@ -93,7 +93,7 @@ def bundle_weights(
         data[entry["file"]] = checkpoint.data
         manifest.setdefault(checkpoint.agent, {})[checkpoint.game] = entry
     _check_size(manifest)
-    _write_bundle(output_dir, manifest, data)
+    _write_bundle(folder, manifest, data)
     return manifest
 
 
@@ -439,6 +439,13 @@ def _format_flag(name: str, value: Any) -> str:
     text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
     return f"{format_flag(name)} {shlex.quote(text)}"
 
+
+# Released names.
+ship = bundle_weights
+table = format_score_table
+mean_score = compute_mean_score
+command_line = build_command_line
+Evaluation = GameEvaluation
 
 if __name__ == "__main__":
     sys.exit(main())

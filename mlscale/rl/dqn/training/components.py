@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.config import AgentConfig
     from mlscale.rl.dqn.exploration.base import Explorer
     from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer
-    from mlscale.rl.dqn.training.environments import SuccessCriterion, VectorStep
+    from mlscale.rl.dqn.training.environments import SuccessCriterion, VectorEnvStep
 
 
 class ExperienceCollector(Protocol):
@@ -41,7 +41,7 @@ class ExperienceCollector(Protocol):
     buffer: BaseReplayBuffer
     states: NDArray[Any]
 
-    def step(self, a_L: NDArray[np.int64]) -> VectorStep:
+    def step(self, a_L: NDArray[np.int64]) -> VectorEnvStep:
         """Step every environment with actions (L,), then store and return the transitions."""
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -61,7 +61,7 @@ class VectorObsCollector(ExperienceCollector):
         self._envs, self._replay = envs, replay
         self.buffer, self.states = replay, envs.s_LD
 
-    def step(self, a_L: NDArray[np.int64]) -> VectorStep:
+    def step(self, a_L: NDArray[np.int64]) -> VectorEnvStep:
         """Step every environment with actions (L,), then store and return the transitions."""
         step = self._envs.step(a_L)
         self._replay.add(

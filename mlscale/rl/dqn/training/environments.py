@@ -99,7 +99,7 @@ def _check_spaces(env_id: str, env: gymnasium.Env[Any, Any]) -> None:
         )
 
 
-class VectorStep(NamedTuple):
+class VectorEnvStep(NamedTuple):
     """The result of one step of all environments. The next step overwrites the arrays.
 
     Attributes:
@@ -119,7 +119,7 @@ class VectorStep(NamedTuple):
     ended: list[FinishedEpisode]
 
     @classmethod
-    def zeros_like(cls, states: NDArray[Any]) -> VectorStep:
+    def zeros_like(cls, states: NDArray[Any]) -> VectorEnvStep:
         """Allocate a zero-filled step result for states (L, D...) of the same shape and dtype."""
         before, after = np.zeros_like(states), np.zeros_like(states)
         terminated_L, truncated_L = np.zeros((2, len(states)), np.bool_)
@@ -156,7 +156,7 @@ class VectorEnv:
         self.obs_dim = int(observations.shape[0])
         self.bounds = np.asarray(observations.low), np.asarray(observations.high)
         self.s_LD = np.zeros((num_envs, self.obs_dim), np.float32)
-        self._step = VectorStep.zeros_like(self.s_LD)
+        self._step = VectorEnvStep.zeros_like(self.s_LD)
         self._seed = seed
         self._episodes = [0] * num_envs  # finished episodes per environment
         self._actions: list[list[int]] = [[] for _ in self._envs]  # of the current episodes
@@ -164,7 +164,7 @@ class VectorEnv:
         for env_index in range(num_envs):
             self._reset_env(env_index)
 
-    def step(self, a_L: NDArray[np.int64]) -> VectorStep:
+    def step(self, a_L: NDArray[np.int64]) -> VectorEnvStep:
         """Step every environment with zero-based action indices (L,)."""
         step = self._step
         step.s_tm1_LD[:] = self.s_LD

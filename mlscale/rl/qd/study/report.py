@@ -43,6 +43,7 @@ def write_report(run: Run, result: Result) -> None:
         Section(
             "Findings",
             (KeyValueList(label_findings(result.tables["verdict"])), build_batch_sizes_table(rows)),
+            export_name="batch_sizes",
         ),
         Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )

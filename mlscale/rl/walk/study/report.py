@@ -56,7 +56,11 @@ def write_report(run: Run, result: Result) -> None:
         for row in rows
     )
     sections = (
-        Section("Number of environments vs. rollout length", (block, build_splits_table(rows))),
+        Section(
+            "Number of environments vs. rollout length",
+            (block, build_env_counts_table(rows)),
+            export_name="robots_or_steps",
+        ),
         Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )
     title = f"Parallel environments at a PPO batch size of {result.protocol['batch']:,}"
@@ -80,7 +84,7 @@ def plot_tracking_rewards(figure: Figure, rows: Sequence[EnvCountRow]) -> None:
     add_legend(figure, handles)
 
 
-def build_splits_table(rows: Sequence[EnvCountRow]) -> SortableTable:
+def build_env_counts_table(rows: Sequence[EnvCountRow]) -> SortableTable:
     """Build the table with one row per number of parallel environments."""
     return SortableTable(
         caption=(

@@ -165,7 +165,7 @@ def test_lazy_logits_forward_defers_lm_head_unless_logits_are_soft_capped(cap, w
         inputs=tuple({"input_ids": ids_N} for ids_N in ids), source=SOURCE, kind="ids"
     )
     with torch.inference_mode():
-        lean = Prober(model, examples).lean_forward({"input_ids": ids})
+        lean = Prober(model, examples).lazy_logits_forward({"input_ids": ids})
         expected = model(ids).logits
     assert lean.values.shape == (3, 7, width)
     torch.testing.assert_close(torch.stack([lean.get_example(n) for n in range(3)]), expected)

@@ -17,7 +17,7 @@ from mlscale.quant.analysis.inputs import (
     MAX_INPUT_SAMPLE_ROWS,
     InputStatistics,
     InputStatisticsPass,
-    ResidualMonitor,
+    ResidualStreamMonitor,
     sample_row_indices,
     sample_rows_stratified,
 )
@@ -178,11 +178,11 @@ class MassiveActivationModel(nn.Module):
 def test_residual_monitor_finds_massive_activation_in_later_blocks() -> None:
     torch.manual_seed(0)
     model = MassiveActivationModel()
-    residual = ResidualMonitor(model, [f"layers.{index}" for index in range(3)])
+    residual = ResidualStreamMonitor(model, [f"layers.{index}" for index in range(3)])
     for sequences in ((0, 1), (2,)):
         with residual.record(sequences):
             model(torch.ones(len(sequences), 8, 16))
-    rows = residual.massive()
+    rows = residual.build_massive_rows()
     assert [row["site"] for row in rows] == ["layers.1", "layers.2"]
     for row in rows:
         assert row == {
@@ -194,40 +194,46 @@ def test_residual_monitor_finds_massive_activation_in_later_blocks() -> None:
             "value": -4999.0,
             "times_median": 4999.0,
         }
-    assert [row["max_abs"] for row in residual.largest()] == [1.0, 4999.0, 4999.0]
+    assert [row["max_abs"] for row in residual.build_maximum_rows()] == [1.0, 4999.0, 4999.0]
     assert not any(module._forward_hooks for module in model.modules())
 
 
 def test_residual_monitor_reports_largest_value_per_feature() -> None:
     model = MassiveActivationModel()
-    residual = ResidualMonitor(model, ["layers.1"])
+    residual = ResidualStreamMonitor(model, ["layers.1"])
     for sequence, more in enumerate((0.0, -1000.0, 1000.0)):
         x_BNI = torch.ones(1, 8, 16)
         x_BNI[0, 2, 5] += more
         with residual.record((sequence,)):
             model(x_BNI)
-    (row,) = residual.massive()
+    (row,) = residual.build_massive_rows()
     assert (row["hits"], row["value"], row["times_median"]) == (3, -5999.0, 5999.0)
 
 
 def test_residual_monitor_separates_calls_of_shared_block(make_model: MakeModel) -> None:
     model: Any = make_model("albert")
     ids_BN = torch.arange(20)[None]
-    residual = ResidualMonitor(model, trace_connectivity(model, [], lambda: model(ids_BN)).blocks)
+    residual = ResidualStreamMonitor(
+        model, trace_connectivity(model, [], lambda: model(ids_BN)).blocks
+    )
     with residual.record((0,)), torch.no_grad():
         model(ids_BN)
     name = "encoder.albert_layer_groups.0"
-    assert [row["site"] for row in residual.largest()] == [f"{name} call {n}" for n in (1, 2, 3)]
+    assert [row["site"] for row in residual.build_maximum_rows()] == [
+        f"{name} call {n}" for n in (1, 2, 3)
+    ]
 
 
 @pytest.mark.parametrize("name", ["llama", "gpt2", "bert"])
 def test_residual_monitor_maxima_match_hidden_states(make_model: MakeModel, name: str) -> None:
     model = make_model(name)
     ids_BN = torch.arange(20)[None]
-    residual = ResidualMonitor(model, trace_connectivity(model, [], lambda: model(ids_BN)).blocks)
+    residual = ResidualStreamMonitor(
+        model, trace_connectivity(model, [], lambda: model(ids_BN)).blocks
+    )
     with residual.record((0,)), torch.no_grad():
         states = model(ids_BN, output_hidden_states=True).hidden_states
-    largest = [row["max_abs"] for row in residual.largest()]
+    largest = [row["max_abs"] for row in residual.build_maximum_rows()]
     # If the model has a final norm, its last hidden state is that norm's output.
     assert largest[:2] == [float(state.abs().max()) for state in states[1:3]]
 

@@ -149,7 +149,7 @@ def calibrated(
 
 def run_quantized(probed: Any, scheme: str, kept: Any = ()) -> Tensor:
     prober, calibration, ids_BN = probed
-    handler = prober.swap(calibration, scheme, kept)
+    handler = prober.make_quantizing_handler(calibration, scheme, kept)
     with torch.inference_mode(), intercept_matmuls(prober.model, prober.coverage.linears, handler):
         values: Tensor = prober.forward({"input_ids": ids_BN}).values
     return values
@@ -209,7 +209,7 @@ def test_quantizing_handler_gives_small_error_for_every_scheme(
 @pytest.mark.parametrize("scheme", ["w8", "w8a8"])
 def test_quantizing_handler_accepts_empty_input(calibrated: Any, scheme: str) -> None:
     prober, calibration, _ = calibrated
-    handler = prober.swap(calibration, scheme)
+    handler = prober.make_quantizing_handler(calibration, scheme)
     layer = prober.model.model.layers[0].mlp.up_proj
     with torch.inference_mode(), intercept_matmuls(prober.model, prober.coverage.linears, handler):
         assert layer(torch.empty(0, 32)).shape == (0, 48)

@@ -38,7 +38,7 @@ def test_sweep_error_equals_full_forward_pass(
     (batch,) = prober.examples.batches(1000)
     runner = SweepRunner(prober.model, prober.wiring.blocks, prober.forward, batch)
     assert runner.replays_blocks == reuses
-    handler = prober.swap(calibration, "w8a8")
+    handler = prober.make_quantizing_handler(calibration, "w8a8")
     for linear in list(prober.linears)[::3]:
         kept = set(prober.linears) - {linear}
         expected = prober.quantization_error(calibration, kept=kept)
@@ -57,7 +57,10 @@ def test_sweep_skips_blocks_before_quantized_layer(
         norm = prober.model.get_submodule(f"{name}.input_layernorm")
         norm.register_forward_hook(lambda *_, name=name: runs.append(name))
     measure_layer_error(
-        runner, prober, "model.layers.2.mlp.up_proj", prober.swap(calibration, "w8a8")
+        runner,
+        prober,
+        "model.layers.2.mlp.up_proj",
+        prober.make_quantizing_handler(calibration, "w8a8"),
     )
     assert runs == ["model.layers.2"]
     assert "forward" not in vars(prober.model.get_submodule("model.layers.0"))

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.checks import check_finite, deduplicate_tied, partition_tensors
+from mlscale.quant.loading.checks import check_finite, deduplicate_tied_weights, partition_tensors
 
 PATH = Path("model.pt")
 WEIGHT = torch.ones(2, 3)
@@ -109,6 +109,6 @@ def test_deduplicate_tied_removes_only_exact_aliases() -> None:
         "square": square,
         "transposed": square.T,
     }
-    kept, tied = deduplicate_tied(state)
+    kept, tied = deduplicate_tied_weights(state)
     assert list(kept) == ["wte", "part", "whole", "equal", "square", "transposed"]
     assert tied == {"head": "wte"}

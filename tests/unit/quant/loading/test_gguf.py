@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading import gguf
-from mlscale.quant.loading.gguf import GgufHeader, read_header
+from mlscale.quant.loading.gguf import GgufHeader, read_gguf_header
 from mlscale.quant.loading.load import load_checkpoint
 
 
 def test_load_gguf_names_missing_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from_header = GgufHeader("llama", {0: 4}, {}, 0)
-    monkeypatch.setattr(gguf, "read_header", lambda _: from_header)
+    monkeypatch.setattr(gguf, "read_gguf_header", lambda _: from_header)
     monkeypatch.setattr(gguf, "find_spec", lambda _: None)
     path = tmp_path / "model.gguf"
     path.write_bytes(b"GGUF" + bytes(64))
@@ -85,7 +85,7 @@ VALID_GGUF = pack_gguf(
 def read_header_from_bytes(content: bytes, folder: Path) -> GgufHeader:
     path = folder / "model.gguf"
     path.write_bytes(content)
-    return read_header(path)
+    return read_gguf_header(path)
 
 
 def test_read_gguf_header_parses_metadata_and_tensor_counts(tmp_path: Path) -> None:

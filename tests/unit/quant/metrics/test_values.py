@@ -17,8 +17,8 @@ from mlscale.quant.metrics.values import (
     find_massive_activations,
     gain_std,
     kurtosis_per_token,
-    make_deviation_rule,
-    make_magnitude_rule,
+    make_deviation_outlier_rule,
+    make_magnitude_outlier_rule,
     predict_int8_activation_sqnr,
     spectral_norm,
     std_per_token,
@@ -188,7 +188,7 @@ def make_site(large: dict[int, int], *, tokens: int = 100, value: float = 6.0) -
 
 
 def count_outliers(*sites: torch.Tensor, threshold: float = 6.0) -> OutlierFeatureCounter:
-    features = OutlierFeatureCounter(make_magnitude_rule(threshold))
+    features = OutlierFeatureCounter(make_magnitude_outlier_rule(threshold))
     for index, x_TI in enumerate(sites):
         features.add(f"site {index}", x_TI)
     return features
@@ -246,10 +246,10 @@ def test_outlier_magnitude_rule_applies_to_both_signs() -> None:
 def test_outlier_deviation_rule_flags_only_values_above_token_mean() -> None:
     x_TI = torch.zeros(2, 40)
     x_TI[0, 3], x_TI[1, 5] = 1.0, -1.0  # each the only one of 40: 6.2 deviations from the mean
-    marks_TI = make_deviation_rule(4.0)(x_TI)
+    marks_TI = make_deviation_outlier_rule(4.0)(x_TI)
     assert marks_TI.nonzero().tolist() == [[0, 3]]
-    assert not make_deviation_rule(6.3)(x_TI).any()
-    features = OutlierFeatureCounter(make_deviation_rule())
+    assert not make_deviation_outlier_rule(6.3)(x_TI).any()
+    features = OutlierFeatureCounter(make_deviation_outlier_rule())
     features.add("one", 1000 * x_TI + 7)
     assert list_features(features) == [3]
 

@@ -82,7 +82,7 @@ def test_docstring_corpus_source_records_package_versions(
         "mlscale.tokenize.corpus.read.get_docstring_corpus_file", lambda *_: tmp_path / "kept.txt"
     )
     corpus = open_corpus(["docstrings:numpy"])
-    assert list(corpus.blocks(lambda done, total, text: None)) == ["Some text.\n"]
+    assert list(corpus.iter_blocks(lambda done, total, text: None)) == ["Some text.\n"]
     source = corpus.source()
     assert source.origin == "packages"
     assert source.version.startswith("numpy ")

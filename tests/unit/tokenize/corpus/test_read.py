@@ -22,7 +22,7 @@ FULL_TEXT = "".join(f"{text}\n" for text in TEXTS)
 
 def read_corpus(*names: Path | str, **settings: object) -> str:
     corpus = open_corpus([str(name) for name in names], **settings)  # type: ignore[arg-type]
-    return "".join(corpus.blocks(lambda done, total, text: None))
+    return "".join(corpus.iter_blocks(lambda done, total, text: None))
 
 
 def compress_zstd(text: str) -> bytes:
@@ -101,7 +101,7 @@ def test_corpus_progress_reaches_total_bytes_and_hash_covers_text(tmp_path: Path
     paths = [write_corpus_file(tmp_path / "a.txt.gz"), write_corpus_file(tmp_path / "b.parquet")]
     progress: list[tuple[float, float | None]] = []
     corpus = open_corpus([str(path) for path in paths])
-    for _ in corpus.blocks(lambda done, total, text: progress.append((done, total))):
+    for _ in corpus.iter_blocks(lambda done, total, text: progress.append((done, total))):
         pass
     size = sum(path.stat().st_size for path in paths)
     assert progress[-1] == (size, size)
@@ -110,7 +110,7 @@ def test_corpus_progress_reaches_total_bytes_and_hash_covers_text(tmp_path: Path
     twice = tmp_path / "twice.txt"
     twice.write_text(FULL_TEXT + FULL_TEXT)
     other = open_corpus([str(twice)])
-    list(other.blocks(lambda done, total, text: None))
+    list(other.iter_blocks(lambda done, total, text: None))
     assert corpus.source().sha256 == other.source().sha256
 
 

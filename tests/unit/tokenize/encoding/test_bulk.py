@@ -54,7 +54,7 @@ def train_tokenizer(
 def assert_matches_whole_text_encoding(tokenizer: Tokenizer, texts: list[str]) -> None:
     data = b"".join(TEXT_START_BYTE + text.encode() for text in texts)
     for stream in STREAMS:
-        token_codes = make_bulk_encoder(tokenizer, stream).code(data)
+        token_codes = make_bulk_encoder(tokenizer, stream).encode_bytes(data)
         whole = tokenizer.encode_batch(texts, stream=stream)
         assert token_codes.ids().tolist() == [value for text in whole for value in text.ids_T]
         assert token_codes.word_starts().tolist() == [
@@ -94,7 +94,7 @@ def test_bulk_encoder_handles_table_growth_and_long_units() -> None:
     """Use more units than the initial table capacity, with lengths around the key size."""
     text = " ".join(f"{number:x}" * (1 + number % 7) for number in range(17_000))
     tokenizer = train_tokenizer("wordpiece", "prime")
-    token_codes = make_bulk_encoder(tokenizer, "kept").code(TEXT_START_BYTE + text.encode())
+    token_codes = make_bulk_encoder(tokenizer, "kept").encode_bytes(TEXT_START_BYTE + text.encode())
     assert token_codes.ids().tolist() == tokenizer.backend.encode(text).ids
 
 
@@ -107,10 +107,12 @@ def test_bulk_encoder_matches_tokenizer_with_vectorized_viterbi(spaces: str) -> 
 
 def test_bulk_encoder_continues_text_across_calls() -> None:
     bulk_encoder = make_bulk_encoder(train_tokenizer("bpe", "default"), "kept")
-    whole = bulk_encoder.code(TEXT_START_BYTE + b"the rein\nthere" + TEXT_START_BYTE + b"dune")
+    whole = bulk_encoder.encode_bytes(
+        TEXT_START_BYTE + b"the rein\nthere" + TEXT_START_BYTE + b"dune"
+    )
     parts = [
-        bulk_encoder.code(TEXT_START_BYTE + b"the rein"),
-        bulk_encoder.code(b"\nthere" + TEXT_START_BYTE + b"dune"),
+        bulk_encoder.encode_bytes(TEXT_START_BYTE + b"the rein"),
+        bulk_encoder.encode_bytes(b"\nthere" + TEXT_START_BYTE + b"dune"),
     ]
     assert whole.ids().tolist() == [token_id for part in parts for token_id in part.ids().tolist()]
     assert whole.starts_S.tolist() == [0, len(parts[0].codes_T) + parts[1].starts_S[0]]
@@ -120,17 +122,20 @@ def test_bulk_encoder_output_is_unchanged_after_cache_reset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bulk_encoder = make_bulk_encoder(train_tokenizer("unigram", "prime"), "kept")
-    first = bulk_encoder.code(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist()
+    first = bulk_encoder.encode_bytes(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist()
     monkeypatch.setattr("mlscale.tokenize.encoding.bulk.MAX_CACHED_UNITS", 10)
-    bulk_encoder.code(TEXT_START_BYTE + b"another")
-    assert bulk_encoder.code(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist() == first
+    bulk_encoder.encode_bytes(TEXT_START_BYTE + b"another")
+    assert (
+        bulk_encoder.encode_bytes(TEXT_START_BYTE + b"the bandit in the rein").ids().tolist()
+        == first
+    )
 
 
 def test_whole_text_encoder_matches_cached_encoder() -> None:
     tokenizer = train_tokenizer("unigram", "default")
     data = TEXT_START_BYTE + b"the rein, there" + TEXT_START_BYTE + b"dune"
     by_units, by_texts = (
-        kind(tokenizer, "kept").code(data) for kind in (make_bulk_encoder, WholeTextEncoder)
+        kind(tokenizer, "kept").encode_bytes(data) for kind in (make_bulk_encoder, WholeTextEncoder)
     )
     assert by_texts.codes_T.tolist() == by_units.codes_T.tolist()
     assert by_texts.starts_S.tolist() == by_units.starts_S.tolist()

@@ -94,7 +94,10 @@ def test_chunk_encoder_matches_whole_text_encoding(
     bulk_encoder = copy.deepcopy(get_fresh_encoder(name, stream), {id(tokenizer): tokenizer})
     assert isinstance(bulk_encoder, CachedBulkEncoder)
     data = b"".join(TEXT_START_BYTE + text.encode() for text in texts)
-    cached, whole = bulk_encoder.code(data), WholeTextEncoder(tokenizer, stream).code(data)
+    cached, whole = (
+        bulk_encoder.encode_bytes(data),
+        WholeTextEncoder(tokenizer, stream).encode_bytes(data),
+    )
     assert cached.codes_T.tolist() == whole.codes_T.tolist()
     assert cached.starts_S.tolist() == whole.starts_S.tolist()
 
@@ -126,6 +129,6 @@ def test_chunk_encoder_encodes_each_distinct_chunk_once(monkeypatch: pytest.Monk
         return encode_batch(self, texts, **options)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Tokenizer, "encode_batch", spy)
-    codes = bulk_encoder.code(TEXT_START_BYTE + text.encode())
+    codes = bulk_encoder.encode_bytes(TEXT_START_BYTE + text.encode())
     assert 0 < sum(map(len, inputs)) < 60
     assert np.array_equal(codes.ids(), tokenizer.backend.encode(text).ids)

@@ -86,7 +86,7 @@ def test_flota_matches_reference_for_any_vocabulary(
 
 def test_flota_bulk_encoder_keeps_space_tokens() -> None:
     tokenizer = make_tokenizer("un", "desir", "able", ",")
-    token_codes = make_bulk_encoder(tokenizer, "kept", max_pieces=2).code(
+    token_codes = make_bulk_encoder(tokenizer, "kept", max_pieces=2).encode_bytes(
         TEXT_START_BYTE + "undesirable,  é un".encode()
     )
     by_id = {number: piece for piece, number in tokenizer.vocabulary.items()}

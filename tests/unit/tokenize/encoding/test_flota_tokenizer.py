@@ -43,7 +43,7 @@ TOKENIZERS = [
 def test_flota_tokenizer_matches_bulk_encoder(
     tokenizer: Tokenizer, stream: TokenStream, text: str, max_pieces: int
 ) -> None:
-    token_codes = make_bulk_encoder(tokenizer, stream, max_pieces=max_pieces).code(
+    token_codes = make_bulk_encoder(tokenizer, stream, max_pieces=max_pieces).encode_bytes(
         TEXT_START_BYTE + text.encode()
     )
     encoded = make_flota_tokenizer(tokenizer, max_pieces).encode(text, stream=stream)

@@ -25,7 +25,7 @@ def test_word_ids_separate_words_when_spaces_are_tokens(tmp_path: Path) -> None:
     pieces = (*SPECIAL_TOKENS, " ", "the", "un", "kind", "cat", ",", "re")
     vocabulary = Vocabulary(model="wordpiece", pieces=pieces)
     tokenizer = build_tokenizer(TokenizerVariant(model="wordpiece", spaces="prime"), vocabulary)
-    token_codes = make_bulk_encoder(tokenizer, "kept").code(TEXT_START_BYTE + TEXT.encode())
+    token_codes = make_bulk_encoder(tokenizer, "kept").encode_bytes(TEXT_START_BYTE + TEXT.encode())
     write_ids(
         tmp_path / "ids", [token_codes], {"num_tokens": 10, "tokenizer": {"vocabulary_size": 12}}
     )

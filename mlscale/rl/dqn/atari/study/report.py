@@ -68,7 +68,9 @@ def write_report(run: Run, result: Result) -> None:
             "Learning curves",
             (FigureBlock(svg=svg, caption=caption, alt=f"Learning curves on {', '.join(games)}"),),
         ),
-        Section("Final returns", (build_games_table(rows), *comparison_tables)),
+        Section(
+            "Final returns", (build_games_table(rows), *comparison_tables), export_name="returns"
+        ),
         Section("Protocol", (KeyValueList.from_values(protocol),)),
     )
     subject = f"{len(games)} games" if len(games) > 1 else find_game(games[0]).display_name

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.checkpoints import load_checkpoint
-from mlscale.core.distributed import Session, collectives
+from mlscale.core.distributed import RankSession, collectives
 from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
@@ -83,7 +83,7 @@ def train_and_load_parameters(run: Run, store: Any) -> torch.Tensor:
     """Train and return the parameters of the last checkpoint."""
     setup = build_training_setup(run.config)  # type: ignore[arg-type]
     torchrun.train_torchrun_replica(
-        setup, run, EpochEvaluator(setup, run), session=Session(store, SINGLE_RANK_WORLD, 60)
+        setup, run, EpochEvaluator(setup, run), session=RankSession(store, SINGLE_RANK_WORLD, 60)
     )
     assert run.path is not None
     return load_checkpoint(run.path / "checkpoints" / "rank-0", setup.config.epochs)[0]["x"]

@@ -111,7 +111,7 @@ class MockHub:
 def hub(tmp_path: Path, monkeypatch):
     mock = MockHub(tmp_path)
     mock.config = CONFIG
-    monkeypatch.setattr(catalog, "load_catalog", lambda: tuple(mock.entries))
+    monkeypatch.setattr(catalog, "load_base_model_catalog", lambda: tuple(mock.entries))
     monkeypatch.setattr(hub_files, "download_hub_files", mock.download)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", False)

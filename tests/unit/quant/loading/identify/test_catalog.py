@@ -8,12 +8,12 @@ from mlscale.quant.loading.build import build_meta_state_dict, list_candidate_cl
 from mlscale.quant.loading.identify.catalog import (
     find_base_models_by_shapes,
     find_base_models_by_vocabulary,
-    load_catalog,
+    load_base_model_catalog,
 )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("base", load_catalog(), ids=lambda base: base.repo)
+@pytest.mark.parametrize("base", load_base_model_catalog(), ids=lambda base: base.repo)
 def test_find_base_models_by_shapes_matches_every_entry(base):
     config = make_config(base.config)
     state = build_meta_state_dict(list_candidate_classes(config)[0], config)

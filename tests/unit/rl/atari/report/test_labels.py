@@ -4,8 +4,8 @@ from mlscale.rl.atari.report.labels import (
     MAX_LABEL_LENGTH,
     format_name_list,
     make_unique_labels,
+    shorten_agent_labels,
     truncate_name,
-    with_short_labels,
 )
 
 
@@ -42,7 +42,7 @@ def test_short_labels_replace_agent_names_in_all_tables() -> None:
         "profiles": {"thresholds": [1.0], "curves": [{"agent": long, "share": [0.5]}]},
     }
     label = truncate_name(long)
-    assert with_short_labels(tables) == {
+    assert shorten_agent_labels(tables) == {
         "agents": [{"agent": label, "origin": long, "full_name": long}, {"agent": "b"}],
         "improvement": [{"x": label, "y": "b", "ci95": (0.1, 0.2)}],
         "improvement_against": [label],

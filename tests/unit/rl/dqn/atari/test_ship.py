@@ -43,7 +43,7 @@ def test_bundle_weights_copies_manifest_values_from_runs(
     pong_run: Path, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     evaluation = make_evaluation(eval_run, pong_run)
-    (entry,) = bundle_weights([pong_run], [evaluation], output_dir=weights_dir)["dqn_mbe"].values()
+    (entry,) = bundle_weights([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"].values()
     document = json.loads((weights_dir / "manifest.json").read_text())
     assert document == {"schema": "mlscale.weights/1", "agents": {"dqn_mbe": {"pong": entry}}}
     data = (weights_dir / "dqn_mbe-pong.safetensors").read_bytes()
@@ -100,7 +100,7 @@ def test_bundled_weights_act_like_their_training_run(
     train_run: MakeRun, eval_run: MakeRun, weights_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = train_run(scale=4.0)
-    bundle_weights([path], [make_evaluation(eval_run, path)], output_dir=weights_dir)
+    bundle_weights([path], [make_evaluation(eval_run, path)], folder=weights_dir)
     monkeypatch.setattr(
         shipped, "DQN_MBE", shipped.make_bundled_agent_entry("dqn_mbe", weights_dir)
     )
@@ -116,7 +116,7 @@ def test_bundle_weights_ignores_extra_games_in_evaluation(
 ) -> None:
     digests = {"alien": "f" * 64, "pong": read_trained_checkpoint(pong_run).sha256}
     wide = eval_run("wide", digests, {"pong": SCORES, "alien": [9] * 8}, seeds=2)
-    (entry,) = bundle_weights([pong_run], [wide], output_dir=weights_dir)["dqn_mbe"].values()
+    (entry,) = bundle_weights([pong_run], [wide], folder=weights_dir)["dqn_mbe"].values()
     assert entry["evaluation"]["mean"] == -18.0
     assert entry["evaluation"]["episodes"] == 8
 
@@ -124,17 +124,17 @@ def test_bundle_weights_ignores_extra_games_in_evaluation(
 def test_bundle_weights_keeps_existing_games_unless_fresh(
     pong_run: Path, train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
-    bundle_weights([pong_run], [make_evaluation(eval_run, pong_run)], output_dir=weights_dir)
+    bundle_weights([pong_run], [make_evaluation(eval_run, pong_run)], folder=weights_dir)
     alien = train_run("alien", game="alien", agent="dqn")
     second = make_evaluation(eval_run, alien, "f")
-    both = bundle_weights([alien], [second], output_dir=weights_dir)
+    both = bundle_weights([alien], [second], folder=weights_dir)
     assert {agent: list(games) for agent, games in both.items()} == {
         "dqn": ["alien"],
         "dqn_mbe": ["pong"],
     }
     assert shipped.read_manifest(weights_dir) == both
     assert len(list(weights_dir.glob("*.safetensors"))) == 2
-    assert list(bundle_weights([alien], [second], output_dir=weights_dir, fresh=True)) == ["dqn"]
+    assert list(bundle_weights([alien], [second], folder=weights_dir, fresh=True)) == ["dqn"]
     assert [path.name for path in weights_dir.glob("*.safetensors")] == ["dqn-alien.safetensors"]
 
 
@@ -146,7 +146,7 @@ def test_bundle_weights_records_emulator_build_of_each_run(
     evaluation = make_evaluation(eval_run, pong_run)
     (pong_run / "emulator.json").write_text(json.dumps([modified]))
     (evaluation / "emulator.json").write_text(json.dumps([official]))
-    entry = bundle_weights([pong_run], [evaluation], output_dir=weights_dir)["dqn_mbe"]["pong"]
+    entry = bundle_weights([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"]["pong"]
     assert (entry["training"]["emulator"], entry["evaluation"]["emulator"]) == (modified, official)
     assert (
         "not compared with the official wheel"
@@ -155,11 +155,11 @@ def test_bundle_weights_records_emulator_build_of_each_run(
 
     # Without a record, the same weights keep their build and other weights do not inherit it.
     (pong_run / "emulator.json").unlink()
-    entry = bundle_weights([pong_run], [evaluation], output_dir=weights_dir)["dqn_mbe"]["pong"]
+    entry = bundle_weights([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"]["pong"]
     assert entry["training"]["emulator"] == modified
     retrained = train_run("retrained", scale=4.0)
     entry = bundle_weights(
-        [retrained], [make_evaluation(eval_run, retrained, "f")], output_dir=weights_dir
+        [retrained], [make_evaluation(eval_run, retrained, "f")], folder=weights_dir
     )["dqn_mbe"]
     assert entry["pong"]["training"]["emulator"]["build"] == "unknown"
     assert "modified" not in shipped.make_bundled_agent_entry("dqn_mbe", weights_dir).note
@@ -262,7 +262,7 @@ def test_bundle_weights_rejects_uncommitted_code_unless_allowed(
     assert f"{dirty} was not run from a clean" in get_bundling_error(
         [pong_run], [evaluation], output_dir=weights_dir
     )
-    entry = bundle_weights([pong_run], [evaluation], output_dir=weights_dir, allow_dirty=True)[
+    entry = bundle_weights([pong_run], [evaluation], folder=weights_dir, allow_dirty=True)[
         "dqn_mbe"
     ]["pong"]
     assert entry[which]["dirty"] == environment.get("dirty", False)
@@ -307,7 +307,7 @@ def test_bundle_weights_stores_config_if_no_command_line_reproduces_it(
     from mlscale.rl.dqn.atari.config import LatentMbeConfig
 
     path = train_run(mbe=LatentMbeConfig(window=77))
-    training = bundle_weights([path], [make_evaluation(eval_run, path)], output_dir=weights_dir)[
+    training = bundle_weights([path], [make_evaluation(eval_run, path)], folder=weights_dir)[
         "dqn_mbe"
     ]["pong"]
     assert training["training"]["command"] == "mlscale atari train --config CONFIG.json"
