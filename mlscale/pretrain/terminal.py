@@ -136,10 +136,10 @@ def summarize_predict(document: Document) -> Iterator[SummaryBlock]:
     labels = tables["labels"]
     if labels:
         counts = ", ".join(
-            f"{escape_control_chars(entry['label'])} {entry['times']:,}"
+            f"{escape_control_chars(entry['label'])} ({entry['times']:,})"
             for entry in labels[:MAX_PRINTED_ROWS]
         )
-        yield f"{total:,} texts: {counts}"
+        yield f"{total:,} texts; predicted labels: {counts}"
     if protocol["file"]:
         yield f"wrote {total:,} predictions to {escape_control_chars(protocol['file'])}"
 

@@ -112,7 +112,7 @@ def test_summarize_predict_lists_labels_and_escapes_control_characters(
     ]
     assert lines[-2:] == [
         "... and 10 more; use --out FILE.csv to write all predictions",
-        "30 texts: PER 30",
+        "30 texts; predicted labels: PER (30)",
     ]
 
 

@@ -104,7 +104,7 @@ def build_methods_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
             Column("steps", "number", 0, short="steps"),
             Column("steps to target", "number", 0, short="to target"),
             Column("samples to target", "number", 0),
-            Column("loss vs. best fixed", short="vs. fixed"),
+            Column("loss vs. best fixed"),
             Column("time, 1 worker (s)", "number", 1),
             Column("time, 8 workers (s)", "number", 1),
             Column("time, 64 workers (s)", "number", 1),

@@ -11,7 +11,6 @@ if TYPE_CHECKING:
 
 MISSING_VALUE_TEXT = "\N{EN DASH}"
 MINUS_SIGN = "\N{MINUS SIGN}"
-_NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 
 
 def format_fixed(value: float | None, digits: int = 2) -> str:
@@ -48,10 +47,10 @@ def format_headline(value: float | None) -> str:
 
 
 def format_percent(ratio: float | None, digits: int = 3) -> str:
-    """Format a ratio as a percentage with `digits` significant digits: 0.0465 gives "4.65 %"."""
+    """Format a ratio as a percentage with `digits` significant digits: 0.0465 gives "4.65%"."""
     if ratio is None or not math.isfinite(ratio):
         return MISSING_VALUE_TEXT
-    return f"{format_significant(100 * ratio, digits)}{_NO_BREAK_SPACE}%"
+    return f"{format_significant(100 * ratio, digits)}%"
 
 
 def format_percentage_points(ratio: float, digits: int = 1) -> str:
@@ -108,9 +107,9 @@ def format_json_value(value: object) -> str:
 
 
 def format_percent_tick(ratio: float) -> str:
-    """Format a ratio as a percentage tick label without trailing zeros: 0.001 gives "0.1 %"."""
+    """Format a ratio as a percentage tick label without trailing zeros: 0.001 gives "0.1%"."""
     text = f"{abs(100 * ratio):,.10f}".rstrip("0").rstrip(".")
-    return f"{MINUS_SIGN if ratio < 0 and text != '0' else ''}{text}{_NO_BREAK_SPACE}%"
+    return f"{MINUS_SIGN if ratio < 0 and text != '0' else ''}{text}%"
 
 
 def format_compact(count: float | None) -> str:

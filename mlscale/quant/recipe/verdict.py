@@ -46,9 +46,9 @@ def summarize_findings(
     return {topic: sentence for topic, sentence in findings.items() if sentence}
 
 
-def format_estimate(summary: SeedSummary, metric: str) -> str:
+def format_estimate(summary: SeedSummary, metric: str, unit: str = "") -> str:
     """Format a metric's mean and confidence interval with the metric's precision."""
-    return format_mean_with_ci(summary, METRIC_SPECS[metric].format)
+    return format_mean_with_ci(summary, METRIC_SPECS[metric].format, unit)
 
 
 def _describe_degradation(rows: Sequence[ConditionRow], scheme: str, name: str) -> str:
@@ -58,7 +58,7 @@ def _describe_degradation(rows: Sequence[ConditionRow], scheme: str, name: str) 
         return f"{name} produced non-finite losses."
     worst = max(measured, key=lambda row: float(row[metric]["mean"]))
     best = min(measured, key=lambda row: float(row[metric]["mean"]))
-    largest = f"{format_estimate(worst[metric], metric)}% ({worst['label']})"
+    largest = f"{format_estimate(worst[metric], metric, '%')} ({worst['label']})"
     if worst[metric]["mean"] < DEGRADATION_THRESHOLD:
         num_inconclusive = sum(not _is_below_threshold(row[metric]) for row in rows)
         if num_inconclusive:
@@ -76,7 +76,7 @@ def _describe_degradation(rows: Sequence[ConditionRow], scheme: str, name: str) 
     return (
         f"{name} raised the mean validation loss by {100 * DEGRADATION_THRESHOLD:g}% or more in "
         f"{len(degraded)} of {len(measured)} conditions. Largest increase: {largest}. Smallest: "
-        f"{format_estimate(best[metric], metric)}% ({best['label']})."
+        f"{format_estimate(best[metric], metric, '%')} ({best['label']})."
     )
 
 

@@ -256,6 +256,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--output-dir",
         "--folder",
+        dest="folder",
         type=Path,
         default=DEFAULT_OUTPUT_DIR,
         help="Output directory for the weight files and the manifest.",

@@ -18,10 +18,10 @@ def make_change(value: float, ci95: tuple[float, float] | None) -> dict[str, Any
 @pytest.mark.parametrize(
     ("difference", "sentence"),
     [
-        (make_change(0.1, (0.08, 0.12)), "30 % to 40 %, +10.0 points (95% CI +8.0 to +12.0)"),
+        (make_change(0.1, (0.08, 0.12)), "30% to 40%, +10.0 points (95% CI +8.0 to +12.0)"),
         (make_change(0.1, (-0.01, 0.12)), f"no significant change (95% CI {MINUS}1.0 to +12.0)"),
         (make_change(-0.1, (-0.2, -0.05)), f", {MINUS}10.0 points (95% CI {MINUS}20.0 to"),
-        (make_change(0.1, None), "30 % to 40 %, +10.0 points"),
+        (make_change(0.1, None), "30% to 40%, +10.0 points"),
     ],
 )
 def test_format_metric_change_is_significant_only_if_ci_excludes_zero(
@@ -52,5 +52,5 @@ def test_summarize_findings_covers_only_requested_vocab_size() -> None:
     (finding,) = summarize_findings(rows, changes, 9)
     assert finding["size"] == 9
     sentences = {k: v.replace("\N{NO-BREAK SPACE}", " ") for k, v in finding["sentences"].items()}
-    assert sentences["tokens"] == "5.0 % fewer without space tokens, 50 % more with them"
-    assert sentences["there twice"] == "10.0 % of tokens are duplicates with markers, none without"
+    assert sentences["tokens"] == "5.0% fewer without space tokens, 50% more with them"
+    assert sentences["there twice"] == "10.0% of tokens are duplicates with markers, none without"

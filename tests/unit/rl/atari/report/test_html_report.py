@@ -378,7 +378,7 @@ def test_game_dot_plot_shows_every_score_of_every_agent(result: Result) -> None:
     # A score equal to the random score (0) and one below it.
     assert len(markers) == sum(value <= 0 for value in scores) == 2
     (legend,) = figure.legends
-    assert "zero, negative or below 10\xa0%" in [text.get_text() for text in legend.get_texts()]
+    assert "zero, negative or below 10%" in [text.get_text() for text in legend.get_texts()]
 
 
 def test_profile_plot_draws_bands_only_for_agents_with_intervals(result: Result) -> None:

@@ -185,7 +185,7 @@ def test_manifest_records_emulator_build_of_every_agent() -> None:
 def get_bundling_error(*arguments: Any, **settings: Any) -> str:
     with pytest.raises(UserError) as caught:
         bundle_weights(*arguments, **settings)
-    assert not settings["output_dir"].exists()
+    assert not settings["folder"].exists()
     return caught.value.message
 
 
@@ -194,21 +194,19 @@ def test_bundle_weights_rejects_invalid_training_runs(
 ) -> None:
     half = train_run("half", status="interrupted")
     assert "interrupted" in get_bundling_error(
-        [half], [make_evaluation(eval_run, half)], output_dir=weights_dir
+        [half], [make_evaluation(eval_run, half)], folder=weights_dir
     )
     short = train_run("short", steps=(50,))
     assert "200 of 400 frames" in get_bundling_error(
-        [short], [make_evaluation(eval_run, short, "s")], output_dir=weights_dir
+        [short], [make_evaluation(eval_run, short, "s")], folder=weights_dir
     )
     rnd = train_run("rnd", agent="dqn_rnd")
     assert "trained dqn_rnd" in get_bundling_error(
-        [rnd], [make_evaluation(eval_run, rnd, "r")], output_dir=weights_dir
+        [rnd], [make_evaluation(eval_run, rnd, "r")], folder=weights_dir
     )
     v5 = train_run("v5", protocol="v5")
     evaluation = make_evaluation(eval_run, v5, "v", protocol="v5")
-    assert f"{v5} uses protocol v5" in get_bundling_error(
-        [v5], [evaluation], output_dir=weights_dir
-    )
+    assert f"{v5} uses protocol v5" in get_bundling_error([v5], [evaluation], folder=weights_dir)
 
 
 def test_bundle_weights_rejects_invalid_evaluations(
@@ -217,35 +215,35 @@ def test_bundle_weights_rejects_invalid_evaluations(
     sha256 = read_trained_checkpoint(pong_run).sha256
     other = eval_run("o", {"pong": "f" * 64}, {"pong": SCORES}, seeds=2)
     assert f"{other} evaluated weights that match none" in get_bundling_error(
-        [pong_run], [other], output_dir=weights_dir
+        [pong_run], [other], folder=weights_dir
     )
     old = eval_run("old", {"pong": "f" * 64, "alien": sha256}, {"pong": SCORES}, seeds=2)
     assert f"{old} is missing episodes of alien" in get_bundling_error(
-        [pong_run], [old], output_dir=weights_dir
+        [pong_run], [old], folder=weights_dir
     )
-    assert get_bundling_error([pong_run], [], output_dir=weights_dir).endswith("got 0")
+    assert get_bundling_error([pong_run], [], folder=weights_dir).endswith("got 0")
     twice = [make_evaluation(eval_run, pong_run, name) for name in "ab"]
-    assert get_bundling_error([pong_run], twice, output_dir=weights_dir).endswith("got 2")
+    assert get_bundling_error([pong_run], twice, folder=weights_dir).endswith("got 2")
     capped = make_evaluation(eval_run, pong_run, "c", max_frames=400)
-    assert "--max-frames 400" in get_bundling_error([pong_run], [capped], output_dir=weights_dir)
+    assert "--max-frames 400" in get_bundling_error([pong_run], [capped], folder=weights_dir)
     interrupted = make_evaluation(eval_run, pong_run, "i", status="interrupted")
     assert f"{interrupted} is not complete" in get_bundling_error(
-        [pong_run], [interrupted], output_dir=weights_dir
+        [pong_run], [interrupted], folder=weights_dir
     )
     partial = eval_run("few", {"pong": sha256}, {"pong": SCORES[:7]}, seeds=2)
     assert f"{partial} is missing episodes of pong" in get_bundling_error(
-        [pong_run], [partial], output_dir=weights_dir
+        [pong_run], [partial], folder=weights_dir
     )
     machado = make_evaluation(eval_run, pong_run, "m", protocol="machado")
     assert f"{machado} uses protocol machado" in get_bundling_error(
-        [pong_run], [machado], output_dir=weights_dir
+        [pong_run], [machado], folder=weights_dir
     )
     bare = eval_run("bare", {}, {}, agent="random")
     assert f"{bare} does not record which weights" in get_bundling_error(
-        [pong_run], [bare], output_dir=weights_dir
+        [pong_run], [bare], folder=weights_dir
     )
     assert "atari.train, expected atari.eval" in get_bundling_error(
-        [pong_run], [pong_run], output_dir=weights_dir
+        [pong_run], [pong_run], folder=weights_dir
     )
 
 
@@ -260,7 +258,7 @@ def test_bundle_weights_rejects_uncommitted_code_unless_allowed(
     document["environment"] |= environment
     (dirty / "result.json").write_text(json.dumps(document))
     assert f"{dirty} was not run from a clean" in get_bundling_error(
-        [pong_run], [evaluation], output_dir=weights_dir
+        [pong_run], [evaluation], folder=weights_dir
     )
     entry = bundle_weights([pong_run], [evaluation], folder=weights_dir, allow_dirty=True)[
         "dqn_mbe"
@@ -273,7 +271,7 @@ def test_bundle_weights_rejects_weights_above_size_limit(
 ) -> None:
     monkeypatch.setattr("mlscale.rl.dqn.atari.ship.MAX_BUNDLE_BYTES", 100_000)
     message = get_bundling_error(
-        [pong_run], [make_evaluation(eval_run, pong_run)], output_dir=weights_dir
+        [pong_run], [make_evaluation(eval_run, pong_run)], folder=weights_dir
     )
     assert message.endswith("100,000")
 
@@ -283,7 +281,7 @@ def test_bundle_weights_rejects_two_runs_of_same_agent_and_game(
 ) -> None:
     again = train_run("again", network_seed=9)
     runs = [make_evaluation(eval_run, pong_run), make_evaluation(eval_run, again, "f")]
-    assert "dqn_mbe on pong" in get_bundling_error([pong_run, again], runs, output_dir=weights_dir)
+    assert "dqn_mbe on pong" in get_bundling_error([pong_run, again], runs, folder=weights_dir)
 
 
 def test_ship_main_prints_score_table_or_error(
