@@ -154,7 +154,7 @@ def _build_error_columns(rows: Sequence[LayerRow], protocol: Mapping[str, Any]) 
     unit = ERROR_METRIC_LABELS.get(protocol.get("output", ""), "")
     specs: list[ColumnSpec] = []
     if has_predicted_ranking(protocol):
-        specs.append(make_float_column("predicted error", "rank_score", unit, "pred. error"))
+        specs.append(make_float_column("predicted error", "rank_score", unit, "pred. err."))
     if any(row["kl"] is not None for row in rows):
         specs.append(
             make_float_column(
