@@ -39,7 +39,7 @@ def get_command_groups():
 def test_relative_links_resolve(page):
     text = CODE_BLOCK.sub("", page.read_text(encoding="utf-8"))
     broken = []
-    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", text):
+    for link in re.findall(r'(?:\]\(|<img src=")(?!https?:)([^)"\s]+)', text):
         path, _, anchor = link.partition("#")
         target = (page.parent / path).resolve() if path else page
         if not target.exists() or (anchor and anchor not in list_anchors(target)):

@@ -164,7 +164,7 @@ from mlscale.core.config import SeededConfig, opt
 from mlscale.core.results import Result
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Config(Seeded):
+class Config(SeededConfig):
     num_steps: int = opt(5, help="Steps.")
 
 def run(config, run):

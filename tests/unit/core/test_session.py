@@ -44,12 +44,13 @@ def run_ranks(function, store=None):
 
 
 def test_session_ignores_store_keys_of_earlier_attempt():
-    store = dist.HashStore()
+    store, barrier = dist.HashStore(), threading.Barrier(2, timeout=60)
     for epoch in (0, 11, 12):
 
         def attempt(rank_session, rank, epoch=epoch):
             values = rank_session.broadcast(None if rank else epoch), rank_session.read_failure()
             rank_session.all_gather(None)
+            barrier.wait()  # Otherwise the failure could reach a rank that is still gathering.
             rank_session.report_failure(WorkFailed("this attempt has ended"))
             return values
 
