@@ -39,7 +39,7 @@ from mlscale.interlock.config import (
     parse_strategy_reach,
 )
 from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
-from mlscale.interlock.stage import Stage, accumulate_pipeline_gradients
+from mlscale.interlock.stage import PipelineStage, accumulate_pipeline_gradients
 from mlscale.interlock.training.learner import PipelineSetup, StageTrainer
 from mlscale.interlock.training.worker import train_stage_epochs
 
@@ -81,7 +81,7 @@ class SleepingModule(nn.Module):
         return output
 
 
-class SleepingStage(Stage):
+class SleepingStage(PipelineStage):
     """A stage with emulated compute times. `unit_s` is the forward time of a micro-batch."""
 
     unit_s = 0.0

@@ -38,7 +38,7 @@ import numpy as np
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.comparison import spearman
+from mlscale.core.comparison import spearman_correlation
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator, sample_fisher_noise
@@ -266,7 +266,7 @@ def bootstrap_correlation(score_M: FloatArray, error_MS: FloatArray) -> Bootstra
     """Correlate a score with the mean measured error across layers, with a bootstrap."""
 
     def correlate(layers: Any, sequences: Any) -> float:
-        rho = spearman(score_M[layers], error_MS[layers][:, sequences].mean(axis=1))
+        rho = spearman_correlation(score_M[layers], error_MS[layers][:, sequences].mean(axis=1))
         return np.nan if rho is None else rho
 
     rng = np.random.default_rng(0)  # the same resamples for all scores

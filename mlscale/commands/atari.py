@@ -73,7 +73,7 @@ def _get_watch_label(config: WatchConfig) -> str:
     return f"{agent}-{config.game}"
 
 
-GAMES = Command(
+ATARI_GAMES_COMMAND = Command(
     name="atari.games",
     summary="List the 57 games with their random, human and world-record scores.",
     examples=("mlscale atari games",),
@@ -83,7 +83,7 @@ GAMES = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-AGENTS = Command(
+ATARI_AGENTS_COMMAND = Command(
     name="atari.agents",
     summary="List the runnable agents and the published score tables.",
     examples=("mlscale atari agents",),
@@ -93,7 +93,7 @@ AGENTS = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-SCORE = Command(
+ATARI_SCORE_COMMAND = Command(
     name="atari.score",
     summary="Compute normalized scores from a score table or training logs.",
     examples=("mlscale atari score scores.csv --metric hwr",),
@@ -103,7 +103,7 @@ SCORE = Command(
     label=lambda config: config.file.stem,
     policy=ALWAYS_RECOMPUTE,
 )
-COMPARE = Command(
+ATARI_COMPARE_COMMAND = Command(
     name="atari.compare",
     summary="Compare published agents, score tables and evaluation runs.",
     examples=("mlscale atari compare rainbow muzero",),
@@ -113,7 +113,7 @@ COMPARE = Command(
     label=lambda config: "-".join(config.agents),
     policy=ALWAYS_RECOMPUTE,
 )
-TRAIN = Command(
+ATARI_TRAIN_COMMAND = Command(
     name="atari.train",
     summary="Train a DQN agent on one game.",
     examples=("mlscale atari train --agent dqn_mbe --game pong --out runs/pong",),
@@ -135,7 +135,7 @@ TRAIN = Command(
         next_commands=("mlscale atari eval --ckpt RUN", "mlscale atari watch --ckpt RUN"),
     ),
 )
-STUDY = Command(
+ATARI_STUDY_COMMAND = Command(
     name="atari.study",
     summary="Train and compare agents over several games and seeds.",
     examples=("mlscale atari study --games pong,breakout --agents dqn,dqn_mbe --seeds 3",),
@@ -147,7 +147,7 @@ STUDY = Command(
     label=lambda config: f"{'-'.join(config.agents)}-{config.games}",
     policy=RunPolicy(nested_runs=("*-s*[0-9]",), nested_study="atari.train"),
 )
-EVAL = Command(
+ATARI_EVAL_COMMAND = Command(
     name="atari.eval",
     summary="Evaluate an agent in the emulator and compute normalized scores.",
     examples=("mlscale atari eval --agent dqn_mbe --metric hwr",),
@@ -158,7 +158,7 @@ EVAL = Command(
     label=lambda config: config.agent or config.ckpt[0].name,
     rewrite=_expand_eval_checkpoints,
 )
-WATCH = Command(
+ATARI_WATCH_COMMAND = Command(
     name="atari.watch",
     summary="Record a video of an agent playing one episode.",
     examples=("mlscale atari watch --agent dqn_mbe --game pong",),
@@ -170,4 +170,13 @@ WATCH = Command(
     policy=ALWAYS_RECOMPUTE,
 )
 
-COMMANDS = (GAMES, AGENTS, SCORE, COMPARE, TRAIN, STUDY, EVAL, WATCH)
+GROUP_COMMANDS = (
+    ATARI_GAMES_COMMAND,
+    ATARI_AGENTS_COMMAND,
+    ATARI_SCORE_COMMAND,
+    ATARI_COMPARE_COMMAND,
+    ATARI_TRAIN_COMMAND,
+    ATARI_STUDY_COMMAND,
+    ATARI_EVAL_COMMAND,
+    ATARI_WATCH_COMMAND,
+)

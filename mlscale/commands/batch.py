@@ -13,7 +13,7 @@ from mlscale.batching.config import (
 from mlscale.commands.base import Command, TrainingReport
 from mlscale.core.report.panels import Panel
 
-TRAIN = Command(
+BATCH_TRAIN_COMMAND = Command(
     name="batch.train",
     summary="Train a model with an adaptive batch size.",
     examples=("mlscale batch train --task digits --controller simigrad",),
@@ -42,7 +42,7 @@ TRAIN = Command(
         ),
     ),
 )
-PROBE = Command(
+BATCH_PROBE_COMMAND = Command(
     name="batch.probe",
     summary="Measure the gradient noise scale and predict batch size trade-offs.",
     examples=("mlscale batch probe --task digits --branches 2,4,8",),
@@ -52,7 +52,7 @@ PROBE = Command(
     presets=PROBE_PRESETS,
     label=lambda config: config.task,
 )
-STUDY = Command(
+BATCH_STUDY_COMMAND = Command(
     name="batch.study",
     summary="Compare adaptive and fixed batch sizes over learning rates and seeds.",
     examples=("mlscale batch study --task digits --seeds 3",),
@@ -63,4 +63,4 @@ STUDY = Command(
     label=lambda config: config.task,
 )
 
-COMMANDS = (TRAIN, PROBE, STUDY)
+GROUP_COMMANDS = (BATCH_TRAIN_COMMAND, BATCH_PROBE_COMMAND, BATCH_STUDY_COMMAND)

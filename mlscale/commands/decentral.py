@@ -24,10 +24,14 @@ def _start_fork_server(config: TrainConfig) -> None:
 
 def _select_variant(invocation: Invocation[GraphsConfig]) -> Invocation[GraphsConfig]:
     """With `--plot`, select the variant that writes a run directory."""
-    return replace(invocation, command=GRAPH_PLOTS) if invocation.config.draw else invocation
+    return (
+        replace(invocation, command=DECENTRAL_GRAPH_PLOTS_COMMAND)
+        if invocation.config.draw
+        else invocation
+    )
 
 
-TRAIN = Command(
+DECENTRAL_TRAIN_COMMAND = Command(
     name="decentral.train",
     summary="Train with decentralized SGD on a communication graph.",
     examples=("mlscale decentral train --graph exp --gpus 8",),
@@ -74,7 +78,7 @@ TRAIN = Command(
         extra_sections="mlscale.decentral.training.report:build_graph_sections",
     ),
 )
-BENCH = Command(
+DECENTRAL_BENCH_COMMAND = Command(
     name="decentral.bench",
     summary="Compare graphs and algorithms with all-reduce over several seeds.",
     examples=("mlscale decentral bench --graphs ring,exp --n 8 --seeds 3",),
@@ -85,7 +89,7 @@ BENCH = Command(
     label=lambda config: config.task,
     policy=RunPolicy(nested_runs=("unfinished/*",), nested_study="decentral.train"),
 )
-REPORT = Command(
+DECENTRAL_REPORT_COMMAND = Command(
     name="decentral.report",
     summary="Combine stored benchmarks and training runs in one report.",
     examples=("mlscale decentral report runs/ring runs/exp",),
@@ -95,7 +99,7 @@ REPORT = Command(
     label=lambda config: config.runs[0].name,
     policy=ALWAYS_RECOMPUTE,
 )
-GRAPHS = Command(
+DECENTRAL_GRAPHS_COMMAND = Command(
     name="decentral.graphs",
     summary="List communication graphs with their degree and spectral gap.",
     examples=("mlscale decentral graphs --n 16 --plot",),
@@ -107,8 +111,10 @@ GRAPHS = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-GRAPH_PLOTS = replace(GRAPHS, name="decentral.drawings", creates_run_dir=True, hidden=True)
-PLAN = Command(
+DECENTRAL_GRAPH_PLOTS_COMMAND = replace(
+    DECENTRAL_GRAPHS_COMMAND, name="decentral.drawings", creates_run_dir=True, hidden=True
+)
+DECENTRAL_PLAN_COMMAND = Command(
     name="decentral.plan",
     summary="Estimate the communication volume and time per step for each graph.",
     examples=("mlscale decentral plan --params 350M --n 64",),
@@ -119,4 +125,11 @@ PLAN = Command(
     policy=ALWAYS_RECOMPUTE,
 )
 
-COMMANDS = (TRAIN, BENCH, REPORT, GRAPHS, GRAPH_PLOTS, PLAN)
+GROUP_COMMANDS = (
+    DECENTRAL_TRAIN_COMMAND,
+    DECENTRAL_BENCH_COMMAND,
+    DECENTRAL_REPORT_COMMAND,
+    DECENTRAL_GRAPHS_COMMAND,
+    DECENTRAL_GRAPH_PLOTS_COMMAND,
+    DECENTRAL_PLAN_COMMAND,
+)

@@ -55,7 +55,7 @@ def summarize_checks(document: Document) -> Iterator[SummaryBlock]:
         yield StyledText(fix, wrap=False)
 
 
-DOCTOR = Command(
+DOCTOR_COMMAND = Command(
     name="doctor",
     summary="Check the installation and suggest fixes.",
     examples=("mlscale doctor",),
@@ -65,4 +65,4 @@ DOCTOR = Command(
     creates_run_dir=False,
 )
 
-COMMANDS = (DOCTOR,)
+GROUP_COMMANDS = (DOCTOR_COMMAND,)

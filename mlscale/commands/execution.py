@@ -20,7 +20,7 @@ from mlscale.core.run_manifest import read_manifest
 from mlscale.core.runs import Run, open_run
 from mlscale.core.stored_runs import read_run
 from mlscale.core.tensorboard import TensorBoardListener, check_tensorboard
-from mlscale.core.torchrun import get_torchrun_rank, is_restart
+from mlscale.core.torchrun import get_torchrun_rank, is_torchrun_restart
 from mlscale.core.trust import format_resume_command
 
 if TYPE_CHECKING:
@@ -155,7 +155,9 @@ def _get_overwritten_policy(invocation: Invocation[Any]) -> RunPolicy | None:
     manifest = None
     with contextlib.suppress(UserError):
         manifest = read_manifest(invocation.out)
-    if is_restart(manifest.launch_id if manifest else ""):  # A restart keeps its checkpoints.
+    if is_torchrun_restart(
+        manifest.launch_id if manifest else ""
+    ):  # A restart keeps its checkpoints.
         return None
     try:
         return get_command(read_run(invocation.out).study).policy

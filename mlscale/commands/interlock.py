@@ -11,7 +11,7 @@ from mlscale.interlock.config import (
     TrainConfig,
 )
 
-TRAIN = Command(
+INTERLOCK_TRAIN_COMMAND = Command(
     name="interlock.train",
     summary="Train a network that is partitioned into pipeline stages.",
     examples=("mlscale interlock train --strategy pairwise --stages 4",),
@@ -22,7 +22,7 @@ TRAIN = Command(
     label=lambda config: f"{config.task}-{config.strategy}",
     distributed=True,
 )
-BENCH = Command(
+INTERLOCK_BENCH_COMMAND = Command(
     name="interlock.bench",
     summary="Compare the accuracy and throughput of pipeline strategies.",
     examples=("mlscale interlock bench --stages 4 --seeds 3",),
@@ -32,7 +32,7 @@ BENCH = Command(
     presets=BENCH_PRESETS,
     label=lambda config: f"{config.task}-{config.stages}",
 )
-PLAN = Command(
+INTERLOCK_PLAN_COMMAND = Command(
     name="interlock.plan",
     summary="Predict the throughput of each pipeline strategy.",
     examples=("mlscale interlock plan --stages 8",),
@@ -43,4 +43,4 @@ PLAN = Command(
     creates_run_dir=False,
 )
 
-COMMANDS = (TRAIN, BENCH, PLAN)
+GROUP_COMMANDS = (INTERLOCK_TRAIN_COMMAND, INTERLOCK_BENCH_COMMAND, INTERLOCK_PLAN_COMMAND)

@@ -41,10 +41,14 @@ def _resolve_output_file(invocation: Invocation[PredictConfig]) -> Invocation[Pr
 
 def _select_variant(invocation: Invocation[StudyConfig]) -> Invocation[StudyConfig]:
     """With `--plan`, select the variant that only estimates the cost."""
-    return replace(invocation, command=STUDY_PLAN) if invocation.config.plan else invocation
+    return (
+        replace(invocation, command=PRETRAIN_STUDY_PLAN_COMMAND)
+        if invocation.config.plan
+        else invocation
+    )
 
 
-RUN = Command(
+PRETRAIN_RUN_COMMAND = Command(
     name="pretrain.run",
     summary="Pretrain an encoder with masked language modeling.",
     examples=("mlscale pretrain run --corpus corpus.txt --out runs/encoder",),
@@ -76,7 +80,7 @@ RUN = Command(
         ),
     ),
 )
-FINETUNE = Command(
+PRETRAIN_FINETUNE_COMMAND = Command(
     name="pretrain.finetune",
     summary="Fine-tune an encoder for classification, regression or tagging.",
     examples=("mlscale pretrain finetune runs/encoder --task reviews.csv --out runs/classifier",),
@@ -94,7 +98,7 @@ FINETUNE = Command(
         )
     ),
 )
-FILL = Command(
+PRETRAIN_FILL_COMMAND = Command(
     name="pretrain.fill",
     summary="Predict masked tokens with a pretrained encoder.",
     examples=("mlscale pretrain fill 'un[MASK]able' --ckpt runs/encoder",),
@@ -104,7 +108,7 @@ FILL = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-PREDICT = Command(
+PRETRAIN_PREDICT_COMMAND = Command(
     name="pretrain.predict",
     summary="Predict labels with a fine-tuned model.",
     examples=("mlscale pretrain predict runs/classifier texts.txt --out labels.csv",),
@@ -116,7 +120,7 @@ PREDICT = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-STUDY = Command(
+PRETRAIN_STUDY_COMMAND = Command(
     name="pretrain.study",
     summary="Measure the effect of word boundaries over a grid of encoders.",
     examples=("mlscale pretrain study --corpus corpus.txt --tasks reviews.csv --plan",),
@@ -139,8 +143,8 @@ STUDY = Command(
         copies_inputs=True,
     ),
 )
-STUDY_PLAN = replace(
-    STUDY,
+PRETRAIN_STUDY_PLAN_COMMAND = replace(
+    PRETRAIN_STUDY_COMMAND,
     name="pretrain.study_plan",
     run="mlscale.pretrain.study.plan:run",
     summarize="mlscale.pretrain.terminal:summarize_plan",
@@ -149,4 +153,11 @@ STUDY_PLAN = replace(
     hidden=True,
 )
 
-COMMANDS = (RUN, FINETUNE, FILL, PREDICT, STUDY, STUDY_PLAN)
+GROUP_COMMANDS = (
+    PRETRAIN_RUN_COMMAND,
+    PRETRAIN_FINETUNE_COMMAND,
+    PRETRAIN_FILL_COMMAND,
+    PRETRAIN_PREDICT_COMMAND,
+    PRETRAIN_STUDY_COMMAND,
+    PRETRAIN_STUDY_PLAN_COMMAND,
+)

@@ -24,7 +24,7 @@ def _trust_named_task(invocation: Invocation[RunConfig]) -> Invocation[RunConfig
     return invocation
 
 
-RUN = Command(
+QD_RUN_COMMAND = Command(
     name="qd.run",
     summary="Run a quality-diversity search and plot the archive.",
     examples=("mlscale qd run --task arm --evaluations 100k",),
@@ -36,7 +36,7 @@ RUN = Command(
     label=lambda config: config.task,
     rewrite=_trust_named_task,
 )
-STUDY = Command(
+QD_STUDY_COMMAND = Command(
     name="qd.study",
     summary="Measure the effect of the batch size on the final archive.",
     examples=("mlscale qd study --seeds 5",),
@@ -47,4 +47,4 @@ STUDY = Command(
     label=lambda config: "batches",
 )
 
-COMMANDS = (RUN, STUDY)
+GROUP_COMMANDS = (QD_RUN_COMMAND, QD_STUDY_COMMAND)

@@ -12,20 +12,22 @@ from mlscale.commands.state_files import (
 )
 from mlscale.core.run_files import RunPolicy
 from mlscale.quant.diff.config import DiffConfig
-from mlscale.quant.probe.config import PRESETS as PROBE_PRESETS
-from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.quantize.config import PRESETS as QUANTIZE_PRESETS
-from mlscale.quant.quantize.config import QuantizeConfig
+from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
+from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
 from mlscale.quant.recipe.config import PRESETS as RECIPE_PRESETS
 from mlscale.quant.recipe.config import RecipeConfig
 
 
 def _select_variant(invocation: Invocation[RecipeConfig]) -> Invocation[RecipeConfig]:
     """With `--plan`, select the variant that only estimates the cost."""
-    return replace(invocation, command=RECIPE_PLAN) if invocation.config.plan else invocation
+    return (
+        replace(invocation, command=QUANT_RECIPE_PLAN_COMMAND)
+        if invocation.config.plan
+        else invocation
+    )
 
 
-PROBE = Command(
+QUANT_PROBE_COMMAND = Command(
     name="quant.probe",
     summary="Find activation outliers and the layers most sensitive to int8.",
     examples=(
@@ -38,7 +40,7 @@ PROBE = Command(
     presets=PROBE_PRESETS,
     label=lambda config: config.ckpt.name,
 )
-QUANTIZE = Command(
+QUANT_QUANTIZE_COMMAND = Command(
     name="quant.quantize",
     summary="Quantize a checkpoint, then export and verify the result.",
     examples=(
@@ -52,7 +54,7 @@ QUANTIZE = Command(
     label=lambda config: f"{config.ckpt.name}-{config.scheme}",
     policy=ALWAYS_RECOMPUTE,
 )
-DIFF = Command(
+QUANT_DIFF_COMMAND = Command(
     name="quant.diff",
     summary="Compare two checkpoints or two probe runs.",
     examples=("mlscale quant diff before.safetensors after.safetensors",),
@@ -62,7 +64,7 @@ DIFF = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-RECIPE = Command(
+QUANT_RECIPE_COMMAND = Command(
     name="quant.recipe",
     summary="Measure how training hyperparameters affect quantization error.",
     examples=("mlscale quant recipe --preset tiny", "mlscale quant recipe --preset 410m --plan"),
@@ -81,8 +83,8 @@ RECIPE = Command(
         )
     ),
 )
-RECIPE_PLAN = replace(
-    RECIPE,
+QUANT_RECIPE_PLAN_COMMAND = replace(
+    QUANT_RECIPE_COMMAND,
     name="quant.recipe_plan",
     run="mlscale.quant.recipe.plan:run",
     summarize="mlscale.quant.recipe.terminal:summarize_plan",
@@ -91,4 +93,10 @@ RECIPE_PLAN = replace(
     hidden=True,
 )
 
-COMMANDS = (PROBE, QUANTIZE, DIFF, RECIPE, RECIPE_PLAN)
+GROUP_COMMANDS = (
+    QUANT_PROBE_COMMAND,
+    QUANT_QUANTIZE_COMMAND,
+    QUANT_DIFF_COMMAND,
+    QUANT_RECIPE_COMMAND,
+    QUANT_RECIPE_PLAN_COMMAND,
+)

@@ -29,7 +29,7 @@ GROUP_SUMMARIES = {
 
 def get_group_commands(group: str) -> tuple[Command[Any], ...]:
     """Return the commands of one group, including hidden variants."""
-    commands: tuple[Command[Any], ...] = import_module(f"mlscale.commands.{group}").COMMANDS
+    commands: tuple[Command[Any], ...] = import_module(f"mlscale.commands.{group}").GROUP_COMMANDS
     return commands
 
 

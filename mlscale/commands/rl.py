@@ -13,7 +13,7 @@ from mlscale.rl.dqn.config import (
 )
 from mlscale.rl.dqn.presets import EXPLORE_PRESETS, STUDY_PRESETS, TRAIN_PRESETS
 
-TRAIN = Command(
+RL_TRAIN_COMMAND = Command(
     name="rl.train",
     summary="Train a DQN agent on a Gymnasium environment.",
     examples=("mlscale rl train --agent dqn_mbe --preset tuned --out runs/car",),
@@ -33,7 +33,7 @@ TRAIN = Command(
         next_commands=("mlscale rl eval RUN", "mlscale rl watch RUN"),
     ),
 )
-EVAL = Command(
+RL_EVAL_COMMAND = Command(
     name="rl.eval",
     summary="Evaluate a trained DQN agent.",
     examples=("mlscale rl eval runs/car --episodes 20",),
@@ -43,7 +43,7 @@ EVAL = Command(
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
-WATCH = Command(
+RL_WATCH_COMMAND = Command(
     name="rl.watch",
     summary="Record a video of a trained DQN agent.",
     examples=("mlscale rl watch runs/car",),
@@ -53,7 +53,7 @@ WATCH = Command(
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
-EXPLORE = Command(
+RL_EXPLORE_COMMAND = Command(
     name="rl.explore",
     summary="Measure how often exploration policies reach the goal.",
     examples=("mlscale rl explore --env MountainCar-v0 --seeds 3",),
@@ -63,7 +63,7 @@ EXPLORE = Command(
     presets=EXPLORE_PRESETS,
     label=lambda config: config.env,
 )
-STUDY = Command(
+RL_STUDY_COMMAND = Command(
     name="rl.study",
     summary="Compare DQN exploration strategies over several seeds.",
     examples=("mlscale rl study --env MountainCar-v0 --agents dqn,dqn_mbe --seeds 5",),
@@ -74,4 +74,10 @@ STUDY = Command(
     label=lambda config: config.env,
 )
 
-COMMANDS = (TRAIN, EVAL, WATCH, EXPLORE, STUDY)
+GROUP_COMMANDS = (
+    RL_TRAIN_COMMAND,
+    RL_EVAL_COMMAND,
+    RL_WATCH_COMMAND,
+    RL_EXPLORE_COMMAND,
+    RL_STUDY_COMMAND,
+)

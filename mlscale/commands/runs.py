@@ -192,7 +192,7 @@ def _get_original_working_dir(stored: StoredRun) -> Path | None:
     return path if path.is_dir() and path.resolve() != Path.cwd() else None
 
 
-LIST = Command(
+RUNS_LIST_COMMAND = Command(
     name="runs.list",
     summary="List the runs in a directory, from oldest to newest.",
     examples=("mlscale runs list runs",),
@@ -201,14 +201,14 @@ LIST = Command(
     summarize="mlscale.commands.runs:summarize_list",
     creates_run_dir=False,
 )
-SHOW = Command(
+RUNS_SHOW_COMMAND = Command(
     name="runs.show",
     summary="Print the stored result of a run.",
     details="With --json, print the run's result.json.",
     examples=("mlscale runs show runs/cartpole --json",),
     config_type=ShowConfig,
 )
-COMPARE = Command(
+RUNS_COMPARE_COMMAND = Command(
     name="runs.compare",
     summary="Compare the settings, metrics and curves of several runs.",
     examples=("mlscale runs compare runs/ring runs/exp",),
@@ -217,7 +217,7 @@ COMPARE = Command(
     summarize="mlscale.commands.runs:summarize_compare",
     policy=ALWAYS_RECOMPUTE,
 )
-RESUME = Command(
+RUNS_RESUME_COMMAND = Command(
     name="runs.resume",
     summary="Resume a run that was interrupted, was killed or failed.",
     examples=("mlscale runs resume runs/cartpole",),
@@ -225,4 +225,4 @@ RESUME = Command(
     rewrite=_restore_invocation,
 )
 
-COMMANDS = (LIST, SHOW, COMPARE, RESUME)
+GROUP_COMMANDS = (RUNS_LIST_COMMAND, RUNS_SHOW_COMMAND, RUNS_COMPARE_COMMAND, RUNS_RESUME_COMMAND)

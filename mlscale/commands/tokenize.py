@@ -26,7 +26,7 @@ def _get_train_label(config: TrainConfig) -> str:
     return f"{'-'.join(config.model)}-{'-'.join(config.spaces)}-{config.vocab_size}"
 
 
-TRAIN = Command(
+TOKENIZE_TRAIN_COMMAND = Command(
     name="tokenize.train",
     summary="Train BPE, WordPiece or Unigram tokenizers on a corpus.",
     examples=("mlscale tokenize train corpus.txt --model bpe --out runs/bpe",),
@@ -36,7 +36,7 @@ TRAIN = Command(
     presets=TRAIN_PRESETS,
     label=_get_train_label,
 )
-EVAL = Command(
+TOKENIZE_EVAL_COMMAND = Command(
     name="tokenize.eval",
     summary="Evaluate tokenizers on morphological alignment and compression.",
     examples=("mlscale tokenize eval runs/bpe runs/unigram --corpus corpus.txt",),
@@ -47,7 +47,7 @@ EVAL = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-COMPARE = Command(
+TOKENIZE_COMPARE_COMMAND = Command(
     name="tokenize.compare",
     summary="Compare tokenizers trained with and without word-boundary markers.",
     examples=("mlscale tokenize compare corpus.txt",),
@@ -57,7 +57,7 @@ COMPARE = Command(
     presets=COMPARE_PRESETS,
     label=lambda config: "-".join(config.models),
 )
-EXPORT = Command(
+TOKENIZE_EXPORT_COMMAND = Command(
     name="tokenize.export",
     summary="Export a Unigram tokenizer as a SentencePiece model.",
     examples=("mlscale tokenize export runs/unigram unigram.model",),
@@ -67,7 +67,7 @@ EXPORT = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-ENCODE = Command(
+TOKENIZE_ENCODE_COMMAND = Command(
     name="tokenize.encode",
     summary="Encode a corpus into a memory-mappable file of token IDs.",
     examples=("mlscale tokenize encode corpus.txt --tokenizer runs/bpe --out ids.bin",),
@@ -80,4 +80,10 @@ ENCODE = Command(
     policy=RunPolicy(state=(*TOKEN_ID_FILES, "unfinished/*.npz", "unfinished/backend.json")),
 )
 
-COMMANDS = (TRAIN, EVAL, COMPARE, EXPORT, ENCODE)
+GROUP_COMMANDS = (
+    TOKENIZE_TRAIN_COMMAND,
+    TOKENIZE_EVAL_COMMAND,
+    TOKENIZE_COMPARE_COMMAND,
+    TOKENIZE_EXPORT_COMMAND,
+    TOKENIZE_ENCODE_COMMAND,
+)

@@ -13,7 +13,7 @@ def _get_train_label(config: TrainConfig) -> str:
     return f"{label}-slopes" if config.slopes else label
 
 
-TRAIN = Command(
+WALK_TRAIN_COMMAND = Command(
     name="walk.train",
     summary="Train a locomotion policy with PPO.",
     examples=("mlscale walk train --out runs/walk",),
@@ -24,7 +24,7 @@ TRAIN = Command(
     label=_get_train_label,
     policy=RunPolicy(copies_inputs=True),
 )
-EVAL = Command(
+WALK_EVAL_COMMAND = Command(
     name="walk.eval",
     summary="Evaluate a policy's velocity tracking, falls and slope climbing.",
     examples=("mlscale walk eval runs/walk",),
@@ -34,7 +34,7 @@ EVAL = Command(
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
-WATCH = Command(
+WALK_WATCH_COMMAND = Command(
     name="walk.watch",
     summary="Record a video of a trained policy.",
     examples=("mlscale walk watch runs/walk --format gif",),
@@ -44,7 +44,7 @@ WATCH = Command(
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
-EXPORT = Command(
+WALK_EXPORT_COMMAND = Command(
     name="walk.export",
     summary="Export a trained policy to ONNX.",
     examples=("mlscale walk export runs/walk --out runs/walk-onnx",),
@@ -54,7 +54,7 @@ EXPORT = Command(
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
-STUDY = Command(
+WALK_STUDY_COMMAND = Command(
     name="walk.study",
     summary="Compare numbers of parallel environments at a fixed batch size.",
     examples=("mlscale walk study --seeds 3",),
@@ -65,4 +65,10 @@ STUDY = Command(
     label=lambda config: f"batch{config.batch}",
 )
 
-COMMANDS = (TRAIN, EVAL, WATCH, EXPORT, STUDY)
+GROUP_COMMANDS = (
+    WALK_TRAIN_COMMAND,
+    WALK_EVAL_COMMAND,
+    WALK_WATCH_COMMAND,
+    WALK_EXPORT_COMMAND,
+    WALK_STUDY_COMMAND,
+)

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Literal, TypedDict
 
 import numpy as np
 
-from mlscale.core.intervals import Interval, mean_interval, t_interval
+from mlscale.core.intervals import ConfidenceInterval, mean_interval, t_interval
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -61,7 +61,7 @@ class SeedSummary(TypedDict):
 
     values: list[float]
     mean: float
-    ci95: Interval | None
+    ci95: ConfidenceInterval | None
 
 
 class MeanDifference(SeedSummary):
@@ -135,7 +135,7 @@ def compute_paired_difference(
 
 def compute_combined_interval(
     summary: SeedSummary, variance: float, num_texts: int
-) -> Interval | None:
+) -> ConfidenceInterval | None:
     """Return a 95% CI of a mean difference that covers both seed and test-set sampling variance.
 
     78 correct out of 80 does not beat 77, however many seeds agree. The two variances are added,
@@ -183,7 +183,7 @@ def assess_noninferiority(
     return "inconclusive"
 
 
-def spearman(first_N: ArrayLike, second_N: ArrayLike) -> float | None:
+def spearman_correlation(first_N: ArrayLike, second_N: ArrayLike) -> float | None:
     """Return Spearman's rank correlation of two (N,) arrays, with average ranks for ties.
 
     Equivalent to `scipy.stats.spearmanr`, whose module takes about a second to import.

@@ -12,7 +12,7 @@ from mlscale.core.errors import UserError, make_unknown_name_error
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from mlscale.core.torchrun import World
+    from mlscale.core.torchrun import TorchrunWorld
 
 DEVICE_NAMES = ("auto", "cpu", "cuda", "mps")
 CPU_FEATURES_BY_DTYPE = {
@@ -74,7 +74,7 @@ def list_job_devices(device: str) -> tuple[str, ...]:
     return tuple(f"cuda:{index}" for index in range(torch.cuda.device_count()))
 
 
-def select_rank_device(name: str, world: World | None) -> str:
+def select_rank_device(name: str, world: TorchrunWorld | None) -> str:
     """Select this process's device. Under torchrun, each local rank gets its own GPU.
 
     Args:
@@ -146,7 +146,7 @@ def set_torch_threads(num_threads: int = 1) -> None:
     torch.set_num_threads(num_threads)
 
 
-def count_cores_per_rank(world: World | None = None) -> int:
+def count_cores_per_rank(world: TorchrunWorld | None = None) -> int:
     """Return the number of threads for a large model: all cores, divided among local ranks."""
     return max(1, count_usable_cpus() // (world.local_size if world else 1))
 

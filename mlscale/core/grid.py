@@ -26,7 +26,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.files import remove_if_only_run_files
 
 if TYPE_CHECKING:
-    from mlscale.core.engine.jobs import Engine, JobEvent
+    from mlscale.core.engine.jobs import JobEngine, JobEvent
     from mlscale.core.results import Result, RunStatus
     from mlscale.core.runs import Run
 
@@ -48,7 +48,7 @@ def remove_checkpoints(job: Job) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Grid:
+class JobGrid:
     """A set of jobs that share a work function, with the rules for resuming them.
 
     Attributes:
@@ -135,8 +135,8 @@ class GridOutcome:
 
 def run_grid(
     run: Run,
-    grid: Grid,
-    engine: Engine,
+    grid: JobGrid,
+    engine: JobEngine,
     *,
     take: Callable[[JobEvent], None],
     begin: Callable[[], None] | None = None,

@@ -16,7 +16,7 @@ import numpy as np
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
-Interval = tuple[float, float]
+ConfidenceInterval = tuple[float, float]
 
 MIN_SAMPLES_FOR_ZERO_WIDTH_CI = 6
 """Identical values needed for a zero-width interval.
@@ -35,7 +35,7 @@ def t_quantile(degrees_of_freedom: float) -> float:
     return float(stdtrit(degrees_of_freedom, 0.975))
 
 
-def t_interval(estimate: float, variance: float, degrees_of_freedom: float) -> Interval:
+def t_interval(estimate: float, variance: float, degrees_of_freedom: float) -> ConfidenceInterval:
     """Return the t-interval of an estimate, given the estimate's variance."""
     half_width = t_quantile(degrees_of_freedom) * math.sqrt(variance)
     return estimate - half_width, estimate + half_width
@@ -43,7 +43,7 @@ def t_interval(estimate: float, variance: float, degrees_of_freedom: float) -> I
 
 def mean_interval(
     values_N: ArrayLike, weights_N: ArrayLike | None = None, *, scale: float = 0.0
-) -> Interval | None:
+) -> ConfidenceInterval | None:
     """Return the t-interval of a mean.
 
     Args:
@@ -71,7 +71,7 @@ def mean_interval(
     return t_interval(mean, variance, num_values - 1) if math.isfinite(variance) else None
 
 
-def ratio_interval(numerators_N: ArrayLike, denominators_N: ArrayLike) -> Interval | None:
+def ratio_interval(numerators_N: ArrayLike, denominators_N: ArrayLike) -> ConfidenceInterval | None:
     """Return Fieller's interval for a nonnegative ratio of two paired means.
 
     Args:
@@ -98,7 +98,9 @@ def ratio_interval(numerators_N: ArrayLike, denominators_N: ArrayLike) -> Interv
     return low, max((b + root) / a, low) if a > 0 else math.inf
 
 
-def paired_accuracy_interval(num_gained: int, num_lost: int, num_examples: int) -> Interval:
+def paired_accuracy_interval(
+    num_gained: int, num_lost: int, num_examples: int
+) -> ConfidenceInterval:
     """Return the interval of an accuracy difference between two models on the same examples.
 
     This is the Agresti-Min interval: the Wald interval after adding 1/2 to each cell of the 2 x 2

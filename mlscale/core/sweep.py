@@ -1,6 +1,7 @@
 """Seed sweeps: run every combination of settings with several seeds and compare the results.
 
-`SeedSweep` creates the jobs, runs them as a `Grid` and groups their records by seed. The functions
+`SeedSweep` creates the jobs, runs them as a `JobGrid` and groups their records by seed. The
+functions
 select a learning rate and compare results under the interval policy of `mlscale.core.comparison`.
 `mlscale.core.sweep_report` has the matching plots and table columns.
 """
@@ -21,12 +22,12 @@ from mlscale.core.comparison import (
     index_by_seed,
 )
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.grid import Grid, GridProgress, has_outcome_record, run_grid
+from mlscale.core.grid import GridProgress, JobGrid, has_outcome_record, run_grid
 from mlscale.core.results import Metric
 
 if TYPE_CHECKING:
     from mlscale.core.comparison import Verdict
-    from mlscale.core.engine.jobs import Engine
+    from mlscale.core.engine.jobs import JobEngine
     from mlscale.core.grid import GridOutcome
     from mlscale.core.runs import Run
 
@@ -95,9 +96,9 @@ class SeedSweep:
             jobs.append(Job(self.get_key(point), make_payload(**point, **placement)))
         return jobs
 
-    def make_grid(self, work: str, jobs: Sequence[Job]) -> Grid:
+    def make_grid(self, work: str, jobs: Sequence[Job]) -> JobGrid:
         """Create the grid that runs `jobs` with the `WorkFunction` named "module:function"."""
-        return Grid(
+        return JobGrid(
             work=work,
             jobs=jobs,
             get_job_key=self.get_key,
@@ -128,8 +129,8 @@ class SeedSweep:
 
 def run_sweep(
     run: Run,
-    grid: Grid,
-    engine: Engine,
+    grid: JobGrid,
+    engine: JobEngine,
     *,
     unit: str,
     job_size: int,
@@ -150,7 +151,7 @@ def run_sweep(
     return run_grid(run, grid, engine, take=progress_type(run, unit, sizes).take)
 
 
-def has_completed(records: Sequence[Mapping[str, Any]]) -> bool:
+def is_job_complete(records: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether a job's records end with the outcome "complete", i.e. it did not diverge."""
     return records[-1].get("outcome") == "complete"
 

@@ -12,7 +12,7 @@ NONZERO_RANK_ERROR_DELAY_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class World:
+class TorchrunWorld:
     """This process's position in a torchrun launch.
 
     Args:
@@ -32,12 +32,12 @@ class AlreadyReportedError(MlscaleError):
     """Exit without a message, because the failed rank and rank 0 already print the error."""
 
 
-def torchrun_world() -> World | None:
+def torchrun_world() -> TorchrunWorld | None:
     """Return this process's rank and world size, or None if torchrun did not launch it."""
     if "TORCHELASTIC_RUN_ID" not in os.environ:
         return None
     names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
-    return World(*(int(os.environ[name]) for name in names))
+    return TorchrunWorld(*(int(os.environ[name]) for name in names))
 
 
 def get_launch_id() -> str:
@@ -46,7 +46,7 @@ def get_launch_id() -> str:
     return os.environ.get("TORCHELASTIC_ERROR_FILE", "").rpartition(f"{os.sep}attempt_")[0]
 
 
-def is_restart(earlier_launch_id: str) -> bool:
+def is_torchrun_restart(earlier_launch_id: str) -> bool:
     """Return whether torchrun is repeating the command of an earlier attempt.
 
     The restart count is not enough: it stays 0 on a machine that restarts because another failed.

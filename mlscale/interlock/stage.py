@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     Loss = Callable[[Tensor, Tensor], Tensor]
 
 
-class Stage:
+class PipelineStage:
     """A pipeline stage, with the saved activations of its in-flight micro-batches.
 
     Args:
@@ -111,7 +111,7 @@ class Stage:
 
 
 def accumulate_pipeline_gradients(
-    stages: list[Stage], micro_batches: list[tuple[Any, Any]]
+    stages: list[PipelineStage], micro_batches: list[tuple[Any, Any]]
 ) -> None:
     """Accumulate a batch's gradients through all stages in one process (reference implementation).
 

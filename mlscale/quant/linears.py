@@ -94,7 +94,7 @@ class ExcludedWeight:
 
 
 @dataclass(frozen=True, slots=True)
-class Coverage:
+class LayerCoverage:
     """The quantizable linear layers of a model, and the weights that are excluded.
 
     Args:
@@ -132,7 +132,7 @@ class Coverage:
 EMBEDDING_AND_HEAD_REASONS = ("embedding", "output head")
 
 
-def find_linears(model: nn.Module) -> Coverage:
+def find_linears(model: nn.Module) -> LayerCoverage:
     """Find the quantizable linear layers of a model, counting shared weights once.
 
     Raises:
@@ -151,7 +151,7 @@ def find_linears(model: nn.Module) -> Coverage:
             "and fused experts",
         )
     covered = {id(getattr(layer.module, layer.parameter)) for layer in linears.values()}
-    return Coverage(
+    return LayerCoverage(
         tuple(linears.values()),
         tuple(_iter_excluded_weights(model, covered, heads)),
         tuple(name for name, module in model.named_modules() if id(module) in heads),

@@ -179,7 +179,7 @@ def summarize(document):
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore SIGINT.
-    runs.COMMANDS += (
+    runs.GROUP_COMMANDS += (
         Command(
             name="runs.slow",
             summary="Count slowly.",

@@ -22,7 +22,7 @@ from mlscale.core.sweep import (
     SeedValues,
     compare_paired,
     get_seeds,
-    has_completed,
+    is_job_complete,
     make_metric,
     select_best_lr,
 )
@@ -93,7 +93,7 @@ def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Resu
             (method, lr, seed): records
             for lr in config.lrs
             for seed, records in sweep.group_by_seed(
-                run.records, has_completed, contender=method, lr=lr
+                run.records, is_job_complete, contender=method, lr=lr
             ).items()
         }
         if (row := summarize_at_best_lr(method, config, runs)) is None:

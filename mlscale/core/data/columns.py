@@ -1,7 +1,7 @@
 """Fast columnar reading of large delimited files, about 20 times faster than row by row.
 
 Arrow's parser reports neither line numbers nor useful errors, so it is used only for well-formed
-files. Anything else raises `IrregularTableError`, and the caller falls back to `Table.rows`.
+files. Anything else raises `IrregularTableError`, and the caller falls back to `InputTable.rows`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
 
 ARROW_BLOCK_BYTES = 1_000_000
 """Larger blocks are no faster and make Arrow use about 100 MB more memory."""
@@ -26,7 +26,7 @@ class IrregularTableError(Exception):
 
 
 def iter_column_blocks(
-    table: Table, *, texts: Collection[int], numbers: Collection[int]
+    table: InputTable, *, texts: Collection[int], numbers: Collection[int]
 ) -> Iterator[dict[int, Any]]:
     """Yield blocks of rows as Arrow arrays, keyed by column index.
 

@@ -61,7 +61,7 @@ Later JSON records are scanned only if an expected column is missing from the sa
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Table:
+class InputTable:
     """An open table whose header has been parsed and whose rows are read lazily.
 
     Args:
@@ -185,7 +185,7 @@ def open_table(
     quotes: bool = True,
     flatten: RecordFlattener | None = None,
     errors: DecodeErrorMode = "strict",
-) -> Iterator[Table]:
+) -> Iterator[InputTable]:
     """Open a table in any supported format. The path `-` reads standard input.
 
     Args:
@@ -205,7 +205,7 @@ def open_table(
         if file.is_file() and binary_tables.is_parquet(file):
             yield _open_parquet_table(file, name)
         elif file.is_file() and binary_tables.is_workbook(file, name):
-            sheet = Table(
+            sheet = InputTable(
                 name=name,
                 unit="row",
                 names=(),
@@ -224,7 +224,7 @@ def open_table(
                 yield _open_delimited_table(text, normalized, names, quotes=quotes)
 
 
-def _open_parquet_table(path: Path, name: str) -> Table:
+def _open_parquet_table(path: Path, name: str) -> InputTable:
     names = binary_tables.read_parquet_column_names(path, name)
 
     def rows(
@@ -233,12 +233,12 @@ def _open_parquet_table(path: Path, name: str) -> Table:
         chosen = None if indices is None else [names[index] for index in indices]
         return binary_tables.iter_parquet_rows(path, name, chosen, on_progress)
 
-    return Table(name=name, unit="row", names=names, _rows=rows)
+    return InputTable(name=name, unit="row", names=names, _rows=rows)
 
 
 def _open_json_table(
     text: TextFile, known: frozenset[str], flatten: RecordFlattener | None
-) -> Table:
+) -> InputTable:
     unit, records = json_records.read_json_records(text, flatten)
     sample = itertools.islice(records, INFERENCE_SAMPLE_ROWS)
     columns = dict.fromkeys(key for _, record in sample for key in record)
@@ -257,14 +257,16 @@ def _open_json_table(
         for number, record in json_records.read_json_records(text, flatten, on_progress)[1]:
             yield number, [record.get(key) for key in keys]
 
-    return Table(name=text.name, unit=unit, names=names, notes=text.notes, text=text, _rows=rows)
+    return InputTable(
+        name=text.name, unit=unit, names=names, notes=text.notes, text=text, _rows=rows
+    )
 
 
 def _open_delimited_table(
     text: TextFile, known: frozenset[str], names: Sequence[str] | None, *, quotes: bool
-) -> Table:
+) -> InputTable:
     dialect = detect_dialect(text, lambda cell: normalize_column_name(cell) in known, quotes=quotes)
-    raw_table = Table(
+    raw_table = InputTable(
         name=text.name,
         unit="line",
         names=(),
@@ -276,7 +278,9 @@ def _open_delimited_table(
     return _apply_header(raw_table, known, names)
 
 
-def _apply_header(raw_table: Table, known: frozenset[str], names: Sequence[str] | None) -> Table:
+def _apply_header(
+    raw_table: InputTable, known: frozenset[str], names: Sequence[str] | None
+) -> InputTable:
     """Return the table with column names from its detected header, or from `names` if given."""
     above: tuple[int, tuple[str, ...]] = 0, ()
     if names is None:

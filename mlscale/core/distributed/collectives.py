@@ -15,16 +15,16 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.torchrun import World
+    from mlscale.core.torchrun import TorchrunWorld
 
 
-def barrier(world: World) -> None:
+def barrier(world: TorchrunWorld) -> None:
     """Wait for all ranks, using an all-reduce on the CPU."""
     with RankMonitor(world.rank, world.size).watch():
         dist.all_reduce(torch.zeros(1))
 
 
-def gather_tensors(tensor: Tensor, world: World) -> list[Tensor]:
+def gather_tensors(tensor: Tensor, world: TorchrunWorld) -> list[Tensor]:
     """Gather one tensor per rank on the CPU of rank 0. Other ranks get an empty list."""
     tensor = tensor.cpu()
     tensors = [torch.empty_like(tensor) for _ in range(world.size)] if world.rank == 0 else None
@@ -33,7 +33,9 @@ def gather_tensors(tensor: Tensor, world: World) -> list[Tensor]:
     return tensors or []
 
 
-def gather_reports(report: Mapping[str, float | None], world: World) -> list[dict[str, Any]]:
+def gather_reports(
+    report: Mapping[str, float | None], world: TorchrunWorld
+) -> list[dict[str, Any]]:
     """Gather one dict of floats per rank on rank 0. Other ranks get an empty list.
 
     All ranks must pass the same keys in the same order. None is transmitted as NaN.

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from torch._C._distributed_c10d import Store
 
-    from mlscale.core.torchrun import World
+    from mlscale.core.torchrun import TorchrunWorld
 
 STARTUP_REPORT_TIMEOUT_S = 30.0
 """How long a rank that failed before the rendezvous waits for rank 0 to report its error."""
@@ -50,7 +50,7 @@ _join_started = threading.Event()
 
 @contextlib.contextmanager
 def join_world(
-    world: World,
+    world: TorchrunWorld,
     study: str,
     settings: Mapping[str, Any],
     *,
@@ -94,7 +94,7 @@ def get_backend(device: str) -> str:
     return "cpu:gloo,cuda:nccl" if device.startswith("cuda") else "gloo"
 
 
-def report_startup_failure(world: World, error: MlscaleError) -> None:
+def report_startup_failure(world: TorchrunWorld, error: MlscaleError) -> None:
     """Publish a startup error, so that the other ranks do not wait for the rendezvous timeout."""
     if _join_started.is_set():  # `join_world` has published the failure
         return
@@ -120,7 +120,7 @@ def _get_store_address() -> tuple[str, int]:
     return os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
 
 
-def _connect(world: World, timeout_s: float) -> Store:
+def _connect(world: TorchrunWorld, timeout_s: float) -> Store:
     """Open a connection to the launch's store. Rank 0 hosts the store if torchrun does not."""
     host, port = _get_store_address()
     is_server = world.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
@@ -212,7 +212,7 @@ def _publish_failures(session: RankSession) -> Iterator[None]:
         raise
 
 
-def to_missing_rank_error(world: World, error: BaseException) -> MissingRankError | None:
+def to_missing_rank_error(world: TorchrunWorld, error: BaseException) -> MissingRankError | None:
     """Convert a communication error to a `MissingRankError`. Return None for any other error."""
     if isinstance(error, MissingRankError):
         return error

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from torch._C._distributed_c10d import Store
 
-    from mlscale.core.torchrun import World
+    from mlscale.core.torchrun import TorchrunWorld
 
 JOIN_REQUEST_KEY = "mlscale/request"
 JOIN_REPLY_KEY = "mlscale/reply"
@@ -59,7 +59,7 @@ class RankSession:
         device: The device of this rank, once all ranks have agreed on its type.
     """
 
-    def __init__(self, store: Store, world: World, timeout_s: float) -> None:
+    def __init__(self, store: Store, world: TorchrunWorld, timeout_s: float) -> None:
         self.world, self.timeout_s = world, timeout_s
         self.prefix = None if world.rank else f"mlscale/{secrets.token_hex(16)}"
         self.device = "cpu"

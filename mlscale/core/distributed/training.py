@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from mlscale.core.data.source import DataSource
     from mlscale.core.distributed.session import RankSession
     from mlscale.core.runs import Run
-    from mlscale.core.torchrun import World
+    from mlscale.core.torchrun import TorchrunWorld
 
 CHECKPOINTS_DIR = "checkpoints"
 
 
 def join_training(
-    world: World,
+    world: TorchrunWorld,
     study: str,
     settings: Mapping[str, Any],
     *,
@@ -55,7 +55,7 @@ def join_training(
     return join_world(world, study, settings, choose_device=choose_device, timeout_s=timeout_s)
 
 
-def check_world_size(flag: str, requested: int, world: World, role: str) -> None:
+def check_world_size(flag: str, requested: int, world: TorchrunWorld, role: str) -> None:
     """Raise `UserError` if a flag requests a different number of ranks than torchrun started."""
     if requested != world.size:
         raise UserError(
@@ -64,7 +64,7 @@ def check_world_size(flag: str, requested: int, world: World, role: str) -> None
         )
 
 
-def choose_rank_device(requested: str, world: World) -> str:
+def choose_rank_device(requested: str, world: TorchrunWorld) -> str:
     """Return this rank's device. "auto" selects the CPU unless each local rank can have a GPU.
 
     Raises:

@@ -11,14 +11,14 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.engine.config import JobSettings
-    from mlscale.core.engine.jobs import Engine
+    from mlscale.core.engine.jobs import JobEngine
 
 ENGINE_NAMES = ("local", "ray")
 
 
 def make_engine_from_settings(
     settings: JobSettings, devices: Sequence[str], preload: tuple[str, ...] = ()
-) -> Engine:
+) -> JobEngine:
     """Create the engine that a command's settings request, with one thread per job.
 
     Args:
@@ -43,7 +43,7 @@ def make_engine(
     silence_limit_s: float = 600.0,
     preload: tuple[str, ...] = (),
     address: str | None = None,
-) -> Engine:
+) -> JobEngine:
     """Create an execution engine by name.
 
     Args:

@@ -99,7 +99,7 @@ class JobFailed:
 JobEvent = JobRecorded | JobProgressed | JobFinished | WorkerLost | JobFailed
 
 
-class Engine(Protocol):
+class JobEngine(Protocol):
     """Interface of an execution engine, which runs jobs and reports a single stream of events."""
 
     def run(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ClassVar
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
     from mlscale.decentral.graphs.mixing import MixingMatrix
 
 
@@ -46,7 +46,7 @@ class Algorithm:
     vectors_per_step: ClassVar[float] = 1.0
     """Number of parameter-sized vectors sent to each neighbor per step."""
 
-    def __init__(self, x: Tensor, mixer: Mixer) -> None:
+    def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         self.x, self.mixer = x, mixer
         self.step = 0
 

@@ -9,8 +9,8 @@ from mlscale.decentral.algorithms.base import Algorithm
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.compression.registry import Codec
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.compression.registry import CompressionCodec
+    from mlscale.decentral.exchange.mixer import GossipMixer
 
 
 class ChocoSGD(Algorithm):
@@ -32,7 +32,7 @@ class ChocoSGD(Algorithm):
     requires_all_replicas: ClassVar[bool] = True
     needs_master_weights: ClassVar[bool] = True
 
-    def __init__(self, x: Tensor, mixer: Mixer, codec: Codec) -> None:
+    def __init__(self, x: Tensor, mixer: GossipMixer, codec: CompressionCodec) -> None:
         super().__init__(x, mixer)
         self._codec = codec
         self._public_copy = x.clone()

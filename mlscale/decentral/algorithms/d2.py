@@ -9,7 +9,7 @@ from mlscale.decentral.algorithms.base import Algorithm
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
 
 
 class D2(Algorithm):
@@ -26,7 +26,7 @@ class D2(Algorithm):
     requires_all_replicas: ClassVar[bool] = True
     needs_master_weights: ClassVar[bool] = True
 
-    def __init__(self, x: Tensor, mixer: Mixer) -> None:
+    def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         super().__init__(x, mixer)
         self._x_before = x.clone()
         self._stepped = x.clone()  # so that the first step is adapt-then-combine

@@ -9,7 +9,7 @@ from mlscale.decentral.algorithms.base import Algorithm
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
 
 DEFAULT_INNER_STEPS = 32
 DEFAULT_OUTER_LR = 0.7
@@ -35,7 +35,7 @@ class DiLoCo(Algorithm):
     def __init__(
         self,
         x: Tensor,
-        mixer: Mixer,
+        mixer: GossipMixer,
         inner_steps: int = DEFAULT_INNER_STEPS,
         outer_lr: float = DEFAULT_OUTER_LR,
         outer_momentum: float = DEFAULT_OUTER_MOMENTUM,

@@ -9,7 +9,7 @@ from mlscale.decentral.algorithms.base import Algorithm
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
 
 
 class GradientTracking(Algorithm):
@@ -25,7 +25,7 @@ class GradientTracking(Algorithm):
     needs_master_weights: ClassVar[bool] = True
     vectors_per_step: ClassVar[float] = 2.0
 
-    def __init__(self, x: Tensor, mixer: Mixer) -> None:
+    def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         super().__init__(x, mixer)
         self._tracked = x.new_zeros(x.shape)
         self._gradient = x.new_zeros(x.shape)

@@ -9,7 +9,7 @@ from mlscale.decentral.algorithms.base import Algorithm
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
 
 DEFAULT_INNER_STEPS = 16
 
@@ -28,7 +28,9 @@ class LocalSGD(Algorithm):
     uses_global_average: ClassVar[bool] = True
     vectors_per_step: ClassVar[float] = 0.0
 
-    def __init__(self, x: Tensor, mixer: Mixer, inner_steps: int = DEFAULT_INNER_STEPS) -> None:
+    def __init__(
+        self, x: Tensor, mixer: GossipMixer, inner_steps: int = DEFAULT_INNER_STEPS
+    ) -> None:
         super().__init__(x, mixer)
         self._inner_steps = inner_steps
 

@@ -9,7 +9,7 @@ from mlscale.decentral.algorithms.base import Algorithm
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
 
 MOMENTUM_BETA = 0.9
 QUASI_GLOBAL_MU = 0.9
@@ -21,7 +21,7 @@ class GossipMomentum(Algorithm):
     has_builtin_momentum: ClassVar[bool] = True
     needs_master_weights: ClassVar[bool] = True
 
-    def __init__(self, x: Tensor, mixer: Mixer) -> None:
+    def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         super().__init__(x, mixer)
         self._momentum = x.new_zeros(x.shape)
         self._x_before = x.clone()

@@ -12,7 +12,7 @@ from mlscale.decentral.graphs.mixing import MixingMatrix
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
 
 
 class PushSum(Algorithm):
@@ -26,7 +26,7 @@ class PushSum(Algorithm):
     summary: ClassVar[str] = "stochastic gradient push, for directed graphs (SGP)"
     needs_master_weights: ClassVar[bool] = True
 
-    def __init__(self, x: Tensor, mixer: Mixer) -> None:
+    def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         super().__init__(x, mixer)
         self._pushed = x.clone()
         self._weight = x.new_ones((*x.shape[:-1], 1))

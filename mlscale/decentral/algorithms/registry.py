@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.decentral.algorithms.base import Algorithm
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
 
 ALGORITHMS: dict[str, type[Algorithm]] = {
     "atc": AdaptThenCombine,
@@ -47,7 +47,7 @@ def find_algorithm(name: str) -> type[Algorithm]:
 def make_algorithm(
     name: str,
     x: Tensor,
-    mixer: Mixer,
+    mixer: GossipMixer,
     *,
     codec: str = "top-k",
     inner_steps: int | None = None,

@@ -17,7 +17,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.environment import count_usable_cpus
-from mlscale.core.grid import Grid, GridProgress, run_grid
+from mlscale.core.grid import GridProgress, JobGrid, run_grid
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import build_bench_result
@@ -73,7 +73,7 @@ def run(config: BenchConfig, run: Run) -> Result:
         silence_limit_s=config.silence_limit_s,
         preload=PRELOADED_MODULES,
     )
-    grid = Grid(work=WORKER_ENTRY_POINT, jobs=jobs, get_job_key=_format_job_key)
+    grid = JobGrid(work=WORKER_ENTRY_POINT, jobs=jobs, get_job_key=_format_job_key)
     finished = grid.group_records(run)
     epochs = {
         job.key: int(job.payload["training"]["epochs"])

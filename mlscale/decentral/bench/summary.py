@@ -12,7 +12,7 @@ import numpy as np
 from mlscale.core.comparison import (
     compute_paired_difference,
     index_by_seed,
-    spearman,
+    spearman_correlation,
     summarize_seed_curves,
     summarize_seeds,
 )
@@ -110,7 +110,7 @@ def compute_correlations(rows: Sequence[BenchCellRow]) -> list[CorrelationRow]:
         for name in CORRELATED_METRICS:
             metric = [index_by_seed(row["seeds"], get_row_value(row, name)) for row in group_rows]
             rho_by_seed = {
-                seed: spearman(
+                seed: spearman_correlation(
                     [entry[seed] for entry in metric], [entry[seed] for entry in accuracy]
                 )
                 for seed in common

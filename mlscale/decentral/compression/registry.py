@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torch import Generator, Tensor
 
 
-class Codec(Protocol):
+class CompressionCodec(Protocol):
     """A lossy compression operator that encodes a parameter vector as bytes."""
 
     @property
@@ -32,4 +32,8 @@ class Codec(Protocol):
         """Decode bytes (S,) to float32 values (P,)."""
 
 
-CODECS: dict[str, Codec] = {"top-k": TopKCodec(), "sign": SignCodec(), "quantise": QSGDCodec()}
+CODECS: dict[str, CompressionCodec] = {
+    "top-k": TopKCodec(),
+    "sign": SignCodec(),
+    "quantise": QSGDCodec(),
+}

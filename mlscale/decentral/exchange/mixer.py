@@ -1,4 +1,4 @@
-"""The `Mixer` interface, through which algorithms exchange tensors between replicas.
+"""The `GossipMixer` interface, through which algorithms exchange tensors between replicas.
 
 Tensors are flat: (P,) for the replica of one process, or (N, P) for all replicas of a simulation.
 Each algorithm is therefore written once, and the simulation matches multi-process training.
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.compression.registry import Codec
+    from mlscale.decentral.compression.registry import CompressionCodec
 
 
 class ExchangeHandle(Protocol):
@@ -43,7 +43,7 @@ class TrafficStats:
     waited_s: float = 0.0
 
 
-class Mixer(Protocol):
+class GossipMixer(Protocol):
     """Exchanges tensors between replicas according to each step's mixing matrix.
 
     Attributes:
@@ -61,7 +61,9 @@ class Mixer(Protocol):
     def average(self, x: Tensor, step: int, *, into: Tensor) -> Tensor:
         """Run a blocking gossip exchange that needs less memory than `start`, and return `into`."""
 
-    def start_encoded(self, x: Tensor, step: int, codec: Codec) -> tuple[Tensor, ExchangeHandle]:
+    def start_encoded(
+        self, x: Tensor, step: int, codec: CompressionCodec
+    ) -> tuple[Tensor, ExchangeHandle]:
         """Start a gossip exchange of `x` (..., P), compressed with a codec.
 
         Returns:

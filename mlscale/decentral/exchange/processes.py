@@ -31,7 +31,7 @@ from mlscale.decentral.exchange.simulated import make_codec_rng
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.decentral.compression.registry import Codec
+    from mlscale.decentral.compression.registry import CompressionCodec
     from mlscale.decentral.exchange.doubling import DoublingRound
     from mlscale.decentral.exchange.mixer import ExchangeHandle
     from mlscale.decentral.graphs.mixing import MixingMatrix
@@ -154,7 +154,9 @@ class ProcessMixer:
             self.start(x_P[window], step)(into[window])
         return into
 
-    def start_encoded(self, x_P: Tensor, step: int, codec: Codec) -> tuple[Tensor, ExchangeHandle]:
+    def start_encoded(
+        self, x_P: Tensor, step: int, codec: CompressionCodec
+    ) -> tuple[Tensor, ExchangeHandle]:
         """Post a gossip round of compressed values. See `Mixer.start_encoded`.
 
         Raises:

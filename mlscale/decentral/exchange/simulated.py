@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.decentral.compression.registry import Codec
+    from mlscale.decentral.compression.registry import CompressionCodec
     from mlscale.decentral.exchange.mixer import ExchangeHandle
     from mlscale.decentral.graphs.mixing import MixingMatrix
 
@@ -54,7 +54,9 @@ class SimulatedMixer:
         """Apply the step's mixing matrix. See `Mixer.average`."""
         return self.start(x_NP, step)(into)
 
-    def start_encoded(self, x_NP: Tensor, step: int, codec: Codec) -> tuple[Tensor, ExchangeHandle]:
+    def start_encoded(
+        self, x_NP: Tensor, step: int, codec: CompressionCodec
+    ) -> tuple[Tensor, ExchangeHandle]:
         """Encode and decode each replica's row before mixing. See `Mixer.start_encoded`."""
         num_parameters = x_NP.shape[1]
         q_NP = torch.stack(

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
     from mlscale.decentral.graphs.mixing import MixingMatrix
     from mlscale.decentral.training.trainer import Replicas, Trainer
 
@@ -95,7 +95,7 @@ class TrainingSetup:
             return []
         return select_evenly_spaced_ranks(config.gpus, config.judged)
 
-    def build_trainer(self, replicas: Replicas, mixer: Mixer) -> Trainer:
+    def build_trainer(self, replicas: Replicas, mixer: GossipMixer) -> Trainer:
         """Build the trainer, with its algorithm and optimizer, for the given replicas."""
         from mlscale.decentral.training.trainer import Trainer
 

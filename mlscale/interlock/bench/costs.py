@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.interlock.config import BenchConfig
-    from mlscale.interlock.stage import Stage
+    from mlscale.interlock.stage import PipelineStage
     from mlscale.interlock.training.learner import PipelineSetup
 
     Schedule = Iterable[tuple[int, StageTask]]
@@ -188,7 +188,7 @@ def make_1f1b_schedule(num_stages: int, num_parts: int) -> Schedule:
 
 
 def measure_batch_costs(
-    stages: Sequence[Stage], order: Schedule, parts: Sequence[tuple[Tensor, Tensor]]
+    stages: Sequence[PipelineStage], order: Schedule, parts: Sequence[tuple[Tensor, Tensor]]
 ) -> tuple[list[int], list[int]]:
     """Run one batch through all stages, measuring activation memory and communication.
 

@@ -19,7 +19,7 @@ from mlscale.core.sweep import (
     SeedValues,
     compare_paired,
     get_seeds,
-    has_completed,
+    is_job_complete,
     make_metric,
     select_best_lr,
 )
@@ -81,7 +81,7 @@ def compare_strategies_with_1f1b(
         best = select_best_lr(
             _build_row(name, lr, runs, config)
             for lr in config.lrs
-            if (runs := sweep.group_by_seed(run.records, has_completed, strategy=name, lr=lr))
+            if (runs := sweep.group_by_seed(run.records, is_job_complete, strategy=name, lr=lr))
         )
         if best is not None:
             best["speedup"] = predict_speedup(name, config)

@@ -23,7 +23,7 @@ from mlscale.interlock.partition import (
     split_into_stages,
 )
 from mlscale.interlock.routing import compute_gradient_routes
-from mlscale.interlock.stage import Stage
+from mlscale.interlock.stage import PipelineStage
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -136,7 +136,7 @@ class StageTrainer:
             for name, param in module.named_parameters()
         }
         self._optimizer = _make_optimizer(config, list(self.parameters.values()))
-        self.stage = Stage(
+        self.stage = PipelineStage(
             stage_index,
             stage_routes[0],
             body,

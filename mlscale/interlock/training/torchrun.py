@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.distributed import RankSession
     from mlscale.core.runs import Run
-    from mlscale.core.torchrun import World
+    from mlscale.core.torchrun import TorchrunWorld
     from mlscale.interlock.config import TrainConfig
     from mlscale.interlock.training.learner import PipelineSetup
     from mlscale.interlock.training.observer import PipelineEvaluator
@@ -46,7 +46,7 @@ WEIGHTS_MESSAGE_TAG = 1 << 20
 
 
 def join_stage_process_group(
-    config: TrainConfig, world: World
+    config: TrainConfig, world: TorchrunWorld
 ) -> AbstractContextManager[RankSession]:
     """Return the context in which this process is one stage of a torchrun launch."""
     return join_training(
@@ -58,7 +58,7 @@ def join_stage_process_group(
     )
 
 
-def check_torchrun_config(config: TrainConfig, world: World) -> None:
+def check_torchrun_config(config: TrainConfig, world: TorchrunWorld) -> None:
     """Raise `UserError` if an `interlock train` option conflicts with the torchrun launch."""
     check_world_size("--stages", config.stages, world, "pipeline stage")
     if config.engine == "one":
@@ -132,7 +132,9 @@ def train_torchrun_stage(
                 write_trace(observer.traces, rank, rank_trace)
 
 
-def _gather_weights(body: nn.Module, full_model_bodies: list[nn.Module], world: World) -> None:
+def _gather_weights(
+    body: nn.Module, full_model_bodies: list[nn.Module], world: TorchrunWorld
+) -> None:
     """Copy every stage's parameters and buffers into the full model on rank 0."""
     with RankMonitor(world.rank, world.size).watch(), torch.no_grad():
         if world.rank:

@@ -13,7 +13,7 @@ from mlscale.core.devices import list_job_devices, resolve_device
 from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.files import remove_if_only_run_files
-from mlscale.core.grid import Grid, GridProgress, run_grid
+from mlscale.core.grid import GridProgress, JobGrid, run_grid
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
     PRETRAINED_MODEL,
@@ -79,7 +79,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         legacy=legacy,
     )
     grid = retrain_legacy_heads(
-        run, Grid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key)
+        run, JobGrid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key)
     )
     # Run the unfinished jobs.
     engine = make_engine_from_settings(config, devices, PRELOADED_MODULES)
@@ -113,7 +113,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     return grid_result.raise_on_failure(result)
 
 
-def retrain_legacy_heads(run: Run, grid: Grid) -> Grid:
+def retrain_legacy_heads(run: Run, grid: JobGrid) -> JobGrid:
     """Return a grid that retrains the models that were fine-tuned with the legacy task head.
 
     Their scores would otherwise be averaged with those of the current head. A finished grid is

@@ -33,7 +33,7 @@ from mlscale.pretrain.finetune.tasks.columns import (
 if TYPE_CHECKING:
     from typing import TextIO
 
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
     from mlscale.pretrain.predict.config import PredictConfig
     from mlscale.pretrain.predict.predictor import Prediction
 
@@ -154,7 +154,7 @@ def _read_lines(path: Path, name: str) -> PredictionInputs:
     return PredictionInputs(("text",), total, rows, text_file.notes)
 
 
-def _read_table_column(table: Table, config: PredictConfig) -> PredictionInputs:
+def _read_table_column(table: InputTable, config: PredictConfig) -> PredictionInputs:
     """Read the text column of a table, and its pair column if there is one."""
     indices = _find_text_columns(table, config)
 
@@ -169,7 +169,7 @@ def _read_table_column(table: Table, config: PredictConfig) -> PredictionInputs:
     return PredictionInputs(table.names, total, rows, table.notes)
 
 
-def _find_text_columns(table: Table, config: PredictConfig) -> list[int]:
+def _find_text_columns(table: InputTable, config: PredictConfig) -> list[int]:
     """Return the index of the text column, followed by that of the pair column if there is one."""
     named = [column for column in (config.text, config.pair) if column is not None]
     for name in named:

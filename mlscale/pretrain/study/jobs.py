@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.engine.jobs import Job, Progress, Record
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import DivergenceError, UserError, WorkFailed
 from mlscale.core.reporter import SilentReporter
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
@@ -34,7 +34,6 @@ from mlscale.pretrain.study.cells import GRID_CELL_KEYS, GridCell, get_tokenizer
 from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.pretrain.training.run import run
-from mlscale.pretrain.training.trainer import TrainingDivergedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -142,7 +141,7 @@ def _pretrain(
         result = training.result()
     except WorkFailed as error:
         pretrain_run.finish(error.partial or Result(study=pretrain_run.study, status="failed"))
-        if not isinstance(error.__cause__, TrainingDivergedError):
+        if not isinstance(error.__cause__, DivergenceError):
             raise
         yield {**names, "outcome": OUTCOME_DIVERGED, "why": error.message}
         return

@@ -18,7 +18,7 @@ from mlscale.core.devices import list_job_devices, resolve_device
 from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.errors import UserError
 from mlscale.core.files import remove_if_only_run_files
-from mlscale.core.grid import Grid, GridProgress, run_grid
+from mlscale.core.grid import GridProgress, JobGrid, run_grid
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.steps import DocumentSampler
@@ -81,7 +81,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     jobs = setup.make_jobs()
     grid = retrain_legacy_heads(
         run,
-        Grid(
+        JobGrid(
             work=GRID_CELL_JOB_FUNCTION,
             jobs=jobs,
             get_job_key=get_job_key,

@@ -12,11 +12,10 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.distributed import MissingRankError
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import DivergenceError, WorkFailed
 from mlscale.core.interrupts import InterruptState, defer_interrupts
 from mlscale.core.torchrun import AlreadyReportedError
 from mlscale.core.training.loop import CHECKPOINTS_DIR, CheckpointManager, add_step_context
-from mlscale.pretrain.training.trainer import TrainingDivergedError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -145,7 +144,7 @@ class PretrainingLoop:
                 self._take_steps()
         except WorkFailed as error:
             group = self._trainer.group
-            if isinstance(error, TrainingDivergedError):
+            if isinstance(error, DivergenceError):
                 self._delete_checkpoint(self.step)
                 if 0 < group.rank == group.local_rank:  # all ranks diverge in the same step
                     raise AlreadyReportedError(error.message) from None

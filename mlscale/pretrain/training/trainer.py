@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import DivergenceError
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training import eager
 from mlscale.core.training.optimizers import build_weight_decay_groups, collect_training_state
@@ -89,10 +89,6 @@ def measure_peak_flops(device: str, dtype: torch.dtype) -> float:
             torch.accelerator.synchronize(device)
         best = max(best, 2 * repeats * side**3 / (time.perf_counter() - trial_start_s))
     return best
-
-
-class TrainingDivergedError(WorkFailed):
-    """The loss or the gradient became NaN or infinite."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,7 +177,7 @@ class MaskedLMTrainer:
                 with all ranks.
 
         Raises:
-            TrainingDivergedError: The loss or gradient is not finite. The weights are unchanged.
+            DivergenceError: The loss or gradient is not finite. The weights are unchanged.
             MissingRankError: Another rank has exited or timed out. The weights are unchanged.
         """
         # Compute this rank's gradients and reduce the statistics.
@@ -197,7 +193,7 @@ class MaskedLMTrainer:
         # Fail before a non-finite step can change the weights.
         for name, value in (("loss", loss_sum), ("gradient", norm)):
             if not math.isfinite(value):
-                raise TrainingDivergedError(
+                raise DivergenceError(
                     f"training diverged: the {name} became {value}", "try a lower --lr"
                 )
         lr = compute_learning_rate(self._config, (self.step + 1) / (self._steps.total + 1))

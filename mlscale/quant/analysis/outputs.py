@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.wiring import LayerConnectivity
     from mlscale.quant.linears import Linear
-    from mlscale.quant.schemes.registry import Scheme
+    from mlscale.quant.schemes.registry import QuantizationScheme
 
 
 MAX_OUTPUT_SAMPLE_ROWS = 128
@@ -222,7 +222,7 @@ class QuantizingHandler:
             return integer_matmul(self._scheme, x_TI, w_OI, self._scales[name])
         return self._get_scheme(name).prepare(w_OI, self._inputs[name].maxima_I).output(x_TI)
 
-    def _get_scheme(self, name: str) -> Scheme:
+    def _get_scheme(self, name: str) -> QuantizationScheme:
         if self._scheme == "smoothquant":
             return SmoothQuant(self._scales[name])
         return SCHEMES[self._scheme]

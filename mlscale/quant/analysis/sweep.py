@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.comparison import spearman
+from mlscale.core.comparison import spearman_correlation
 from mlscale.quant.analysis.block_replay import replay_outputs
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
@@ -80,7 +80,7 @@ def run_sensitivity_sweep(
         "sequences": len(subset.inputs),
         "sum_alone": sum(error_by_layer[row["name"]] for row in rows),
         "together": joint_error,
-        "rank_correlation": spearman(scores, errors),
+        "rank_correlation": spearman_correlation(scores, errors),
         "reuses_layers": all(runner.replays_blocks for runner in runners),
     }
 

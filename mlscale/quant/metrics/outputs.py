@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.intervals import Interval
+    from mlscale.core.intervals import ConfidenceInterval
 
 MIN_SEQUENCES_FOR_CI = 3
 """Sequences needed for a confidence interval; with two, its half-width is 12.7 standard errors."""
@@ -157,7 +157,7 @@ def perplexity_change(reference: Sequence[Tensor], quantized: Sequence[Tensor]) 
 
 def mean_confidence_interval(
     values: Sequence[Tensor], *, log_scale: bool = False
-) -> Interval | None:
+) -> ConfidenceInterval | None:
     """Return the 95% t-interval of the mean over positions.
 
     The unit is the sequence, because positions within a sequence are correlated.

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.prober import CalibrationStats, Prober
     from mlscale.quant.analysis.rows import AdviceTable, LayerRow, Remedy
-    from mlscale.quant.linears import Coverage
+    from mlscale.quant.linears import LayerCoverage
 
 
 NON_LOGIT_ERROR_METRICS = {
@@ -211,7 +211,7 @@ def _meets_threshold(sqnr_db: float | None, floor_db: float) -> bool:
     return sqnr_db is not None and not math.isnan(sqnr_db) and sqnr_db >= floor_db
 
 
-def get_skip_modules(names: Sequence[str], coverage: Coverage) -> list[str]:
+def get_skip_modules(names: Sequence[str], coverage: LayerCoverage) -> list[str]:
     """Return the module names of the given layers, plus the heads that tools skip by default."""
     skipped_names = {*names, *coverage.task_heads}
     modules = [linear.module_name for linear in coverage.linears if linear.name in skipped_names]
@@ -244,7 +244,7 @@ def build_tool_settings(tool: str, skipped: Sequence[str], note: str = "") -> di
     return settings[tool] | ({"note": note} if note else {})
 
 
-def describe_unsupported_layers(tool: str, coverage: Coverage) -> str:
+def describe_unsupported_layers(tool: str, coverage: LayerCoverage) -> str:
     """Describe the layers that a tool cannot quantize, or return "" if it supports them all."""
     unsupported = [
         linear for linear in coverage.linears if linear.kind not in QUANTIZATION_TOOLS[tool].kinds

@@ -170,11 +170,11 @@ class ProbeConfig(SeededConfig):
                 raise UserError(f"{flags[other]} cannot be combined with {flags[option]}")
 
 
-def tiny() -> ProbeConfig:
+def make_tiny_preset() -> ProbeConfig:
     """Return a smoke-test preset that runs in seconds. The checkpoint defaults to `model.pt`."""
     return ProbeConfig(
         ckpt=Path("model.pt"), sequences=2, length=64, batch_tokens=128, sweep_sequences=1
     )
 
 
-PRESETS = {"tiny": tiny}
+PROBE_PRESETS = {"tiny": make_tiny_preset}

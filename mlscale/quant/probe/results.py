@@ -48,7 +48,7 @@ if TYPE_CHECKING:
         OutlierRuleRow,
     )
     from mlscale.quant.calibration.examples import CalibrationData
-    from mlscale.quant.linears import Coverage
+    from mlscale.quant.linears import LayerCoverage
     from mlscale.quant.loading.checkpoint import Checkpoint
 
 
@@ -144,7 +144,7 @@ def select_heatmap_rows(
     return list(worst.values())[:NUM_HEATMAP_SITES]
 
 
-def build_coverage_table(coverage: Coverage, rows: Sequence[LayerRow]) -> CoverageTable:
+def build_coverage_table(coverage: LayerCoverage, rows: Sequence[LayerRow]) -> CoverageTable:
     """Build the `coverage` table: the fraction of weights analyzed, and the excluded weights."""
     excluded: dict[str, int] = {}
     for exclusion in coverage.excluded:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.rows import NormGainRow, WeightStatsRow
-    from mlscale.quant.linears import Coverage
+    from mlscale.quant.linears import LayerCoverage
     from mlscale.quant.loading.checkpoint import Checkpoint
 
 
@@ -75,7 +75,7 @@ def build_weight_tables(
     }
 
 
-def compute_weight_metrics(coverage: Coverage) -> dict[str, Metric]:
+def compute_weight_metrics(coverage: LayerCoverage) -> dict[str, Metric]:
     """Return the lowest int8 SQNR among a model's weights, ignoring tensors it does not use."""
     ratios = [
         sqnr_db(linear.weight, fake_quantize_rows(linear.weight)) for linear in coverage.linears

@@ -190,4 +190,4 @@ def make_tiny_config() -> QuantizeConfig:
     )
 
 
-PRESETS = {"tiny": make_tiny_config}
+QUANTIZE_PRESETS = {"tiny": make_tiny_config}

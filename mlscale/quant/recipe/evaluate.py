@@ -45,10 +45,10 @@ if TYPE_CHECKING:
 
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.linears import Linear
-    from mlscale.quant.schemes.registry import Scheme
+    from mlscale.quant.schemes.registry import QuantizationScheme
 
 
-EVALUATED_SCHEMES: dict[str, Scheme] = {"w8a8": W8A8(), "w4": W4Column()}
+EVALUATED_SCHEMES: dict[str, QuantizationScheme] = {"w8a8": W8A8(), "w4": W4Column()}
 MAX_LOGITS_PER_BATCH = 1 << 24
 """Limits the evaluation batch size by the number of logits."""
 
@@ -82,7 +82,7 @@ class LossAccumulator:
 class FakeQuantHandler:
     """A layer handler that applies a fake-quantization scheme to each linear layer."""
 
-    def __init__(self, scheme: Scheme, linears: Sequence[Linear]) -> None:
+    def __init__(self, scheme: QuantizationScheme, linears: Sequence[Linear]) -> None:
         self._prepared = {
             linear.name: scheme.prepare(linear.weight.contiguous(), None) for linear in linears
         }

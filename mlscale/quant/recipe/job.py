@@ -14,11 +14,12 @@ from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.jobs import Progress, Record
+from mlscale.core.errors import DivergenceError
 from mlscale.quant.recipe.conditions import parse_condition
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization
 from mlscale.quant.recipe.text import TokenizedCorpus, load_tokens, read_tokens
-from mlscale.quant.recipe.trainer import RecipeTrainer, TrainingDivergedError
+from mlscale.quant.recipe.trainer import RecipeTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -78,8 +79,8 @@ def train_job(
             float_model, trainer.get_trained_model(), condition.number_format, windows_WT
         )
         if not math.isfinite(losses["loss"]):
-            raise TrainingDivergedError(f"the validation loss is {losses['loss']}")
-    except TrainingDivergedError as error:
+            raise DivergenceError(f"the validation loss is {losses['loss']}")
+    except DivergenceError as error:
         yield {**names, "outcome": "diverged", "why": f"{error} at step {trainer.step}"}
         return
     yield None

@@ -13,7 +13,7 @@ from mlscale.core.comparison import (
     INTERVAL_METHOD,
     compute_paired_difference,
     index_by_seed,
-    spearman,
+    spearman_correlation,
     summarize_seeds,
 )
 from mlscale.core.environment import get_package_version
@@ -362,7 +362,7 @@ def compute_error_correlations(rows: Sequence[ConditionRow]) -> list[Correlation
             if any(row[name] is None or row[kl_metric] is None for row in trained):
                 continue
             rho_by_seed = {
-                seed: spearman(
+                seed: spearman_correlation(
                     [_get_values_by_seed(row, name)[seed] for row in trained],
                     [_get_values_by_seed(row, kl_metric)[seed] for row in trained],
                 )

@@ -15,7 +15,7 @@ from mlscale.core.devices import list_job_devices, resolve_device
 from mlscale.core.engine.factory import make_engine_from_settings
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.errors import UserError
-from mlscale.core.grid import Grid, GridProgress, run_grid
+from mlscale.core.grid import GridProgress, JobGrid, run_grid
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.seeding import derive_seed
 from mlscale.quant.recipe.conditions import make_conditions, parse_condition
@@ -76,7 +76,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
     )
     engine = make_engine_from_settings(config, devices)
     progress = GridProgress(run, "step", {job.key: config.steps for job in jobs})
-    grid = Grid(work=TRAIN_JOB_PATH, jobs=jobs, get_job_key=get_job_key)
+    grid = JobGrid(work=TRAIN_JOB_PATH, jobs=jobs, get_job_key=get_job_key)
     grid_outcome = run_grid(run, grid, engine, take=progress.take)
     if work_dir is not None and not grid_outcome.failures:
         shutil.rmtree(work_dir, ignore_errors=True)

@@ -15,6 +15,7 @@ import torch
 from torch.nn import functional as F
 
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.errors import DivergenceError
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training import eager
 from mlscale.core.training.optimizers import (
@@ -46,10 +47,6 @@ if TYPE_CHECKING:
 MIN_LOSS_SCALE = 2.0**-10
 """Training has diverged if float16 gradients still overflow at this loss scale."""
 ADAMW_BETA1 = 0.9
-
-
-class TrainingDivergedError(Exception):
-    """Raised when the loss or the gradients of a training run are no longer finite."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +113,7 @@ class RecipeTrainer:
         """Run one optimizer step, with gradient accumulation over micro-batches.
 
         Raises:
-            TrainingDivergedError: The loss is not finite, or gradients overflow at every scale.
+            DivergenceError: The loss is not finite, or gradients overflow at every scale.
         """
         config = self._config
         ids = self._tokens.sample_batch(
@@ -146,9 +143,9 @@ class RecipeTrainer:
     def _check_divergence(self, loss: float) -> None:
         if self._scaler.is_enabled():
             if self._scaler.get_scale() < MIN_LOSS_SCALE:
-                raise TrainingDivergedError("float16 gradients overflow at every loss scale")
+                raise DivergenceError("float16 gradients overflow at every loss scale")
         elif not math.isfinite(loss):
-            raise TrainingDivergedError(f"the training loss is {loss}")
+            raise DivergenceError(f"the training loss is {loss}")
 
     def _optimizer_step(self) -> float | None:
         """Step the optimizer unless the gradients overflowed, and return the gradient norm."""

@@ -36,7 +36,7 @@ class FakeFp8Linear:
 
 
 @dataclass(frozen=True, slots=True)
-class Fp8:
+class Fp8Scheme:
     """The fp8 scheme: E4M3 weights and activations."""
 
     name: str = "fp8"

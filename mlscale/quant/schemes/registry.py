@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from mlscale.quant.schemes.fp8 import Fp8
+from mlscale.quant.schemes.fp8 import Fp8Scheme
 from mlscale.quant.schemes.hadamard import RotatedW8A8
 from mlscale.quant.schemes.llm_int8 import LlmInt8
 from mlscale.quant.schemes.per_tensor import PerTensor
@@ -28,7 +28,7 @@ class FakeQuantLinear(Protocol):
         """Return the float32 layer output (T, O) for inputs (T, I), without bias."""
 
 
-class Scheme(Protocol):
+class QuantizationScheme(Protocol):
     """A fake-quantization scheme for linear layers."""
 
     @property
@@ -48,7 +48,7 @@ class Scheme(Protocol):
         """
 
 
-_ALL_SCHEMES: tuple[Scheme, ...] = (
+_ALL_SCHEMES: tuple[QuantizationScheme, ...] = (
     W8(),
     A8(),
     W8A8(),
@@ -56,10 +56,10 @@ _ALL_SCHEMES: tuple[Scheme, ...] = (
     SmoothQuant(),
     PerTensor(),
     RotatedW8A8(),
-    Fp8(),
+    Fp8Scheme(),
     W4Column(),
     W4Group(),
 )
-SCHEMES: dict[str, Scheme] = {scheme.name: scheme for scheme in _ALL_SCHEMES}
+SCHEMES: dict[str, QuantizationScheme] = {scheme.name: scheme for scheme in _ALL_SCHEMES}
 DEFAULT_SCHEMES = ("w8", "a8", "w8a8", "llm-int8", "smoothquant")
 FULL_SCHEMES = (*DEFAULT_SCHEMES, "per-tensor", "hadamard", "fp8", "w4-column", "w4-group")

@@ -20,7 +20,7 @@ from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import JobProgressed, JobRecorded, Record
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
-from mlscale.core.grid import Grid, run_grid
+from mlscale.core.grid import JobGrid, run_grid
 from mlscale.core.report.exports import ExportTable, to_csv
 from mlscale.core.results import Result
 from mlscale.rl.atari.agents.registry import (
@@ -97,7 +97,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     # One job per game and seed
     run.device = _select_device(config.device, entry)
     fire = resolve_fire_reset(config.fire, entry, games, run)
-    grid = Grid(
+    grid = JobGrid(
         work=EVAL_JOB_FUNCTION,
         jobs=make_eval_jobs(
             config, games, list_job_devices(run.device), entry.checkpoints, fire=fire
@@ -218,7 +218,7 @@ def _add_protocol_notes(config: EvalConfig, run: Run, num_finished: int) -> None
 def _score_evaluation(
     config: EvalConfig,
     run: Run,
-    grid: Grid,
+    grid: JobGrid,
     reference: ReferenceScores,
     entry: AgentEntry,
     protocol: dict[str, Any],

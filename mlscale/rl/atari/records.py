@@ -23,7 +23,7 @@ from mlscale.rl.atari.games import (
 )
 
 if TYPE_CHECKING:
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
 
 RECORD_LISTS = ("saber-2019",)
 
@@ -122,7 +122,7 @@ def _flatten_record_mapping(document: dict[str, Any]) -> list[dict[str, Any]] | 
     return [{"game": game, "record": record} for game, record in document.items()]
 
 
-def _parse_reference_table(table: Table, columns: Mapping[str, int]) -> ReferenceScores:
+def _parse_reference_table(table: InputTable, columns: Mapping[str, int]) -> ReferenceScores:
     given: dict[str, dict[str, float]] = {kind: {} for kind in ("record", "random", "human")}
     lines: dict[str, int] = {}
     for line, cells in table.rows():
@@ -155,7 +155,7 @@ def _parse_reference_table(table: Table, columns: Mapping[str, int]) -> Referenc
     return reference
 
 
-def _describe_sources(table: Table, given: Mapping[str, Mapping[str, float]]) -> str:
+def _describe_sources(table: InputTable, given: Mapping[str, Mapping[str, float]]) -> str:
     parts = [f"record: {table.name} ({len(given['record'])} games)"]
     for kind in ("random", "human"):
         num_given = len(given[kind])
@@ -164,7 +164,9 @@ def _describe_sources(table: Table, given: Mapping[str, Mapping[str, float]]) ->
     return "; ".join(parts)
 
 
-def _check_above_random(table: Table, reference: ReferenceScores, lines: Mapping[str, int]) -> None:
+def _check_above_random(
+    table: InputTable, reference: ReferenceScores, lines: Mapping[str, int]
+) -> None:
     """Check that human and record scores exceed the random score, as normalization requires."""
     for game, line in lines.items():
         low = reference.random[game]

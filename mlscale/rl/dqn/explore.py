@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.config import ExplorationConfig
-    from mlscale.rl.dqn.exploration.base import Explorer
+    from mlscale.rl.dqn.exploration.base import ExplorationStrategy
 
 REPLAY_BUFFER_SIZE = 200_000
 COVERAGE_GRID_SIZE = 40
@@ -135,7 +135,7 @@ class StateCoverage:
 
 def _make_policy(
     config: ExplorationConfig, policy: str, envs: VectorEnv, rng: np.random.Generator
-) -> Explorer:
+) -> ExplorationStrategy:
     num_actions, obs_dim = envs.num_actions, envs.obs_dim
     if policy == "random":
         return UniformExplorer(num_actions, rng)

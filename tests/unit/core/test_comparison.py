@@ -12,7 +12,7 @@ from mlscale.core.comparison import (
     format_verdict,
     get_interval_sign,
     index_by_seed,
-    spearman,
+    spearman_correlation,
     summarize_seed_curves,
     summarize_seeds,
 )
@@ -158,29 +158,31 @@ def test_combined_interval_adds_test_set_variance() -> None:
 def test_spearman_matches_known_values(
     first: list[int], second: list[int], expected: float
 ) -> None:
-    assert spearman(first, second) == pytest.approx(expected, abs=1e-12)
-    assert spearman(second, first) == pytest.approx(expected, abs=1e-12)
+    assert spearman_correlation(first, second) == pytest.approx(expected, abs=1e-12)
+    assert spearman_correlation(second, first) == pytest.approx(expected, abs=1e-12)
 
 
 def test_spearman_is_invariant_to_monotonic_transform() -> None:
     values = np.random.default_rng(0).normal(size=20)
-    assert spearman(values, np.exp(values)) == pytest.approx(1)
+    assert spearman_correlation(values, np.exp(values)) == pytest.approx(1)
 
 
 @pytest.mark.parametrize("values", [[2, 2, 2], [2], []])
 def test_spearman_is_none_for_constant_input(values: list[int]) -> None:
-    assert spearman(values, values) is None
-    assert spearman(values, list(range(len(values)))) is None
+    assert spearman_correlation(values, values) is None
+    assert spearman_correlation(values, list(range(len(values)))) is None
 
 
 def test_spearman_rejects_unequal_lengths() -> None:
     with pytest.raises(ValueError, match=r"\(2,\) and \(3,\)"):
-        spearman([1, 2], [1, 2, 3])
+        spearman_correlation([1, 2], [1, 2, 3])
 
 
 def test_spearman_matches_scipy_with_ties() -> None:
     first, second = np.random.default_rng(0).integers(0, 8, (2, 50))
-    assert spearman(first, second) == pytest.approx(stats.spearmanr(first, second).statistic)
+    assert spearman_correlation(first, second) == pytest.approx(
+        stats.spearmanr(first, second).statistic
+    )
 
 
 def test_verdict_keeps_stored_values_and_has_separate_labels() -> None:

@@ -12,7 +12,7 @@ from mlscale.core.devices import (
     select_rank_device,
 )
 from mlscale.core.errors import UserError
-from mlscale.core.torchrun import World
+from mlscale.core.torchrun import TorchrunWorld
 
 
 @pytest.mark.parametrize("name", ["auto", "cpu", "cuda", "mps", "cuda:0", "cuda:12"])
@@ -117,7 +117,7 @@ def test_job_devices_are_all_gpus_unless_one_is_specified(monkeypatch: pytest.Mo
 
 
 def test_each_torchrun_rank_gets_its_own_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(rank=1, size=4, local_rank=1, local_size=2)
+    world = TorchrunWorld(rank=1, size=4, local_rank=1, local_size=2)
     chosen: list[int] = []
     monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
     mock_devices(monkeypatch, cuda=2)

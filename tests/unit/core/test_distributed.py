@@ -22,7 +22,7 @@ from mlscale.core.distributed import monitor as distributed
 from mlscale.core.distributed.local import EpochCounter
 from mlscale.core.distributed.monitor import FAILURE_REPORT_KEY_PREFIX
 from mlscale.core.errors import UserError
-from mlscale.core.torchrun import World
+from mlscale.core.torchrun import TorchrunWorld
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -134,7 +134,7 @@ def test_join_world_reports_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None
         settings = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "RANK": 0, "WORLD_SIZE": 1}
         for name, value in settings.items():
             monkeypatch.setenv(name, str(value))
-        world = World(rank=0, size=1, local_rank=0, local_size=1)
+        world = TorchrunWorld(rank=0, size=1, local_rank=0, local_size=1)
         with (
             pytest.raises(UserError, match=rf"^cannot connect to .*{port}.*") as caught,
             join_world(world, "study", {}, choose_device=lambda: "cpu", timeout_s=5),

@@ -16,7 +16,7 @@ from mlscale.core.engine.jobs import (
     WorkerLost,
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
-from mlscale.core.grid import Grid, GridOutcome, GridProgress, run_grid
+from mlscale.core.grid import GridOutcome, GridProgress, JobGrid, run_grid
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
 
@@ -43,8 +43,8 @@ class ScriptedEngine:
             self.is_closed = True
 
 
-def make_grid(*jobs: Job, **more: Any) -> Grid:
-    return Grid(work="m:f", jobs=jobs, get_job_key=lambda record: record["name"], **more)
+def make_grid(*jobs: Job, **more: Any) -> JobGrid:
+    return JobGrid(work="m:f", jobs=jobs, get_job_key=lambda record: record["name"], **more)
 
 
 def make_run(*records: dict[str, object]) -> Run:

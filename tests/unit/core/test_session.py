@@ -14,7 +14,7 @@ from mlscale.core.distributed.store import StoreUnreachableError, TimeoutStore
 from mlscale.core.distributed.training import explain_failures, find_shared_checkpoint_dir
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
 from mlscale.core.runs import Run
-from mlscale.core.torchrun import World
+from mlscale.core.torchrun import TorchrunWorld
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +24,7 @@ def fast_polling(monkeypatch):
 
 
 def make_session(store, rank, timeout_s=60.0):
-    return RankSession(store, World(rank, 2, 0, 1), timeout_s)
+    return RankSession(store, TorchrunWorld(rank, 2, 0, 1), timeout_s)
 
 
 def run_ranks(function, store=None):
@@ -192,7 +192,7 @@ def test_join_world_uses_gpus_only_if_all_ranks_can(devices, expected, monkeypat
 
     def join(rank):
         options = {"choose_device": lambda: devices[rank], "timeout_s": 60}
-        with launch.join_world(World(rank, 2, 0, 1), "study", {}, **options) as joined:
+        with launch.join_world(TorchrunWorld(rank, 2, 0, 1), "study", {}, **options) as joined:
             return joined.device
 
     with ThreadPoolExecutor(2) as pool:

@@ -17,7 +17,7 @@ from mlscale.core.sweep import (
     SeedSweep,
     SeedValues,
     compare_paired,
-    has_completed,
+    is_job_complete,
     make_metric,
     run_sweep,
     select_best_lr,
@@ -71,7 +71,7 @@ def test_group_by_seed_matches_brute_force_filter() -> None:
 @pytest.mark.parametrize("last_fields", [{"outcome": "diverged"}, {"step": 1}])
 def test_group_by_seed_omits_diverged_and_unfinished_jobs(last_fields: dict[str, Any]) -> None:
     records = [{"seed": 3, **last_fields}, {"seed": 4, "outcome": "complete"}]
-    assert list(SWEEP.group_by_seed(records, has_completed)) == [4]
+    assert list(SWEEP.group_by_seed(records, is_job_complete)) == [4]
 
 
 def test_run_sweep_runs_only_missing_jobs_and_reaches_full_progress() -> None:

@@ -2,7 +2,12 @@
 
 import pytest
 
-from mlscale.core.torchrun import World, get_torchrun_rank, get_torchrun_world_size, torchrun_world
+from mlscale.core.torchrun import (
+    TorchrunWorld,
+    get_torchrun_rank,
+    get_torchrun_world_size,
+    torchrun_world,
+)
 
 TORCHRUN_ENV = {
     "TORCHELASTIC_RUN_ID": "none",
@@ -16,7 +21,7 @@ TORCHRUN_ENV = {
 def test_torchrun_world_reads_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in TORCHRUN_ENV.items():
         monkeypatch.setenv(name, value)
-    assert torchrun_world() == World(rank=5, size=8, local_rank=1, local_size=4)
+    assert torchrun_world() == TorchrunWorld(rank=5, size=8, local_rank=1, local_size=4)
     assert get_torchrun_world_size() == 8
     assert get_torchrun_rank() == 5
 

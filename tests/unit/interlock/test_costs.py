@@ -12,7 +12,7 @@ from mlscale.interlock.bench.costs import (
 )
 from mlscale.interlock.plan.simulation import simulate_pipeline
 from mlscale.interlock.routing import compute_gradient_routes
-from mlscale.interlock.stage import Stage
+from mlscale.interlock.stage import PipelineStage
 
 FLOAT_BYTES = 4
 
@@ -28,12 +28,12 @@ def test_activation_tracker_counts_each_storage_once_and_releases_it() -> None:
     assert (tracker.current_bytes, tracker.peak_bytes) == (0, 5 * (6 + 10) * FLOAT_BYTES)
 
 
-def make_stages(reach: int, width: int = 6) -> list[Stage]:
+def make_stages(reach: int, width: int = 6) -> list[PipelineStage]:
     def loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         return (outputs - targets).sum()
 
     return [
-        Stage(k, route, nn.Sequential(nn.Linear(width, width), nn.Sigmoid()), None, loss, 4)
+        PipelineStage(k, route, nn.Sequential(nn.Linear(width, width), nn.Sigmoid()), None, loss, 4)
         for k, route in enumerate(compute_gradient_routes(4, reach))
     ]
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.interlock.routing import compute_gradient_routes
-from mlscale.interlock.stage import Stage, accumulate_pipeline_gradients
+from mlscale.interlock.stage import PipelineStage, accumulate_pipeline_gradients
 
 
 class ScaleLayer(nn.Module):
@@ -39,7 +39,9 @@ def test_n_wise_gradients_match_manual_computation(reach: int, expected: tuple[f
     """h_k = w_k h_k-1 from h_0 = 1; the loss of a head is (a_k h_k - 1)^2 / 2."""
     heads = [ScaleLayer(1.5), ScaleLayer(0.7), ScaleLayer(-2.0), None]
     stages = [
-        Stage(k, route, ScaleLayer(weight), head if route.has_head else None, half_mse_loss, 1)
+        PipelineStage(
+            k, route, ScaleLayer(weight), head if route.has_head else None, half_mse_loss, 1
+        )
         for k, (route, weight, head) in enumerate(
             zip(compute_gradient_routes(4, reach), (2.0, -1.0, 0.5, 3.0), heads, strict=True)
         )
@@ -80,12 +82,12 @@ def make_bodies() -> list[nn.Module]:
     return [nn.Sequential(nn.Linear(6, 6), nn.Tanh()) for _ in range(4)]
 
 
-def make_stages(num_micro_batches: int, reach: int, bodies: list[nn.Module]) -> list[Stage]:
+def make_stages(num_micro_batches: int, reach: int, bodies: list[nn.Module]) -> list[PipelineStage]:
     torch.manual_seed(1)
     stages = []
     for k, (route, body) in enumerate(zip(compute_gradient_routes(4, reach), bodies, strict=True)):
         head = nn.Linear(6, 6) if route.has_head else None
-        stages.append(Stage(k, route, body, head, half_mse_loss, num_micro_batches))
+        stages.append(PipelineStage(k, route, body, head, half_mse_loss, num_micro_batches))
     return stages
 
 

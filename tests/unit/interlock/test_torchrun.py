@@ -8,12 +8,12 @@ import torch
 
 from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
-from mlscale.core.torchrun import World
+from mlscale.core.torchrun import TorchrunWorld
 from mlscale.interlock.config import TrainConfig, make_tiny_config
 from mlscale.interlock.training.learner import build_pipeline_setup
 from mlscale.interlock.training.torchrun import broadcast_pipeline, check_torchrun_config
 
-WORLD = World(rank=3, size=4, local_rank=1, local_size=2)
+WORLD = TorchrunWorld(rank=3, size=4, local_rank=1, local_size=2)
 
 
 def test_interlock_rejects_options_that_conflict_with_torchrun() -> None:

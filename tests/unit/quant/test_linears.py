@@ -20,7 +20,7 @@ from transformers import (
 )
 
 from mlscale.core.errors import UserError
-from mlscale.quant.linears import Coverage, find_linears
+from mlscale.quant.linears import LayerCoverage, find_linears
 
 
 class Experts(nn.Module):
@@ -33,15 +33,15 @@ class Experts(nn.Module):
         self.is_transposed = is_transposed
 
 
-def layer_names(coverage: Coverage) -> list[str]:
+def layer_names(coverage: LayerCoverage) -> list[str]:
     return [linear.name for linear in coverage.linears]
 
 
-def excluded_weights(coverage: Coverage) -> dict[str, tuple[int, str]]:
+def excluded_weights(coverage: LayerCoverage) -> dict[str, tuple[int, str]]:
     return {entry.name: (entry.num_weights, entry.reason) for entry in coverage.excluded}
 
 
-def get_weight(coverage: Coverage, name: str) -> Tensor:
+def get_weight(coverage: LayerCoverage, name: str) -> Tensor:
     (linear,) = [linear for linear in coverage.linears if linear.name == name]
     return linear.weight
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.distributed import RankSession
     from mlscale.core.runs import Run
-    from mlscale.core.torchrun import World
+    from mlscale.core.torchrun import TorchrunWorld
     from mlscale.decentral.training.config import TrainConfig
     from mlscale.decentral.training.observer import EpochEvaluator
     from mlscale.decentral.training.replica import FinishedEpoch
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 
 def join_replica_process_group(
-    config: TrainConfig, world: World
+    config: TrainConfig, world: TorchrunWorld
 ) -> AbstractContextManager[RankSession]:
     """Return the context in which this process is one replica of a torchrun launch."""
     graph = f"file:{ANY_PATH}" if config.graph.startswith("file:") else config.graph
@@ -75,7 +75,7 @@ def train_torchrun_replica(
         _train(setup, run, observer, session)
 
 
-def check_torchrun_config(config: TrainConfig, world: World) -> None:
+def check_torchrun_config(config: TrainConfig, world: TorchrunWorld) -> None:
     """Raise `UserError` if a `decentral train` option conflicts with the torchrun launch."""
     check_world_size("--gpus", config.gpus, world, "replica")
     if config.engine == "simulate":
@@ -121,7 +121,7 @@ def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator, session: Ra
 
 
 def _gather_and_log_epoch(
-    finished: FinishedEpoch, x: Tensor, observer: EpochEvaluator, world: World
+    finished: FinishedEpoch, x: Tensor, observer: EpochEvaluator, world: TorchrunWorld
 ) -> None:
     """Gather all replicas' parameters and reports on rank 0, which evaluates and logs the epoch."""
     parameters = gather_tensors(x.detach(), world)

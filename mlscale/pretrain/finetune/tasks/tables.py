@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
     from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
 
 NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
@@ -67,7 +67,7 @@ def load_table_task(
     }
     with contextlib.ExitStack() as stack:
 
-        def open_split(file: Path, names: Sequence[str] | None) -> Table:
+        def open_split(file: Path, names: Sequence[str] | None) -> InputTable:
             return stack.enter_context(open_table(file, known=known, names=names, quotes=quotes))
 
         # Without a header, columns are numbered and their roles are guessed.
@@ -87,7 +87,7 @@ def load_table_task(
         return build_task_from_tables(tables, columns, options)
 
 
-def _wrap_table(table: Table, file: Path) -> SplitTable:
+def _wrap_table(table: InputTable, file: Path) -> SplitTable:
     return SplitTable(
         name=table.name,
         names=table.names,
@@ -99,7 +99,7 @@ def _wrap_table(table: Table, file: Path) -> SplitTable:
 
 
 def _guess_headerless_columns(
-    table: Table, columns: ColumnSelection
+    table: InputTable, columns: ColumnSelection
 ) -> tuple[list[str], ColumnSelection] | None:
     """If the table has no header, return numbered column names and the guessed column roles.
 

@@ -25,7 +25,7 @@ from mlscale.rl.atari.scores.vocabulary import clean_name
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
     from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
 
 MAX_TABLE_AGENTS = 10_000
@@ -199,7 +199,7 @@ def _splitmix64(key_R: NDArray[np.uint64]) -> NDArray[np.uint64]:
 class AgentNameEncoder:
     """Assigns integer codes to a table's agent names in order of first appearance."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: InputTable) -> None:
         self._table = table
         self._codes: dict[str, int] = {}
 
@@ -220,7 +220,7 @@ class AgentNameEncoder:
 
 
 def accumulate_table_scores(
-    table: Table, layout: TableLayout, cells: CellParser
+    table: InputTable, layout: TableLayout, cells: CellParser
 ) -> tuple[list[str], ScoreAccumulator]:
     """Read a table and return its agent names and accumulated scores.
 
@@ -267,7 +267,7 @@ def iter_row_batches(
 
 
 def _read_columnar_batches(
-    table: Table, roles: dict[str, int], agents: AgentNameEncoder, cells: CellParser
+    table: InputTable, roles: dict[str, int], agents: AgentNameEncoder, cells: CellParser
 ) -> Iterator[ScoreRowBatch]:
     """Read a long-format table by column and yield batches of rows.
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from mlscale.core.data.numbers import is_missing, is_number
-from mlscale.core.data.tables import Table
+from mlscale.core.data.tables import InputTable
 from mlscale.rl.atari.games import (
     find_game,
     get_benchmark_games,
@@ -43,7 +43,7 @@ class CellParser:
         rollovers: Collects scores that look like a counter rollover.
     """
 
-    table: Table
+    table: InputTable
     skipped: Counter[str] = field(default_factory=Counter)
     num_missing: int = 0
     rollovers: ScoreRolloverDetector = field(default_factory=ScoreRolloverDetector)
@@ -130,7 +130,7 @@ def _is_other_environment(name: str) -> bool:
     return is_non_benchmark_game(name) or (_OTHER_ENV.fullmatch(name) is not None and not is_atari)
 
 
-def is_numeric_column(table: Table, column: list[Any]) -> bool:
+def is_numeric_column(table: InputTable, column: list[Any]) -> bool:
     """Return whether a column could hold scores, i.e. it contains a number or is empty."""
     cells = [cell for cell in column if not is_missing(cell)]
     return not cells or any(is_number(_SPREAD.sub("", str(cell)), table.decimal) for cell in cells)

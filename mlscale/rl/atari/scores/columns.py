@@ -24,7 +24,7 @@ from mlscale.rl.atari.scores.vocabulary import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
 
 COLUMN_NAMES_BY_ROLE: dict[str, tuple[str, ...]] = {
     "agent": ("agent", "algorithm", "algo", "method", "model", "exp_name", "agent_name"),
@@ -119,7 +119,7 @@ def choose_score_metric(source: str, names: Sequence[str], score_column: str) ->
     raise NoScoresError(f"{source}: {cause}", hint)
 
 
-def find_numeric_columns(table: Table, indices: Sequence[int]) -> list[int]:
+def find_numeric_columns(table: InputTable, indices: Sequence[int]) -> list[int]:
     """Filter column indices to the columns that have a header and numeric values."""
     rows = [row for _, row in itertools.islice(table.rows(), TYPE_INFERENCE_SAMPLE_ROWS)]
     return [
@@ -129,7 +129,7 @@ def find_numeric_columns(table: Table, indices: Sequence[int]) -> list[int]:
     ]
 
 
-def find_column_roles(table: Table, score_column: str) -> dict[str, int]:
+def find_column_roles(table: InputTable, score_column: str) -> dict[str, int]:
     """Return the column index of each role in `COLUMN_NAMES_BY_ROLE`. Wide tables have no "score".
 
     Raises:
@@ -157,7 +157,7 @@ def find_column_roles(table: Table, score_column: str) -> dict[str, int]:
     return roles
 
 
-def _infer_score_column(table: Table, roles: dict[str, int]) -> int | None:
+def _infer_score_column(table: InputTable, roles: dict[str, int]) -> int | None:
     """Return the score column of a long table; None if the columns may be agents instead."""
     unused = [index for index in range(len(table.names)) if index not in roles.values()]
     numeric = {index: table.names[index] for index in find_numeric_columns(table, unused)}

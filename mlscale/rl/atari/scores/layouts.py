@@ -31,7 +31,7 @@ from mlscale.rl.atari.scores.vocabulary import NORMALIZED_SCORE_PATTERN, clean_n
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
     from mlscale.rl.atari.scores.sources import ScoreSource
 
 TABLE_LAYOUT_HINT = (
@@ -44,7 +44,7 @@ _SETTING_COLUMNS = ("lr", "learningrate", "gamma", "epsilon", "batchsize", "chec
 
 
 def detect_table_layout(
-    tables: Sequence[Table], cells: CellParser, source: ScoreSource, score_column: str
+    tables: Sequence[InputTable], cells: CellParser, source: ScoreSource, score_column: str
 ) -> TableLayout:
     """Detect the layout of a score table.
 
@@ -77,7 +77,7 @@ def detect_table_layout(
 
 
 def _detect_long_or_wide_layout(
-    table: Table, cells: CellParser, roles: dict[str, int], source: ScoreSource
+    table: InputTable, cells: CellParser, roles: dict[str, int], source: ScoreSource
 ) -> TableLayout:
     if "score" in roles and ("game" in roles or source.game):
         return _read_long_layout(table, cells, roles, source)
@@ -105,7 +105,7 @@ def _find_step_column(roles: dict[str, int]) -> tuple[str, int] | None:
 
 
 def _read_long_layout(
-    table: Table, cells: CellParser, roles: dict[str, int], source: ScoreSource
+    table: InputTable, cells: CellParser, roles: dict[str, int], source: ScoreSource
 ) -> TableLayout:
     """Read a long-format table. Without a seed column, rows at one step are different seeds."""
     others = [name for index, name in enumerate(table.names) if index not in roles.values()]
@@ -161,7 +161,7 @@ def _read_long_layout(
 
 
 def _read_game_columns_layout(
-    table: Table, cells: CellParser, roles: dict[str, int], games: dict[int, str]
+    table: InputTable, cells: CellParser, roles: dict[str, int], games: dict[int, str]
 ) -> TableLayout:
     """Read a wide table with one column per game and one row per agent or seed."""
     agent_index = roles.get("agent", 0 if 0 not in (*games, *roles.values()) else None)
@@ -192,7 +192,7 @@ def _read_game_columns_layout(
 
 
 def _read_agent_columns_layout(
-    table: Table, cells: CellParser, roles: dict[str, int], others: list[int]
+    table: InputTable, cells: CellParser, roles: dict[str, int], others: list[int]
 ) -> TableLayout:
     """Read a wide table with one column per agent and one row per game or seed."""
     game_index, seed_index = roles.get("game", 0), roles.get("seed")
@@ -227,7 +227,7 @@ def _read_agent_columns_layout(
     return TableLayout(entries, unused=unused, has_seeds=seed_index is not None)
 
 
-def _reject_duplicate_columns(table: Table, names: list[str], kind: str) -> None:
+def _reject_duplicate_columns(table: InputTable, names: list[str], kind: str) -> None:
     duplicates = [name for name, count in Counter(names).items() if count > 1]
     if duplicates:
         raise table.error(
@@ -235,7 +235,7 @@ def _reject_duplicate_columns(table: Table, names: list[str], kind: str) -> None
         )
 
 
-def _find_run_columns(table: Table, score_column: str) -> dict[int, re.Match[str]]:
+def _find_run_columns(table: InputTable, score_column: str) -> dict[int, re.Match[str]]:
     """Return the `RUN - METRIC` columns of a Weights & Biases export that hold the scores."""
     matches = {
         index: match
@@ -258,7 +258,7 @@ def _find_run_columns(table: Table, score_column: str) -> dict[int, re.Match[str
 
 
 def _read_run_columns_layout(
-    table: Table, cells: CellParser, columns: dict[int, re.Match[str]], source: ScoreSource
+    table: InputTable, cells: CellParser, columns: dict[int, re.Match[str]], source: ScoreSource
 ) -> TableLayout:
     """Read a Weights & Biases chart export, with one row per step and one column per run."""
     step_index = table.find_columns(COLUMN_NAMES_BY_ROLE).get("steps")

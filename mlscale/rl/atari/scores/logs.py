@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.tables import Table
+from mlscale.core.data.tables import InputTable
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.rl.atari.scores.cells import CellParser
 from mlscale.rl.atari.scores.columns import NoScoresError, choose_score_metric, is_score_name
@@ -43,11 +43,11 @@ NOTES_BY_LOGGED_METRIC = {
 }
 
 
-def _make_table(name: str, columns: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> Table:
-    return Table(name=name, unit="entry", names=columns, _rows=lambda *_: enumerate(rows, 1))
+def _make_table(name: str, columns: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> InputTable:
+    return InputTable(name=name, unit="entry", names=columns, _rows=lambda *_: enumerate(rows, 1))
 
 
-def read_sb3_evaluations(path: Path) -> Table:
+def read_sb3_evaluations(path: Path) -> InputTable:
     """Read `evaluations.npz` as a table with one row per evaluation episode.
 
     Raises:
@@ -66,7 +66,7 @@ def read_sb3_evaluations(path: Path) -> Table:
     return _make_table(str(path), ("timesteps", "eval/mean_reward"), rows)
 
 
-def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -> Table:
+def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -> InputTable:
     """Read one scalar of a run's event files as a table, and add its settings to `source`.
 
     Raises:
@@ -83,7 +83,7 @@ def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -
     return _make_table(name, (unit, tag), log.scalars[tag])
 
 
-def is_scalar_log(table: Table, roles: dict[str, int]) -> bool:
+def is_scalar_log(table: InputTable, roles: dict[str, int]) -> bool:
     """Return whether a table is a single run's log of a scalar metric by training step."""
     if "score" not in roles or roles.keys() & {"agent", "game", "seed", "episode"}:
         return False
@@ -92,7 +92,11 @@ def is_scalar_log(table: Table, roles: dict[str, int]) -> bool:
 
 
 def read_scalar_log_layout(
-    table: Table, cells: CellParser, source: ScoreSource, score_index: int, steps: tuple[str, int]
+    table: InputTable,
+    cells: CellParser,
+    source: ScoreSource,
+    score_index: int,
+    steps: tuple[str, int],
 ) -> TableLayout:
     """Read one training run's scalar log. Values at one step are episodes that ended together.
 
@@ -124,7 +128,7 @@ def read_scalar_log_layout(
 
 
 def _read_points(
-    table: Table, cells: CellParser, score_index: int, steps: tuple[str, int]
+    table: InputTable, cells: CellParser, score_index: int, steps: tuple[str, int]
 ) -> list[tuple[int, int, list[float]]]:
     """Return the line, training frames and scores of each step of a log."""
     points: list[tuple[int, int, list[float]]] = []
@@ -150,7 +154,7 @@ def _read_points(
 
 
 def read_monitor_layout(
-    tables: Sequence[Table], cells: CellParser, source: ScoreSource
+    tables: Sequence[InputTable], cells: CellParser, source: ScoreSource
 ) -> TableLayout:
     """Read a run's Stable-Baselines3 monitor files, one per parallel environment.
 
@@ -194,7 +198,7 @@ def read_monitor_layout(
 
 
 def _read_episodes(
-    tables: Sequence[Table], headers: Sequence[dict[str, Any]], cells: CellParser
+    tables: Sequence[InputTable], headers: Sequence[dict[str, Any]], cells: CellParser
 ) -> list[tuple[float, int, float]]:
     """Return the end time, length and return of all episodes, in the order in which they ended."""
     episodes: list[tuple[float, int, float]] = []
@@ -221,7 +225,7 @@ def _read_episodes(
     return sorted(episodes)
 
 
-def _read_monitor_header(monitor: Table) -> dict[str, Any]:
+def _read_monitor_header(monitor: InputTable) -> dict[str, Any]:
     """Parse the JSON header line of a Stable-Baselines3 monitor file."""
     for line in monitor.preamble:
         if match := re.search(r"\{.*\}", line):

@@ -35,7 +35,7 @@ from mlscale.rl.atari.scores.vocabulary import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
     from mlscale.rl.atari.scores.cells import CellParser
     from mlscale.rl.atari.scores.entries import TableLayout
 
@@ -214,7 +214,7 @@ def _scan_large_table(
     return distinct
 
 
-def _parse_value(table: Table, cell: Any, seed: str | None) -> CellValue:
+def _parse_value(table: InputTable, cell: Any, seed: str | None) -> CellValue:
     if is_missing(cell):
         return ""
     try:

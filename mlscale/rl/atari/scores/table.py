@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.data.tables import Table
+    from mlscale.core.data.tables import InputTable
     from mlscale.rl.atari.scores.accumulate import MeanScoreAtStep, ScoreAccumulator
     from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
     from mlscale.rl.atari.scores.settings import RunKey
@@ -128,7 +128,9 @@ def _make_empty_error(name: str, skipped: Collection[str]) -> UserError:
 
 
 @contextlib.contextmanager
-def _open_source(source: ScoreSource, score_column: str, notes: list[str]) -> Iterator[list[Table]]:
+def _open_source(
+    source: ScoreSource, score_column: str, notes: list[str]
+) -> Iterator[list[InputTable]]:
     first = source.files[0]
     if is_event_file(first):
         yield [read_event_table(source, score_column, notes)]
@@ -210,7 +212,7 @@ def _read_runs(
     return runs, notes
 
 
-def _check_implicit_seeds(table: Table, runs: Sequence[ScoredRun]) -> None:
+def _check_implicit_seeds(table: InputTable, runs: Sequence[ScoredRun]) -> None:
     """Check that repeated steps in a table without a seed column can be treated as seeds.
 
     Each seed must start at the first training step.
@@ -252,7 +254,7 @@ def _get_reader_notes(layout: TableLayout, cells: CellParser, agents: list[str])
 
 
 def _reject_duplicate_rows(
-    table: Table, layout: TableLayout, totals: ScoreAccumulator, source: ScoreSource
+    table: InputTable, layout: TableLayout, totals: ScoreAccumulator, source: ScoreSource
 ) -> None:
     """Reread the table to confirm suspected duplicate rows, and report the first pair."""
     suspects = totals.find_duplicate_keys()
@@ -273,7 +275,7 @@ def _reject_duplicate_rows(
 
 
 def _make_duplicate_error(
-    table: Table, layout: TableLayout, first: ScoreEntry, entry: ScoreEntry, agent: str
+    table: InputTable, layout: TableLayout, first: ScoreEntry, entry: ScoreEntry, agent: str
 ) -> UserError:
     units = {"line": "lines", "row": "rows", "entry": "entries"}[table.unit]
     subject = (

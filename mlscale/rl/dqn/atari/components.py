@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.atari.density import NoveltyEstimator
     from mlscale.rl.dqn.atari.mbe import LatentEncoder
     from mlscale.rl.dqn.atari.networks import AtariQNetwork
-    from mlscale.rl.dqn.exploration.base import Explorer
+    from mlscale.rl.dqn.exploration.base import ExplorationStrategy
 
 LATENT_COVARIANCE_RIDGE = 0.1
 NUM_NOVELTY_NEIGHBORS = 10
@@ -139,7 +139,7 @@ def _make_network(config: AtariTrainConfig, num_actions: int, device: str) -> At
 
 def _make_explorer(
     config: AtariTrainConfig, num_actions: int, latents: LatentEncoder, device: str
-) -> Explorer:
+) -> ExplorationStrategy:
     """Create the configured agent's exploration strategy for Atari frames."""
     rng = make_rng(config.seed, "explore")
     num_features = ENCODER_SPECS[config.network].num_features

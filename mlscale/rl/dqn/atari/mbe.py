@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from mlscale.core.errors import WorkFailed
-from mlscale.rl.dqn.exploration.base import Explorer
+from mlscale.rl.dqn.exploration.base import ExplorationStrategy
 from mlscale.rl.dqn.exploration.moments import EmaMeanStd
 from mlscale.rl.dqn.learning.gradients import FusedAdam
 from mlscale.rl.dqn.learning.networks import (
@@ -62,7 +62,7 @@ class IdentityEncoder:
         return frames_NFHW
 
 
-class LatentExplorer(Explorer):
+class LatentExplorer(ExplorationStrategy):
     """Takes the action whose predicted next latent is most novel.
 
     An exploratory action is repeated for several steps, and the dynamics model predicts the effect

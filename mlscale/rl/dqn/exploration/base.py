@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer, TransitionBatch
 
 
-class Explorer:
+class ExplorationStrategy:
     """Base class of exploration strategies. All hooks except `act` do nothing by default.
 
     Attributes:
@@ -46,7 +46,7 @@ class Explorer:
         """Restore the checkpoint state returned by `state_dict`."""
 
 
-class UniformExplorer(Explorer):
+class UniformExplorer(ExplorationStrategy):
     """Explores with uniformly random actions."""
 
     def __init__(self, num_actions: int, rng: np.random.Generator) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from mlscale.rl.dqn.exploration.base import Explorer
+from mlscale.rl.dqn.exploration.base import ExplorationStrategy
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer
 
 
-class ModelBasedExplorer(Explorer):
+class ModelBasedExplorer(ExplorationStrategy):
     """Takes the action whose predicted next state is least likely given the recent states.
 
     Actions are random until there are two states to fit a Gaussian to, the dynamics model has been

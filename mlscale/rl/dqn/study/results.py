@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.comparison import MeanCurve, SeedSummary
-    from mlscale.core.intervals import Interval
+    from mlscale.core.intervals import ConfidenceInterval
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
@@ -65,7 +65,7 @@ class AgentDifferenceRow(TypedDict):
     second: str
     seeds: list[int]
     difference: float
-    ci95: Interval | None
+    ci95: ConfidenceInterval | None
 
 
 def make_sweep(config: StudyConfig) -> SeedSweep:
@@ -74,7 +74,7 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
         axes={"agent": config.agents},
         seeds=get_seeds(config),
         format_key="{agent}/{seed}".format,
-        is_done=lambda _, records: is_trained(records, config.steps),
+        is_done=lambda _, records: has_finished_training(records, config.steps),
     )
 
 
@@ -167,7 +167,7 @@ def _compute_differences(rows: Sequence[AgentMetricsRow]) -> list[AgentDifferenc
 def _collect_episodes(agent: str, config: StudyConfig, run: Run) -> RecordsBySeed:
     """Return the episodes that ended within the budget, for each of an agent's completed seeds."""
     runs = make_sweep(config).group_by_seed(
-        run.records, lambda records: is_trained(records, config.steps), agent=agent
+        run.records, lambda records: has_finished_training(records, config.steps), agent=agent
     )
     episodes_by_seed = {}
     for seed, records in runs.items():
@@ -185,6 +185,6 @@ def _collect_episodes(agent: str, config: StudyConfig, run: Run) -> RecordsBySee
     return episodes_by_seed
 
 
-def is_trained(records: Sequence[Mapping[str, Any]], steps: int) -> bool:
+def has_finished_training(records: Sequence[Mapping[str, Any]], steps: int) -> bool:
     """Return whether a training run's records show that it has taken at least `steps` steps."""
     return any(int(record.get("trained_steps") or 0) >= steps for record in records)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.dqn.config import AgentConfig
-    from mlscale.rl.dqn.exploration.base import Explorer
+    from mlscale.rl.dqn.exploration.base import ExplorationStrategy
     from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer
     from mlscale.rl.dqn.training.environments import SuccessCriterion, VectorEnvStep
 
@@ -106,7 +106,7 @@ class DqnComponents(NamedTuple):
     experience: ExperienceCollector
     learner: DqnLearner
     q_function: QFunction
-    explorer: Explorer
+    explorer: ExplorationStrategy
     success: SuccessCriterion
 
 
@@ -141,7 +141,7 @@ def make_vector_obs_components(config: AgentConfig, agent: str) -> DqnComponents
 
 def make_explorer(
     agent: str, num_actions: int, obs_dim: int, config: AgentConfig, rng: np.random.Generator
-) -> Explorer:
+) -> ExplorationStrategy:
     """Create the exploration strategy of dqn, dqn_mbe or dqn_rnd; all its randomness uses `rng`."""
     if agent == "dqn_mbe":
         dynamics = make_dynamics(obs_dim, num_actions, config.mbe, rng)

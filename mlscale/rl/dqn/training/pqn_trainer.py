@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.atari.config import AtariTrainConfig
     from mlscale.rl.dqn.atari.networks import AtariQNetwork
     from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
-    from mlscale.rl.dqn.exploration.base import Explorer
+    from mlscale.rl.dqn.exploration.base import ExplorationStrategy
     from mlscale.rl.dqn.learning.rollouts import PqnLearner
 
     FloatArray = NDArray[np.float32]
@@ -43,7 +43,7 @@ class PqnComponents(NamedTuple):
     envs: SyncAtariVectorEnv
     network: AtariQNetwork
     learner: PqnLearner
-    explorer: Explorer
+    explorer: ExplorationStrategy
     num_features: int
     device: str
 

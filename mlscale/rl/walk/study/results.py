@@ -13,7 +13,7 @@ from mlscale.core.sweep import (
     SeedValues,
     compare_paired,
     get_seeds,
-    has_completed,
+    is_job_complete,
     make_metric,
 )
 
@@ -63,7 +63,7 @@ def compare_env_counts(config: StudyConfig, run: Run, *, status: RunStatus) -> R
     rows = [
         _build_row(num_envs, config.batch // num_envs, runs)
         for num_envs in config.split
-        if (runs := sweep.group_by_seed(run.records, has_completed, robots=num_envs))
+        if (runs := sweep.group_by_seed(run.records, is_job_complete, robots=num_envs))
     ]
     if rows:
         best = max(rows, key=lambda row: row["exploring"]["mean"])

@@ -15,7 +15,7 @@ from mlscale.decentral.compression.sign import SignCodec
 from mlscale.decentral.compression.top_k import TopKCodec
 
 if TYPE_CHECKING:
-    from mlscale.decentral.compression.registry import Codec
+    from mlscale.decentral.compression.registry import CompressionCodec
 
 
 def make_rng(seed: int = 0) -> torch.Generator:
@@ -24,7 +24,7 @@ def make_rng(seed: int = 0) -> torch.Generator:
     return rng
 
 
-def round_trip(codec: Codec, x_P: torch.Tensor, seed: int = 0) -> torch.Tensor:
+def round_trip(codec: CompressionCodec, x_P: torch.Tensor, seed: int = 0) -> torch.Tensor:
     return codec.decode(codec.encode(x_P, make_rng(seed)), len(x_P))
 
 
@@ -53,7 +53,7 @@ VECTORS = st.builds(
     ],
 )
 def test_codec_num_bytes_matches_encoded_size(
-    codec: Codec, num_parameters: int, num_bytes: int
+    codec: CompressionCodec, num_parameters: int, num_bytes: int
 ) -> None:
     assert codec.num_bytes(num_parameters) == num_bytes
     sent_S = codec.encode(make_vector(num_parameters, 0, 1), make_rng())
@@ -82,7 +82,7 @@ def test_sign_codec_keeps_signs_and_mean_magnitude() -> None:
 @pytest.mark.parametrize("codec", [TopKCodec(), SignCodec()])
 @given(x_P=VECTORS)
 @settings(max_examples=30, deadline=None)
-def test_top_k_and_sign_codecs_are_idempotent(codec: Codec, x_P: torch.Tensor) -> None:
+def test_top_k_and_sign_codecs_are_idempotent(codec: CompressionCodec, x_P: torch.Tensor) -> None:
     once_P = round_trip(codec, x_P)
     assert torch.allclose(round_trip(codec, once_P), once_P)
 

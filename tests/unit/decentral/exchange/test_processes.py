@@ -27,7 +27,7 @@ from mlscale.decentral.graphs.registry import make_graph
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.decentral.exchange.mixer import Mixer
+    from mlscale.decentral.exchange.mixer import GossipMixer
     from mlscale.decentral.graphs.mixing import MixingMatrix
     from mlscale.decentral.graphs.names import MixingFormName
 
@@ -308,7 +308,7 @@ def test_algorithms_match_between_process_mixer_and_simulation(
     mixing = ALGORITHMS[name].prepare_mixing(make_graph("ring", NUM_RANKS).at(0))
     target_NP = torch.randn(NUM_RANKS, 10)
 
-    def descend(mixer: Mixer, target: torch.Tensor) -> torch.Tensor:
+    def descend(mixer: GossipMixer, target: torch.Tensor) -> torch.Tensor:
         x = torch.zeros_like(target)
         algorithm = make_algorithm(name, x, mixer, codec="quantise")
         for _ in range(5):

@@ -5,7 +5,7 @@ import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.core.torchrun import World
+from mlscale.core.torchrun import TorchrunWorld
 from mlscale.decentral.training import run as train
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.setup import build_training_setup
@@ -54,12 +54,18 @@ def test_choose_device_rejects_on_failure_continue_on_gpus() -> None:
     ("world", "expected"),
     [
         (None, "; --gpus 2 would use the available GPUs"),
-        (World(rank=0, size=3, local_rank=0, local_size=3), "; --nproc-per-node 2 would use"),
-        (World(rank=0, size=3, local_rank=0, local_size=2), "; another machine has fewer GPUs"),
+        (
+            TorchrunWorld(rank=0, size=3, local_rank=0, local_size=3),
+            "; --nproc-per-node 2 would use",
+        ),
+        (
+            TorchrunWorld(rank=0, size=3, local_rank=0, local_size=2),
+            "; another machine has fewer GPUs",
+        ),
     ],
 )
 def test_train_warns_about_unused_gpus(
-    world: World | None, expected: str, monkeypatch: pytest.MonkeyPatch
+    world: TorchrunWorld | None, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(train, "torchrun_world", lambda: world)
     assert train._describe_unused_gpus(TrainConfig(gpus=3)).startswith(expected)

@@ -18,7 +18,7 @@ from mlscale.core.engine.jobs import (
     Progress,
 )
 from mlscale.core.errors import UserError
-from mlscale.core.grid import Grid
+from mlscale.core.grid import JobGrid
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.finetune import run as study
@@ -154,9 +154,11 @@ def test_finetune_retrains_legacy_head_models_only_in_unfinished_run() -> None:
     keys = ["trained, seed 0", "trained, seed 1", "bag-of-words, seed 0", "trained, seed 2"]
     run = Run("pretrain.finetune", SeededConfig())
     run.records = [old, new, words]
-    finished = Grid(work="", jobs=[Job(key, {}) for key in keys[:3]], get_job_key=study.get_job_key)
+    finished = JobGrid(
+        work="", jobs=[Job(key, {}) for key in keys[:3]], get_job_key=study.get_job_key
+    )
     assert study.retrain_legacy_heads(run, finished) is finished
-    grid = Grid(work="", jobs=[Job(key, {}) for key in keys], get_job_key=study.get_job_key)
+    grid = JobGrid(work="", jobs=[Job(key, {}) for key in keys], get_job_key=study.get_job_key)
     assert study.retrain_legacy_heads(run, grid).group_records(run) == {
         keys[0]: [],
         keys[1]: [new],

@@ -18,7 +18,7 @@ from mlscale.core.engine.jobs import (
     JobRecorded,
     Progress,
 )
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import DivergenceError, UserError, WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.study import cells
@@ -26,7 +26,6 @@ from mlscale.pretrain.study import run as grid
 from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.study.jobs import run_cell_job
 from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale
-from mlscale.pretrain.training.trainer import TrainingDivergedError
 
 FINISHED_RUNS: list[Any] = []
 BOUNDARIES = ("none", "marker")
@@ -223,7 +222,7 @@ def test_study_records_diverged_pretraining_as_result(
     def diverge(_: object, run: Run) -> None:
         assert run.path is not None
         (run.path / "checkpoints" / "2").mkdir(parents=True, exist_ok=True)
-        raise WorkFailed("step 3: the loss became nan") from TrainingDivergedError("nan")
+        raise WorkFailed("step 3: the loss became nan") from DivergenceError("nan")
 
     monkeypatch.setattr("mlscale.pretrain.study.jobs.run", diverge)
     result = run_study(config, tmp_path / "study")
@@ -264,7 +263,7 @@ def test_hung_pretraining_sends_no_heartbeats(
             run.reporter.progress(step, 4, "")
             for _ in range(20):
                 polls.acquire()
-        raise WorkFailed("step 3: the loss became nan") from TrainingDivergedError("nan")
+        raise WorkFailed("step 3: the loss became nan") from DivergenceError("nan")
 
     monkeypatch.setattr("mlscale.pretrain.study.jobs.wait", counting_wait)
     monkeypatch.setattr("mlscale.pretrain.study.jobs.run", hang)

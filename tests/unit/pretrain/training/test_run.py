@@ -15,7 +15,7 @@ from torch import nn
 from transformers import AutoModelForMaskedLM, AutoTokenizer
 
 from mlscale.cli.main import run_command
-from mlscale.commands.pretrain import RUN as PRETRAIN_RUN
+from mlscale.commands.pretrain import PRETRAIN_RUN_COMMAND as PRETRAIN_RUN
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Result

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from mlscale.core.errors import DivergenceError
 from mlscale.core.runs import Run
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import load_tokenized_corpus
@@ -22,7 +23,6 @@ from mlscale.pretrain.training.distributed import TrainingGroup
 from mlscale.pretrain.training.trainer import (
     FlopCounter,
     MaskedLMTrainer,
-    TrainingDivergedError,
     compute_learning_rate,
     measure_peak_flops,
 )
@@ -95,7 +95,7 @@ def test_non_finite_gradient_leaves_weights_unchanged(
     trainer, _ = make_trainer(config, make_tokenizer("prime"), tmp_path / "text")
     before = {name: weight.clone() for name, weight in trainer.gather_weights().items()}
     next(trainer.objective.parameters()).register_hook(lambda g: g * float("inf"))
-    with pytest.raises(TrainingDivergedError, match="training diverged: the gradient became"):
+    with pytest.raises(DivergenceError, match="training diverged: the gradient became"):
         trainer.advance()
     assert all(
         torch.equal(weight, before[name]) for name, weight in trainer.gather_weights().items()

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from mlscale.core.comparison import spearman
+from mlscale.core.comparison import spearman_correlation
 from mlscale.quant.analysis.forward import ForwardOutput, make_forward
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import (
@@ -287,7 +287,7 @@ def test_predicted_sensitivity_correlates_with_measured_error(
             with intercept_matmuls(prober.model, [linear], swap):
                 quantized = prober.forward({"input_ids": ids_BN}).rows
                 measured[name] = float(kl_divergence_per_position(reference, quantized).mean())
-    correlation = spearman([score[name] for name in measured], list(measured.values()))
+    correlation = spearman_correlation([score[name] for name in measured], list(measured.values()))
     assert correlation is not None
     assert correlation > 0.9
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from torch import Tensor, nn
 
-from mlscale.core.comparison import spearman
+from mlscale.core.comparison import spearman_correlation
 from mlscale.core.config import SeededConfig
 from mlscale.core.runs import Run
 from mlscale.quant.analysis.output_error import make_output_comparison
@@ -104,7 +104,7 @@ def test_sweep_measures_each_layer_once_and_reports_additivity(
     additivity = run_sensitivity_sweep(prober, calibration, rows, run, 2)
     assert additivity["sequences"] == 2
     assert additivity["sum_alone"] == pytest.approx(sum(row["kl"] for row in rows))
-    assert additivity["rank_correlation"] == spearman(
+    assert additivity["rank_correlation"] == spearman_correlation(
         [row["rank_score"] for row in rows], [row["kl"] for row in rows]
     )
     part = Prober(prober.model, prober.examples.split(2)[0])

@@ -30,7 +30,7 @@ from mlscale.core.runs import Run, open_run
 from mlscale.quant.analysis.output_error import GRADIENT_RANKING_DESCRIPTION
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.probe import run as probe
-from mlscale.quant.probe.config import PRESETS, ProbeConfig
+from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.keep import resolve_kept_layers
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 
@@ -291,4 +291,4 @@ def test_probe_config_rejects_invalid_values() -> None:
 
 
 def test_probe_presets_are_valid() -> None:
-    assert all(isinstance(make(), ProbeConfig) for make in PRESETS.values())
+    assert all(isinstance(make(), ProbeConfig) for make in PROBE_PRESETS.values())

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from mlscale.core.runs import Run
 from mlscale.quant.quantize import replacement
-from mlscale.quant.quantize.config import PRESETS
+from mlscale.quant.quantize.config import QUANTIZE_PRESETS
 from mlscale.quant.quantize.keep import REASON_FUSED_WITH_SKIPPED_LAYER, select_layers
 from mlscale.quant.quantize.transforms import ReferenceOutput, bisect_failing_items
 
@@ -98,7 +98,7 @@ def test_select_layers_keeps_fused_group_of_irreplaceable_layer(
     model.model.layers[0].self_attn.k_proj = ScaledLinear(32, 32)
     prober = make_prober(model)
     irreplaceable = replacement.find_irreplaceable_layers(prober, ReferenceOutput(prober))
-    run = Run("quant.quantize", PRESETS["tiny"]())
+    run = Run("quant.quantize", QUANTIZE_PRESETS["tiny"]())
     chosen, kept, skipped = select_layers(prober, ["*.0.self_attn.k_proj"], irreplaceable, run)
     assert kept == [f"model.layers.0.self_attn.{part}_proj" for part in "qkv"]
     assert [layer.reason for layer in skipped[1:]] == [REASON_FUSED_WITH_SKIPPED_LAYER] * 2

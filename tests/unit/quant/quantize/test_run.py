@@ -24,7 +24,7 @@ from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import kl_divergence_per_position
 from mlscale.quant.probe.advice import QUANTIZATION_TOOLS, build_tool_settings
 from mlscale.quant.quantize import run as quantize
-from mlscale.quant.quantize.config import PRESETS, QuantizeConfig
+from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
 from mlscale.quant.quantize.keep import resolve_kept_layers
 from mlscale.quant.runtime.layers import Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.restore import load_quantized, read_quant_metadata
@@ -218,7 +218,7 @@ def test_quantize_without_run_directory_writes_nothing(
 
 
 def test_quantize_protocol_records_model_and_token_counts(run_quantize: RunQuantize) -> None:
-    assert PRESETS["tiny"]().sequences == 2
+    assert QUANTIZE_PRESETS["tiny"]().sequences == 2
     result, _ = run_quantize("gpt2", scheme="smoothquant")
     protocol = json.loads(json.dumps(result.protocol))
     assert protocol["model"] == "GPT2LMHeadModel"

@@ -10,6 +10,7 @@ import pytest
 
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.engine.jobs import Progress
+from mlscale.core.errors import DivergenceError
 from mlscale.quant.recipe import job
 from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.config import RecipeConfig
@@ -17,7 +18,7 @@ from mlscale.quant.recipe.quantities import ACTIVATION_SITES, METRIC_SPECS, TRAI
 from mlscale.quant.recipe.results import FINAL_RECORD_METRICS
 from mlscale.quant.recipe.run import make_jobs
 from mlscale.quant.recipe.text import load_tokens, write_tokens
-from mlscale.quant.recipe.trainer import RecipeTrainer, StepMetrics, TrainingDivergedError
+from mlscale.quant.recipe.trainer import RecipeTrainer, StepMetrics
 
 CONTROL = {"weight_decay": 0.1, "clip": 1.0, "dropout": 0.0, "number_format": "bfloat16", "seed": 0}
 
@@ -92,7 +93,7 @@ def test_train_job_records_divergence_as_outcome(
     def train_step(trainer: RecipeTrainer) -> StepMetrics:
         trainer.step += 1
         if trainer.step == 3:
-            raise TrainingDivergedError("the loss is nan")
+            raise DivergenceError("the loss is nan")
         return StepMetrics(5.0, 1.5)
 
     monkeypatch.setattr(RecipeTrainer, "train_step", train_step)

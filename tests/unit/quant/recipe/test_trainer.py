@@ -8,12 +8,13 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from mlscale.core.errors import DivergenceError
 from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.model import compute_logits
 from mlscale.quant.recipe.plan import compute_learning_rate, sum_learning_rates
 from mlscale.quant.recipe.text import TokenizedCorpus
-from mlscale.quant.recipe.trainer import RecipeTrainer, TrainingDivergedError
+from mlscale.quant.recipe.trainer import RecipeTrainer
 
 UNREGULARIZED = RecipeCondition(0.0, 0.0, 0.0, "float32")
 
@@ -170,7 +171,7 @@ def test_train_step_raises_divergence_error_on_nan_loss(
     )
     with torch.no_grad():
         next(trainer.get_trained_model().parameters()).fill_(math.nan)
-    with pytest.raises(TrainingDivergedError, match="training loss is nan"):
+    with pytest.raises(DivergenceError, match="training loss is nan"):
         trainer.train_step()
 
 
@@ -189,7 +190,7 @@ def test_float16_trainer_skips_overflowed_steps_until_loss_scale_collapses(
         trainer._master.accumulate_gradients = lambda: _move_gradients(trainer, copies)  # type: ignore[method-assign]
     for _ in range(27):
         assert trainer.train_step().grad_norm is None
-    with pytest.raises(TrainingDivergedError, match="gradients overflow"):
+    with pytest.raises(DivergenceError, match="gradients overflow"):
         trainer.train_step()
     assert weights_equal(before, copy_weights(trainer))
 

@@ -24,7 +24,7 @@ from mlscale.quant.schemes.smoothquant import SmoothQuant, compute_smoothquant_s
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from mlscale.quant.schemes.registry import Scheme
+    from mlscale.quant.schemes.registry import QuantizationScheme
 
     MakeModel = Callable[[str], Any]
 
@@ -89,7 +89,7 @@ def test_quantized_model_layers_match_fake_quantization(
         assert {layer_name for layer_name, _, _ in seen} == set(weights)
     for layer_name, x_TI, y in seen:
         w_OI = weights[layer_name]
-        reference_scheme: Scheme = SCHEMES[scheme]
+        reference_scheme: QuantizationScheme = SCHEMES[scheme]
         if scheme == "smoothquant":
             reference_scheme = SmoothQuant(compute_smoothquant_scales(maxima[layer_name], [w_OI]))
         expected_TO = reference_scheme.prepare(w_OI, None).output(x_TI)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
     from mlscale.core.comparison import SeedSummary, Verdict
-    from mlscale.core.intervals import Interval
+    from mlscale.core.intervals import ConfidenceInterval
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
@@ -34,7 +34,7 @@ class CurveWithIntervals(TypedDict):
     """A mean learning curve and the 95% CI of each point; `ci95` is empty for one seed."""
 
     mean: list[float]
-    ci95: list[Interval]
+    ci95: list[ConfidenceInterval]
 
 
 class GameReturnRow(TypedDict):

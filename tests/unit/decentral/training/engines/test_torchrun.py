@@ -14,7 +14,7 @@ from mlscale.core.distributed import RankSession, collectives
 from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.core.torchrun import World
+from mlscale.core.torchrun import TorchrunWorld
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.engines import torchrun
 from mlscale.decentral.training.engines.torchrun import check_torchrun_config
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-WORLD = World(rank=1, size=4, local_rank=1, local_size=2)
-SINGLE_RANK_WORLD = World(rank=0, size=1, local_rank=0, local_size=1)
+WORLD = TorchrunWorld(rank=1, size=4, local_rank=1, local_size=2)
+SINGLE_RANK_WORLD = TorchrunWorld(rank=0, size=1, local_rank=0, local_size=1)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_torchrun_replica_resumes_exactly(tmp_path: Path, store: Any) -> None:
 def test_gathered_report_has_no_accuracy_for_unevaluated_replica(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def fake_gather(values: torch.Tensor, world: World) -> list[torch.Tensor]:
+    def fake_gather(values: torch.Tensor, world: TorchrunWorld) -> list[torch.Tensor]:
         other = values.clone()
         if len(values) == 6:
             other[2] = math.nan
@@ -116,7 +116,7 @@ def test_gathered_report_has_no_accuracy_for_unevaluated_replica(
     monkeypatch.setattr(collectives, "gather_tensors", fake_gather)
     report = ReplicaEpochReport(0, 1.5, 0.5, 8.0, 0.25, 2.0)
     finished = FinishedEpoch(3, report, torch.ones(2))
-    torchrun._gather_and_log_epoch(finished, torch.zeros(4), observer, World(0, 2, 0, 2))
+    torchrun._gather_and_log_epoch(finished, torch.zeros(4), observer, TorchrunWorld(0, 2, 0, 2))
     epoch, reports, x_NP, norms_NK = arguments
     assert (epoch, x_NP.shape, norms_NK.shape) == (3, (2, 4), (2, 2))
     assert reports == [report, ReplicaEpochReport(1, 1.5, None, 8.0, 0.25, 2.0)]
