@@ -36,8 +36,10 @@ def get_accuracies(document: dict[str, Any]) -> dict[str, list[float]]:
     return {row["label"]: row["accuracy"]["values"] for row in document["tables"]["cells"]}
 
 
-def test_tiny_bench_completes_and_report_reproduces_it(tmp_path: Path, run: Run) -> None:
-    document = run(*BENCH_ARGS, "--out", "run")
+def test_tiny_bench_completes_and_report_reproduces_it(
+    tmp_path: Path, run_json_command: Run
+) -> None:
+    document = run_json_command(*BENCH_ARGS, "--out", "run")
     assert document["status"] == "complete"
     assert list(get_accuracies(document)) == ["all-reduce", "complete", "ring", "ada"]
     # Averaging exactly after a local step equals one step with the mean gradient.
@@ -52,29 +54,31 @@ def test_tiny_bench_completes_and_report_reproduces_it(tmp_path: Path, run: Run)
         "figures",
         "tables",
     }
-    again = run("decentral", "report", "run", "--out", "again")
+    again = run_json_command("decentral", "report", "run", "--out", "again")
     assert again["tables"]["cells"] == document["tables"]["cells"]
     assert (tmp_path / "again" / "report.html").exists()
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_killed_bench_resumes_to_same_result(tmp_path: Path, run: Run) -> None:
+def test_killed_bench_resumes_to_same_result(tmp_path: Path, run_json_command: Run) -> None:
     arguments = [*BENCH_ARGS, "--seeds", "1", "--epochs", "12", "--workers", "2"]
     process = start_mlscale(*arguments, "--out", "killed", cwd=tmp_path)
     wait_until(lambda: len(read_records(tmp_path / "killed" / "metrics.jsonl")) >= 5, process)
     process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
-    resumed = run("runs", "resume", "killed")
-    uninterrupted = run(*arguments, "--out", "reference")
+    resumed = run_json_command("runs", "resume", "killed")
+    uninterrupted = run_json_command(*arguments, "--out", "reference")
     assert get_accuracies(resumed) == get_accuracies(uninterrupted)
     assert not (tmp_path / "killed" / "unfinished").exists()
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_bench_replica_engines_give_same_accuracy(run: Run) -> None:
+def test_bench_replica_engines_give_same_accuracy(run_json_command: Run) -> None:
     arguments = [*BENCH_ARGS, "--graphs", "ring", "--n", "2", "--seeds", "1", "--epochs", "2"]
     actual = [
-        get_accuracies(run(*arguments, "--replica-engine", replicas, "--out", replicas))
+        get_accuracies(
+            run_json_command(*arguments, "--replica-engine", replicas, "--out", replicas)
+        )
         for replicas in ("simulate", "processes")
     ]
     assert actual[0].keys() == actual[1].keys()

@@ -285,6 +285,8 @@ def _start_nested_server(request: Request) -> Request:
     from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
     channel, server_channel = socket.socketpair()
+    # The server inherits its name, so `runner.child_pids` can recognize it from the start.
+    _prctl(PR_SET_NAME, SERVER_NAME.encode())
     if os.fork() == 0:
         channel.close()
         devnull = os.open(os.devnull, os.O_RDWR)
@@ -292,6 +294,7 @@ def _start_nested_server(request: Request) -> Request:
             os.dup2(devnull, fd)
         os.close(devnull)
         return serve(server_channel)
+    _prctl(PR_SET_NAME, Path(sys.executable).name.encode())
     server_channel.close()
     install(Client(request.env, channel))
     subprocess_handler.Popen = Popen

@@ -185,7 +185,7 @@ class FsdpGroup(DdpGroup):
             if isinstance(module, GradientCheckpointingLayer):  # a transformer layer
                 fully_shard(module, mesh=mesh)
         fully_shard(objective, mesh=mesh)
-        register_fsdp_forward_method(objective, "scores")
+        register_fsdp_forward_method(objective, "score_tokens")
         return objective
 
     @contextlib.contextmanager
