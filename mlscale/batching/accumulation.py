@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 MAX_CONSECUTIVE_SKIPPED_STEPS = 30
 """A `GradScaler` skips several steps at the start of training to find its scale."""
-FLOAT16_MAX = torch.finfo(torch.float16).max
+FLOAT16_MAX, FLOAT32_MAX = torch.finfo(torch.float16).max, torch.finfo(torch.float32).max
 
 
 class BatchGradient(NamedTuple):
@@ -39,10 +39,11 @@ class BatchGradient(NamedTuple):
     Attributes:
         samples: Number of samples on all ranks.
         num_micro_batches: Number of micro-batches on all ranks, including empty ones.
-        norm: L2 norm of the gradient, without the loss scale.
-        is_finite: Whether every element is finite.
+        norm: L2 norm of the gradient, without the loss scale. NaN if it was not read.
+        is_finite: Whether every element is finite. True if that was not checked.
         measured: Gradient noise estimate, or None if there is none.
         is_last: Whether all ranks passed `is_last`.
+        weight: Sum of the micro-batch weights on all ranks. At 0 the batch has no gradient.
     """
 
     samples: float
@@ -51,6 +52,7 @@ class BatchGradient(NamedTuple):
     is_finite: bool
     measured: NoiseEstimate | None
     is_last: bool
+    weight: float
 
 
 class GradientAccumulator:
@@ -72,20 +74,28 @@ class GradientAccumulator:
         self.num_micro_batches = 0
         self._sums: dict[Tensor, Tensor] = {}
         self._trainable: set[Tensor] = set()
-        self._samples: list[float] = []
+        self._samples = 0.0
+        self._weights: list[float] = []
         self._squared_norms: list[tuple[Tensor, float]] = []
 
     @torch.no_grad()
     def add(
-        self, params: Sequence[Tensor], samples: float, *, loss_scale: float, measure: bool
+        self,
+        params: Sequence[Tensor],
+        samples: float,
+        *,
+        loss_scale: float,
+        measure: bool,
+        weight: float | None = None,
     ) -> None:
         """Move one micro-batch's gradient from `.grad` into the accumulator.
 
         Args:
             params: Trained parameters.
-            samples: Number of terms that the micro-batch's loss is the mean of.
+            samples: Size of the micro-batch.
             loss_scale: Factor by which a `GradScaler` multiplied the loss.
             measure: Whether to record the norm for the gradient noise estimate.
+            weight: Number of terms that the loss is the mean of. Default: `samples`.
 
         Raises:
             UserError: A parameter became trainable after the batch had started.
@@ -94,7 +104,7 @@ class GradientAccumulator:
             self._ranks.check_no_sync()
         grads = {param: grad for param in params if (grad := param.grad) is not None}
         trainable = {param for param in params if param.requires_grad or param in grads}
-        if any(self._samples) and not trainable <= self._trainable:
+        if any(self._weights) and not trainable <= self._trainable:
             raise UserError(
                 "a parameter was unfrozen or added to the optimizer in the middle of a batch",
                 "call batching.finish() first, or wait until batching.step() returns True",
@@ -103,9 +113,11 @@ class GradientAccumulator:
             self._sums.pop(param, None)
         self._trainable = trainable
         self.num_micro_batches += 1
-        self._samples.append(samples)
-        weight = samples / loss_scale
-        if measure and samples and grads:
+        weight = samples if weight is None else weight
+        self._samples += samples
+        self._weights.append(weight)
+        weight /= loss_scale
+        if measure and weight and grads:
             self._squared_norms.append((compute_squared_grad_norm(list(grads.values())), weight))
         self._accumulate(grads, weight)
         clear_gradients(grads)
@@ -134,25 +146,39 @@ class GradientAccumulator:
         self,
         params: Sequence[Tensor],
         *,
-        loss_scale: float,
+        loss_scale: float | Tensor,
         measure: bool,
         shared: Mapping[str, float],
         is_last: bool = False,
+        read_norm: bool = True,
     ) -> BatchGradient:
         """Write the batch's gradient to `.grad` and reset. All ranks must call this together.
 
         Args:
             params: Trained parameters. One that no micro-batch used gets a `.grad` of None.
-            loss_scale: Factor that a `GradScaler` will divide the gradient by.
+            loss_scale: Factor that a `GradScaler` will divide the gradient by. A tensor is read
+                with the norms, in a single process; the micro-batches must still include it.
             measure: Whether all micro-batches were added with `measure`.
             shared: Named values that must be equal on all ranks.
             is_last: Whether this rank has run out of data.
+            read_norm: Whether to read the norm to the host, which a single process can omit.
         """
         grads = {param: self._sums[param] for param in params if param in self._sums}
+        scalars = [squared for squared, _ in self._squared_norms]
+        if self._ranks is None and read_norm:
+            scalars.append(compute_squared_grad_norm(list(grads.values())))
+        if isinstance(loss_scale, torch.Tensor):
+            *values, scale = read_scalars([*scalars, loss_scale])
+            included_scale = scale
+        else:
+            values, scale, included_scale = read_scalars(scalars), loss_scale, 1.0
+        values = [value / included_scale**2 for value in values]
+        parts = zip(values, self._squared_norms, strict=False)
         totals = [
-            sum(float(squared) * weight**2 for squared, weight in self._squared_norms),
-            sum(self._samples),
-            sum(samples**2 for samples in self._samples),
+            sum(squared * weight**2 for squared, (_, weight) in parts),
+            self._samples,
+            sum(self._weights),
+            sum(weight**2 for weight in self._weights),
             self.num_micro_batches,
             not is_last,
         ]
@@ -161,29 +187,35 @@ class GradientAccumulator:
             totals = self._ranks.sum_scalars(totals, params, shared)
             self._ranks.sum_gradients(params, grads)
             self._ranks.broadcast_buffers()
-        squared_parts, samples, squared_samples, num_micro_batches, num_active = totals
+        squared_parts, samples, weight, squared_weights, num_micro_batches, num_active = totals
 
-        squared_sum = float(compute_squared_grad_norm(list(grads.values())))
-        if self._ranks is not None:  # rounding differences would make clipping differ by rank
+        if self._ranks is None:
+            squared_sum = values[-1] if read_norm else math.nan
+        else:  # rounding differences would make clipping differ by rank
+            squared_sum = float(compute_squared_grad_norm(list(grads.values())))
             squared_sum = self._ranks.broadcast_scalar(squared_sum)
-        norm = math.sqrt(squared_sum) / (samples or 1)
+        norm = math.sqrt(squared_sum) / (weight or 1)
+        fits = all(param.dtype in (torch.float32, torch.float64) for param in grads)
         clear_gradients(params)
         if grads:
-            torch._foreach_div_(list(grads.values()), (samples or 1) / loss_scale)
+            torch._foreach_div_(list(grads.values()), (weight or 1) * included_scale / scale)
         while grads:
             param, total = grads.popitem()
             dtype = getattr(param, "grad_dtype", None) or param.dtype
             param.grad = total.to(dtype)
         # A small norm proves that no element overflowed in any dtype.
-        is_finite = norm * loss_scale < FLOAT16_MAX or has_finite_gradients(params)
+        limit = FLOAT32_MAX if fits else FLOAT16_MAX
+        is_finite = not read_norm or norm * scale < limit or has_finite_gradients(params)
         measured = None
-        if measure and is_finite:
+        if measure and is_finite and samples:
+            # The variance of the batch's gradient is trace / samples, whatever the weights count.
+            per_sample = weight * (weight / samples)
             norms = MicroBatchGradientSums(
-                squared_parts, samples, squared_samples, samples, samples
+                squared_parts, weight, squared_weights, per_sample, samples
             )
             measured = estimate_gradient_noise(norms, squared_sum)
         return BatchGradient(
-            samples, int(num_micro_batches), norm, is_finite, measured, not num_active
+            samples, int(num_micro_batches), norm, is_finite, measured, not num_active, weight
         )
 
 
@@ -209,13 +241,22 @@ class SkippedStepCounter:
             )
 
 
+def read_scalars(scalars: Sequence[Tensor]) -> list[float]:
+    """Read scalar tensors to the host in one transfer."""
+    if not scalars:
+        return []
+    values: list[float] = torch.stack([scalar.to(scalars[0].device) for scalar in scalars]).tolist()
+    return values
+
+
 def has_finite_gradients(params: Iterable[Tensor]) -> bool:
     """Return whether every element of every `.grad` is finite."""
-    return all(
-        bool((grad.coalesce().values() if grad.is_sparse else grad).isfinite().all())
+    flags = [
+        (grad.coalesce().values() if grad.is_sparse else grad).isfinite().all()
         for param in params
         if (grad := param.grad) is not None
-    )
+    ]
+    return all(read_scalars(flags))
 
 
 def clear_gradients(params: Iterable[Tensor]) -> None:

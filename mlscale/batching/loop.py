@@ -11,6 +11,7 @@ ranks. Step a learning rate scheduler after each micro-batch, so that it advance
 
 from __future__ import annotations
 
+import math
 import warnings
 import weakref
 from contextlib import ExitStack
@@ -22,7 +23,7 @@ from torch import nn
 from mlscale.batching.accumulation import GradientAccumulator, SkippedStepCounter, clear_gradients
 from mlscale.batching.controllers.registry import make_controller
 from mlscale.batching.guards import LoopGuard, check_optimizers, get_optimizer_params
-from mlscale.batching.noise import NoiseEstimate
+from mlscale.batching.noise import NoiseEstimate, compute_squared_grad_norm
 from mlscale.batching.plan import BatchPlan, get_lr
 from mlscale.batching.ranks import GradientReducer, check_no_hidden_ddp_wrapper, find_ddp_modules
 from mlscale.batching.validation import (
@@ -85,6 +86,9 @@ class Batching:
         scaler: The `GradScaler` that scales the loss. `Batching` unscales and updates it.
         measure_every: Number of optimizer steps between gradient noise measurements.
         log: Called with a record of each optimizer step.
+        check_finite: Whether every step reads its gradient norm to the host, to be skipped if that
+            is not finite. If False, a single process reads once in a step that measures gradient
+            noise or has an enabled `scaler`, which must be its own, and not at all in other steps.
 
     Attributes:
         plan: The current batch size and gradient noise estimate.
@@ -109,6 +113,7 @@ class Batching:
         scaler: torch.amp.GradScaler | None = None,
         measure_every: int = 1,
         log: Callable[[dict[str, Any]], object] | None = None,
+        check_finite: bool = True,
     ) -> None:
         # Validate everything before touching the model or the optimizers.
         check_type("model", model, nn.Module, "a torch.nn.Module")
@@ -152,6 +157,8 @@ class Batching:
         )
         self._model, self._micro_batch, self._scaler = model, micro_batch, scaler
         self._max_grad_norm, self._measure_every, self._log = max_grad_norm, measure_every, log
+        self._avoids_sync = not check_finite and self._gossip is None and not wrappers
+        self._is_scaled = scaler is not None and scaler.is_enabled()
 
         # The hooks do not refer to this object, so that dropping it removes them.
         self._guard = LoopGuard(model, self._optimizers)
@@ -165,12 +172,16 @@ class Batching:
             member._opt_called = True  # type: ignore[attr-defined]
         self._guard.begin_batch()
 
-    def step(self, samples: float | Tensor | None = None) -> bool:
+    def step(
+        self, samples: float | Tensor | None = None, *, weight: float | Tensor | None = None
+    ) -> bool:
         """Accumulate the gradient of a micro-batch, and step the optimizer if the batch is full.
 
         Args:
             samples: Number of examples or tokens that the micro-batch's loss is the mean of, in
                 the unit of `micro_batch`. 0 discards the gradient. Default: `micro_batch`.
+            weight: Number of terms that the loss is the mean of, if batch sizes have another unit,
+                e.g. tokens when `samples` counts sequences. 0 discards the gradient.
 
         Returns:
             Whether this micro-batch completed a batch.
@@ -181,11 +192,14 @@ class Batching:
         """
         self._check_open()
         count = float(self._micro_batch) if samples is None else parse_sample_count(samples)
+        terms = count if weight is None or not count else parse_sample_count(weight, "weight")
         if self._gossip is not None:
             self._gossip.check_accumulation()
         params = get_optimizer_params(self._optimizers)
-        self._guard.check_micro_batch(params, count)
-        self._accumulator.add(params, count, loss_scale=self._loss_scale, measure=self._measures)
+        self._guard.check_micro_batch(params, terms)
+        self._accumulator.add(
+            params, count, loss_scale=self._loss_scale, measure=self._measures, weight=terms
+        )
         if self._accumulator.num_micro_batches < self.plan.parts:
             return False
         self._complete_batch(is_last=False)
@@ -215,7 +229,7 @@ class Batching:
 
     @property
     def _loss_scale(self) -> float:
-        return 1.0 if self._scaler is None else self._scaler.get_scale()
+        return 1.0 if self._scaler is None or self._avoids_sync else self._scaler.get_scale()
 
     def _check_open(self) -> None:
         if self._guard.is_closed:
@@ -227,12 +241,16 @@ class Batching:
         params, lr = get_optimizer_params(self._optimizers), get_lr(self._optimizers[0])
         shared = {**self.plan.get_shared_values(lr), "measure_every": self._measure_every}
         shared["max_grad_norm"] = self._max_grad_norm or 0
+        loss_scale: float | Tensor = self._loss_scale
+        if self._scaler is not None and self._is_scaled and self._avoids_sync:
+            loss_scale = self._scaler.scale(params[0].new_ones((), dtype=torch.float32))
         batch = self._accumulator.reduce(
             params,
-            loss_scale=self._loss_scale,
+            loss_scale=loss_scale,
             measure=self._measures,
             shared=shared,
             is_last=is_last,
+            read_norm=not self._avoids_sync or self._measures or self._is_scaled,
         )
         if not batch.num_micro_batches:
             return batch
@@ -241,10 +259,9 @@ class Batching:
         finally:
             clear_gradients(params)
             self._guard.begin_batch()
-        if batch.samples:
+        if batch.weight:
             step = self.plan.steps + 1
-            is_scaled = self._scaler is not None and self._scaler.is_enabled()
-            self._skipped.update(step, is_finite=batch.is_finite, warn=not is_scaled)
+            self._skipped.update(step, is_finite=batch.is_finite, warn=not self._is_scaled)
         record = self.plan.record_step(*self._get_statistics(batch), lr)
         if self._log is not None:
             self._log(record)
@@ -252,11 +269,11 @@ class Batching:
 
     def _step_optimizers(self, params: Sequence[Tensor], batch: BatchGradient) -> None:
         """Step all optimizers, or none if the batch is empty or its gradient is not finite."""
-        if self._scaler is not None and batch.samples:
+        if self._scaler is not None and batch.weight:
             for optimizer in self._optimizers:
                 self._scaler.unscale_(optimizer)
             self._scaler.update()
-        should_step = batch.is_finite and batch.samples > 0
+        should_step = batch.is_finite and batch.weight > 0
         with ExitStack() as stack:
             stack.enter_context(self._guard.allow_step())
             for optimizer in self._optimizers:
@@ -266,12 +283,8 @@ class Batching:
                     clear_gradients(params)
                 self._gossip.step_accumulated(self._max_grad_norm)
             elif should_step:
-                if (
-                    self._max_grad_norm is not None
-                    and batch.norm + GRAD_CLIP_EPS > self._max_grad_norm
-                ):
-                    grads = [param.grad for param in params if param.grad is not None]
-                    torch._foreach_mul_(grads, self._max_grad_norm / (batch.norm + GRAD_CLIP_EPS))
+                if self._max_grad_norm is not None:
+                    _clip_gradients(params, batch.norm, self._max_grad_norm)
                 for optimizer in self._optimizers:
                     optimizer.step()
 
@@ -310,6 +323,16 @@ class Batching:
         self._accumulator.reset()
         clear_gradients(get_optimizer_params(self._optimizers))
         self._guard.begin_batch()
+
+
+def _clip_gradients(params: Sequence[Tensor], norm: float, max_norm: float) -> None:
+    """Clip the gradients to `max_norm`. A `norm` of NaN is computed on the device instead."""
+    grads = [param.grad for param in params if param.grad is not None]
+    if math.isnan(norm):
+        factor = (max_norm / (compute_squared_grad_norm(grads).sqrt() + GRAD_CLIP_EPS)).clamp(max=1)
+        torch._foreach_mul_(grads, factor)
+    elif norm + GRAD_CLIP_EPS > max_norm:
+        torch._foreach_mul_(grads, max_norm / (norm + GRAD_CLIP_EPS))
 
 
 def accelerated(accelerator: Any, model: nn.Module, optimizer: Any, **settings: Any) -> Batching:

@@ -28,7 +28,7 @@ def check_type(name: str, value: object, expected: type, description: str) -> No
         raise UserError(f"{name} must be {description}, got {type(value).__name__}")
 
 
-def parse_sample_count(samples: object) -> float:
+def parse_sample_count(samples: object, name: str = "samples") -> float:
     """Return a sample count, given as a number or a one-element tensor.
 
     Raises:
@@ -40,5 +40,5 @@ def parse_sample_count(samples: object) -> float:
         count = math.nan
     if not 0 <= count < math.inf:
         hint = "closures are not supported" if callable(samples) else None
-        raise UserError(f"samples must be a non-negative number, got {samples!r}", hint)
+        raise UserError(f"{name} must be a non-negative number, got {samples!r}", hint)
     return count
