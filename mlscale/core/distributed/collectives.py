@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -11,7 +12,7 @@ import torch.distributed as dist
 from mlscale.core.distributed.monitor import RankMonitor
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from torch import Tensor
 
@@ -22,6 +23,32 @@ def barrier(world: TorchrunWorld) -> None:
     """Wait for all ranks, using an all-reduce on the CPU."""
     with RankMonitor(world.rank, world.size).watch():
         dist.all_reduce(torch.zeros(1))
+
+
+def run_until_all_finish(work: Iterable[object], world: TorchrunWorld, timeout_s: float) -> None:
+    """Exhaust this rank's `work`, then wait for the other ranks, however long their work takes.
+
+    A busy rank regularly joins the idle ranks' all-reduce, so only a stalled rank times out.
+
+    Args:
+        work: Yields after each short piece of work. It is empty on an idle rank.
+        world: This process's position in the launch.
+        timeout_s: The timeout of the process group.
+    """
+
+    def is_any_rank_busy(*, is_busy: bool) -> bool:
+        num_busy = torch.tensor([float(is_busy)])
+        with RankMonitor(world.rank, world.size).watch():
+            dist.all_reduce(num_busy)
+        return bool(num_busy)
+
+    reported_s = time.monotonic()
+    for _ in work:
+        if time.monotonic() - reported_s >= timeout_s / 4:
+            is_any_rank_busy(is_busy=True)
+            reported_s = time.monotonic()
+    while is_any_rank_busy(is_busy=False):
+        pass
 
 
 def gather_tensors(tensor: Tensor, world: TorchrunWorld) -> list[Tensor]:

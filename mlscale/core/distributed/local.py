@@ -7,30 +7,39 @@ epoch, and it reports the root cause when a rank fails.
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from abc import ABC, abstractmethod
+from concurrent.futures import Future
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import torch.distributed as dist
 
+from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.core.distributed.launch import get_backend
 from mlscale.core.distributed.monitor import MissingRankError
+from mlscale.core.distributed.store import TimeoutStore
 from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import WorkFailed
+from mlscale.core.interrupts import defer_interrupts
 from mlscale.core.native_output import discard_native_stdout
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-    from pathlib import Path
+    from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 
     from mlscale.core.engine.jobs import JobEvent
+
+T = TypeVar("T")
 
 GROUP_TIMEOUT_MARGIN_S = 5.0
 """The process group times out this long before the heartbeat, to identify the stalled rank."""
 EPOCH_POLL_INTERVAL_S = 0.01
+LOADING_HEARTBEAT_INTERVAL_S = 0.5
+STOP_REQUEST_FILE = "stop-requested"
 
 
 def launch_local_ranks(
@@ -40,6 +49,7 @@ def launch_local_ranks(
     *,
     timeout_s: float,
     preload: tuple[str, ...],
+    on_interrupt: Callable[[], None] | None = None,
 ) -> None:
     """Run one worker process per rank, and pass their events to the collector until all exit.
 
@@ -51,6 +61,8 @@ def launch_local_ranks(
         collector: Receives the events of all ranks.
         timeout_s: Heartbeat timeout of each worker.
         preload: Modules to import once, before the workers are forked.
+        on_interrupt: Makes the first Ctrl-C a stop request to the ranks' checkpoint timers (see
+            `make_local_checkpoint_timer`), and is called at that time. Default: Ctrl-C kills them.
 
     Raises:
         WorkFailed: A rank failed, exited or timed out.
@@ -69,7 +81,65 @@ def launch_local_ranks(
         num_workers=len(jobs), max_attempts=1, silence_limit_s=timeout_s, preload=preload
     )
     with contextlib.closing(engine.run(entry_point, jobs, {})) as events:
-        collector.collect(events)
+        if on_interrupt is None:
+            collector.collect(events)
+        else:
+            _collect_until_stopped(events, collector, on_interrupt)
+
+
+def _collect_until_stopped(
+    events: Iterable[JobEvent], collector: EpochCollector, on_interrupt: Callable[[], None]
+) -> None:
+    """Collect the ranks' events. Once all ranks train, Ctrl-C asks them to save and exit."""
+    stop_request = collector.logged_epochs.path.with_name(STOP_REQUEST_FILE)
+    interrupts = None
+
+    def forward_interrupts() -> Iterator[JobEvent]:
+        nonlocal interrupts
+        for event in events:
+            yield event
+            if interrupts is None and not collector.starting:
+                interrupts = stack.enter_context(defer_interrupts())
+            if interrupts is not None and interrupts.pending and not stop_request.exists():
+                stop_request.touch()
+                on_interrupt()
+
+    with contextlib.ExitStack() as stack:
+        try:
+            collector.collect(forward_interrupts())
+        except WorkFailed:
+            # A job scheduler sends SIGTERM to the ranks too, which is not their failure.
+            if interrupts is None or not interrupts.pending:
+                raise
+
+
+def make_local_checkpoint_timer(
+    payload: Mapping[str, Any], every_s: float, timeout_s: float
+) -> CheckpointTimer:
+    """Build the checkpoint timer of a worker of `launch_local_ranks`."""
+    rendezvous = Path(payload["rendezvous"])
+    store = dist.FileStore(str(rendezvous.with_name("checkpoint-decisions")), payload["world_size"])
+    stop_request = rendezvous.with_name(STOP_REQUEST_FILE)
+    return CheckpointTimer(every_s, TimeoutStore(store, timeout_s).set_default, stop_request.exists)
+
+
+def call_with_heartbeats(function: Callable[[], T]) -> Generator[None, None, T]:
+    """Call a slow function, such as loading a dataset, in a thread while yielding heartbeats."""
+    future: Future[T] = Future()
+
+    def call() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller's thread
+            future.set_exception(error)
+
+    thread = threading.Thread(target=call, daemon=True)
+    thread.start()
+    while True:
+        thread.join(LOADING_HEARTBEAT_INTERVAL_S)
+        if not thread.is_alive():
+            return future.result()
+        yield
 
 
 def init_local_process_group(

@@ -104,6 +104,10 @@ class RankSession:
         """Broadcast a JSON value from rank 0, and return it on every rank."""
         return self._wait(self._publish(value, [0]), "finish its setup")[0]
 
+    def agree(self, key: str, proposal: str) -> str:
+        """Return the first value that any rank has proposed for a key, without waiting."""
+        return self._store.set_default(f"{self.prefix}/{key}", proposal)
+
     def check_inputs(self, digests: Iterable[tuple[str, str]]) -> None:
         """Check that all ranks have the same inputs.
 
