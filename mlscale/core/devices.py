@@ -74,6 +74,20 @@ def list_job_devices(device: str) -> tuple[str, ...]:
     return tuple(f"cuda:{index}" for index in range(torch.cuda.device_count()))
 
 
+def activate_device(device: str) -> None:
+    """Check that a job's device exists, and make it the current one if it is a CUDA device.
+
+    Otherwise pinned memory and the RNG state would create a second CUDA context, on GPU 0.
+
+    Raises:
+        UserError: The device is not available on this machine.
+    """
+    if device != "cpu" and resolve_device(device).startswith("cuda:"):
+        import torch
+
+        torch.cuda.set_device(device)
+
+
 def select_rank_device(name: str, world: TorchrunWorld | None) -> str:
     """Select this process's device. Under torchrun, each local rank gets its own GPU.
 

@@ -9,13 +9,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.engine.job_files import write_job_file
 from mlscale.core.engine.jobs import (
     Job,
     JobFailed,
+    JobFileReceived,
     JobFinished,
     JobProgressed,
     JobRecorded,
@@ -95,11 +97,13 @@ class GridOutcome:
         failures: The jobs that failed.
         num_jobs: Total number of jobs in the grid.
         job_label: Plural noun for the jobs in messages.
+        model_dirs: For a sweep, the directory of each saved model relative to the run, by job key.
     """
 
     failures: Sequence[JobFailed]
     num_jobs: int
     job_label: str
+    model_dirs: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def status(self) -> RunStatus:
@@ -141,7 +145,7 @@ def run_grid(
     take: Callable[[JobEvent], None],
     begin: Callable[[], None] | None = None,
 ) -> GridOutcome:
-    """Run the unfinished jobs of a grid and log their records.
+    """Run the unfinished jobs of a grid and store their records, their files and their device.
 
     Args:
         run: Holds earlier records and receives new ones, plus notes on skipped, lost, failed and
@@ -160,6 +164,7 @@ def run_grid(
     failures: list[JobFailed] = []
     if not pending:
         return GridOutcome(failures, len(grid.jobs), grid.job_label)
+    run.device = engine.device or run.device
     with closing(engine.run(grid.work, pending, records_by_key)) as events:
         for event in events:
             if isinstance(event, JobRecorded):
@@ -167,6 +172,8 @@ def run_grid(
                     begin()
                     begin = None
                 run.log(event.record)
+            elif isinstance(event, JobFileReceived):
+                write_job_file(run, event.name, event.content)
             elif isinstance(event, JobFinished):
                 grid.cleanup(event.job)
             _note_event(run, event, failures)

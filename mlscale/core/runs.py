@@ -60,7 +60,8 @@ class Run:
         reporter: Receives progress updates and notes.
 
     Attributes:
-        device: Compute device to record in the result. Set by the study.
+        device: Compute device to record in the result. Set by the study; a resumed run starts with
+            the one that it recorded.
         records: The records of `metrics.jsonl`, including those from before a resume.
         listeners: Additional consumers of the logged records.
         notes: Notes reported so far.
@@ -229,6 +230,8 @@ class Run:
             self._previous_elapsed_s = (
                 get_elapsed_s(result) if isinstance(result, dict) else None
             ) or 0.0
+            with contextlib.suppress(LookupError, TypeError):
+                self.device = str(result["environment"]["device"])
             self._original_files[RUN_MANIFEST_FILE] = (run_dir / RUN_MANIFEST_FILE).read_bytes()
         write_atomic(run_dir / "config.json", to_json(to_dict(self.config)) + "\n")
         unfinished = Result(study=self.study, status="unfinished")

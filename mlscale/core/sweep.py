@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict, TypeVar
 
 from mlscale.core.comparison import (
@@ -21,15 +21,17 @@ from mlscale.core.comparison import (
     get_interval_sign,
     index_by_seed,
 )
-from mlscale.core.engine.jobs import Job, Record
+from mlscale.core.engine.jobs import Job, JobFinished, Record
 from mlscale.core.grid import GridProgress, JobGrid, has_outcome_record, run_grid
 from mlscale.core.results import Metric
+from mlscale.core.sweep_models import SweepModels
 
 if TYPE_CHECKING:
     from mlscale.core.comparison import Verdict
-    from mlscale.core.engine.jobs import JobEngine
+    from mlscale.core.engine.jobs import JobEngine, JobEvent
     from mlscale.core.grid import GridOutcome
     from mlscale.core.runs import Run
+    from mlscale.core.sweep_models import ModelSelection
 
 RecordsBySeed = dict[int, list[dict[str, Any]]]
 """The logged records of one combination of settings, by seed in ascending order."""
@@ -133,7 +135,8 @@ def run_sweep(
     engine: JobEngine,
     *,
     unit: str,
-    job_size: int,
+    job_size: int | Mapping[str, int],
+    models: ModelSelection | None = None,
     progress_type: type[GridProgress] = GridProgress,
 ) -> GridOutcome:
     """Run the unfinished jobs of a sweep and report their combined progress.
@@ -143,12 +146,30 @@ def run_sweep(
         grid: The jobs, from `SeedSweep.make_grid`.
         engine: The engine that executes the jobs.
         unit: Name of the counter in the jobs' `Progress` events, e.g. "epochs".
-        job_size: Value of that counter at the end of a job.
+        job_size: Value of that counter at the end of a job, for all jobs or by job key.
+        models: The models to keep. If given, each payload gets a `model_dir`. Unless that is None,
+            the job yields `JobFiles` for that directory before its outcome record.
         progress_type: Class that handles the engine's events.
     """
     records = grid.group_records(run)
-    sizes = {job.key: job_size for job in grid.jobs if not grid.is_done(job, records[job.key])}
-    return run_grid(run, grid, engine, take=progress_type(run, unit, sizes).take)
+    sizes = {
+        job.key: job_size if isinstance(job_size, int) else job_size[job.key]
+        for job in grid.jobs
+        if not grid.is_done(job, records[job.key])
+    }
+    progress = progress_type(run, unit, sizes)
+    if models is None:
+        return run_grid(run, grid, engine, take=progress.take)
+    saved = SweepModels(run, grid, models)
+
+    def take(event: JobEvent) -> None:
+        progress.take(event)
+        if isinstance(event, JobFinished):
+            saved.prune()
+
+    jobs = [saved.add_model_dir(job) for job in grid.jobs]
+    outcome = run_grid(run, replace(grid, jobs=jobs), engine, take=take)
+    return replace(outcome, model_dirs=saved.finish())
 
 
 def is_job_complete(records: Sequence[Mapping[str, Any]]) -> bool:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from mlscale.core.engine.job_files import FileChunk, check_file_name
 from mlscale.core.engine.jobs import (
     JobFailed,
+    JobFileReceived,
     JobFinished,
     JobProgressed,
     JobRecorded,
@@ -36,7 +39,8 @@ class JobAttempts:
     """Tracks one job across its attempts and converts worker messages into events.
 
     Attributes:
-        job: The tracked job.
+        job: The tracked job, with the devices of the current attempt in its payload.
+        devices: The devices of the current attempt, if the engine assigns any.
         records: All records so far, starting with those of earlier runs.
         is_done: Whether the job has finished or failed.
         has_started: Whether the current attempt has sent any message.
@@ -45,16 +49,23 @@ class JobAttempts:
 
     def __init__(self, job: Job, records: Sequence[Record], max_attempts: int) -> None:
         self.job = job
+        self.devices: tuple[str, ...] = ()
         self.records = list(records)
         self.is_done = False
         self.has_started = False
         self.silent_s = 0.0
         self._attempt = 0
+        self._chunks: list[bytes] = []
         self._max_attempts = max_attempts
         self._inputs = get_active_recorder()
 
-    def start_attempt(self) -> None:
-        """Start a new attempt and reset its heartbeat timer."""
+    def start_attempt(self, devices: tuple[str, ...] = ()) -> None:
+        """Start a new attempt on the given devices and reset its heartbeat timer."""
+        self.devices = devices
+        if devices:
+            payload = {**self.job.payload, "device": devices[0], "devices": devices}
+            self.job = replace(self.job, payload=payload)
+        self._chunks.clear()
         self._attempt += 1
         self.has_started = False
         self.silent_s = 0.0
@@ -67,6 +78,8 @@ class JobAttempts:
             return None
         if isinstance(message, WorkerInputReport):
             return self._check_inputs(message)
+        if isinstance(message, FileChunk):
+            return self._add_chunk(message)
         if isinstance(message, Progress):
             return JobProgressed(self.job, message.values)
         if isinstance(message, JobDoneMessage):
@@ -77,6 +90,20 @@ class JobAttempts:
             return JobFailed(self.job, message.error, message.traceback)
         self.records.append(message)
         return JobRecorded(self.job, message)
+
+    def _add_chunk(self, chunk: FileChunk) -> JobFileReceived | JobFailed | None:
+        """Collect a part of a file, and return the file once it is complete."""
+        try:
+            check_file_name(chunk.name)
+        except MlscaleError as error:
+            self.is_done = True
+            return JobFailed(self.job, error)
+        self._chunks.append(chunk.content)
+        if not chunk.is_last:
+            return None
+        content = b"".join(self._chunks)
+        self._chunks.clear()
+        return JobFileReceived(self.job, chunk.name, content)
 
     def _check_inputs(self, report: WorkerInputReport) -> JobFailed | None:
         """Record a worker's inputs, and fail the job if they differ from the run's."""

@@ -7,6 +7,8 @@ from typing import Literal
 
 from mlscale.core.config import opt
 
+SaveModels = Literal["best", "all", "none"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class JobSettings:
@@ -34,4 +36,17 @@ class JobSettings:
         gt=0,
         may_change=True,
         flag=False,
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class SweepSettings(JobSettings):
+    """Config mixin for sweeps whose jobs return their final models."""
+
+    __slots__ = ()
+
+    save_models: SaveModels = opt(
+        "best",
+        help="Final models to save in models/: that of each method's training run with the lowest "
+        "test loss, all, or none.",
     )

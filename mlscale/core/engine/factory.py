@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.devices import check_device_name, list_job_devices, resolve_device
 from mlscale.core.environment import get_default_num_workers
-from mlscale.core.errors import make_unknown_name_error
+from mlscale.core.errors import UserError, make_unknown_name_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -19,13 +20,7 @@ ENGINE_NAMES = ("local", "ray")
 def make_engine_from_settings(
     settings: JobSettings, devices: Sequence[str], preload: tuple[str, ...] = ()
 ) -> JobEngine:
-    """Create the engine that a command's settings request, with one thread per job.
-
-    Args:
-        settings: Job settings. The default worker count is one per GPU, or one per CPU core.
-        devices: Devices returned by `list_job_devices`.
-        preload: Modules that the local engine imports once for all jobs.
-    """
+    """Create an engine for jobs whose payloads name their devices."""
     return make_engine(
         settings.engine,
         num_workers=settings.workers or (None if devices[0] == "cpu" else len(devices)),
@@ -34,11 +29,35 @@ def make_engine_from_settings(
     )
 
 
+def make_job_engine(
+    settings: JobSettings,
+    preload: tuple[str, ...] = (),
+    *,
+    threads_per_worker: int = 1,
+    processes_per_job: int = 1,
+    gpus_per_job: int = 1,
+) -> JobEngine:
+    """Create the engine that a command's settings request. See `make_engine` for the arguments."""
+    return make_engine(
+        settings.engine,
+        device=settings.device,
+        num_workers=settings.workers,
+        threads_per_worker=threads_per_worker,
+        processes_per_job=processes_per_job,
+        gpus_per_job=gpus_per_job,
+        silence_limit_s=settings.silence_limit_s,
+        preload=preload,
+    )
+
+
 def make_engine(
     name: str = "local",
     *,
+    device: str | None = None,
     num_workers: int | None = None,
     threads_per_worker: int = 1,
+    processes_per_job: int = 1,
+    gpus_per_job: int = 1,
     max_attempts: int = 3,
     silence_limit_s: float = 600.0,
     preload: tuple[str, ...] = (),
@@ -48,37 +67,73 @@ def make_engine(
 
     Args:
         name: "local" or "ray".
-        num_workers: Number of jobs to run in parallel. Default: as many as fit on the CPU cores,
-            or on the Ray cluster.
+        device: A `--device` value, which is resolved for the machines that run the jobs. When a job
+            starts, the engine adds `device` and `devices` to its payload. Default: payloads are
+            passed unchanged.
+        num_workers: Number of jobs to run in parallel. Default: as many as fit on the GPUs or the
+            CPU cores of this machine or of the Ray cluster.
         threads_per_worker: Number of threads, and of Ray CPUs, that each job may use.
+        processes_per_job: Number of compute processes that each job starts.
+        gpus_per_job: Number of GPUs that each job gets if the device is CUDA.
         max_attempts: Number of worker deaths after which a job fails.
         silence_limit_s: Heartbeat timeout in seconds, after which a job is killed.
         preload: Modules that the local engine imports once for all jobs.
         address: Ray cluster address. Default: RAY_ADDRESS, or a new local cluster if it is unset.
 
     Raises:
-        UserError: The engine name is unknown.
+        UserError: The engine name is unknown, or the device is not available.
     """
-    if name == "local":
-        from mlscale.core.engine.local import LocalEngine
-
-        return LocalEngine(
-            num_workers=num_workers or get_default_num_workers(threads_per_worker),
-            threads_per_worker=threads_per_worker,
-            max_attempts=max_attempts,
-            silence_limit_s=silence_limit_s,
-            preload=preload,
+    if name not in ENGINE_NAMES:
+        raise make_unknown_name_error(
+            "engine", name, ENGINE_NAMES, listing=f"available engines: {', '.join(ENGINE_NAMES)}"
         )
+    if device is not None:
+        check_device_name(device)
+    is_remote = False
     if name == "ray":
-        from mlscale.core.engine.ray import RayEngine
+        from mlscale.core.engine import ray, ray_cluster
 
-        return RayEngine(
+        is_remote = ray_cluster.uses_existing_cluster(address)
+        if is_remote and device not in (None, "cpu"):
+            device = ray_cluster.resolve_cluster_device(device, address, silence_limit_s)
+    if not is_remote:
+        device = device if device in (None, "cpu") else resolve_device(device)
+        cpus_per_job = threads_per_worker * processes_per_job
+        capacity = _count_local_slots(device or "cpu", cpus_per_job, gpus_per_job)
+        num_workers = num_workers or capacity
+    if name == "ray":
+        return ray.RayEngine(
             address=address,
+            device=device,
+            is_remote=is_remote,
             num_workers=num_workers,
             threads_per_worker=threads_per_worker,
+            processes_per_job=processes_per_job,
+            gpus_per_job=gpus_per_job,
             max_attempts=max_attempts,
             silence_limit_s=silence_limit_s,
         )
-    raise make_unknown_name_error(
-        "engine", name, ENGINE_NAMES, listing=f"available engines: {', '.join(ENGINE_NAMES)}"
+    from mlscale.core.engine.local import LocalEngine
+
+    return LocalEngine(
+        device=device,
+        num_workers=num_workers or 1,
+        threads_per_worker=threads_per_worker,
+        gpus_per_job=gpus_per_job,
+        max_attempts=max_attempts,
+        silence_limit_s=silence_limit_s,
+        preload=preload,
     )
+
+
+def _count_local_slots(device: str, cpus_per_job: int, gpus_per_job: int) -> int:
+    """Return the number of jobs that fit on this machine without sharing a GPU or a CPU core."""
+    if device == "cpu":
+        return get_default_num_workers(cpus_per_job)
+    num_gpus = len(list_job_devices(device))
+    if gpus_per_job > num_gpus:
+        raise UserError(
+            f"each job needs {gpus_per_job} GPUs, but --device {device} provides {num_gpus}",
+            "use fewer processes per job, or --device cpu",
+        )
+    return num_gpus // gpus_per_job

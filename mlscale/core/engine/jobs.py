@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from mlscale.core.errors import MlscaleError
@@ -34,12 +34,31 @@ class Progress:
     values: Record
 
 
-WorkFunction = Callable[[Mapping[str, Any], Sequence[Record]], Iterator[Record | Progress | None]]
+@dataclass(frozen=True, slots=True)
+class JobFiles:
+    """Files that a job yields, such as its model. The driver writes them to the run directory.
+
+    They are written before any record that the job yields after them is logged.
+
+    Attributes:
+        contents: File contents, by relative path with forward slashes.
+        directory: The subdirectory of the run directory that the paths are relative to.
+    """
+
+    contents: Mapping[str, bytes]
+    directory: str = ""
+
+
+JobOutput = Record | Progress | JobFiles | None
+WorkFunction = Callable[[Mapping[str, Any], Sequence[Record]], Iterator[JobOutput]]
 """Signature of a work function, `(payload, finished)`. Engines take it as "module:function".
 
 `finished` holds the job's existing records, from an earlier run or from a worker that died, and
 the job must not repeat them. Yielding None sends a heartbeat. A job must yield something well
 within the engine's heartbeat timeout.
+
+If the engine has a device, `payload["device"]` is the job's device, which is also the current CUDA
+device, and `payload["devices"]` lists all of its devices.
 """
 
 
@@ -57,6 +76,15 @@ class JobProgressed:
 
     job: Job
     values: Record
+
+
+@dataclass(frozen=True, slots=True)
+class JobFileReceived:
+    """Event: one of a job's `JobFiles` arrived in full. `name` is relative to the run directory."""
+
+    job: Job
+    name: str
+    content: bytes = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,11 +124,19 @@ class JobFailed:
     traceback: str = ""
 
 
-JobEvent = JobRecorded | JobProgressed | JobFinished | WorkerLost | JobFailed
+JobEvent = JobRecorded | JobProgressed | JobFileReceived | JobFinished | WorkerLost | JobFailed
 
 
 class JobEngine(Protocol):
     """Interface of an execution engine, which runs jobs and reports a single stream of events."""
+
+    @property
+    def device(self) -> str | None:
+        """The jobs' resolved device, e.g. "cuda" for any GPU. None if jobs choose their own."""
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether jobs may run on other machines, whose hardware differs from the driver's."""
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]

@@ -5,11 +5,12 @@ from __future__ import annotations
 import atexit
 import functools
 import time
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING
 
+from mlscale.core.devices import list_job_devices
 from mlscale.core.engine.attempts import JobAttempts, create_job_attempts, get_poll_interval_s
 from mlscale.core.engine.process import WorkerProcess, prepare_fork_server
 
@@ -25,6 +26,9 @@ class LocalEngine:
 
     Attributes:
         num_workers: Number of jobs to run in parallel.
+        device: The jobs' resolved device, or None. For "cuda", each job gets the least busy GPUs
+            when it starts.
+        gpus_per_job: Number of GPUs that each job gets.
         threads_per_worker: Number of threads that numerical libraries may use in each worker.
         max_attempts: Number of worker deaths after which a job fails.
         silence_limit_s: Heartbeat timeout in seconds, after which a job is killed.
@@ -32,10 +36,17 @@ class LocalEngine:
     """
 
     num_workers: int
+    device: str | None = None
+    gpus_per_job: int = 1
     threads_per_worker: int = 1
     max_attempts: int = 3
     silence_limit_s: float = 600.0
     preload: tuple[str, ...] = ()
+
+    @property
+    def is_remote(self) -> bool:
+        """False, because jobs run on the driver's machine."""
+        return False
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
@@ -64,7 +75,7 @@ class LocalEngine:
         self, work: str, waiting: deque[JobAttempts], running: list[WorkerProcess]
     ) -> Iterator[JobEvent]:
         attempts = waiting.popleft()
-        attempts.start_attempt()
+        attempts.start_attempt(self._select_devices(running))
         prepare_fork_server([work.partition(":")[0], *self.preload], self.threads_per_worker)
         try:
             running.append(WorkerProcess(work, attempts, self.threads_per_worker))
@@ -73,6 +84,14 @@ class LocalEngine:
                 get_poll_interval_s(self.silence_limit_s)
             )  # Back off to preserve the attempts.
             yield from _handle_lost_worker(attempts, f"failed to start: {error!r}", waiting)
+
+    def _select_devices(self, running: Sequence[WorkerProcess]) -> tuple[str, ...]:
+        """Return the devices for the next job: those that the fewest running jobs use."""
+        if self.device is None:
+            return ()
+        load = Counter(device for worker in running for device in worker.attempts.devices)
+        devices = sorted(list_job_devices(self.device), key=lambda device: load[device])
+        return tuple(devices[: self.gpus_per_job])
 
     def _wait_for_workers(self, running: Sequence[WorkerProcess]) -> tuple[set[object], float]:
         """Wait for a message, an exit or a timeout. Return the ready handles and seconds waited."""

@@ -49,6 +49,7 @@ class WorkerProcess:
                 attempts.job.payload,
                 attempts.records,
                 num_threads,
+                attempts.devices,
             ),
             name=attempts.job.key,
         )
@@ -143,14 +144,17 @@ def _main(
     payload: Mapping[str, Any],
     finished: Sequence[Record],
     num_threads: int,
+    devices: Sequence[str],
 ) -> None:
     exit_when_pipe_closes(alive)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Only the driver handles Ctrl-C.
     os.dup2(2, 1)  # stdout is reserved for the command's result.
     os.environ.clear()  # The fork server's environment is stale.
     os.environ.update(environment)
+    # A `DataLoader` in the job starts its workers as it would in a script, not by a fork server.
+    multiprocessing.set_start_method(None, force=True)
     with contextlib.suppress(BrokenPipeError):  # The driver has stopped listening.
-        for message in run_job(work, payload, finished, num_threads):
+        for message in run_job(work, payload, finished, num_threads, devices):
             sender.send(message)
 
 

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
-import logging
-import os
-import signal
 import socket
-import threading
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.devices import list_job_devices
 from mlscale.core.engine.attempts import JobAttempts, create_job_attempts, get_poll_interval_s
 from mlscale.core.engine.jobs import JobFailed, WorkerLost
-from mlscale.core.engine.ray_isolation import isolate_ray, override_attribute, override_environment
+from mlscale.core.engine.ray_cluster import open_cluster
+from mlscale.core.engine.ray_resources import Resources, list_node_resources, plan_job_resources
 from mlscale.core.engine.ray_worker import WorkerStarted, create_driver_context, run_job_in_context
 from mlscale.core.engine.work import make_failure_message
 from mlscale.core.environment import get_default_num_workers
@@ -26,17 +23,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import Job, JobEvent, Record
 
-# Records are small and bypass the object store, so a local cluster needs only a minimal one.
-_LOCAL_STORE_BYTES = 100_000_000
-
-_HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_CONNECT_TIMEOUT_S = 20.0
 _MIN_START_TIMEOUT_S = 60.0  # Startup is slow regardless of the heartbeat timeout.
-
-_DEFAULT_ENV = {
-    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",  # jobs that request no GPU still see all GPUs
-    "PYTHONBREAKPOINT": "",  # `ray.init` overwrites it; listed so that it is restored
-}
 
 
 @dataclass(slots=True)
@@ -45,12 +32,14 @@ class _TaskQueue:
 
     Attributes:
         waiting: Jobs that have not been submitted. The last one is submitted next.
+        resources: The resources that each job reserves.
         running: Submitted jobs, by result stream.
         workers: The worker of each stream that has started.
         idle_s: Seconds that the driver has waited while the cluster ran none of its jobs.
     """
 
     waiting: list[JobAttempts]
+    resources: Resources
     running: dict[Any, JobAttempts] = field(default_factory=dict)
     workers: dict[Any, WorkerStarted] = field(default_factory=dict)
     idle_s: float = 0.0
@@ -66,16 +55,26 @@ class RayEngine:
     Attributes:
         address: Cluster address. Default: RAY_ADDRESS, or a new instance that is confined to this
             machine (see `isolate_ray`).
-        num_workers: Maximum number of jobs submitted at a time. Default: all jobs.
+        device: The jobs' resolved device, or None. For "cuda", each job reserves GPUs, and Ray
+            hides the other GPUs of its node from it.
+        is_remote: Whether the cluster is an existing one instead of a new local instance.
+        num_workers: Maximum number of jobs submitted at a time. Default: all jobs, so that the
+            cluster's resources limit how many run in parallel.
         threads_per_worker: Number of CPUs reserved for each job, and of threads that it may use.
+        processes_per_job: Number of compute processes that each job starts.
+        gpus_per_job: Number of GPUs that each job gets.
         max_attempts: Number of worker deaths after which a job fails.
         silence_limit_s: Heartbeat timeout in seconds, counted once a job has started. It also
             limits how long the cluster may leave all jobs pending.
     """
 
     address: str | None = None
+    device: str | None = None
+    is_remote: bool = False
     num_workers: int | None = None
     threads_per_worker: int = 1
+    processes_per_job: int = 1
+    gpus_per_job: int = 1
     max_attempts: int = 3
     silence_limit_s: float = 600.0
 
@@ -85,25 +84,42 @@ class RayEngine:
         """Run the jobs on the Ray cluster and yield their events. See `Engine.run`."""
         waiting = create_job_attempts(jobs, finished, self.max_attempts)[::-1]
         max_running = self.num_workers or len(waiting)
-        with self._open_cluster() as ray, create_driver_context(jobs) as context:
+        num_gpus = self.gpus_per_job if self.device == "cuda" else 0
+        devices = tuple(f"cuda:{index}" for index in range(num_gpus))
+        if not devices and self.device is not None:
+            devices = (self.device,)
+        with (
+            open_cluster(self.address, self.silence_limit_s, self._get_local_resources()) as ray,
+            create_driver_context(jobs) as context,
+        ):
+            resources = plan_job_resources(
+                list_node_resources(ray),
+                num_threads=self.threads_per_worker,
+                num_processes=self.processes_per_job,
+                num_gpus=num_gpus,
+                num_workers=min(self.num_workers or 0, len(jobs)) or None,
+            )
             remote = ray.remote(
-                num_cpus=self.threads_per_worker,
+                num_cpus=resources.num_cpus,
+                num_gpus=resources.num_gpus,
+                max_calls=1 if num_gpus else 0,  # Only a worker's exit frees its CUDA context.
                 num_returns="streaming",
                 max_retries=0,  # A retry by Ray would repeat the finished records.
             )(run_job_in_context)
-            tasks = _TaskQueue(waiting)
+            tasks = _TaskQueue(waiting, resources)
             running = tasks.running
             try:
                 while waiting or running:
                     while waiting and len(running) < max_running:
                         attempts = waiting.pop()
-                        attempts.start_attempt()
+                        attempts.start_attempt(devices)
                         stream = remote.remote(
                             context,
                             work,
                             attempts.job.payload,
                             attempts.records,
                             self.threads_per_worker,
+                            devices,
                         )
                         running[stream] = attempts
                     yield from self._poll_tasks(ray, tasks)
@@ -112,6 +128,15 @@ class RayEngine:
                     running
                 ):  # Newest first, so no pending task takes a freed CPU.
                     ray.cancel(stream, force=True)
+
+    def _get_local_resources(self) -> Resources | None:
+        """Return the resources of a new local instance, on which `num_workers` jobs fit."""
+        if self.is_remote:
+            return None
+        cpus_per_job = self.threads_per_worker * self.processes_per_job
+        num_workers = self.num_workers or get_default_num_workers(cpus_per_job)
+        num_gpus = len(list_job_devices("cuda")) if self.device == "cuda" else 0
+        return Resources(num_workers * cpus_per_job, num_gpus)
 
     def _poll_tasks(self, ray: Any, tasks: _TaskQueue) -> Iterator[JobEvent]:
         """Wait for worker messages or the poll interval, and yield the resulting events."""
@@ -149,41 +174,10 @@ class RayEngine:
         if tasks.idle_s >= start_timeout_s:
             raise WorkFailed(
                 f"the Ray cluster started no job within {start_timeout_s:g} s",
-                f"check with `ray status` that a node has {self.threads_per_worker} free CPU(s); "
+                f"check with `ray status` that a node has {tasks.resources.num_cpus:g} CPU(s) and "
+                f"{tasks.resources.num_gpus:g} GPU(s) free; "
                 "silence_limit_s in a --config file sets the timeout",
             )
-
-    @contextlib.contextmanager
-    def _open_cluster(self) -> Iterator[Any]:
-        """Connect to the Ray cluster, or start a local one, for the duration of the context."""
-        ray = _import_ray()
-        if ray.is_initialized() and not self.address:  # Reuse the caller's connection.
-            yield ray
-            return
-        quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
-        address = self.address or os.environ.get("RAY_ADDRESS")
-        variables = {name: os.environ.get(name, value) for name, value in _DEFAULT_ENV.items()}
-        on_sigterm = signal.getsignal(signal.SIGTERM)
-        with contextlib.ExitStack() as stack:
-            stack.enter_context(override_environment(variables))
-            if address and address != "local":  # Ray uses "local" for a new instance.
-                _connect(ray, address, quiet, self.silence_limit_s)
-            else:
-                stack.enter_context(isolate_ray(ray))
-                num_cpus = self.num_workers or get_default_num_workers(self.threads_per_worker)
-                ray.init(
-                    address="local",
-                    num_cpus=num_cpus * self.threads_per_worker,
-                    include_dashboard=False,
-                    object_store_memory=_LOCAL_STORE_BYTES,
-                    **quiet,
-                )
-            stack.callback(ray.shutdown)
-            if on_sigterm is not None and threading.current_thread() is threading.main_thread():
-                # `ray.init` installs its own, which exits without marking the run as interrupted.
-                signal.signal(signal.SIGTERM, on_sigterm)
-            stack.enter_context(_redirect_cluster_errors(ray))
-            yield ray
 
 
 def _next_event(
@@ -230,53 +224,3 @@ def _add_host_to_failure(event: JobEvent, worker: WorkerStarted | None) -> JobEv
         location += f", where the working directory {Path.cwd()} does not exist"
     error_type = UserError if isinstance(event.error, UserError) else WorkFailed
     return replace(event, error=error_type(f"{location}: {event.error.message}", event.error.hint))
-
-
-def _connect(ray: Any, address: str, options: Mapping[str, Any], timeout_s: float) -> None:
-    host, _, port = address.rpartition("://")[2].rpartition(":")
-    try:
-        if port.isdecimal():  # `ray.init` retries for many minutes
-            with socket.create_connection((host, int(port)), _CONNECT_TIMEOUT_S) as connection:
-                _wait_for_reply(connection, address, max(timeout_s, _CONNECT_TIMEOUT_S))
-        ray.init(address=address, **options)
-    except OSError as error:
-        raise UserError(
-            f"no Ray cluster found at {address}",
-            "start one with `ray start --head`, or omit the address to use a local instance",
-        ) from error
-
-
-def _wait_for_reply(connection: socket.socket, address: str, timeout_s: float) -> None:
-    """Check that the head's gRPC server responds: a frozen process still accepts connections."""
-    connection.settimeout(timeout_s)
-    try:
-        with contextlib.suppress(ConnectionError):  # a TLS server hangs up, which is a response
-            connection.sendall(_HTTP2_PREFACE)
-            connection.recv(1)
-    except TimeoutError:
-        raise WorkFailed(
-            f"the Ray cluster at {address} did not respond within {timeout_s:g} s",
-            "check the head node with `ray status`",
-        ) from None
-
-
-def _import_ray() -> Any:
-    try:
-        import ray
-    except ModuleNotFoundError as error:
-        raise UserError(
-            "--engine ray requires the 'ray' extra", "pip install 'mlscale[ray]'"
-        ) from error
-    return ray
-
-
-def _redirect_cluster_errors(ray: Any) -> contextlib.AbstractContextManager[None]:
-    """Redirect the cluster errors that Ray prints to stderr. Ray has no setting for this.
-
-    These messages explain problems that produce no event, such as no node having enough CPUs.
-    """
-    module = ray._private.worker
-    show = module.print_to_stdstream
-    return override_attribute(
-        module, "print_to_stdstream", lambda data, **rest: show({**data, "is_err": True}, **rest)
-    )

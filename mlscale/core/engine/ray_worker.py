@@ -84,6 +84,7 @@ def run_job_in_context(
     except UserError as error:
         yield make_failure_message(error)
         return
+    _hide_unreserved_gpus()
     with contextlib.ExitStack() as stack:
         # In an empty directory, a relative path cannot name an unrelated file of this machine.
         cwd = context.cwd if has_cwd else stack.enter_context(tempfile.TemporaryDirectory())
@@ -94,6 +95,14 @@ def run_job_in_context(
             yield from run_job(*arguments)
         finally:
             sys.path[:] = worker_paths  # Ray reuses its workers
+
+
+def _hide_unreserved_gpus() -> None:
+    """Make "cuda:0" the job's own GPU, even if the cluster is set up to leave all GPUs visible."""
+    import ray
+
+    if gpu_ids := ray.get_runtime_context().get_accelerator_ids().get("GPU"):
+        os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, gpu_ids))
 
 
 def _check_worker(context: DriverContext) -> None:

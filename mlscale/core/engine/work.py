@@ -10,9 +10,13 @@ import traceback
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
-from mlscale.core.engine.jobs import Progress, Record
+from mlscale.core.devices import activate_device
+from mlscale.core.engine.children import terminate_forked_children
+from mlscale.core.engine.job_files import FileChunk, split_into_chunks
+from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.core.inputs.recorder import WorkerInputReport, record_inputs
+from mlscale.core.out_of_memory import translate_out_of_memory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -41,11 +45,17 @@ class JobFailureMessage:
     traceback: str = ""
 
 
-WorkerMessage = Record | Progress | None | JobDoneMessage | JobFailureMessage | WorkerInputReport
+WorkerMessage = (
+    Record | Progress | FileChunk | None | JobDoneMessage | JobFailureMessage | WorkerInputReport
+)
 
 
 def run_job(
-    work: str, payload: Mapping[str, Any], finished: Sequence[Record], num_threads: int
+    work: str,
+    payload: Mapping[str, Any],
+    finished: Sequence[Record],
+    num_threads: int,
+    devices: Sequence[str] = (),
 ) -> Iterator[WorkerMessage]:
     """Run one job and yield its items, then `JobDoneMessage` or `JobFailureMessage`. Never raises.
 
@@ -56,16 +66,22 @@ def run_job(
         payload: The job's payload.
         finished: Existing records, which the job must not repeat.
         num_threads: Number of threads that numerical libraries may use.
+        devices: The devices that the engine has assigned to the job.
     """
     yield None  # Send a heartbeat before a potentially slow import.
     try:
         limit_threads(num_threads)
-        with record_inputs() as inputs:
+        if devices:
+            activate_device(devices[0])
+        with terminate_forked_children(), record_inputs() as inputs:
             for item in load_work_function(work)(payload, finished):
                 _validate_item(item)
                 if report := inputs.take_report():
                     yield report
-                yield item
+                if isinstance(item, JobFiles):
+                    yield from split_into_chunks(item)
+                else:
+                    yield item
         yield JobDoneMessage()
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the driver reports every error
         yield make_failure_message(error)
@@ -92,6 +108,8 @@ def limit_threads(num_threads: int) -> None:
 def make_failure_message(error: BaseException) -> JobFailureMessage:
     """Convert an exception to a failure message, with a traceback if it was unexpected."""
     trace = "".join(traceback.format_exception(error))
+    if out_of_memory := translate_out_of_memory(error):
+        return JobFailureMessage(out_of_memory, trace)
     if isinstance(error, MlscaleError) and _survives_pickling(error):
         return JobFailureMessage(error, trace if error.__cause__ else "")
     return JobFailureMessage(WorkFailed(summarize_error(error)), trace)
@@ -107,11 +125,11 @@ def _survives_pickling(error: MlscaleError) -> bool:
 
 def _validate_item(item: object) -> None:
     """Reject yielded items that are not JSON records in the worker, so that only this job fails."""
-    if item is None:
+    if item is None or isinstance(item, JobFiles):
         return
     values = item.values if isinstance(item, Progress) else item
     if not isinstance(values, dict):
-        raise TypeError(f"a job must yield a record, Progress or None, got {item!r}")
+        raise TypeError(f"a job must yield a record, Progress, JobFiles or None, got {item!r}")
     for key, value in values.items():
         if not isinstance(key, str) or not isinstance(value, str | int | float | None):
             raise TypeError(

@@ -32,6 +32,8 @@ A, B, C = (Job(name, {}) for name in "abc")
 class ScriptedEngine:
     """An engine that replays fixed events and records its arguments and whether it was closed."""
 
+    device = None
+
     def __init__(self, *events: JobEvent) -> None:
         self.events, self.asked, self.is_closed = events, None, False
 

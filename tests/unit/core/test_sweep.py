@@ -76,6 +76,8 @@ def test_group_by_seed_omits_diverged_and_unfinished_jobs(last_fields: dict[str,
 
 def test_run_sweep_runs_only_missing_jobs_and_reaches_full_progress() -> None:
     class CompletingEngine:
+        device = None
+
         def run(self, work, jobs, finished):
             for job in jobs:
                 yield JobRecorded(job, {**job.payload, "outcome": "complete"})
