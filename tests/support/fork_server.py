@@ -57,6 +57,7 @@ STARTUP_VARIABLES = (
     "CUDA_", "ATEN_", "ONEDNN_", "DNNL_",
 )  # fmt: skip
 EMULATED_VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED")
+DEVICE_EMULATION_HOOK = Path(__file__).resolve().parent / "strict_startup"
 SERVER_NAME = "fork-server"
 PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36  # linux/prctl.h
 
@@ -93,7 +94,10 @@ class Client:
             and args[0] == sys.executable
             and _split_args(args) is not None
             and _startup_variables(env) == _startup_variables(self._env)
-            and not any((path / "sitecustomize.py").exists() for path in _python_path(env))
+            and not any(
+                (path / "sitecustomize.py").exists() and path != DEVICE_EMULATION_HOOK
+                for path in _python_path(env)
+            )
         )
 
     def fork(
@@ -330,6 +334,9 @@ def _initialize_process(request: Request, flags: list[str]) -> None:
     # Code that forgets to seed must still give different results in each process.
     sys.modules["numpy"].random.seed()
     sys.modules["torch"].default_generator.seed()
+    if request.env.get("STRICT_DEVICE") and DEVICE_EMULATION_HOOK in _python_path(request.env):
+        sys.path.append(str(DEVICE_EMULATION_HOOK.parent))
+        importlib.import_module("strict_runtime").install()
 
 
 def _run_program(program: list[str], safe_path: bool) -> None:
