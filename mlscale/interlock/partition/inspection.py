@@ -1,0 +1,124 @@
+"""Run modules on an example batch without side effects, and inspect what they compute."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+
+def get_hidden_state(activations: Any) -> Tensor:
+    """Return the hidden state of a layer's output: the tensor itself, or a tuple's first item."""
+    hidden: Tensor = activations[0] if isinstance(activations, tuple) else activations
+    return hidden
+
+
+def call_model(model: nn.Module, inputs: Any, **options: Any) -> Any:
+    """Call a model on a batch's inputs, and return its logits."""
+    if isinstance(inputs, Mapping):
+        outputs = model(**{**inputs, **options})
+    elif isinstance(inputs, tuple | list):
+        outputs = model(*inputs, **options)
+    else:
+        outputs = model(inputs, **options)
+    return get_logits(outputs)
+
+
+def get_logits(outputs: Any) -> Any:
+    """Return the logits among a model's outputs, or the outputs if there are none."""
+    if isinstance(outputs, Mapping):
+        return outputs.get("logits", outputs)
+    if isinstance(outputs, tuple | list) and outputs:
+        return getattr(outputs, "logits", outputs[0])
+    return getattr(outputs, "logits", outputs)
+
+
+def is_transformers_model(module: nn.Module) -> bool:
+    """Return whether a module is a `PreTrainedModel`, without importing Transformers."""
+    modeling = sys.modules.get("transformers.modeling_utils")
+    return modeling is not None and isinstance(module, modeling.PreTrainedModel)
+
+
+def has_parameters(module: nn.Module) -> bool:
+    """Return whether a module has any parameter, trainable or frozen."""
+    return next(module.parameters(), None) is not None
+
+
+def clone_tensors(value: Any) -> Any:
+    """Copy the tensors of a batch's inputs, to protect them from in-place operations."""
+    if isinstance(value, Tensor):
+        return value.clone()
+    if isinstance(value, Mapping):
+        return {key: clone_tensors(item) for key, item in value.items()}
+    if type(value) in (tuple, list):
+        return type(value)(clone_tensors(item) for item in value)
+    return value
+
+
+@contextlib.contextmanager
+def dry_run(modules: Iterable[nn.Module], *, training: bool = False) -> Iterator[None]:
+    """Run modules in a given mode, then restore their modes, their buffers and the RNG state.
+
+    Autograd records the graph but saves no activations, so the graph can be inspected at the memory
+    cost of inference. It cannot be differentiated.
+    """
+    root = nn.ModuleList(modules)
+    modes = [(module, module.training) for module in root.modules()]
+    buffers = [
+        (module, name, buffer, buffer.clone())
+        for module in (root.modules() if training else ())
+        for name, buffer in module.named_buffers(recurse=False)
+    ]
+    devices = {tensor.device for tensor in itertools.chain(root.parameters(), root.buffers())}
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(torch.random.fork_rng(devices=[]))
+        for device in devices:
+            if device.type not in ("cpu", "meta"):
+                stack.enter_context(torch.random.fork_rng([device], device_type=device.type))
+        stack.enter_context(torch.enable_grad())
+        stack.enter_context(torch.autograd.graph.saved_tensors_hooks(_discard, _discard))
+        # The fused inference kernel of nn.TransformerEncoderLayer differs from the training path.
+        stack.callback(
+            torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled()
+        )
+        torch.backends.mha.set_fastpath_enabled(False)
+        root.train(training)
+        try:
+            yield
+        finally:
+            for module, mode in modes:
+                module.training = mode
+            for module, name, buffer, saved in buffers:
+                buffer.detach().copy_(saved)
+                setattr(module, name, buffer)
+
+
+def _discard(_: Any) -> Any:
+    return None
+
+
+def find_leaf_tensors(output: Tensor, visited: set[Any]) -> list[Tensor]:
+    """Return the leaf tensors that would receive a gradient from `output`.
+
+    Args:
+        output: A tensor with an autograd graph.
+        visited: Graph nodes at which the search stops. The nodes that it visits are added.
+    """
+    leaves = []
+    pending: list[Any] = [output.grad_fn]
+    while pending:
+        node = pending.pop()
+        if hasattr(node, "variable"):
+            leaves.append(node.variable)
+        elif node is not None and node not in visited:
+            visited.add(node)
+            pending.extend(parent for parent, _ in node.next_functions)
+    return leaves

@@ -1,0 +1,206 @@
+"""Express a model as a verified sequence of layers, and group the layers into stages."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.text_models import ByteGPT
+from mlscale.core.user_code import translate_user_errors
+from mlscale.interlock.partition.inspection import (
+    clone_tensors,
+    dry_run,
+    get_hidden_state,
+    has_parameters,
+    is_transformers_model,
+)
+from mlscale.interlock.partition.transformer import TransformerSlice, split_transformer
+from mlscale.interlock.partition.verification import (
+    SplitError,
+    call_layer,
+    describe_invalid_activations,
+    verify_layers,
+    verify_training_mode,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+LAYERS_HINT = (
+    "pass layers=, a function from the model to the list of modules that it applies in order, "
+    "e.g. Task(..., layers=lambda model: [model.embed, *model.blocks, model.head])"
+)
+CUSTOM_LAYERS_HINT = (
+    "`layers` must return the model's own modules, such that calling each on the output of the "
+    "previous one gives the model's output; see docs/interlock_models.md"
+)
+CONVOLUTIONAL_MODEL_TYPES = ("resnet", "regnet")
+
+
+class TokenAndPositionEmbedding(nn.Module):
+    """The first layer of a transformer: the sum of token and position embeddings."""
+
+    def __init__(self, embed: nn.Embedding, position: nn.Embedding) -> None:
+        super().__init__()
+        self.embed, self.position = embed, position
+
+    def forward(self, x_BT: Tensor) -> Tensor:
+        """Return the input of the first transformer block, (B, T, D)."""
+        positions_T = torch.arange(x_BT.shape[1], device=x_BT.device)
+        embedded_BTD: Tensor = self.embed(x_BT) + self.position(positions_T)
+        return embedded_BTD
+
+
+class UnpackInputs(nn.Module):
+    """Calls a module with the only tensor of a batch's inputs, which may be in a dict or tuple."""
+
+    def __init__(self, module: nn.Module, key: str) -> None:
+        super().__init__()
+        self.module, self.key = module, key
+
+    def forward(self, inputs: Any) -> Any:
+        """Apply the module to the tensor."""
+        if isinstance(inputs, Tensor):
+            return self.module(inputs)
+        return self.module(inputs[0] if isinstance(inputs, tuple | list) else inputs[self.key])
+
+
+def get_sequential_layers(
+    model: nn.Module,
+    example: Any = None,
+    layers: Callable[[Any], Iterable[nn.Module]] | None = None,
+) -> list[nn.Module]:
+    """Return layers that share the model's modules and, applied in order, compute its logits.
+
+    A layer without parameters, such as an activation or pooling, joins the preceding layer.
+
+    Args:
+        model: The model to split.
+        example: The inputs of a batch, on which the layers are verified.
+        layers: A function from the model to its layers. Default: split the model automatically.
+
+    Raises:
+        UserError: The model is not supported, or the layers do not reproduce it.
+    """
+    if example is None:
+        return _get_unverified_layers(model)
+    try:
+        if layers is None:
+            modules = _find_layers(model, example)
+        else:
+            modules = _group_layers(_call_layers_function(layers, model), example, is_strict=True)
+        verify_layers(model, modules, example)
+        if layers is not None:
+            verify_training_mode(model, modules, example)
+    except SplitError as error:
+        raise UserError(
+            f"cannot split {type(model).__name__} into pipeline stages: {error}",
+            LAYERS_HINT if layers is None else CUSTOM_LAYERS_HINT,
+        ) from error
+    return modules
+
+
+def _find_layers(model: Any, example: Any) -> list[nn.Module]:
+    if isinstance(model, ByteGPT):
+        last = nn.Sequential(model.norm, model.head)
+        modules = [TokenAndPositionEmbedding(model.embed, model.position), *model.blocks, last]
+    elif isinstance(model, nn.Sequential):
+        if type(model).forward is not nn.Sequential.forward:
+            raise SplitError("it overrides the forward method of nn.Sequential")
+        modules = list(model)
+        if modules and not isinstance(example, Tensor):
+            modules[0] = UnpackInputs(modules[0], "input")
+    elif (
+        is_transformers_model(model)
+        and model.config.model_type in CONVOLUTIONAL_MODEL_TYPES
+        and hasattr(model, "classifier")
+    ):
+        base = model.base_model
+        blocks = [block for stage in base.encoder.stages for block in stage.layers]
+        last = nn.Sequential(base.pooler, model.classifier)
+        modules = [UnpackInputs(base.embedder, "pixel_values"), *blocks, last]
+    elif any(is_transformers_model(module) for module in model.modules()):
+        return split_transformer(model, example)
+    else:
+        raise SplitError("it is neither an nn.Sequential nor a Transformers model")
+    return _group_layers(modules, example, is_strict=False)
+
+
+def _call_layers_function(function: Callable[[Any], Any], model: nn.Module) -> list[nn.Module]:
+    with translate_user_errors("the `layers` function"), torch.random.fork_rng(devices=[]):
+        result = function(model)
+        if not isinstance(result, Iterable):
+            raise SplitError(f"`layers` returned {type(result).__name__}, not a list of modules")
+        modules = list(result)
+    if not modules:
+        raise SplitError("`layers` returned no modules")
+    for number, module in enumerate(modules, 1):
+        if not isinstance(module, nn.Module):
+            raise SplitError(f"layer {number} is a {type(module).__name__}, not an nn.Module")
+    return modules
+
+
+def _group_layers(
+    modules: Sequence[nn.Module], example: Any, *, is_strict: bool
+) -> list[nn.Module]:
+    """Group modules so that every group has parameters and can be the start of a stage.
+
+    A stage cannot start with a module that modifies its input in place, or whose input cannot be
+    sent between processes. With `is_strict`, the latter is an error.
+    """
+    groups = [nn.Sequential()]
+    activations = clone_tensors(example)
+    with dry_run(modules):
+        for number, module in enumerate(modules, 1):
+            inputs, can_start = activations, has_parameters(module) and has_parameters(groups[-1])
+            problem = describe_invalid_activations(inputs) if can_start else None
+            if problem and is_strict:
+                raise SplitError(f"layer {number - 1} returns {problem}")
+            can_start = can_start and not problem
+            version = get_hidden_state(inputs)._version if can_start else None
+            activations = call_layer(module, number, inputs)
+            if can_start and get_hidden_state(inputs)._version == version:
+                groups.append(nn.Sequential())
+            groups[-1].append(module)
+    return list(groups)
+
+
+def split_into_stages(layers: Sequence[nn.Module], split_points: Sequence[int]) -> list[nn.Module]:
+    """Split the layers at the split points, and return one module per stage."""
+    ends = [0, *split_points, len(layers)]
+    return [_join_layers(layers[start:end]) for start, end in itertools.pairwise(ends)]
+
+
+def _join_layers(layers: Sequence[nn.Module]) -> nn.Module:
+    first, last = layers[0], layers[-1]
+    if isinstance(first, TransformerSlice) and isinstance(last, TransformerSlice):
+        return TransformerSlice(first.structure, first.start, last.end)  # builds the masks once
+    return nn.Sequential(*layers)
+
+
+def get_stage_state_dict(model: nn.Module, stage: nn.Module) -> dict[str, Tensor]:
+    """Return the entries of the model's state dict that a stage holds, under the model's names."""
+    owned = {id(tensor) for tensor in itertools.chain(stage.parameters(), stage.buffers())}
+    return {
+        name: tensor.detach()
+        for name, tensor in model.state_dict(keep_vars=True).items()
+        if id(tensor) in owned
+    }
+
+
+def _get_unverified_layers(model: Any) -> list[nn.Module]:
+    if isinstance(model, ByteGPT):
+        return get_sequential_layers(model, torch.zeros(1, 1, dtype=torch.long))
+    if not isinstance(model, nn.Sequential):
+        raise UserError(f"cannot split {type(model).__name__} into pipeline stages", LAYERS_HINT)
+    groups = [nn.Sequential()]
+    for module in model:
+        if has_parameters(module) and has_parameters(groups[-1]):
+            groups.append(nn.Sequential())
+        groups[-1].append(module)
+    return list(groups)

@@ -1,0 +1,287 @@
+"""Split a Transformers model around its list of blocks, reusing the model's own forward code.
+
+A layer calls the model's `forward` on a shallow copy in which the modules of earlier layers are
+replaced by placeholders, and stops it after the layer's last block. Attention masks, rotary
+positions and pooling are therefore computed by Transformers itself, in each stage, from the small
+input tensors that travel with the hidden state.
+
+Layer 0 holds the embeddings, layers 1 to n the blocks, and layer n + 1 the final norm and the head.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, nn
+
+from mlscale.core.errors import UserError
+from mlscale.interlock.partition.inspection import (
+    call_model,
+    dry_run,
+    get_hidden_state,
+    has_parameters,
+    is_transformers_model,
+)
+from mlscale.interlock.partition.verification import SplitError, compute_reference
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+DISABLED_OUTPUTS = ("use_cache", "output_hidden_states", "output_attentions")
+"""Forward options that are switched off if the model's configuration enables them."""
+
+
+@dataclass(frozen=True, eq=False)
+class ModelStructure:
+    """The names of the modules that a model calls before, in and after its list of blocks.
+
+    Attributes:
+        model: The complete model.
+        embeddings: Modules that compute the input of the first block.
+        shared: Parameter-free modules that every stage calls, such as rotary embeddings.
+        blocks: The transformer blocks.
+        head: Modules called after the last block, in order.
+        num_block_outputs: Length of the tuple that a block returns, or 0 if it returns a tensor.
+        input_keys: Keyword names, or positions, of the tensors among the model's inputs.
+        constants: The other inputs, which are assumed to be the same in every batch.
+    """
+
+    model: nn.Module
+    embeddings: tuple[str, ...]
+    shared: tuple[str, ...]
+    blocks: tuple[str, ...]
+    head: tuple[str, ...]
+    num_block_outputs: int
+    input_keys: tuple[str | int, ...]
+    constants: dict[str | int, Any]
+
+    @property
+    def num_layers(self) -> int:
+        """The number of layers: the embeddings, the blocks and the head."""
+        return len(self.blocks) + 2
+
+
+class TransformerSlice(nn.Module):
+    """The layers `start` to `end - 1` of a model, whose parameters keep the model's names."""
+
+    def __init__(self, structure: ModelStructure, start: int, end: int) -> None:
+        super().__init__()
+        self.structure, self.start, self.end = structure, start, end
+        self.training = structure.model.training
+        names = [*structure.shared, *structure.blocks[max(start - 1, 0) : end - 1]]
+        if start == 0:
+            names = [*structure.embeddings, *names]
+        if end == structure.num_layers:
+            names += structure.head
+        for name in dict.fromkeys(names):
+            parent: nn.Module = self
+            *path, attribute = name.split(".")
+            for part in path:
+                if part not in parent._modules:
+                    parent._modules[part] = nn.Module()
+                parent = parent._modules[part]  # type: ignore[assignment]
+            parent._modules[attribute] = structure.model.get_submodule(name)
+
+    def forward(self, inputs: Any) -> Any:
+        """Map the batch's inputs or `(hidden, *input_tensors)` to the same tuple or the logits."""
+        structure = self.structure
+        if self.start == 0:
+            hidden, tensors = None, self._get_input_tensors(inputs)
+        else:
+            hidden, *tensors = inputs
+        arguments = structure.constants | dict(zip(structure.input_keys, tensors, strict=True))
+        is_positional = 0 in arguments
+        model_inputs = (
+            tuple(arguments[i] for i in sorted(arguments)) if is_positional else arguments
+        )
+        config = getattr(structure.model, "config", None)
+        options = {
+            name: False
+            for name in DISABLED_OUTPUTS
+            if is_transformers_model(structure.model) and getattr(config, name, False)
+        }
+        view = _copy_with(structure.model, self._make_placeholders(hidden), self.training)
+        try:
+            logits = call_model(view, model_inputs, **options)
+        except _EndOfSlice as stop:
+            return (stop.args[0], *map(_shrink_images, tensors))
+        if self.end < structure.num_layers:
+            raise RuntimeError("the model skipped one of its blocks")
+        return logits
+
+    def _get_input_tensors(self, inputs: Any) -> list[Tensor]:
+        arguments, keys = _get_arguments(inputs), self.structure.input_keys
+        actual = [key for key, value in arguments.items() if isinstance(value, Tensor)]
+        if set(actual) != set(keys):
+            raise UserError(
+                f"a batch has the inputs {actual}, but the model was split for {list(keys)}",
+                "return the same inputs in every batch",
+            )
+        return [arguments[key] for key in keys]
+
+    def _make_placeholders(self, hidden: Tensor | None) -> dict[str, nn.Module]:
+        """Return the modules to substitute for one forward pass that resumes from `hidden`."""
+        structure = self.structure
+        has_reached_blocks = False
+
+        def skip_embedding(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            # The model derives only shapes, dtypes and devices from this result.
+            return module(*args, **kwargs) if has_reached_blocks else hidden
+
+        def run_block(index: int, block: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            nonlocal has_reached_blocks
+            has_reached_blocks = True
+            if index < self.start:
+                num_outputs = structure.num_block_outputs
+                return (hidden, *[None] * (num_outputs - 1)) if num_outputs else hidden
+            if index >= self.end:
+                raise _EndOfSlice(args[0] if args else kwargs["hidden_states"])
+            if index == self.start and args:
+                args = (hidden, *args[1:])
+            elif index == self.start:
+                kwargs["hidden_states"] = hidden
+            outputs = block(*args, **kwargs)
+            if index == self.end - 1:
+                raise _EndOfSlice(get_hidden_state(outputs))
+            return outputs
+
+        calls: dict[str, Callable[..., Any]] = {
+            name: functools.partial(run_block, index)
+            for index, name in enumerate(structure.blocks, 1)
+        }
+        if self.start > 0:
+            calls |= dict.fromkeys(structure.embeddings, skip_embedding)
+        return {
+            name: _Placeholder(structure.model.get_submodule(name), call)
+            for name, call in calls.items()
+        }
+
+
+class _EndOfSlice(Exception):
+    """Stops the model's forward pass, and carries the hidden state."""
+
+
+class _Placeholder(nn.Module):
+    """Has the attributes of a module, but redirects its calls to `call(module, ...)`."""
+
+    def __init__(self, module: nn.Module, call: Callable[..., Any]) -> None:
+        super().__init__()
+        self.__dict__.update(_target=module, forward=functools.partial(call, module))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__dict__["_target"], name)
+
+
+def _copy_with(module: nn.Module, substitutes: dict[str, nn.Module], training: bool) -> nn.Module:
+    """Return a shallow copy of a module in which the named descendants are substituted.
+
+    The original is never modified, so stages of one model can run in different threads.
+    """
+    children = dict(module._modules)
+    nested: dict[str, dict[str, nn.Module]] = {}
+    for name, substitute in substitutes.items():
+        child, _, rest = name.partition(".")
+        if rest:
+            nested.setdefault(child, {})[rest] = substitute
+        else:
+            children[child] = substitute
+    for child, descendants in nested.items():
+        children[child] = _copy_with(module.get_submodule(child), descendants, training)
+    view = object.__new__(type(module))
+    view.__dict__.update(module.__dict__, _modules=children, training=training)
+    return view
+
+
+def _get_arguments(inputs: Any) -> dict[str | int, Any]:
+    if isinstance(inputs, Mapping):
+        return {key: value for key, value in inputs.items() if key != "labels"}
+    return dict(enumerate(inputs if isinstance(inputs, tuple | list) else [inputs]))
+
+
+def _shrink_images(tensor: Tensor) -> Tensor:
+    """Reduce images to one value each, since only the embeddings read their pixels."""
+    is_image = tensor.ndim == 4 and tensor.is_floating_point() and tensor.shape[1] > 1
+    return tensor.detach()[:, :1, :1, :1].contiguous() if is_image else tensor.detach()
+
+
+def split_transformer(model: nn.Module, example: Any) -> list[nn.Module]:
+    """Return the layers of a model that applies a list of blocks to its embeddings.
+
+    Raises:
+        SplitError: The model has another structure.
+    """
+    for config in (module.config for module in model.modules() if is_transformers_model(module)):
+        if getattr(config, "is_encoder_decoder", False):
+            raise SplitError("encoder-decoder models are not supported")
+        if getattr(config, "layerdrop", 0):
+            raise SplitError("LayerDrop is not supported")
+    calls, num_outputs = _trace_calls(model, example)
+    list_name, blocks = _find_blocks(model, calls)
+    first, last = calls.index(blocks[0]), calls.index(blocks[-1])
+    before = _get_outermost(calls[:first], list_name)
+    embeddings = [name for name in before if _is_embedding_step(model.get_submodule(name))]
+    arguments = _get_arguments(example)
+    structure = ModelStructure(
+        model=model,
+        embeddings=tuple(embeddings),
+        shared=tuple(name for name in before if name not in embeddings),
+        blocks=tuple(blocks),
+        head=tuple(_get_outermost(calls[last:], list_name)),
+        num_block_outputs=num_outputs[blocks[0]],
+        input_keys=tuple(key for key, value in arguments.items() if isinstance(value, Tensor)),
+        constants={key: value for key, value in arguments.items() if not isinstance(value, Tensor)},
+    )
+    return [TransformerSlice(structure, i, i + 1) for i in range(structure.num_layers)]
+
+
+def _is_embedding_step(module: nn.Module) -> bool:
+    return has_parameters(module) or isinstance(module, nn.Dropout)
+
+
+def _trace_calls(model: nn.Module, example: Any) -> tuple[list[str], dict[str, int]]:
+    """Return the names of the called modules in order, and the lengths of their output tuples."""
+    calls: list[str] = []
+    num_outputs: dict[str, int] = {}
+
+    def record(name: str, _module: nn.Module, _args: Any, outputs: Any) -> None:
+        calls.append(name)
+        num_outputs[name] = len(outputs) if isinstance(outputs, tuple) else 0
+
+    handles = [
+        module.register_forward_hook(functools.partial(record, name))
+        for name, module in model.named_modules()
+    ]
+    try:
+        with dry_run([model]):
+            compute_reference(model, example)
+    finally:
+        for handle in handles:
+            handle.remove()
+    return calls, num_outputs
+
+
+def _find_blocks(model: nn.Module, calls: list[str]) -> tuple[str, list[str]]:
+    """Return the names of the largest `ModuleList` whose items run once, in order, and of these."""
+    best_size, best = 0, None
+    for name, module in model.named_modules():
+        if isinstance(module, nn.ModuleList):
+            items = [f"{name}.{index}" for index in range(len(module))]
+            size = sum(param.numel() for param in module.parameters())
+            if size > best_size and [call for call in calls if call in items] == items:
+                best_size, best = size, (name, items)
+    if best is None:
+        raise SplitError("it has no list of blocks that each run once")
+    return best
+
+
+def _get_outermost(calls: Iterable[str], list_name: str) -> list[str]:
+    """Drop the calls inside and around the list of blocks, and those nested in another call."""
+    names = [
+        name
+        for name in calls
+        if name and not name.startswith(f"{list_name}.") and not list_name.startswith(f"{name}.")
+    ]
+    return [name for name in names if not any(name.startswith(f"{other}.") for other in names)]
