@@ -107,7 +107,8 @@ class Archive:
 
     def qd_score(self, offset: float) -> float:
         """Compute the QD-score: the sum of `fitness - offset` over all elites."""
-        return float((self.fitness_C[self.filled_F].double() - offset).sum())
+        fitness_F = self.fitness_C[self.filled_F].cpu()  # MPS has no float64.
+        return float((fitness_F.double() - offset).sum())
 
     def elites(self) -> Elites:
         """Return the cell indices, genomes, fitness and descriptors of all elites."""

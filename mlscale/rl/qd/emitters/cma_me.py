@@ -73,7 +73,7 @@ class CmaMeEmitter(Emitter):
         self._restart(archive, generator)
         state = self._state
         assert state is not None  # noqa: S101 - restarted above
-        values_ED, vectors_EDD = torch.linalg.eigh(state.covariance_EDD)
+        values_ED, vectors_EDD = _decompose(state.covariance_EDD)
         root_EDD = vectors_EDD * values_ED.clamp_min(0).sqrt()[:, None]
         shape = (self._num_strategies, self._num_children, state.mean_ED.shape[1])
         noise_EPD = torch.randn(shape, generator=generator, device=generator.device)
@@ -98,9 +98,10 @@ class CmaMeEmitter(Emitter):
         if self._state is None or self._restarts_E is None:
             self._state = fresh
         else:
+            restarts_E = self._restarts_E.to(device)  # A loaded state is still on the CPU.
             self._state = CmaState(
                 *(
-                    new.where(self._restarts_E.view(-1, *[1] * (new.dim() - 1)), old)
+                    new.where(restarts_E.view(-1, *[1] * (new.dim() - 1)), old.to(device))
                     for new, old in zip(fresh, self._state, strict=True)
                 )
             )
@@ -129,6 +130,17 @@ class CmaMeEmitter(Emitter):
         if tensors:
             self._state = CmaState(*(tensors[name] for name in CmaState._fields))
             self._restarts_E = tensors["restarts"]
+
+
+def _decompose(covariance_EDD: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the eigenvalues (E, D) and eigenvectors (E, D, D) of covariance matrices."""
+    import torch
+
+    device = covariance_EDD.device
+    if device.type == "mps":  # MPS has no kernel for `eigh`.
+        covariance_EDD = covariance_EDD.cpu()
+    values_ED, vectors_EDD = torch.linalg.eigh(covariance_EDD)
+    return values_ED.to(device), vectors_EDD.to(device)
 
 
 def _pad(values_B: Tensor, num: int, fill_value: float) -> Tensor:
@@ -179,7 +191,7 @@ def update_cma_state(
     steps_EPD = genomes_EPD.gather(1, index_EPD) - state.mean_ED[:, None]
     steps_EPD = steps_EPD / state.sigma_E[:, None, None]
     step_ED = (weights_EP[..., None] * steps_EPD).sum(dim=1)
-    values_ED, vectors_EDD = torch.linalg.eigh(state.covariance_EDD)
+    values_ED, vectors_EDD = _decompose(state.covariance_EDD)
     white_ED1 = vectors_EDD.mT @ step_ED[..., None] / values_ED.clamp_min(1e-12).sqrt()[..., None]
     white_ED = (vectors_EDD @ white_ED1)[..., 0]
     sigma_path_ED = _update_evolution_path(state.sigma_path_ED, white_ED, sigma_rate_E, mu_eff_E)
