@@ -11,6 +11,7 @@ __all__ = [
     "MlscaleError",
     "Result",
     "RunResult",
+    "Task",
     "UserError",
     "WorkFailed",
     "__version__",
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from mlscale.api import RunResult, load_result, run
     from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
     from mlscale.core.results import Metric, Result
+    from mlscale.core.tasks.definition import Task
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
@@ -29,5 +31,6 @@ else:
             "mlscale.api": ["RunResult", "load_result", "run"],
             "mlscale.core.errors": ["Interrupted", "MlscaleError", "UserError", "WorkFailed"],
             "mlscale.core.results": ["Metric", "Result"],
+            "mlscale.core.tasks.definition": ["Task"],
         },
     )

@@ -49,6 +49,7 @@ class Command(Generic[ConfigT]):
         config_type: Frozen dataclass whose fields become flags.
         presets: Configuration factories by preset name.
         default_preset: Selects a preset from the given options when `--preset` is omitted.
+        defaults: Returns defaults that depend on the given options. They override a preset.
         run: Reference to a function `(config, run)` that returns a `Result`.
         summarize: Reference to a function `(document)` that yields summary blocks.
         label: Returns the descriptive part of the default run directory's name.
@@ -68,6 +69,7 @@ class Command(Generic[ConfigT]):
     config_type: type[ConfigT]
     presets: Mapping[str, Callable[[], ConfigT]] = field(default_factory=dict)
     default_preset: Callable[[Mapping[str, Any]], str] | None = None
+    defaults: Callable[[Mapping[str, Any]], Mapping[str, Any]] | None = None
     run: str = ""
     summarize: str = ""
     label: Callable[[ConfigT], str] = lambda config: "run"

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 ConfigT = TypeVar("ConfigT", bound="DataclassInstance")
 
+PRESET_BUDGET_FIELDS = ("epochs", "seeds", "controllers", "strategies", "graphs")
+"""Fields with which a preset limits the work. Option-dependent defaults do not override them."""
 COUNT_SUFFIXES = {"k": 1_000, "M": 1_000_000}
 
 
@@ -63,6 +65,8 @@ def resolve_config(
         check_config_file_trust(config_file, file_values, list(options))
     nested_options = _nest(options)
     values = _get_base_values(command, preset, {**file_values, **nested_options})
+    if command.defaults is not None:
+        values |= _get_dependent_defaults(command, preset, {**file_values, **nested_options})
     values |= _detect_values(config_type)
     _merge(values, file_values, source=f"{config_file}: ")
     _merge(values, _parse_strings(config_type, nested_options))
@@ -116,6 +120,21 @@ def _get_base_values(
         for field in filter(is_required, fields):  # An implicit preset does not supply these.
             del values[field.name]
     return values
+
+
+def _get_dependent_defaults(
+    command: Command[ConfigT], preset: str | None, overrides: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the defaults that the options imply, except for the values that a preset changes."""
+    assert command.defaults is not None  # noqa: S101
+    defaults = dict(command.defaults(overrides))
+    if preset is not None:
+        preset_config = command.presets[preset]()
+        for field in dataclasses.fields(preset_config):
+            is_changed = getattr(preset_config, field.name) != field.default
+            if is_changed and field.name in PRESET_BUDGET_FIELDS:
+                defaults.pop(field.name, None)
+    return defaults
 
 
 def _nest(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import random
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
     import numpy as np
     import torch
+
+RNG_KEY_PREFIX = "rng/"
 
 
 def derive_seed(seed: int, *names: str | int, bits: int = 31) -> int:
@@ -43,3 +49,43 @@ def restore_rng_state(rng: torch.Generator, state: torch.Tensor) -> None:
         rng.set_state(state)
     else:
         rng.manual_seed(derive_seed(rng.initial_seed(), state.numpy().tobytes().hex()))
+
+
+@contextlib.contextmanager
+def seed_global_rngs(seed: int) -> Iterator[None]:
+    """Seed the global CPU generators of Python, NumPy and torch, and restore them afterward."""
+    import numpy as np
+    import torch
+
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002
+    random.seed(seed)
+    np.random.seed(seed % 2**32)  # noqa: NPY002
+    torch.default_generator.manual_seed(seed)  # torch.manual_seed would also seed the GPUs
+    try:
+        yield
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])  # noqa: NPY002
+        torch.set_rng_state(states[2])
+
+
+def get_rng_states(device: str = "cpu") -> dict[str, torch.Tensor]:
+    """Return the states of torch's global CPU and device generators as checkpoint tensors."""
+    import torch
+
+    states = {f"{RNG_KEY_PREFIX}cpu": torch.get_rng_state()}
+    kind = torch.device(device).type
+    if kind != "cpu":
+        states[f"{RNG_KEY_PREFIX}{kind}"] = getattr(torch, kind).get_rng_state(device)
+    return states
+
+
+def set_rng_states(tensors: Mapping[str, torch.Tensor], device: str = "cpu") -> None:
+    """Restore the generators from `get_rng_states`, skipping those that were not saved."""
+    import torch
+
+    if (cpu_state := tensors.get(f"{RNG_KEY_PREFIX}cpu")) is not None:
+        torch.set_rng_state(cpu_state)
+    kind = torch.device(device).type
+    if kind != "cpu" and (device_state := tensors.get(f"{RNG_KEY_PREFIX}{kind}")) is not None:
+        getattr(torch, kind).set_rng_state(device_state, device)

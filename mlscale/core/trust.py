@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 TRUST_FIELD = "trust"
 """The config field that allows a study to run code that accompanies its input files."""
-CODE_REFERENCE_FIELDS = ("agent", "env", "model_factory")
+CODE_REFERENCE_FIELDS = ("agent", "env", "model_factory", "task")
 """Config fields that import a module if their value has the form `module:name`."""
 
 

@@ -13,12 +13,13 @@ from mlscale.core.inputs.recorder import (
     track_input,
     track_inputs,
 )
-from mlscale.core.inputs.user_files import watch_user_code
+from mlscale.core.inputs.user_files import pause_file_tracking, watch_user_code
 
 __all__ = [
     "Fingerprint",
     "InputRecorder",
     "get_current_fingerprints",
+    "pause_file_tracking",
     "record_inputs",
     "track_digest",
     "track_input",

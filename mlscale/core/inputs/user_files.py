@@ -84,7 +84,7 @@ def _track_package(recorder: InputRecorder, package: str) -> None:
     _user_packages.update(f"{folder}{os.sep}" for folder in folders)
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] == package and (file := vars(module).get("__file__")):
-            with _pause_audit_hook():
+            with pause_file_tracking():
                 _observe_read(recorder, Path(file))
 
 
@@ -114,13 +114,13 @@ def _library_prefixes() -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def _pause_audit_hook() -> Iterator[None]:
-    """Ignore the files that fingerprinting itself opens."""
-    _thread_state.is_paused = True
+def pause_file_tracking() -> Iterator[None]:
+    """Ignore the files that this thread opens in the block."""
+    was_paused, _thread_state.is_paused = getattr(_thread_state, "is_paused", False), True
     try:
         yield
     finally:
-        _thread_state.is_paused = False
+        _thread_state.is_paused = was_paused
 
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
@@ -133,7 +133,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
     if isinstance(file, int) or getattr(_thread_state, "is_paused", False):
         return
     # An exception here would surface in the caller's `open`.
-    with _pause_audit_hook(), contextlib.suppress(OSError, ValueError):
+    with pause_file_tracking(), contextlib.suppress(OSError, ValueError):
         path = Path(os.fsdecode(file)).absolute()
         is_write = flags & (os.O_WRONLY | os.O_RDWR)
         if path.suffix == ".pyc" and not is_write:  # an import that does not open its source

@@ -6,19 +6,28 @@ example. Its target is a single class, or one token per position.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Literal, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from mlscale.core.data.source import DataSource
-from mlscale.core.seeding import derive_seed, make_rng
+from mlscale.core.errors import UserError
+from mlscale.core.inputs import pause_file_tracking
+from mlscale.core.seeding import derive_seed, make_rng, seed_global_rngs
+from mlscale.core.tasks.batch import Batch
+from mlscale.core.tasks.objective import Objective, upcast
+from mlscale.core.training.optimizers import LR_RATIO_KEY, set_learning_rate
+from mlscale.core.user_code import translate_user_errors
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterable, Iterator
 
-    import numpy as np
-    import torch
     from numpy.typing import NDArray
-    from torch import Tensor, nn
 
     Augment = Callable[[Tensor, torch.Generator], Tensor]
     """Randomly augments inputs (*leading, ...), independently per example, preserving targets."""
@@ -26,6 +35,8 @@ if TYPE_CHECKING:
     """Builds a model on the CPU, initializing its weights from torch's global CPU generator."""
     Derive = Callable[[float], dict[str, float]]
     """Computes named metrics, such as perplexity, from a mean loss."""
+
+Split = Literal["train", "test"]
 
 MAX_EVAL_BATCH_SIZE = 500
 MAX_EVAL_LOGITS = 1 << 25
@@ -42,16 +53,8 @@ class IndexedDataset(Protocol):
     def __len__(self) -> int:
         """Return the number of examples."""
 
-    def take(self, index: NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Fetch the inputs and targets of the examples at `index`.
-
-        Args:
-            index: Example indices of any shape, e.g. (B,) or (num_ranks, B).
-
-        Returns:
-            float32 or int64 inputs of shape (*index.shape, ...), and int64 targets with the same
-            leading dimensions. Both are on the CPU.
-        """
+    def take(self, index: NDArray[np.int64]) -> tuple[Any, Any]:
+        """Fetch the inputs and targets of the examples at `index` (B,), on the CPU."""
 
 
 def no_augmentation(x_B: Tensor, rng: torch.Generator) -> Tensor:
@@ -65,20 +68,33 @@ def no_derived_metrics(mean_loss: float) -> dict[str, float]:
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
-class Task:
-    """A supervised training task: datasets, a model factory and a loss.
+class TrainingTask:
+    """A built-in or custom task, in the form that the studies train on.
 
     Args:
         name: Task name, as passed to `--task`.
         train: Training split.
         test: Test split.
-        num_classes: Number of classes, or the vocabulary size (C).
+        num_classes: Number of classes, vocabulary size, or number of regression outputs (C).
         source: Provenance of the data.
         build: Model factory. Callers should use `make_model`, which seeds it.
         vmap_safe: Whether `torch.func.vmap` can vectorize the model over replicas. This excludes
             batch norm, which updates running statistics, and operations without a batching rule.
         augment: Random data augmentation for training inputs.
         derived: Computes additional metrics from the mean loss, e.g. bits per byte.
+        objective: Computes the loss.
+        metrics: The user's test metrics, as functions of raw outputs and targets.
+        optimizer: The user's optimizer factory. Callers should use `make_optimizer`.
+        lr: The learning rate that the user's optimizer factory sets.
+        layers: Maps a model to its sequential layers, for pipelines.
+        head: Builds an auxiliary head from an example of a pipeline stage's output.
+        processor: The tokenizer or image processor that is saved with a Transformers model.
+        is_custom: Whether the datasets are the user's, which may use the global generators.
+        has_slow_dataset: Whether loading a batch may take long enough to need worker processes.
+        outputs_per_example: Number of logits per example. Default: C per target.
+        max_eval_batch_size: Maximum batch size for evaluation.
+        notes: Remarks on the task for the user.
+        reload: Picklable function that loads the task again in another process.
     """
 
     name: str
@@ -90,29 +106,117 @@ class Task:
     vmap_safe: bool
     augment: Augment = no_augmentation
     derived: Derive = no_derived_metrics
+    objective: Objective = field(default_factory=Objective)
+    metrics: Mapping[str, Callable[[Any, Any], Any]] = field(default_factory=dict)
+    optimizer: Callable[[list[Any]], Optimizer] | None = None
+    lr: float | None = None
+    layers: Callable[[Any], Sequence[nn.Module]] | None = None
+    head: Callable[[Tensor], nn.Module] | None = None
+    processor: Any = None
+    is_custom: bool = False
+    has_slow_dataset: bool = False
+    outputs_per_example: int | None = None
+    max_eval_batch_size: int = MAX_EVAL_BATCH_SIZE
+    notes: tuple[str, ...] = ()
+    reload: Callable[[], TrainingTask] | None = None
+
+    @property
+    def has_accuracy(self) -> bool:
+        """Whether evaluation reports `accuracy`. Otherwise models are compared by `test_loss`."""
+        return self.objective.labels is not None or "accuracy" in self.metrics
+
+    @property
+    def metric_names(self) -> tuple[str, ...]:
+        """The keys that evaluation returns: `test_loss`, `accuracy` if any, and the user's."""
+        accuracy = ["accuracy"] if self.has_accuracy else []
+        return tuple(dict.fromkeys(["test_loss", *accuracy, *self.metrics]))
+
+    @property
+    def loss_unit(self) -> str:
+        """The unit of the loss in results: nats for cross-entropy."""
+        return "nats" if self.objective.is_cross_entropy else "task loss"
+
+    @property
+    def has_output_loss(self) -> bool:
+        """Whether `loss` can compute the task's loss from the logits only, as pipelines must."""
+        return self.objective.logits_loss is not None
 
     def make_model(self, seed: int) -> nn.Module:
         """Build a model on the CPU with weights initialized from `seed`.
 
         The caller's global RNG state is left unchanged.
         """
-        import torch
-
-        with torch.random.fork_rng(devices=[]):
-            # torch.manual_seed would also seed the GPUs, whose RNG state is not restored here.
-            torch.default_generator.manual_seed(derive_seed(seed, "model", bits=63))
+        with seed_global_rngs(derive_seed(seed, "model", bits=63)):
             return self.build()
 
-    def loss(self, outputs_BC: Tensor, y_B: Tensor) -> Tensor:
-        """Return the mean cross entropy over all targets, in nats.
+    def make_optimizer(self, params: Iterable[Tensor], lr: float | None = None) -> Optimizer | None:
+        """Build the user's optimizer, or return None if the task has none.
 
         Args:
-            outputs_BC: (B, C) or (B, positions, C) logits.
-            y_B: (B,) or (B, positions) targets.
-        """
-        from torch.nn import functional as F
+            params: The trainable parameters.
+            lr: The learning rate of the first parameter group. Default: the user's.
 
-        return F.cross_entropy(outputs_BC.flatten(0, -2), y_B.flatten())
+        Raises:
+            UserError: The factory raises, or its result is not a supported optimizer.
+        """
+        if self.optimizer is None:
+            return None
+        with translate_user_errors("Task.optimizer"):
+            optimizer = self.optimizer(list(params))
+        _check_optimizer(optimizer)
+        base_lr = float(optimizer.param_groups[0]["lr"])
+        for group in optimizer.param_groups:
+            group[LR_RATIO_KEY] = float(group["lr"]) / base_lr
+        set_learning_rate(optimizer, base_lr if lr is None else lr)
+        return optimizer
+
+    def get_batch(self, indices: NDArray[np.int64], seed: int = 0, split: Split = "train") -> Batch:
+        """Load a batch on the CPU. It depends only on the arguments.
+
+        Args:
+            indices: (B,) example indices.
+            seed: Seed for the random transforms and the collate function of a custom dataset.
+            split: The dataset to load from.
+
+        Raises:
+            UserError: An example cannot be read.
+        """
+        dataset, size = self.train if split == "train" else self.test, len(indices)
+        if not self.is_custom:
+            inputs, targets = dataset.take(indices)
+            return Batch(inputs, targets, size, targets.numel())
+        # Fingerprinting every file that a dataset opens would double the cost of reading it.
+        with seed_global_rngs(seed), pause_file_tracking():
+            inputs, targets = dataset.take(indices)
+        return Batch(inputs, targets, size, self.objective.count_targets(targets, size))
+
+    def augment_batch(self, batch: Batch, rng: torch.Generator) -> Batch:
+        """Apply a built-in task's data augmentation, on the device of the batch."""
+        return replace(batch, inputs=self.augment(batch.inputs, rng))
+
+    def forward(self, model: Callable[..., Any], batch: Batch) -> Any:
+        """Return a model's raw outputs for a batch."""
+        return self.objective.forward(model, batch)
+
+    def compute_loss(self, model: Callable[..., Any], batch: Batch) -> Tensor:
+        """Run the forward pass, and return the mean loss over the batch's targets.
+
+        If the batch has no targets, the loss and its gradients are zero.
+        """
+        return self.objective.compute_loss(self.forward(model, batch), batch)
+
+    def loss(self, logits: Tensor, targets: Any) -> Tensor:
+        """Return the mean loss from the logits only. It is NaN if all labels are ignored.
+
+        Raises:
+            UserError: The loss needs more of the model's outputs than its logits.
+        """
+        if self.objective.logits_loss is None:
+            raise UserError(
+                f"the loss of {self.name} cannot be computed from the model's logits only",
+                "pass Task(loss=...) with a function of the logits and the targets",
+            )
+        return self.objective.logits_loss(upcast(logits), targets)
 
     def correct(self, outputs_BC: Tensor, y_B: Tensor) -> Tensor:
         """Count the correct top-1 predictions among the `y_B.numel()` targets, as a scalar tensor.
@@ -124,12 +228,25 @@ class Task:
         return (outputs_BC.argmax(-1) == y_B).sum()
 
 
+Task = TrainingTask
+
+
+def _check_optimizer(optimizer: object) -> None:
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        raise UserError(
+            f"Task.optimizer must return a torch optimizer, got {type(optimizer).__name__}",
+            "e.g. optimizer=lambda params: torch.optim.AdamW(params, lr=3e-4)",
+        )
+    if isinstance(optimizer, torch.optim.LBFGS):
+        raise UserError("Task.optimizer returned LBFGS, but closures are not supported")
+    if not optimizer.param_groups[0].get("lr"):
+        raise UserError("Task.optimizer must set a positive learning rate for its first group")
+
+
 def sample_subset_indices(
     num_examples: int, max_examples: int | None, seed: int
 ) -> NDArray[np.int64]:
     """Sample at most `max_examples` sorted indices without replacement. None keeps all examples."""
-    import numpy as np
-
     if max_examples is None or max_examples >= num_examples:
         return np.arange(num_examples)
     sampled = make_rng(seed, "max_train").choice(num_examples, max_examples, replace=False)
@@ -152,8 +269,6 @@ def evaluate_models(
         num_models: Number of models. With 0, nothing is computed.
         device: Device to evaluate on.
     """
-    import numpy as np
-
     losses, num_correct, num_targets = [0.0] * num_models, [0.0] * num_models, 0
     if not num_models:
         return losses, num_correct

@@ -15,7 +15,7 @@ from mlscale.core.data.image_folder import list_images
 from mlscale.core.data.source import DataSource, hash_arrays, hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
-from mlscale.core.tasks.base import Task, sample_subset_indices
+from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
 from mlscale.core.tasks.image_examples import PixelNormalizer, RandomResizedCrop
 from mlscale.core.tasks.image_models import make_resnet50
 
@@ -96,7 +96,7 @@ class LazyImageDataset:
 
 def make_imagenet_task(
     name: str, *, data_dir: Path | None, max_train: int | None, seed: int
-) -> Task:
+) -> TrainingTask:
     """Create the classification task for ImageNet, or for images in train/CLASS and val/CLASS.
 
     Images are read on demand, so the dataset may be larger than memory. A training image is
@@ -110,7 +110,7 @@ def make_imagenet_task(
     train, test, source = _load_from_hub() if data_dir is None else _load_from_directory(data_dir)
     num_classes = len(train.classes)
     indices = sample_subset_indices(len(train.labels_N), max_train, seed)
-    return Task(
+    return TrainingTask(
         name=name,
         train=LazyImageDataset(train, indices, TRAIN_DECODE_SIZE, 1.0),
         test=LazyImageDataset(
@@ -123,6 +123,7 @@ def make_imagenet_task(
         source=source,
         build=partial(make_resnet50, num_classes),
         vmap_safe=False,
+        has_slow_dataset=True,
         augment=RandomResizedCrop(MODEL_INPUT_SIZE),
     )
 

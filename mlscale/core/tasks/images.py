@@ -13,7 +13,7 @@ from mlscale.core.data.digits import MAX_PIXEL_VALUE, load_digits
 from mlscale.core.data.fashion_mnist import load_fashion_mnist
 from mlscale.core.data.images import LabeledImages
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.base import Task, no_augmentation, sample_subset_indices
+from mlscale.core.tasks.base import TrainingTask, no_augmentation, sample_subset_indices
 from mlscale.core.tasks.image_examples import (
     InMemoryImageDataset,
     RandomCropAndFlip,
@@ -32,7 +32,9 @@ CIFAR_CROP_PADDING = 4
 """Padding in pixels for the random crops of CIFAR-10 training images."""
 
 
-def make_digits_task(name: str, *, data_dir: Path | None, max_train: int | None, seed: int) -> Task:
+def make_digits_task(
+    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+) -> TrainingTask:
     """Create the classification task for (1, 8, 8) digit images with pixels scaled to [0, 1].
 
     Raises:
@@ -51,7 +53,7 @@ def make_digits_task(name: str, *, data_dir: Path | None, max_train: int | None,
     loaded = load_digits()
     keep = sample_subset_indices(len(loaded.train), max_train, seed)
     train = LabeledImages(loaded.train.pixels_NCHW[keep], loaded.train.labels_N[keep])
-    return Task(
+    return TrainingTask(
         name=name,
         train=InMemoryImageDataset(train, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
         test=InMemoryImageDataset(loaded.test, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
@@ -64,7 +66,7 @@ def make_digits_task(name: str, *, data_dir: Path | None, max_train: int | None,
 
 def make_fashion_mnist_task(
     name: str, *, data_dir: Path | None, max_train: int | None, seed: int
-) -> Task:
+) -> TrainingTask:
     """Create the Fashion-MNIST classification task, with images of shape (1, 28, 28).
 
     Raises:
@@ -80,7 +82,7 @@ def make_fashion_mnist_task(
 
 def make_cifar10_task(
     name: str, *, data_dir: Path | None, max_train: int | None, seed: int
-) -> Task:
+) -> TrainingTask:
     """Create the CIFAR-10 classification task, with images of shape (3, 32, 32).
 
     Training images are randomly shifted by up to four pixels, padded with the mean color, and
@@ -109,14 +111,14 @@ def _make_image_task(
     keep: tuple[int | None, int],
     vmap_safe: bool,
     augment: Augment = no_augmentation,
-) -> Task:
+) -> TrainingTask:
     # Use the channel statistics of the full training split, even if only a subset is kept.
     scale = fit_standard_normalizer(loaded.train.pixels_NCHW)
     indices = sample_subset_indices(len(loaded.train), *keep)
     train = loaded.train
     if len(indices) < len(train):
         train = LabeledImages(train.pixels_NCHW[indices], train.labels_N[indices])
-    return Task(
+    return TrainingTask(
         name=name,
         train=InMemoryImageDataset(train, scale),
         test=InMemoryImageDataset(loaded.test, scale),

@@ -1,18 +1,26 @@
-"""The registry of tasks by name. Only the requested task's module is imported."""
+"""Loading of built-in and custom tasks. Only the requested task's module is imported."""
 
 from __future__ import annotations
 
+import functools
 import importlib
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, cast
+import statistics
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.inputs import track_digest
+from mlscale.core.tasks.options import TaskOptions, is_custom_task
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.tasks.base import Task
+    from mlscale.core.tasks.base import TrainingTask
+
+ConfigT = TypeVar("ConfigT", bound=TaskOptions)
+
+EVAL_BATCH_SIZE_MULTIPLIER = 4
+"""A custom task's evaluation batches are at most this many times as large as a training pass."""
 
 
 class TaskFactory(Protocol):
@@ -20,7 +28,7 @@ class TaskFactory(Protocol):
 
     def __call__(
         self, name: str, *, data_dir: Path | None, max_train: int | None, seed: int
-    ) -> Task:
+    ) -> TrainingTask:
         """Create the task called `name`. See `make_task`."""
 
 
@@ -71,7 +79,7 @@ TASKS = {
 
 def make_task(
     name: str, *, data_dir: Path | None = None, max_train: int | None = None, seed: int = 0
-) -> Task:
+) -> TrainingTask:
     """Create a registered task by name and load its data.
 
     Args:
@@ -84,7 +92,8 @@ def make_task(
         UserError: The task is unknown, or its data is unavailable.
     """
     if name not in TASKS:
-        raise make_unknown_name_error("task", name, TASKS, listing=f"tasks: {', '.join(TASKS)}")
+        listing = f"tasks: {', '.join(TASKS)}, or FILE.py:FUNCTION"
+        raise make_unknown_name_error("task", name, TASKS, listing=listing)
     if max_train is not None and max_train < 1:
         raise UserError(f"a task needs at least one training example, got {max_train}")
     if data_dir is not None and not data_dir.is_dir():
@@ -93,3 +102,44 @@ def make_task(
     task = make(name, data_dir=data_dir, max_train=max_train, seed=seed)
     track_digest(f"the data of task {name}", task.source.sha256)
     return task
+
+
+def load_task(config: TaskOptions) -> TrainingTask:
+    """Load and validate the task of a configuration: built in, custom, or `--model` on `--data`.
+
+    Raises:
+        UserError: The task is unknown or invalid, or its data is unavailable.
+    """
+    settings: Any = config  # The subclass declares `task`, `data_dir`, `max_train` and `seed`.
+    name, subset = settings.task, {"max_train": settings.max_train, "seed": settings.seed}
+    if config.model is not None:
+        from mlscale.core.tasks.pretrained import load_pretrained_task
+
+        task = load_pretrained_task(config, **subset)
+    elif is_custom_task(name):
+        from mlscale.core.tasks.custom import load_custom_task
+
+        task = load_custom_task(name, **subset)
+    else:
+        return make_task(name, data_dir=settings.data_dir, **subset)
+    track_digest(f"the data of task {task.name}", task.source.sha256)
+    examples_per_pass = getattr(config, "micro_batch", None) or getattr(config, "batch", 1)
+    return replace(
+        task,
+        max_eval_batch_size=EVAL_BATCH_SIZE_MULTIPLIER * examples_per_pass,
+        reload=functools.partial(load_task, config),
+    )
+
+
+def apply_task_lr(config: ConfigT, task: TrainingTask) -> ConfigT:
+    """Replace default learning rates with that of the task's optimizer, if it has one.
+
+    A grid of learning rates is rescaled so that its median is the optimizer's learning rate.
+    """
+    if not config.use_task_lr or task.lr is None:
+        return config
+    changes: dict[str, Any] = {"lr": task.lr}
+    if lrs := getattr(config, "lrs", ()):
+        scale = task.lr / statistics.median_low(lrs)
+        changes = {"lrs": tuple(float(f"{lr * scale:.6g}") for lr in lrs)}
+    return replace(config, use_task_lr=False, **changes)

@@ -13,7 +13,7 @@ import numpy as np
 
 from mlscale.core.data.texts import load_text_dataset, load_wikitext2, load_wikitext2_words
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.base import Task, sample_subset_indices
+from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
 from mlscale.core.tasks.text_models import BYTE_VOCAB_SIZE, ByteGPT, ByteLSTM, WordLSTM
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def compute_bits_per_byte(mean_loss: float) -> dict[str, float]:
 
 def make_byte_lm_task(
     name: str, *, data_dir: Path | None, max_train: int | None, seed: int
-) -> Task:
+) -> TrainingTask:
     """Create a next-byte prediction task. See `make_task` for the arguments.
 
     The default text is NumPy's docstrings, or WikiText-2 from the Hub for the wikitext2 tasks.
@@ -125,7 +125,7 @@ def make_byte_lm_task(
         for part, texts in (("training", loaded.train), ("test", loaded.test))
     )
     train.keep(sample_subset_indices(len(train), max_train, seed))
-    return Task(
+    return TrainingTask(
         name=name,
         train=train,
         test=test,
@@ -147,7 +147,7 @@ def compute_perplexity(mean_loss: float) -> dict[str, float]:
 
 def make_word_lm_task(
     name: str, *, data_dir: Path | None, max_train: int | None, seed: int
-) -> Task:
+) -> TrainingTask:
     """Create the WikiText-2 next-word prediction task. See `make_task` for the arguments.
 
     Raises:
@@ -160,7 +160,7 @@ def make_word_lm_task(
     )
     train.keep(sample_subset_indices(len(train), max_train, seed))
     num_words = len(loaded.vocabulary)
-    return Task(
+    return TrainingTask(
         name=name,
         train=train,
         test=test,

@@ -1,0 +1,257 @@
+"""Loading and validation of a user's `mlscale.Task`.
+
+Everything that can be checked on a few examples is checked here, before any worker starts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from mlscale.core.data.source import DataSource, hash_texts
+from mlscale.core.errors import UserError
+from mlscale.core.seeding import seed_global_rngs
+from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
+from mlscale.core.tasks.batch import Batch, describe_shapes, list_tensors
+from mlscale.core.tasks.datasets import CollatedDataset, InputFormat, collate_examples
+from mlscale.core.tasks.definition import Task
+from mlscale.core.tasks.model_calls import find_model_call
+from mlscale.core.tasks.model_factory import ModelFactory
+from mlscale.core.tasks.objective import get_logits
+from mlscale.core.tasks.objective_detection import (
+    adapt_to_outputs,
+    check_labels,
+    detect_averaging,
+    detect_objective,
+)
+from mlscale.core.tasks.user_metrics import check_metric_names, convert_metric_value
+from mlscale.core.user_code import load_user_function, translate_user_errors
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from numpy.typing import NDArray
+
+DEFINITION_SEED = 0
+"""Seed of the global generators in the task's function. It is independent of `--seed`, so that a
+random split of the data is the same in every process and for every seed."""
+NUM_FORWARD_EXAMPLES = 3
+NUM_COLLATED_EXAMPLES = 64
+NUM_HASHED_VALUES = 16
+
+
+def load_custom_task(reference: str, *, max_train: int | None, seed: int) -> TrainingTask:
+    """Call the function that `--task` names, and validate the task that it returns.
+
+    Raises:
+        UserError: The function cannot be imported, raises, or returns an invalid task.
+    """
+    with seed_global_rngs(DEFINITION_SEED):
+        function = load_user_function(reference, "--task")
+    with seed_global_rngs(DEFINITION_SEED), translate_user_errors(f"--task {reference}"):
+        definition = function()
+    if not isinstance(definition, Task):
+        raise UserError(
+            f"--task {reference} must return an mlscale.Task, got {type(definition).__name__}",
+            "return mlscale.Task(model=factory, train=dataset, test=dataset)",
+        )
+    return prepare_task(definition, reference, max_train=max_train, seed=seed)
+
+
+def prepare_task(
+    definition: Task, name: str, *, max_train: int | None = None, seed: int = 0
+) -> TrainingTask:
+    """Validate a task on a few examples, and convert it to the form that the studies use.
+
+    Args:
+        definition: The user's task.
+        name: The task's name in results.
+        max_train: Size of the random training subset. Default: all training examples.
+        seed: Seed for sampling the subset.
+
+    Raises:
+        UserError: A field has the wrong type, or the data, model and loss do not fit together.
+    """
+    _check_field_types(definition)
+    factory = ModelFactory(definition.model)
+    with seed_global_rngs(DEFINITION_SEED), torch.enable_grad():  # type: ignore[no-untyped-call]
+        model = factory().eval()
+        train, test = (_wrap_dataset(definition, split, model) for split in ("train", "test"))
+        digest, is_reproducible = _hash_examples(train, test)
+        source = DataSource(
+            name=name,
+            origin=name,
+            version="",
+            licence="",
+            sha256=digest,
+            hashed="dataset sizes and the leading values of a few examples",
+        )
+        task = _validate_on_examples(definition, model, train, test, factory, source)
+    notes = [*task.notes]
+    if factory.has_half_weights:
+        notes.append("half-precision weights are trained in float32; --dtype enables autocast")
+    if not is_reproducible:
+        notes.append(
+            "the task's examples depend on a random generator that mlscale cannot seed, so runs "
+            "are not reproducible; use the global generator of torch, NumPy or random"
+        )
+    assert isinstance(task.train, CollatedDataset)  # noqa: S101
+    subset = replace(task.train, indices=sample_subset_indices(len(train), max_train, seed))
+    return replace(task, train=subset, notes=tuple(notes))
+
+
+def _check_field_types(definition: Task) -> None:
+    if isinstance(definition.model, nn.Module) or not callable(definition.model):
+        raise UserError(
+            "Task.model must be a function that builds the model, got "
+            f"{type(definition.model).__name__}",
+            "e.g. model=lambda: MyModel(...)",
+        )
+    for name in ("loss", "collate", "optimizer", "layers", "head"):
+        value = getattr(definition, name)
+        is_module = isinstance(value, nn.Module) and name != "loss"
+        if value is not None and (is_module or not callable(value)):
+            raise UserError(f"Task.{name} must be a function, got {type(value).__name__}")
+    loss = definition.loss
+    if isinstance(loss, nn.Module) and any(param.requires_grad for param in loss.parameters()):
+        raise UserError(
+            "Task.loss has trainable parameters, which would not be trained",
+            "move them into the model",
+        )
+    metrics = definition.metrics
+    if metrics is not None:
+        if not isinstance(metrics, Mapping) or not all(map(callable, metrics.values())):
+            raise UserError(
+                f"Task.metrics must be a dict of functions, got {type(metrics).__name__}",
+                'e.g. metrics={"mae": torch.nn.functional.l1_loss}',
+            )
+        check_metric_names(metrics)
+
+
+def _wrap_dataset(definition: Task, split: str, model: nn.Module) -> CollatedDataset:
+    dataset, name = getattr(definition, split), f"Task.{split}"
+    is_map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+    is_other = isinstance(dataset, IterableDataset | DataLoader | str | torch.Tensor)
+    if is_other or not is_map_style:
+        raise UserError(
+            f"{name} must be a dataset with __len__ and __getitem__, got {type(dataset).__name__}",
+            "pass a map-style dataset such as TensorDataset(inputs, targets), not a DataLoader",
+        )
+    with translate_user_errors(f"len({name})"):
+        size = len(dataset)
+    if not size:
+        raise UserError(f"{name} is empty", "the dataset needs at least one example")
+    return CollatedDataset(
+        name=name,
+        dataset=dataset,
+        indices=np.arange(size),
+        collate=definition.collate or collate_examples,
+        input_format=InputFormat(),
+        keeps_float64=any(param.dtype == torch.float64 for param in model.parameters()),
+    )
+
+
+def _spread_indices(size: int, count: int) -> NDArray[np.int64]:
+    return np.linspace(0, size - 1, min(size, count)).astype(np.int64)
+
+
+def _hash_examples(*datasets: CollatedDataset) -> tuple[str, bool]:
+    """Return a digest of the datasets, and whether reading an example twice gives equal values."""
+
+    def describe_examples() -> Iterator[str]:
+        for dataset in datasets:
+            with seed_global_rngs(DEFINITION_SEED):
+                batch = dataset.take(_spread_indices(len(dataset), NUM_FORWARD_EXAMPLES))
+            for tensor in list_tensors(batch):
+                # Rounding tolerates the floating-point differences between machines.
+                values = tensor.to_dense().flatten()[:NUM_HASHED_VALUES].tolist()
+                yield " ".join(f"{value:.3g}" for value in values)
+
+    sizes, examples = [str(len(dataset)) for dataset in datasets], list(describe_examples())
+    is_reproducible = examples == list(describe_examples())
+    return hash_texts(sizes + examples if is_reproducible else sizes), is_reproducible
+
+
+def _take_example(dataset: CollatedDataset) -> tuple[Any, Any, int]:
+    """Return the inputs, targets and size of a small batch, preferably one that has labels."""
+    candidates = _spread_indices(len(dataset), NUM_COLLATED_EXAMPLES)
+    for chunk in np.array_split(candidates, -(-len(candidates) // NUM_FORWARD_EXAMPLES)):
+        inputs, targets = dataset.take(chunk)
+        if not isinstance(targets, torch.Tensor) or (targets.flatten()[1:] != -100).any():
+            break
+    return inputs, targets, len(chunk)
+
+
+def _validate_on_examples(
+    definition: Task,
+    model: nn.Module,
+    train: CollatedDataset,
+    test: CollatedDataset,
+    factory: ModelFactory,
+    source: DataSource,
+) -> TrainingTask:
+    """Run the model, loss, metrics and optimizer factory once, and build the task."""
+    inputs, targets, size = _take_example(train)
+    call = find_model_call(model, inputs, targets, has_loss=definition.loss is not None)
+    objective = detect_objective(call, targets, definition.loss)
+    num_labels = check_labels(objective, call.outputs, targets)
+    train, test = (
+        replace(dataset, input_format=call.input_format, num_classes=num_labels)
+        for dataset in (train, test)
+    )
+    notes = []
+    if isinstance(inputs, dict) and call.input_format.keys is not None:
+        unused = [key for key in inputs if key not in call.input_format.keys]
+        if unused:
+            notes.append(f"the model does not take these batch keys: {', '.join(unused)}")
+    example = Batch(call.input_format.apply(inputs), targets, size, size)
+    averaged = detect_averaging(objective, model, example)
+    if averaged is None:
+        notes.append(
+            "the loss is not a mean over examples or labels, so it depends on how a batch is "
+            "divided into micro-batches and replicas"
+        )
+    objective = averaged or objective
+
+    for dataset in (train, test):
+        dataset.take(_spread_indices(len(dataset), NUM_COLLATED_EXAMPLES))
+    test_example = Batch(*_take_example(test), 1)
+    action = f"evaluating Task.test on a batch of {describe_shapes(test_example.inputs)}"
+    with translate_user_errors(action), torch.no_grad():
+        outputs = objective.forward(model, test_example)
+        objective.compute_loss(outputs, test_example)
+    metrics = {}
+    for name, function in (definition.metrics or {}).items():
+        label = f"Task.metrics[{name!r}]"
+        metrics[name], value = adapt_to_outputs(function, label, outputs, test_example.targets)
+        convert_metric_value(name, value)
+
+    logits = get_logits(call.outputs)
+    class_dim = objective.labels.class_dim if objective.labels else -1
+    task = TrainingTask(
+        name=source.name,
+        train=train,
+        test=test,
+        num_classes=logits.shape[class_dim] if logits is not None and logits.ndim > 1 else 1,
+        source=source,
+        build=factory,
+        vmap_safe=False,
+        objective=objective,
+        metrics=metrics,
+        optimizer=definition.optimizer,
+        layers=definition.layers,
+        head=definition.head,
+        is_custom=True,
+        has_slow_dataset=True,
+        outputs_per_example=math.ceil(logits.numel() / size) if logits is not None else 1,
+        notes=tuple(notes),
+    )
+    optimizer = task.make_optimizer([param for param in model.parameters() if param.requires_grad])
+    return replace(task, lr=None if optimizer is None else optimizer.param_groups[0]["lr"])

@@ -1,0 +1,42 @@
+"""The public description of a custom training task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import Dataset
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Task:
+    """A model and its datasets, as returned by the function that `--task FILE.py:FUNCTION` names.
+
+    Args:
+        model: Function without arguments that builds the model.
+        train: Map-style training dataset. An example is `(inputs, target)`, or a dict of the
+            model's keyword arguments with the target under "labels".
+        test: Map-style test dataset in the same format.
+        loss: Maps the model's outputs and the targets to the mean loss of a batch. Default: the
+            loss that the model returns if it accepts the labels, and otherwise cross-entropy.
+        collate: Merges a list of examples into a batch, like a DataLoader's `collate_fn`.
+        metrics: Test metrics by name. Each maps outputs and targets to a number.
+        optimizer: Builds an optimizer from a list of parameters, in place of `--optimizer`. Its
+            learning rate is the default of `--lr`.
+        layers: Maps a model to the modules that it applies in sequence, for pipeline parallelism.
+            Not needed for `nn.Sequential` and supported Transformers models.
+        head: Builds a pipeline stage's auxiliary head, given an example of the stage's output.
+    """
+
+    model: Callable[[], nn.Module]
+    train: Dataset[Any] | Sequence[Any]
+    test: Dataset[Any] | Sequence[Any]
+    loss: Callable[[Any, Any], Tensor] | None = None
+    collate: Callable[[list[Any]], Any] | None = None
+    metrics: Mapping[str, Callable[[Any, Any], Tensor | float]] | None = None
+    optimizer: Callable[[list[nn.Parameter]], Optimizer] | None = None
+    layers: Callable[[Any], Sequence[nn.Module]] | None = None
+    head: Callable[[Tensor], nn.Module] | None = None

@@ -1,0 +1,89 @@
+"""Detection of how a user's model takes the inputs and labels of a batch."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.batch import call_model, describe_shapes, list_tensors
+from mlscale.core.tasks.datasets import LABEL_KEYS, InputFormat
+from mlscale.core.user_code import translate_user_errors
+
+if TYPE_CHECKING:
+    from torch import nn
+
+
+class ModelCall(NamedTuple):
+    """A successful call of a model on an example batch.
+
+    Attributes:
+        input_format: How the inputs were passed.
+        label_key: The keyword under which the targets were passed, or None.
+        outputs: What the model returned.
+    """
+
+    input_format: InputFormat
+    label_key: str | None
+    outputs: Any
+
+
+def find_model_call(model: nn.Module, inputs: Any, targets: Any, *, has_loss: bool) -> ModelCall:
+    """Call the model in the first way that fits its signature and succeeds.
+
+    Args:
+        model: The user's model.
+        inputs: Collated inputs of an example batch.
+        targets: Its targets, or None.
+        has_loss: Whether the task has its own loss. If not, the model is given the targets if it
+            accepts them, so that it can compute the loss.
+
+    Raises:
+        UserError: Every call failed. The message describes the first failure.
+    """
+    parameters = inspect.signature(model.forward).parameters
+    accepted_key = next((key for key in LABEL_KEYS if key in parameters), None)
+    label_keys: list[str | None] = [None]
+    if accepted_key and targets is not None:
+        label_keys.insert(int(has_loss), accepted_key)
+    errors = []
+    for input_format in _list_input_formats(model, inputs):
+        for label_key in label_keys:
+            labels = {} if label_key is None else {label_key: targets}
+            action = f"calling the model on a batch of {describe_shapes(inputs)}"
+            try:
+                with translate_user_errors(action):
+                    outputs = call_model(model, input_format.apply(inputs), **labels)
+            except UserError as error:
+                errors.append(error)
+                if _is_call_valid(model, input_format.apply(inputs), labels) and label_key:
+                    raise errors[0] from error  # do not replace the model's loss with another
+            else:
+                return ModelCall(input_format, label_key, outputs)
+    raise errors[0]
+
+
+def _list_input_formats(model: nn.Module, inputs: Any) -> list[InputFormat]:
+    whole = InputFormat(as_one_argument=True)
+    if not isinstance(inputs, dict):
+        return [InputFormat(), whole] if isinstance(inputs, tuple) else [InputFormat()]
+    parameters = inspect.signature(model.forward).parameters
+    named_keys = tuple(key for key in inputs if key in parameters)
+    tensor_keys = tuple(key for key in inputs if list_tensors(inputs[key]))
+    formats = []
+    if any(param.kind is param.VAR_KEYWORD for param in parameters.values()):
+        formats.append(InputFormat(keys=tuple(dict.fromkeys(named_keys + tensor_keys))))
+    if named_keys:
+        return [*formats, InputFormat(keys=named_keys)]
+    if len(tensor_keys) == 1:
+        formats.append(InputFormat(keys=tensor_keys, as_tensor=True))
+    return [*formats, whole]
+
+
+def _is_call_valid(model: nn.Module, inputs: Any, labels: dict[str, Any]) -> bool:
+    """Return whether the arguments match the signature of the model's `forward`."""
+    try:
+        call_model(inspect.signature(model.forward).bind, inputs, **labels)
+    except TypeError:
+        return False
+    return True

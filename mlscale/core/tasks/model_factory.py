@@ -1,0 +1,74 @@
+"""Construction of independent float32 models from a user's factory function."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import sys
+import weakref
+from typing import TYPE_CHECKING
+
+import torch
+from torch import nn
+
+from mlscale.core.errors import UserError
+from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.user_code import translate_user_errors
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+HALF_DTYPES = (torch.float16, torch.bfloat16)
+
+
+class ModelFactory:
+    """Calls `Task.model`, and ensures that the models do not share weights with one another.
+
+    Attributes:
+        has_half_weights: Whether a model was converted from half precision to float32.
+    """
+
+    def __init__(self, build: Callable[[], nn.Module]) -> None:
+        self._build = build
+        self._first_parameters: list[weakref.ref[nn.Parameter]] | None = None
+        self.has_half_weights = False
+
+    def __call__(self) -> nn.Module:
+        """Build a model on the CPU, in training mode.
+
+        Raises:
+            UserError: The factory raises, or it does not return a trainable module.
+        """
+        quiet = quiet_transformers() if "transformers" in sys.modules else contextlib.nullcontext()
+        with translate_user_errors("Task.model"), quiet:
+            model = self._build()
+            _check_model(model)
+            if self._first_parameters is None:
+                self._first_parameters = [weakref.ref(param) for param in model.parameters()]
+            elif self._has_surviving_parameters(model):
+                model = copy.deepcopy(model)
+            if any(param.dtype in HALF_DTYPES for param in model.parameters()):
+                model, self.has_half_weights = model.float(), True
+            model = model.to("cpu")
+            model.train()
+        return model
+
+    def _has_surviving_parameters(self, model: nn.Module) -> bool:
+        """Return whether the factory reuses modules, e.g. a pretrained backbone that it captured.
+
+        The first model is only used for validation, so its weights are still the initial ones.
+        """
+        first_ids = {id(reference()) for reference in self._first_parameters or ()}
+        return any(id(param) in first_ids for param in model.parameters())
+
+
+def _check_model(model: object) -> None:
+    if not isinstance(model, nn.Module):
+        raise UserError(f"Task.model must return a torch.nn.Module, got {type(model).__name__}")
+    if any(nn.parameter.is_lazy(param) or param.is_meta for param in model.parameters()):
+        raise UserError(
+            "Task.model returned a model with uninitialized (lazy or meta) parameters",
+            "initialize them in the function, e.g. by calling the model on an example input",
+        )
+    if not any(param.requires_grad for param in model.parameters()):
+        raise UserError("Task.model returned a model without trainable parameters")

@@ -1,0 +1,303 @@
+"""Detection and validation of a custom task's loss on an example batch."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import warnings
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.batch import describe_shapes, list_tensors, map_tensors
+from mlscale.core.tasks.datasets import check_label_range, is_integer_tensor
+from mlscale.core.tasks.objective import (
+    IGNORE_INDEX,
+    LabelLayout,
+    Objective,
+    get_logits,
+    get_model_loss,
+    upcast,
+)
+from mlscale.core.user_code import translate_user_errors
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from mlscale.core.tasks.batch import Batch
+    from mlscale.core.tasks.model_calls import ModelCall
+
+    Loss = Callable[[Any, Any], Tensor]
+
+SAME_LOSS_TOLERANCE = 1e-5
+MEAN_LOSS_TOLERANCE = 1e-4
+"""Relative tolerance between a batch's loss and the weighted mean of the losses of its parts."""
+
+
+def detect_objective(call: ModelCall, targets: Any, loss: Loss | None) -> Objective:
+    """Determine the objective from the model's outputs on an example batch.
+
+    Args:
+        call: The model's call on the example batch.
+        targets: The batch's targets, or None.
+        loss: `Task.loss`.
+
+    Raises:
+        UserError: The outputs, targets and loss do not fit together.
+    """
+    outputs, logits = call.outputs, get_logits(call.outputs)
+    layout = _find_label_layout(logits, targets)
+    objective = Objective(
+        label_key=call.label_key, labels=layout, averages_labels=is_integer_tensor(targets)
+    )
+    if loss is None and (call.label_key or targets is None) and get_model_loss(outputs) is not None:
+        return _use_model_loss(objective, outputs, targets)
+    if targets is None:
+        raise UserError(
+            "the task's examples have no target, and the model does not return a loss",
+            'return (inputs, target) pairs, or dicts with the target under "labels"',
+        )
+    if loss is not None:
+        return _use_custom_loss(objective, loss, outputs, targets)
+    if layout is not None:
+        return replace(objective, logits_loss=layout.cross_entropy)
+    if _are_class_probabilities(logits, targets):
+        return replace(objective, logits_loss=F.cross_entropy)
+    raise UserError(
+        f"the default loss, cross-entropy, cannot compare outputs of {describe_shapes(outputs)} "
+        f"with targets of {describe_shapes(targets)}",
+        "it needs logits (batch, ..., classes) and integer labels (batch, ...); for regression, "
+        "pass Task(loss=torch.nn.functional.mse_loss)",
+    )
+
+
+def _find_label_layout(logits: Tensor | None, targets: Any) -> LabelLayout | None:
+    """Return how integer targets align with the logits, or None if they are not class labels."""
+    if logits is None or logits.ndim < 2 or not is_integer_tensor(targets):
+        return None
+    for class_dim in (1, -1) if logits.ndim > 3 else (-1, 1):
+        *positions, num_classes = logits.movedim(class_dim, -1).shape
+        if num_classes > 1 and list(targets.shape) in (positions, [*positions, 1]):
+            return LabelLayout(class_dim)
+    return None
+
+
+def _are_class_probabilities(logits: Tensor | None, targets: Any) -> bool:
+    if logits is None or not isinstance(targets, Tensor) or targets.shape != logits.shape:
+        return False
+    if not targets.is_floating_point() or targets.ndim != 2 or targets.shape[1] < 2:
+        return False
+    return bool((targets >= 0).all() and ((targets.sum(1) - 1).abs() < 1e-3).all())
+
+
+def _use_model_loss(objective: Objective, outputs: Any, targets: Any) -> Objective:
+    """Use the model's own loss, and find the standard loss of its logits that equals it."""
+    model_loss = _check_scalar(get_model_loss(outputs), "the model's loss")
+    logits, layout = get_logits(outputs), objective.labels
+    candidates: list[tuple[Loss, LabelLayout | None]] = []
+    if layout is not None:
+        candidates.append((layout.cross_entropy, layout))
+        if targets.ndim > 1:
+            shifted = replace(layout, shift=True)
+            candidates.append((shifted.cross_entropy, shifted))
+    elif logits is not None and isinstance(targets, Tensor) and logits.numel() == targets.numel():
+        candidates = [(_mse_loss, None), (_binary_cross_entropy, None)]
+    objective = replace(objective, outputs_loss=_read_model_loss, logits_loss=None)
+    errors = [abs(_try_loss(loss, logits, targets) - model_loss) for loss, _ in candidates]
+    if not errors or not math.isfinite(min(errors)):
+        return objective
+    logits_loss, layout = candidates[errors.index(min(errors))]
+    if min(errors) > SAME_LOSS_TOLERANCE * abs(model_loss):  # e.g. with an auxiliary loss
+        if layout is None or targets.ndim != 2:
+            return objective
+        return replace(objective, labels=_infer_shift(layout, outputs, targets))
+    return replace(objective, logits_loss=logits_loss, labels=layout)
+
+
+def _infer_shift(layout: LabelLayout, outputs: Any, labels: Tensor) -> LabelLayout | None:
+    """Return the alignment whose labeled positions are those that affect the model's loss."""
+    with contextlib.suppress(RuntimeError):
+        loss, logits = _read_model_loss(outputs, labels), cast("Tensor", get_logits(outputs))
+        (gradient,) = torch.autograd.grad(loss, logits, retain_graph=True)
+        affects_loss = (gradient != 0).any(layout.class_dim)
+        for candidate in (replace(layout, shift=False), replace(layout, shift=True)):
+            is_labeled = candidate.align(labels) != IGNORE_INDEX
+            if torch.equal(affects_loss, is_labeled.reshape(affects_loss.shape)):
+                return candidate
+    return None
+
+
+def _read_model_loss(outputs: Any, targets: Any) -> Tensor:
+    return cast("Tensor", get_model_loss(outputs))
+
+
+def _mse_loss(logits: Tensor, targets: Tensor) -> Tensor:
+    return F.mse_loss(logits.reshape(targets.shape), targets)
+
+
+def _binary_cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
+    return F.binary_cross_entropy_with_logits(logits.reshape(targets.shape), targets)
+
+
+def adapt_to_outputs(
+    function: Callable[[Any, Any], Any], name: str, outputs: Any, targets: Any
+) -> tuple[Callable[[Any, Any], Any], Any]:
+    """Return a loss or metric as a function of raw outputs, and its value on the example batch.
+
+    The function is given the raw outputs if it accepts them, and otherwise their logits.
+
+    Raises:
+        UserError: The function raises, or it broadcasts the outputs against the targets.
+    """
+    action = (
+        f"{name} on outputs of {describe_shapes(outputs)} and targets of {describe_shapes(targets)}"
+    )
+    with translate_user_errors(action), warnings.catch_warnings():
+        warnings.filterwarnings("error", message="Using a target size")
+        adapted = functools.partial(_call_on_outputs, function)
+        try:
+            return adapted, adapted(outputs, targets)
+        except (TypeError, AttributeError):
+            if isinstance(outputs, Tensor) or get_logits(outputs) is None:
+                raise
+        adapted = functools.partial(_call_on_logits, function)
+        return adapted, adapted(outputs, targets)
+
+
+def _call_on_outputs(function: Callable[[Any, Any], Any], outputs: Any, targets: Any) -> Any:
+    return function(upcast(outputs) if isinstance(outputs, Tensor) else outputs, targets)
+
+
+def _call_on_logits(function: Callable[[Any, Any], Any], outputs: Any, targets: Any) -> Any:
+    return _call_on_outputs(function, get_logits(outputs), targets)
+
+
+def _use_custom_loss(objective: Objective, loss: Loss, outputs: Any, targets: Any) -> Objective:
+    if isinstance(loss, nn.Module) and loss.state_dict():
+        loss = functools.partial(_call_on_same_device, loss)
+    outputs_loss, example_loss = adapt_to_outputs(loss, "Task.loss", outputs, targets)
+    value = _check_scalar(example_loss, "Task.loss")
+    candidates: list[Loss] = [outputs_loss]
+    if isinstance(outputs, Mapping):
+        output_type: Any = type(outputs)
+        candidates.append(lambda logits, targets: outputs_loss(output_type(logits=logits), targets))
+    logits = get_logits(outputs)
+    matches = [loss for loss in candidates if _is_same(_try_loss(loss, logits, targets), value)]
+    logits_loss = matches[0] if matches else None
+    layout = objective.labels
+    if logits is not None and logits_loss is not None:
+        _check_no_broadcast(logits_loss, logits, targets)
+        if (
+            layout is not None
+            and targets.ndim == 2
+            and _ignores_last_position(logits_loss, logits, targets)
+        ):
+            layout = replace(layout, shift=True)
+    return replace(objective, outputs_loss=outputs_loss, logits_loss=logits_loss, labels=layout)
+
+
+def _call_on_same_device(loss: nn.Module, outputs: Any, targets: Any) -> Any:
+    """Call a loss module that has tensors of its own, such as class weights."""
+    return loss.to(list_tensors(targets)[0].device)(outputs, targets)
+
+
+def _ignores_last_position(loss: Loss, logits_BTC: Tensor, labels_BT: Tensor) -> bool:
+    """Return whether a loss shifts the labels, so that the last position predicts nothing."""
+    logits_BTC = logits_BTC.detach().requires_grad_()
+    with contextlib.suppress(Exception), torch.enable_grad():  # type: ignore[no-untyped-call]
+        (grad_BTC,) = torch.autograd.grad(loss(logits_BTC, torch.ones_like(labels_BT)), logits_BTC)
+        return logits_BTC.ndim == 3 and bool(grad_BTC[:, :-1].any() and not grad_BTC[:, -1].any())
+    return False
+
+
+def _check_no_broadcast(loss: Loss, logits: Tensor, targets: Any) -> None:
+    """Reject a loss that compares every prediction with every target, e.g. (B, 1) with (B,)."""
+    if not isinstance(targets, Tensor) or not targets.is_floating_point():
+        return
+    if targets.shape == logits.shape or targets.numel() != logits.numel() or len(targets) < 2:
+        return
+    # A loss that broadcasts does not depend on which target belongs to which prediction.
+    ramp = torch.linspace(0.1, 0.9, targets.numel(), dtype=targets.dtype)
+    predictions, ordered = ramp.reshape(logits.shape), ramp.reshape(targets.shape)
+    value = _try_loss(loss, predictions, ordered)
+    if math.isfinite(value) and _is_same(value, _try_loss(loss, predictions, ordered.flip(0))):
+        raise UserError(
+            f"Task.loss broadcasts outputs of shape {tuple(logits.shape)} against targets of shape "
+            f"{tuple(targets.shape)}, so it compares every prediction with every target",
+            "give both the same shape, e.g. with squeeze(-1)",
+        )
+
+
+def _try_loss(loss: Loss, logits: Tensor | None, targets: Any) -> float:
+    """Evaluate a candidate loss. Return infinity if it is not applicable."""
+    with contextlib.suppress(Exception), torch.no_grad():
+        value = float(loss(logits, targets))
+        return value if math.isfinite(value) else math.inf
+    return math.inf
+
+
+def _is_same(first: float, second: float) -> bool:
+    return math.isclose(first, second, rel_tol=SAME_LOSS_TOLERANCE)
+
+
+def _check_scalar(loss: Any, name: str) -> float:
+    if not isinstance(loss, Tensor) or loss.ndim or not loss.is_floating_point():
+        raise UserError(
+            f"{name} must be a scalar tensor, got {describe_shapes(loss)}",
+            "return the mean over the batch, e.g. with .mean()",
+        )
+    if not loss.requires_grad:
+        raise UserError(
+            f"{name} has no gradient with respect to the model's trainable parameters",
+            "check for .detach(), .item(), argmax or torch.no_grad() in the model and the loss",
+        )
+    return float(loss.detach())
+
+
+def check_labels(objective: Objective, outputs: Any, targets: Any) -> int | None:
+    """Return the number of classes if the loss is a plain cross-entropy, and check the labels."""
+    layout, logits = objective.labels, get_logits(outputs)
+    if layout is None or logits is None or not objective.is_cross_entropy:
+        return None
+    check_label_range(targets, logits.shape[layout.class_dim], "Task.train")
+    return logits.shape[layout.class_dim]
+
+
+def detect_averaging(objective: Objective, model: nn.Module, batch: Batch) -> Objective | None:
+    """Determine whether a loss is a mean over labels or over examples.
+
+    Returns:
+        The objective with which the losses of a batch's parts average to its loss, or None if
+        there is none, e.g. for a sum or a contrastive loss.
+    """
+    if objective.outputs_loss is None or batch.size < 2:
+        return objective
+    parts = [_slice_batch(batch, 0, 1), _slice_batch(batch, 1, batch.size)]
+    try:
+        with torch.no_grad():
+            whole, *losses = (
+                float(objective.outputs_loss(objective.forward(model, part), part.targets))
+                for part in (batch, *parts)
+            )
+    except Exception:  # noqa: BLE001 - not every batch can be sliced, e.g. a batch of graphs
+        return objective
+    for candidate in (objective, replace(objective, averages_labels=False)):
+        weights = [candidate.count_targets(part.targets, part.size) for part in parts]
+        total = sum(weight * loss for weight, loss in zip(weights, losses, strict=True) if weight)
+        if math.isclose(total, whole * sum(weights), rel_tol=MEAN_LOSS_TOLERANCE, abs_tol=1e-7):
+            return candidate
+    return None
+
+
+def _slice_batch(batch: Batch, start: int, end: int) -> Batch:
+    def select(tensor: Tensor) -> Tensor:
+        return tensor[start:end] if tensor.ndim and len(tensor) == batch.size else tensor
+
+    inputs, targets = map_tensors(select, (batch.inputs, batch.targets))
+    return replace(batch, inputs=inputs, targets=targets, size=end - start)

@@ -1,0 +1,173 @@
+"""Options that select a task. `--help` imports this, so it uses the standard library only."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any, Literal
+
+from mlscale.core.config import get_display_name, opt
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
+
+ObjectiveName = Literal[
+    "auto", "causal-lm", "masked-lm", "text-classification", "image-classification"
+]
+TrainingDtype = Literal["float32", "bfloat16", "float16"]
+
+TASK_HELP = (
+    "Built-in task, e.g. digits, cifar10 or text-gpt, or FILE.py:FUNCTION or module:function "
+    "that returns an mlscale.Task."
+)
+PRETRAINED_TASK_NAME = "transformers"
+"""The value of `task` in the configuration of a `--model` run."""
+PRETRAINED_SECTION = "Transformers model"
+PRETRAINED_FIELDS = ("data", "test_data", "objective", "text_column", "label_column", "seq_len")
+"""Options that apply only together with `--model`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskOptions:
+    """Config mixin for `--model` tasks, data loading and precision. Use with `SeededConfig`.
+
+    The subclass declares `task`, `data_dir` and `max_train`, and calls `check_task_options`.
+    """
+
+    __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
+
+    model: str | None = opt(
+        None,
+        help="Hugging Face Hub model ID or directory to train on --data, instead of --task.",
+        metavar="ID_OR_DIR",
+        section=PRETRAINED_SECTION,
+    )
+    data: str | None = opt(
+        None,
+        help="Text file, table, directory of texts or images, or Hub dataset (hf:ID).",
+        metavar="PATH_OR_ID",
+        section=PRETRAINED_SECTION,
+    )
+    test_data: str | None = opt(
+        None,
+        help="Test data. Default: the dataset's own split, or a held-out 10% of --data.",
+        metavar="PATH_OR_ID",
+        section=PRETRAINED_SECTION,
+    )
+    objective: ObjectiveName = opt(
+        "auto",
+        help=(
+            "Training objective: causal-lm, masked-lm, text-classification or "
+            "image-classification. auto infers it from the model and the data."
+        ),
+        metavar="NAME",
+        section=PRETRAINED_SECTION,
+    )
+    text_column: str | None = opt(
+        None,
+        help="Column with the text, or two comma-separated columns for pairs. Default: detected.",
+        metavar="NAME",
+        section=PRETRAINED_SECTION,
+    )
+    label_column: str | None = opt(
+        None,
+        help="Column with the class label. Default: detected.",
+        metavar="NAME",
+        section=PRETRAINED_SECTION,
+    )
+    seq_len: int | None = opt(
+        None,
+        help="Maximum sequence length in tokens. Default: 128.",
+        ge=4,
+        section=PRETRAINED_SECTION,
+    )
+    dtype: TrainingDtype = opt(
+        "float32",
+        help="Autocast dtype for mixed precision. Weights stay in float32.",
+        section="Execution",
+    )
+    loader_workers: int | None = opt(
+        None,
+        help=(
+            "Data loading processes per training process. Default: 0 on the CPU and for in-memory "
+            "built-in tasks, otherwise up to 4."
+        ),
+        ge=0,
+        may_change=True,
+        section="Execution",
+    )
+    use_task_lr: bool = opt(
+        False,
+        help="Whether the learning rate of Task.optimizer replaces the default learning rate.",
+        flag=False,
+    )
+
+    def check_task_options(self) -> None:
+        """Reject combinations of options that do not select exactly one task."""
+        options = self.get_task_options()
+        if self.model is None:
+            if options["task"] == PRETRAINED_TASK_NAME:
+                raise UserError(f"--task {PRETRAINED_TASK_NAME} requires --model and --data")
+            for field in dataclasses.fields(TaskOptions):
+                if field.name in PRETRAINED_FIELDS and options[field.name] != field.default:
+                    hint = "built-in tasks use --data-dir" if field.name == "data" else None
+                    raise UserError(f"{get_display_name(field)} requires --model", hint)
+        elif is_custom_task(options["task"]):
+            raise _make_conflict_error(options["task"])
+        elif self.data is None:
+            raise UserError("--model requires --data", "e.g. --data train.txt or --data hf:ID")
+        data_dir: Path | None = options["data_dir"]
+        if data_dir is not None and (self.model or is_custom_task(options["task"])):
+            raise UserError(
+                "--data-dir applies only to built-in tasks",
+                "use --data" if self.model else "load the data in the task's function",
+            )
+
+    def get_task_options(self) -> dict[str, Any]:
+        """Return all options that define the task, as keyword arguments for a derived config."""
+        names = ["task", "data_dir", "max_train"]
+        names += [field.name for field in dataclasses.fields(TaskOptions)]
+        return {name: getattr(self, name) for name in names}
+
+    @property
+    def task_label(self) -> str:
+        """A short name of the task for run directories, without path separators."""
+        if self.model is not None:
+            return PurePath(self.model).name or "model"
+        task: str = self.get_task_options()["task"]
+        location, _, function = task.rpartition(":")
+        return f"{PurePath(location).name.removesuffix('.py')}-{function}" if location else task
+
+
+def is_custom_task(task: str) -> bool:
+    """Return whether a `--task` value refers to the user's code."""
+    return ":" in task or task.endswith(".py")
+
+
+def make_task_defaults(
+    finetune: Mapping[str, Any],
+) -> Callable[[Mapping[str, Any]], dict[str, Any]]:
+    """Create the `Command.defaults` of a command with `TaskOptions`.
+
+    Args:
+        finetune: The defaults for `--model`, by config key.
+    """
+
+    def get_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
+        task = options.get("task")
+        if options.get("model") is not None:
+            if task not in (None, PRETRAINED_TASK_NAME):
+                raise _make_conflict_error(str(task))
+            return {**finetune, "task": PRETRAINED_TASK_NAME}
+        if isinstance(task, str) and is_custom_task(task):
+            return {"use_task_lr": "lr" not in options and "lrs" not in options}
+        return {}
+
+    return get_defaults
+
+
+def _make_conflict_error(task: str) -> UserError:
+    return UserError(f"--task {task} cannot be combined with --model", "use only one of them")

@@ -1,0 +1,62 @@
+"""Export of a task's trained model."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from safetensors.torch import save
+
+from mlscale.core.files import translate_write_errors
+from mlscale.core.transformers_models import quiet_transformers
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from mlscale.core.runs import Run
+    from mlscale.core.tasks.base import TrainingTask
+
+WEIGHTS_FILE = "model.safetensors"
+PRETRAINED_DIR = "model"
+"""Holds a Transformers model, whose `config.json` would otherwise replace that of the run."""
+
+
+def save_model(task: TrainingTask, model: nn.Module, run: Run) -> None:
+    """Write the files of `serialize_model` to the run directory, if there is one."""
+    if run.path is not None:
+        for name, content in serialize_model(task, model).items():
+            run.write(name, content)
+
+
+def serialize_model(task: TrainingTask, model: nn.Module) -> dict[str, bytes]:
+    """Return a model's files by relative path.
+
+    A Transformers or PEFT model is a directory for `from_pretrained`, with its tokenizer or image
+    processor if the task has one. Any other model is its state dict in one safetensors file.
+    """
+    if not hasattr(model, "save_pretrained"):
+        return {WEIGHTS_FILE: serialize_state_dict(model)}
+    savable: list[Any] = [model, *([task.processor] if task.processor is not None else [])]
+    with tempfile.TemporaryDirectory(prefix="mlscale-") as temporary, quiet_transformers():
+        directory = Path(temporary)
+        with translate_write_errors(directory):
+            for component in savable:
+                component.save_pretrained(directory)
+        return {
+            f"{PRETRAINED_DIR}/{file.relative_to(directory).as_posix()}": file.read_bytes()
+            for file in sorted(directory.rglob("*"))
+            if file.is_file()
+        }
+
+
+def serialize_state_dict(model: nn.Module) -> bytes:
+    """Serialize a state dict as safetensors. A tied tensor is stored under its first name."""
+    seen: set[tuple[int, tuple[int, ...], tuple[int, ...]]] = set()
+    tensors = {}
+    for name, tensor in model.state_dict().items():
+        identity = tensor.data_ptr(), tuple(tensor.shape), tensor.stride()
+        if identity not in seen or not tensor.numel():
+            seen.add(identity)
+            tensors[name] = tensor.detach().to("cpu", copy=True).contiguous()
+    return save(tensors, metadata={"format": "pt"})
