@@ -10,17 +10,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.base import Command, import_reference
+from mlscale.commands.memory_hints import get_memory_hint
 from mlscale.commands.registry import get_command
 from mlscale.core.config import to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError
 from mlscale.core.inputs import record_inputs
 from mlscale.core.interrupts import defer_interrupts
+from mlscale.core.out_of_memory import translate_out_of_memory
 from mlscale.core.results import Result
 from mlscale.core.run_manifest import read_manifest
 from mlscale.core.runs import Run, open_run
 from mlscale.core.stored_runs import read_run
 from mlscale.core.tensorboard import TensorBoardListener, check_tensorboard
-from mlscale.core.torchrun import get_torchrun_rank, is_torchrun_restart
+from mlscale.core.torchrun import AlreadyReportedError, get_torchrun_rank, is_torchrun_restart
 from mlscale.core.trust import format_resume_command
 
 if TYPE_CHECKING:
@@ -83,7 +85,12 @@ def _run_and_record(
     input_recording = record_inputs(run.inputs) if run.inputs else contextlib.nullcontext()
     sigterm_as_interrupt = _signal_handler(signal.SIGTERM, _raise_keyboard_interrupt)
     try:
-        with input_recording, sigterm_as_interrupt, _unmask_keyboard_interrupt():
+        with (
+            input_recording,
+            sigterm_as_interrupt,
+            _explain_out_of_memory(command, run.config),
+            _unmask_keyboard_interrupt(),
+        ):
             if command.prepare is not None:
                 command.prepare(run.config)
             result: Result = import_reference(command.run)(run.config, run)
@@ -118,6 +125,7 @@ def _run_worker_rank(command: Command[Any], config: Any) -> FinishedRun:
         _signal_handler(signal.SIGINT, signal.SIG_DFL),
         _signal_handler(signal.SIGTERM, signal.SIG_DFL),
         record_inputs(),  # The input fingerprints are compared with those of rank 0.
+        _explain_out_of_memory(command, config),
     ):
         try:
             import_reference(command.run)(config, run)
@@ -190,6 +198,19 @@ def _record_failure(command: Command[Any], run: Run, partial: Result) -> dict[st
         return _record_result(command, run, partial)
     except MlscaleError:
         return None
+
+
+@contextlib.contextmanager
+def _explain_out_of_memory(command: Command[Any], config: Any) -> Iterator[None]:
+    """Convert an out-of-memory error of this process, a job or a rank to the command's advice."""
+    try:
+        yield
+    except AlreadyReportedError:
+        raise
+    except Exception as error:
+        if translated := translate_out_of_memory(error, get_memory_hint(command.name, config)):
+            raise translated from error
+        raise
 
 
 @contextlib.contextmanager

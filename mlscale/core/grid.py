@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.engine.job_files import write_job_file
+from mlscale.core.engine.job_files import write_job_files
 from mlscale.core.engine.jobs import (
     Job,
     JobFailed,
-    JobFileReceived,
+    JobFilesReceived,
     JobFinished,
     JobProgressed,
     JobRecorded,
@@ -172,8 +172,8 @@ def run_grid(
                     begin()
                     begin = None
                 run.log(event.record)
-            elif isinstance(event, JobFileReceived):
-                write_job_file(run, event.name, event.content)
+            elif isinstance(event, JobFilesReceived):
+                write_job_files(run, event.files)
             elif isinstance(event, JobFinished):
                 grid.cleanup(event.job)
             _note_event(run, event, failures)

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -154,10 +154,13 @@ class Run:
             with translate_write_errors(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
             write_atomic(target, content)
-            if name not in self.artifacts:
-                self.artifacts.append(name)
-            if name not in self._manifest.outputs:
-                self._save_manifest()
+            self.add_artifacts([name])
+
+    def add_artifacts(self, names: Iterable[str]) -> None:
+        """List files of the run directory as this run's own, which `--overwrite` removes."""
+        self.artifacts += [name for name in dict.fromkeys(names) if name not in self.artifacts]
+        if not set(self.artifacts).issubset(self._manifest.outputs):
+            self._save_manifest()
 
     def finish(self, result: Result) -> dict[str, Any]:
         """Close the log, write `result.json` and return its content."""

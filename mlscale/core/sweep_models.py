@@ -77,7 +77,7 @@ class SweepModels:
         for name in sorted(list_outputs(run.path)):  # Adopt the models of a resumed run.
             with contextlib.suppress(MlscaleError):  # A run directory can come from anywhere.
                 check_file_name(name)
-                check_inside_run(run.path, str(PurePosixPath(name).parent))
+                check_inside_run(run.path, PurePosixPath(name).parent)
                 is_model = name.startswith(f"{MODELS_DIR}/") and (run.path / name).is_file()
                 if is_model and name not in run.artifacts:
                     run.artifacts.append(name)

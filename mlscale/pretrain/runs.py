@@ -6,12 +6,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.devices import resolve_dtype
+from mlscale.core.engine.dtype_probe import resolve_job_dtype
 from mlscale.core.errors import UserError
 from mlscale.core.files import write_atomic
 from mlscale.core.stored_runs import list_runs
 from mlscale.pretrain.export import MODEL_DIR_NAME
 
 if TYPE_CHECKING:
+    from mlscale.core.engine.jobs import JobEngine
     from mlscale.core.runs import Run
 
 LATEST_RUN_ALIAS = Path("last")
@@ -39,9 +41,12 @@ def resolve_model_path(path: Path | None, study: str, run: Run, *, hint: str) ->
     return candidates[-1]
 
 
-def resolve_run_dtype(name: str, run: Run) -> str:
-    """Resolve a dtype name for the run's device. A resumed "auto" run keeps its original dtype."""
-    resolved = resolve_dtype(name, run.device)
+def resolve_run_dtype(name: str, run: Run, engine: JobEngine | None = None) -> str:
+    """Resolve a dtype name for the run's device, or for that of the engine's jobs.
+
+    A resumed "auto" run keeps its original dtype.
+    """
+    resolved = resolve_job_dtype(name, engine) if engine else resolve_dtype(name, run.device)
     if name != "auto" or run.path is None or not (run.path / DTYPE_FILE).is_file():
         return resolved
     original = (run.path / DTYPE_FILE).read_text(encoding="utf-8").strip()

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from mlscale.core.engine.job_files import FileChunk, check_file_name
 from mlscale.core.engine.jobs import (
     JobFailed,
-    JobFileReceived,
+    JobFiles,
+    JobFilesReceived,
     JobFinished,
     JobProgressed,
     JobRecorded,
@@ -55,7 +56,7 @@ class JobAttempts:
         self.has_started = False
         self.silent_s = 0.0
         self._attempt = 0
-        self._chunks: list[bytes] = []
+        self._chunks: dict[str, list[bytes]] = {}
         self._max_attempts = max_attempts
         self._inputs = get_active_recorder()
 
@@ -69,6 +70,10 @@ class JobAttempts:
         self._attempt += 1
         self.has_started = False
         self.silent_s = 0.0
+
+    def cancel_attempt(self) -> None:
+        """Do not count the current attempt, which ended before the job could run."""
+        self._attempt -= 1
 
     def handle_message(self, message: WorkerMessage) -> JobEvent | None:
         """Process a worker's message and return the corresponding event, if any."""
@@ -91,19 +96,18 @@ class JobAttempts:
         self.records.append(message)
         return JobRecorded(self.job, message)
 
-    def _add_chunk(self, chunk: FileChunk) -> JobFileReceived | JobFailed | None:
-        """Collect a part of a file, and return the file once it is complete."""
+    def _add_chunk(self, chunk: FileChunk) -> JobFilesReceived | JobFailed | None:
+        """Collect a part of the job's files, and return them once they are complete."""
         try:
-            check_file_name(chunk.name)
+            check_file_name(chunk.name, chunk.directory)
         except MlscaleError as error:
             self.is_done = True
             return JobFailed(self.job, error)
-        self._chunks.append(chunk.content)
+        self._chunks.setdefault(chunk.name, []).append(chunk.content)
         if not chunk.is_last:
             return None
-        content = b"".join(self._chunks)
-        self._chunks.clear()
-        return JobFileReceived(self.job, chunk.name, content)
+        contents = {name: b"".join(self._chunks.pop(name)) for name in list(self._chunks)}
+        return JobFilesReceived(self.job, JobFiles(contents, chunk.directory))
 
     def _check_inputs(self, report: WorkerInputReport) -> JobFailed | None:
         """Record a worker's inputs, and fail the job if they differ from the run's."""
@@ -120,6 +124,7 @@ class JobAttempts:
         if self._attempt < self._max_attempts:
             return WorkerLost(self.job, self._attempt, reason)
         self.is_done = True
+        self._chunks.clear()
         if self._attempt == 1:
             return JobFailed(self.job, WorkFailed(f"the job's worker {reason}"))
         message = f"the job's worker died {self._attempt} times; the last one {reason}"

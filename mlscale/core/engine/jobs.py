@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Protocol
 
 from mlscale.core.errors import MlscaleError
@@ -11,6 +12,26 @@ from mlscale.core.errors import MlscaleError
 JsonScalar = str | int | float | bool | None
 Record = dict[str, JsonScalar]
 """One completed unit of work, such as an episode, as a flat dict of JSON scalars."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobWorkspace:
+    """The subdirectories of the run directory that a job reads and writes by absolute path.
+
+    On a machine that cannot see the run directory, the job works on a copy of them. Its output is
+    returned to the driver before each of its records.
+
+    Attributes:
+        run_dir: Absolute path of the run directory.
+        output: The directory that the job writes.
+        inputs: Directories that the job only reads.
+        scratch: Subdirectories of `output` that the driver does not need.
+    """
+
+    run_dir: Path
+    output: str
+    inputs: tuple[str, ...] = ()
+    scratch: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,10 +42,12 @@ class Job:
         key: Identifier that is unique within a run and stable across runs.
         payload: Arguments of the work function. Must be plain picklable data, without instances of
             classes defined in `__main__`.
+        workspace: The job's directories, if it works in the run directory.
     """
 
     key: str
     payload: Mapping[str, Any]
+    workspace: JobWorkspace | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +68,7 @@ class JobFiles:
         directory: The subdirectory of the run directory that the paths are relative to.
     """
 
-    contents: Mapping[str, bytes]
+    contents: Mapping[str, bytes] = field(repr=False)
     directory: str = ""
 
 
@@ -79,12 +102,11 @@ class JobProgressed:
 
 
 @dataclass(frozen=True, slots=True)
-class JobFileReceived:
-    """Event: one of a job's `JobFiles` arrived in full. `name` is relative to the run directory."""
+class JobFilesReceived:
+    """Event: the files that a job yielded have arrived in full."""
 
     job: Job
-    name: str
-    content: bytes = field(repr=False)
+    files: JobFiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +146,7 @@ class JobFailed:
     traceback: str = ""
 
 
-JobEvent = JobRecorded | JobProgressed | JobFileReceived | JobFinished | WorkerLost | JobFailed
+JobEvent = JobRecorded | JobProgressed | JobFilesReceived | JobFinished | WorkerLost | JobFailed
 
 
 class JobEngine(Protocol):

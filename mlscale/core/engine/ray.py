@@ -13,7 +13,13 @@ from mlscale.core.engine.attempts import JobAttempts, create_job_attempts, get_p
 from mlscale.core.engine.jobs import JobFailed, WorkerLost
 from mlscale.core.engine.ray_cluster import open_cluster
 from mlscale.core.engine.ray_resources import Resources, list_node_resources, plan_job_resources
-from mlscale.core.engine.ray_worker import WorkerStarted, create_driver_context, run_job_in_context
+from mlscale.core.engine.ray_staging import WorkspaceNeeded, WorkspaceStore
+from mlscale.core.engine.ray_worker import (
+    RayTask,
+    WorkerStarted,
+    create_driver_context,
+    run_job_in_context,
+)
 from mlscale.core.engine.work import make_failure_message
 from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
@@ -24,6 +30,7 @@ if TYPE_CHECKING:
     from mlscale.core.engine.jobs import Job, JobEvent, Record
 
 _MIN_START_TIMEOUT_S = 60.0  # Startup is slow regardless of the heartbeat timeout.
+_MISSING_INPUT_HINT = "every machine needs the run's code and data files at the driver's paths"
 
 
 @dataclass(slots=True)
@@ -36,6 +43,7 @@ class _TaskQueue:
         running: Submitted jobs, by result stream.
         workers: The worker of each stream that has started.
         idle_s: Seconds that the driver has waited while the cluster ran none of its jobs.
+        workspaces: Stores the jobs' files, once a worker has turned out not to see them.
     """
 
     waiting: list[JobAttempts]
@@ -43,14 +51,16 @@ class _TaskQueue:
     running: dict[Any, JobAttempts] = field(default_factory=dict)
     workers: dict[Any, WorkerStarted] = field(default_factory=dict)
     idle_s: float = 0.0
+    workspaces: WorkspaceStore | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RayEngine:
     """Engine that runs jobs on a Ray cluster with the driver's working directory and import path.
 
-    A job fails if its worker has a different mlscale installation, or does not share the job's
-    output directory (the payload key "folder") with the driver.
+    A job fails if its worker has a different mlscale installation. If the worker does not share
+    the job's output directory (the payload key "folder") with the driver, the job runs on a copy of
+    its `JobWorkspace`, or fails if it has none.
 
     Attributes:
         address: Cluster address. Default: RAY_ADDRESS, or a new instance that is confined to this
@@ -113,21 +123,27 @@ class RayEngine:
                     while waiting and len(running) < max_running:
                         attempts = waiting.pop()
                         attempts.start_attempt(devices)
-                        stream = remote.remote(
-                            context,
-                            work,
-                            attempts.job.payload,
-                            attempts.records,
-                            self.threads_per_worker,
-                            devices,
-                        )
-                        running[stream] = attempts
+                        task = self._make_task(work, attempts, tasks.workspaces)
+                        running[remote.remote(context, task)] = attempts
                     yield from self._poll_tasks(ray, tasks)
             finally:
                 for stream in reversed(
                     running
                 ):  # Newest first, so no pending task takes a freed CPU.
                     ray.cancel(stream, force=True)
+
+    def _make_task(
+        self, work: str, attempts: JobAttempts, workspaces: WorkspaceStore | None
+    ) -> RayTask:
+        workspace = attempts.job.workspace
+        return RayTask(
+            work=work,
+            job=attempts.job,
+            finished=attempts.records,
+            num_threads=self.threads_per_worker,
+            devices=attempts.devices,
+            files=workspaces.put(workspace) if workspaces and workspace else None,
+        )
 
     def _get_local_resources(self) -> Resources | None:
         """Return the resources of a new local instance, on which `num_workers` jobs fit."""
@@ -204,6 +220,10 @@ def _next_event(
         # Cancel even if only one message was lost, because later records would be out of order.
         ray.cancel(stream, force=True)
         return attempts.handle_worker_loss(f"was lost: {type(error).__name__}"), True
+    if isinstance(message, WorkspaceNeeded):
+        tasks.workspaces = tasks.workspaces or WorkspaceStore(ray)
+        attempts.cancel_attempt()
+        return None, True
     if isinstance(message, WorkerStarted):
         tasks.workers[stream], message = message, None
     return attempts.handle_message(message), False
@@ -222,5 +242,7 @@ def _add_host_to_failure(event: JobEvent, worker: WorkerStarted | None) -> JobEv
         return event
     if not worker.has_cwd:
         location += f", where the working directory {Path.cwd()} does not exist"
-    error_type = UserError if isinstance(event.error, UserError) else WorkFailed
-    return replace(event, error=error_type(f"{location}: {event.error.message}", event.error.hint))
+    message, hint = f"{location}: {event.error.message}", event.error.hint
+    if isinstance(event.error, UserError):  # The driver has already accepted the same input.
+        return replace(event, error=UserError(message, hint or _MISSING_INPUT_HINT))
+    return replace(event, error=WorkFailed(message, hint))

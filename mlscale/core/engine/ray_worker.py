@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.engine.jobs import Job, Record
+from mlscale.core.engine.ray_staging import StoredFiles, WorkspaceNeeded, run_in_copied_workspace
 from mlscale.core.engine.work import make_failure_message, run_job
 from mlscale.core.errors import UserError
 from mlscale.core.installation import describe_installation, find_installation_mismatch
@@ -20,7 +22,7 @@ from mlscale.core.shared_directory import is_token_file_visible, shared_director
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from mlscale.core.engine.jobs import Job
+    from mlscale.core.engine.jobs import JobWorkspace
     from mlscale.core.engine.work import WorkerMessage
 
 
@@ -39,6 +41,27 @@ class DriverContext:
     cwd: str
     import_paths: tuple[str, ...]
     token_file: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RayTask:
+    """One attempt of a job, as it is sent to a worker.
+
+    Attributes:
+        work: The work function, as "module:function".
+        job: The job.
+        finished: Its existing records.
+        num_threads: Number of threads that numerical libraries may use.
+        devices: The job's devices. Its reserved GPUs are numbered from 0.
+        files: The content of the job's workspace, once some worker has needed a copy.
+    """
+
+    work: str
+    job: Job
+    finished: list[Record]
+    num_threads: int
+    devices: tuple[str, ...]
+    files: StoredFiles | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,17 +97,23 @@ def create_driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
 
 
 def run_job_in_context(
-    context: DriverContext, *arguments: Any
-) -> Iterator[WorkerMessage | WorkerStarted]:
+    context: DriverContext, task: RayTask
+) -> Iterator[WorkerMessage | WorkerStarted | WorkspaceNeeded]:
     """Yield `WorkerStarted`, then run the job in the driver's context and yield its messages."""
     has_cwd = os.access(context.cwd, os.X_OK)
     yield WorkerStarted(socket.gethostname(), has_cwd)
+    _hide_unreserved_gpus()
     try:
-        _check_worker(context)
+        _check_installation(context)
+        workspace = _find_workspace_to_copy(context, task.job)
+        _check_device(task.devices)
     except UserError as error:
         yield make_failure_message(error)
         return
-    _hide_unreserved_gpus()
+
+    def run(payload: Mapping[str, Any]) -> Iterator[WorkerMessage]:
+        return run_job(task.work, payload, task.finished, task.num_threads, task.devices)
+
     with contextlib.ExitStack() as stack:
         # In an empty directory, a relative path cannot name an unrelated file of this machine.
         cwd = context.cwd if has_cwd else stack.enter_context(tempfile.TemporaryDirectory())
@@ -92,7 +121,12 @@ def run_job_in_context(
         worker_paths = sys.path[:]
         sys.path[:0] = context.import_paths
         try:
-            yield from run_job(*arguments)
+            if workspace is None:
+                yield from run(task.job.payload)
+            elif task.files is None:
+                yield WorkspaceNeeded()
+            else:
+                yield from run_in_copied_workspace(workspace, task.files, task.job.payload, run)
         finally:
             sys.path[:] = worker_paths  # Ray reuses its workers
 
@@ -105,18 +139,43 @@ def _hide_unreserved_gpus() -> None:
         os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, gpu_ids))
 
 
-def _check_worker(context: DriverContext) -> None:
-    """Raise `UserError` unless this worker has the driver's code and output directories."""
+def _check_installation(context: DriverContext) -> None:
+    """Raise `UserError` unless this worker has the driver's code."""
     if mismatch := find_installation_mismatch(describe_installation(), context.installation):
         raise UserError(
             f"the worker's installation differs from the driver's: {mismatch}",
             "install the same mlscale version on every machine, then restart the cluster",
         )
-    if context.token_file is not None and not is_token_file_visible(context.token_file):
+
+
+def _check_device(devices: Sequence[str]) -> None:
+    """Raise `UserError` if Ray has assigned the job a GPU that PyTorch cannot use."""
+    if devices and devices[0].startswith("cuda"):
+        import torch
+
+        if not torch.cuda.is_available():
+            raise UserError(
+                "Ray assigned the job a GPU, but PyTorch finds no CUDA device on the worker",
+                "run `mlscale doctor` on that machine, or use --device cpu",
+            )
+
+
+def _find_workspace_to_copy(context: DriverContext, job: Job) -> JobWorkspace | None:
+    """Return the job's workspace if this worker cannot see the job's output directories.
+
+    Raises:
+        UserError: It cannot see them, and the job declares no workspace.
+    """
+    token_file = context.token_file
+    has_output_dirs = any(_find_output_dirs(job.payload))
+    if token_file is None or not has_output_dirs or is_token_file_visible(token_file):
+        return None
+    if job.workspace is None:
         raise UserError(
-            f"the worker does not share {Path(context.token_file).parent} with the driver",
+            f"the worker does not share {Path(token_file).parent} with the driver",
             "put --out on a file system that all machines mount at the same path",
         )
+    return job.workspace
 
 
 def _find_output_dirs(value: object) -> Iterator[Path]:

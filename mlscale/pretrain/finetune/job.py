@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import tempfile
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,8 @@ from mlscale.core.config import from_dict
 from mlscale.core.data.hub import HUB_PREFIX as HUB
 from mlscale.core.data.hub_models import parse_hub_model_id
 from mlscale.core.devices import set_torch_threads
-from mlscale.core.engine.jobs import Progress, Record
+from mlscale.core.engine.job_files import read_directory
+from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
@@ -39,15 +41,13 @@ PRETRAINED_MODEL, RANDOM_INIT_BASELINE, BAG_OF_WORDS_BASELINE = (
 )
 
 
-def run_finetune_job(
-    payload: Mapping[str, Any], finished: Sequence[Record]
-) -> Iterator[Record | Progress | None]:
+def run_finetune_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Fine-tune and evaluate one model, or fit and evaluate the bag-of-words baseline.
 
     Args:
         payload: Contains `names` (the model and seed, added to every record), `config`, `device`,
             `data` (the dataset hash), `folder` (checkpoint directory or None) and optionally
-            `kept` (the directory to save the model to).
+            `model_dir` (the model's directory, relative to the run).
         finished: Records from earlier attempts of this job.
 
     Raises:
@@ -89,23 +89,23 @@ def run_finetune_job(
         if item is None or isinstance(item, Progress):
             yield item
         elif "outcome" in item:
-            if payload.get("kept") and item["outcome"] == "trained":
-                _save_best_model(tuner, task, {**names, **item}, Path(payload["kept"]))
+            if payload.get("model_dir") and item["outcome"] == "trained":
+                files = _serialize_best_model(tuner, task, {**names, **item})
+                yield JobFiles(files, payload["model_dir"])
             yield {**names, **item}
         elif item["epoch"] not in recorded:
             yield {**names, **item}
 
 
-def _save_best_model(tuner: Finetuner, task: Task, outcome: Record, model_dir: Path) -> None:
-    """Save the best epoch's model, unless this worker cannot access the run directory."""
-    if not model_dir.parent.parent.is_dir():
-        return  # a Ray node without the shared file system
+def _serialize_best_model(tuner: Finetuner, task: Task, outcome: Record) -> dict[str, bytes]:
+    """Return the files of the best epoch's model."""
     tuner.restore_best_weights()
     metadata = {"task": task.name, "kind": task.kind, "score": task.primary_metric}
-    tuner.save_model(
-        model_dir,
-        metadata | {"seed": outcome["seed"], "epoch": outcome["best_epoch"], "dev": outcome["dev"]},
-    )
+    selection = {"seed": outcome["seed"], "epoch": outcome["best_epoch"], "dev": outcome["dev"]}
+    with tempfile.TemporaryDirectory() as temporary:
+        directory = Path(temporary, "model")
+        tuner.save_model(directory, metadata | selection)
+        return read_directory(directory)
 
 
 def load_configured_task(config: FinetuneConfig) -> Task:

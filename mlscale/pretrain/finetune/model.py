@@ -140,9 +140,9 @@ def get_output_layer_name(model: nn.Module) -> str:
     return names[-1]
 
 
-def get_candidate_model_dir(run_dir: Path, seed: int) -> Path:
-    """Return the directory in which a seed's fine-tuning run saves its model."""
-    return run_dir / CANDIDATE_MODELS_DIR_NAME / f"seed-{seed}"
+def get_candidate_model_dir(seed: int) -> str:
+    """Return the subdirectory of the run that receives the model of a seed's fine-tuning run."""
+    return f"{CANDIDATE_MODELS_DIR_NAME}/seed-{seed}"
 
 
 def save_finetuned_model(
@@ -210,7 +210,7 @@ def select_best_model(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[s
     target = run.path / MODEL_DIR_NAME
     previous = _read_finetune_metadata(target)
     for outcome in sorted(outcomes, key=lambda outcome: (-outcome["dev"], outcome["seed"])):
-        candidate_dir = get_candidate_model_dir(run.path, outcome["seed"])
+        candidate_dir = run.path / get_candidate_model_dir(outcome["seed"])
         if candidate_dir.is_dir():
             with translate_write_errors(target):
                 move_files(candidate_dir, target)
@@ -218,6 +218,9 @@ def select_best_model(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[s
             run.note(f"no saved model found for seed {outcome['seed']}")
             continue
         shutil.rmtree(run.path / CANDIDATE_MODELS_DIR_NAME, ignore_errors=True)
+        run.artifacts[:] = [
+            name for name in run.artifacts if not name.startswith(f"{CANDIDATE_MODELS_DIR_NAME}/")
+        ]
         run.artifacts += [
             name
             for name in sorted(f"{MODEL_DIR_NAME}/{file.name}" for file in target.iterdir())

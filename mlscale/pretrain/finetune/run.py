@@ -9,8 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import list_job_devices, resolve_device
-from mlscale.core.engine.factory import make_engine_from_settings
+from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.grid import GridProgress, JobGrid, run_grid
@@ -34,7 +33,7 @@ from mlscale.pretrain.runs import (
 from mlscale.pretrain.trained import load_trained
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
     from pathlib import Path
 
     from mlscale.core.results import Result
@@ -55,8 +54,8 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         WorkFailed: A job failed. `partial` holds the result of the other jobs.
     """
     # Load the model and the task.
-    run.device = resolve_device(config.device)
-    number_format: Any = resolve_run_dtype(config.number_format, run)
+    engine = make_job_engine(config, PRELOADED_MODULES)
+    number_format: Any = resolve_run_dtype(config.number_format, run, engine)
     config = replace(config, number_format=number_format)
     legacy = has_legacy_tokenization(run)
     trained = load_trained(config.ckpt, legacy=legacy)
@@ -69,20 +68,17 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     checkpoint_dir = (
         None if run.path is None or config.engine == "ray" else run.path / JOB_CHECKPOINTS_DIR_NAME
     )
-    devices = list_job_devices(run.device)
     jobs = make_finetune_jobs(
         config,
         data=task.source.sha256,
-        devices=devices,
         checkpoint_dir=checkpoint_dir,
-        run_dir=run.path,
+        save_models=run.path is not None,
         legacy=legacy,
     )
     grid = retrain_legacy_heads(
         run, JobGrid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key)
     )
     # Run the unfinished jobs.
-    engine = make_engine_from_settings(config, devices, PRELOADED_MODULES)
     steps = config.epochs * -(-len(select_train_examples(task, config)) // config.batch)
 
     def begin() -> None:
@@ -157,9 +153,8 @@ def make_finetune_jobs(
     config: FinetuneConfig,
     *,
     data: str,
-    devices: Sequence[str],
     checkpoint_dir: Path | None,
-    run_dir: Path | None = None,
+    save_models: bool = False,
     legacy: bool = False,
 ) -> list[Job]:
     """Create one job per model and seed, and a single job for the deterministic bag of words.
@@ -167,9 +162,8 @@ def make_finetune_jobs(
     Args:
         config: Names the model, the task and the baselines.
         data: Hash of the task's dataset.
-        devices: Devices, assigned to the jobs round-robin.
         checkpoint_dir: Checkpoint directory, or None to save no checkpoints.
-        run_dir: Run directory to save models in, or None to save no models.
+        save_models: Whether the pretrained model's jobs return their fine-tuned models.
         legacy: Keep `AutoTokenizer`'s IDs, to resume a run of an earlier version.
     """
     settings = to_dict(make_paths_absolute(config))
@@ -185,13 +179,12 @@ def make_finetune_jobs(
                 "config": settings,
                 "data": data,
                 "legacy": legacy,
-                "device": devices[len(jobs) % len(devices)],
                 "folder": None
                 if checkpoint_dir is None
                 else str((checkpoint_dir / subdir).absolute()),
-                "kept": None
-                if run_dir is None or model != PRETRAINED_MODEL
-                else str(get_candidate_model_dir(run_dir, seed)),
+                "model_dir": get_candidate_model_dir(seed)
+                if save_models and model == PRETRAINED_MODEL
+                else None,
             }
             jobs.append(Job(get_job_key(names), payload))
     return jobs

@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.engine.jobs import Job, Progress, Record
+from mlscale.core.engine.jobs import Job, JobOutput, JobWorkspace, Progress, Record
 from mlscale.core.errors import DivergenceError, UserError, WorkFailed
 from mlscale.core.reporter import SilentReporter
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
+from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.data.corpus import CORPUS_DIR_NAME, TokenizedCorpus
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
@@ -72,13 +73,11 @@ class ProgressTracker(SilentReporter):
         self.fraction = done / total if total else self.fraction
 
 
-def run_cell_job(
-    payload: Mapping[str, Any], finished: Sequence[Record]
-) -> Iterator[Record | Progress | None]:
+def run_cell_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Pretrain an encoder, then fine-tune and evaluate it on every task.
 
     Args:
-        payload: Contains `to_record` (added to every record), `pretraining` (the config, run
+        payload: Contains `names` (added to every record), `device`, `pretraining` (the config, run
             directory, corpus directory and character count; None for the bag-of-words job) and
             `tunings` (payloads of `run_finetune_job`, each with its character count).
         finished: Records from earlier attempts of this job.
@@ -88,12 +87,14 @@ def run_cell_job(
         WorkFailed: The disk is full.
     """
     # Pretrain the encoder, unless an earlier attempt finished it.
+    placement = {"device": payload["device"]}
     done_chars = 0
     if payload["pretraining"] is not None:
         done_chars = int(payload["pretraining"]["chars"])
         outcome = get_pretraining_outcome(finished)
         if outcome is None:
-            for item in _pretrain(payload["names"], payload["pretraining"], finished):
+            pretraining = {**payload["pretraining"], **placement}
+            for item in _pretrain(payload["names"], pretraining, finished):
                 yield item
                 if isinstance(item, dict):
                     outcome = item.get("outcome", outcome)
@@ -103,8 +104,8 @@ def run_cell_job(
     for finetune_payload in payload["tunings"]:
         previous = filter_records(finetune_payload["names"], finished)
         if not any("outcome" in record for record in previous):
-            for item in run_finetune_job(finetune_payload, previous):
-                yield None if isinstance(item, Progress) else item
+            for output in run_finetune_job({**finetune_payload, **placement}, previous):
+                yield None if isinstance(output, Progress) else output
         done_chars += finetune_payload["chars"]
         yield Progress({"chars": done_chars})
 
@@ -126,7 +127,8 @@ def _pretrain(
     names: Mapping[str, Any], pretraining: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Pretrain an encoder in a separate run directory, as `mlscale pretrain run` would."""
-    config = from_dict(RunConfig, dict(pretraining["config"]), where="job config")
+    settings = {**pretraining["config"], "device": pretraining["device"]}
+    config = from_dict(RunConfig, settings, where="job config")
     progress = ProgressTracker()
     pretrain_run = Run("pretrain.run", config, _prepare_run_dir(pretraining), progress)
     pretrain_run.begin()
@@ -157,10 +159,7 @@ def _prepare_run_dir(pretraining: Mapping[str, Any]) -> Path:
     """Create a pretraining run's directory, with a symlink to the shared tokenized corpus."""
     run_dir, corpus_dir = Path(pretraining["folder"]), Path(pretraining["text"])
     if not corpus_dir.is_dir():
-        raise UserError(
-            f"the tokenized corpus {corpus_dir} was not found",
-            "put --out on a file system that all machines of the study share",
-        )
+        raise UserError(f"the tokenized corpus {corpus_dir} was not found")
     run_dir.mkdir(parents=True, exist_ok=True)
     if not (run_dir / CORPUS_DIR_NAME).is_symlink():
         (run_dir / CORPUS_DIR_NAME).symlink_to(
@@ -178,7 +177,6 @@ class StudySetup:
         cells: The grid cells, each trained with every seed.
         texts: Tokenized corpora, keyed by `GridCell.corpus_name`.
         tasks: Fine-tuning tasks, keyed by their `--tasks` entry.
-        devices: Devices, assigned to the jobs round-robin.
         number_format: Activation dtype.
         run_dir: Absolute path of the run directory.
     """
@@ -187,34 +185,29 @@ class StudySetup:
     cells: Sequence[GridCell]
     texts: Mapping[str, TokenizedCorpus]
     tasks: Mapping[str, Task]
-    devices: Sequence[str]
     number_format: str
     run_dir: Path
 
     def make_jobs(self) -> list[Job]:
         """Return the bag-of-words job, then one job per seed and cell, in seed-major order."""
         seeds = range(self.config.seed, self.config.seed + self.config.seeds)
-        runs = enumerate(itertools.product(seeds, self.cells))
-        devices = self.devices
+        runs = itertools.product(seeds, self.cells)
         return [
             self._make_bag_of_words_job(),
-            *(
-                self._make_cell_job(cell, seed, devices[n % len(devices)])
-                for n, (seed, cell) in runs
-            ),
+            *(self._make_cell_job(cell, seed) for seed, cell in runs),
         ]
 
     def _make_bag_of_words_job(self) -> Job:
         names: Record = dict.fromkeys(JOB_ID_KEYS) | {"seed": self.config.seed}
         finetune_payloads = [
-            self._make_finetune_payload(names, self.run_dir, task, BAG_OF_WORDS_BASELINE, "cpu")
+            self._make_finetune_payload(names, self.run_dir, task, BAG_OF_WORDS_BASELINE)
             for task in self.tasks
         ]
         return Job(
             get_job_key(names), {"names": names, "pretraining": None, "tunings": finetune_payloads}
         )
 
-    def _make_cell_job(self, cell: GridCell, seed: int, device: str) -> Job:
+    def _make_cell_job(self, cell: GridCell, seed: int) -> Job:
         names: Record = {**cell.to_record(), "seed": seed}
         directory = (
             self.run_dir
@@ -226,23 +219,30 @@ class StudySetup:
             cell.boundary, cell.scale, seed=seed, tokenizer=get_tokenizer_dir(texts, cell)
         )
         pretraining = {
-            "config": to_dict(settings) | {"number_format": self.number_format, "device": device},
+            "config": to_dict(settings) | {"number_format": self.number_format},
             "folder": str(directory),
             "text": str(texts / cell.corpus_name),
             "chars": int(settings.epochs * self.texts[cell.corpus_name].chars_D.sum()),
         }
         finetune_payloads = [
-            self._make_finetune_payload(names, directory, task, model, device)
+            self._make_finetune_payload(names, directory, task, model)
             for task in self.tasks
             for model in (PRETRAINED_MODEL, RANDOM_INIT_BASELINE)
         ]
+        inputs = (get_tokenizer_dir(texts, cell).name, cell.corpus_name)
         return Job(
             get_job_key(names),
             {"names": names, "pretraining": pretraining, "tunings": finetune_payloads},
+            JobWorkspace(
+                run_dir=self.run_dir,
+                output=f"{MODELS_DIR_NAME}/{directory.name}",
+                inputs=tuple(f"{CORPUS_DIR_NAME}/{name}" for name in inputs),
+                scratch=(CHECKPOINTS_DIR, FINETUNE_CHECKPOINTS_DIR_NAME),
+            ),
         )
 
     def _make_finetune_payload(
-        self, names: Record, directory: Path, name: str, model: str, device: str
+        self, names: Record, directory: Path, name: str, model: str
     ) -> dict[str, Any]:
         """Build the payload of `run_finetune_job`, with the number of characters it trains on."""
         task, seed = self.tasks[name], int(str(names["seed"]))
@@ -256,7 +256,6 @@ class StudySetup:
             "names": {**names, "task": task.name, "model": model},
             "config": to_dict(settings) | {"number_format": self.number_format},
             "data": task.source.sha256,
-            "device": device,
             "folder": None if model == BAG_OF_WORDS_BASELINE else str(checkpoints),
             "chars": 0 if model == BAG_OF_WORDS_BASELINE else count_finetune_chars(task, settings),
         }

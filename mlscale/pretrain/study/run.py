@@ -14,8 +14,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import list_job_devices, resolve_device
-from mlscale.core.engine.factory import make_engine_from_settings
+from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.errors import UserError
 from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.grid import GridProgress, JobGrid, run_grid
@@ -59,7 +58,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     if run.path is None:
         raise ValueError("pretrain study requires a run with an output directory")
     # Load all inputs first, so that invalid ones fail before any training.
-    run.device = resolve_device(config.device)
+    engine = make_job_engine(config, PRELOADED_MODULES)
     tasks = load_study_tasks(config, run)
     cells = make_grid_cells(config)
     with open_corpus_directory(run) as directory:
@@ -68,13 +67,12 @@ def run(config: StudyConfig, run: Run) -> Result:
             settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
             DocumentSampler(next(iter(texts.values())).chars_D, settings.step_chars, config.seed)
     # Create one job per cell and seed.
-    number_format = resolve_run_dtype("auto", run)
+    number_format = resolve_run_dtype("auto", run, engine)
     setup = StudySetup(
         config=config,
         cells=cells,
         texts=texts,
         tasks=tasks,
-        devices=list_job_devices(run.device),
         number_format=number_format,
         run_dir=run.path.absolute(),
     )
@@ -91,7 +89,6 @@ def run(config: StudyConfig, run: Run) -> Result:
         ),
     )
     # Run the unfinished jobs and compare the results.
-    engine = make_engine_from_settings(config, setup.devices, PRELOADED_MODULES)
     ended = run_grid(
         run,
         grid,

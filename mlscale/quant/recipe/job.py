@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-import shutil
+import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,7 +13,8 @@ import torch
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.devices import set_torch_threads
-from mlscale.core.engine.jobs import Progress, Record
+from mlscale.core.engine.job_files import read_directory
+from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
 from mlscale.core.errors import DivergenceError
 from mlscale.quant.recipe.conditions import parse_condition
 from mlscale.quant.recipe.config import RecipeConfig
@@ -30,15 +31,13 @@ LARGE_GRAD_NORM = 1.0
 """Steps whose gradient norm exceeds this are counted, even if clipping is disabled."""
 
 
-def train_job(
-    payload: Mapping[str, Any], finished: Sequence[Record]
-) -> Iterator[Record | Progress | None]:
+def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Train, quantize and evaluate one model, yielding log records and then a final record.
 
     Args:
         payload: `names` (the condition and seed, included in every record), `config`, `num_words`
             (vocabulary size), `device`, and three optional directories: `tokens` (tokenized
-            corpus), `folder` (checkpoints) and `model` (where to save the trained model).
+            corpus), `folder` (checkpoints) and `model_dir` (for the model, relative to the run).
         finished: Records from earlier attempts, which are not yielded again.
 
     Raises:
@@ -90,8 +89,8 @@ def train_job(
         tokens.get_validation_windows(config.measured_sequences, config.length)
     )
     statistics = compute_model_statistics(float_model, stat_windows.to(device))
-    if payload["model"] is not None:
-        _save_model(float_model, Path(payload["model"]))
+    if payload["model_dir"] is not None:
+        yield JobFiles(_serialize_model(float_model), payload["model_dir"])
     yield {**names, "outcome": "trained", **_replace_non_finite({**losses, **statistics})}
 
 
@@ -144,16 +143,14 @@ def _summarize_steps(losses: Sequence[float], norms: Sequence[float | None]) -> 
     }
 
 
-def _save_model(model: Any, directory: Path) -> None:
-    """Save a model in the Transformers format, atomically."""
+def _serialize_model(model: Any) -> dict[str, bytes]:
+    """Return the files of a model in the Transformers format."""
     from transformers.utils import logging
 
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    temporary = directory.with_name(f".{directory.name}.tmp")
-    shutil.rmtree(temporary, ignore_errors=True)
-    model.save_pretrained(temporary)
-    shutil.rmtree(directory, ignore_errors=True)
-    temporary.replace(directory)
+    with tempfile.TemporaryDirectory() as directory:
+        model.save_pretrained(directory)
+        return read_directory(Path(directory))
 
 
 def _replace_non_finite(metrics: Mapping[str, float]) -> Record:

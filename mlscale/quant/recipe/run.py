@@ -11,8 +11,7 @@ import shutil
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import list_job_devices, resolve_device
-from mlscale.core.engine.factory import make_engine_from_settings
+from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.errors import UserError
 from mlscale.core.grid import GridProgress, JobGrid, run_grid
@@ -24,7 +23,7 @@ from mlscale.quant.recipe.results import build_result
 from mlscale.quant.recipe.text import load_tokens, write_tokens
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
     from pathlib import Path
 
     from mlscale.core.results import Result
@@ -48,8 +47,8 @@ def run(config: RecipeConfig, run: Run) -> Result:
         UserError: The sweep is too large for a CPU, or the training text cannot be read.
         WorkFailed: A training run failed; `partial` holds the result of the others.
     """
-    run.device = resolve_device(config.device)
-    if run.device == "cpu":
+    engine = make_job_engine(config)
+    if engine.device == "cpu":
         check_cpu_budget(config)
 
     # Tokenize the corpus once for all training runs
@@ -70,11 +69,9 @@ def run(config: RecipeConfig, run: Run) -> Result:
         )
 
     # One job per condition and seed
-    devices = list_job_devices(run.device)
     jobs = make_jobs(
-        config, directory=work_dir, models=models_dir, vocab_size=vocab_size, devices=devices
+        config, directory=work_dir, save_models=models_dir is not None, vocab_size=vocab_size
     )
-    engine = make_engine_from_settings(config, devices)
     progress = GridProgress(run, "step", {job.key: config.steps for job in jobs})
     grid = JobGrid(work=TRAIN_JOB_PATH, jobs=jobs, get_job_key=get_job_key)
     grid_outcome = run_grid(run, grid, engine, take=progress.take)
@@ -104,21 +101,15 @@ def check_cpu_budget(config: RecipeConfig) -> None:
 
 
 def make_jobs(
-    config: RecipeConfig,
-    *,
-    directory: Path | None,
-    models: Path | None,
-    vocab_size: int,
-    devices: Sequence[str],
+    config: RecipeConfig, *, directory: Path | None, save_models: bool, vocab_size: int
 ) -> list[Job]:
     """Return one job per condition and seed, ordered by seed.
 
     Args:
         config: Sweep config.
         directory: Directory for the tokenized corpus and checkpoints, or None.
-        models: Directory for the trained models, or None.
+        save_models: Whether the jobs return their trained models.
         vocab_size: Vocabulary size.
-        devices: Devices, assigned round-robin.
     """
     config_dict = to_dict(config)
     jobs: list[Job] = []
@@ -130,14 +121,11 @@ def make_jobs(
                 "names": names,
                 "config": config_dict,
                 "num_words": vocab_size,
-                "device": devices[len(jobs) % len(devices)],
                 "tokens": None if directory is None else str((directory / "tokens").absolute()),
                 "folder": None
                 if directory is None
                 else str((directory / make_job_dir_name(key)).absolute()),
-                "model": None
-                if models is None
-                else str((models / make_job_dir_name(key)).absolute()),
+                "model_dir": f"{MODELS_DIR}/{make_job_dir_name(key)}" if save_models else None,
             }
             jobs.append(Job(key, payload))
     return jobs

@@ -7,6 +7,7 @@ uninterrupted one.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import time
 from collections import Counter
@@ -15,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.devices import list_job_devices, resolve_device
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import JobProgressed, JobRecorded, Record
+from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
 from mlscale.core.grid import JobGrid, run_grid
@@ -54,7 +55,7 @@ from mlscale.rl.atari.scores.names import find_game_in_path
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.engine.jobs import JobEvent
+    from mlscale.core.engine.jobs import JobEngine, JobEvent
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.atari.agents.base import AgentEntry
@@ -95,13 +96,11 @@ def run(config: EvalConfig, run: Run) -> Result:
     check_weights_unchanged(run, weights)
 
     # One job per game and seed
-    run.device = _select_device(config.device, entry)
+    engine = _make_eval_engine(config, entry)
     fire = resolve_fire_reset(config.fire, entry, games, run)
     grid = JobGrid(
         work=EVAL_JOB_FUNCTION,
-        jobs=make_eval_jobs(
-            config, games, list_job_devices(run.device), entry.checkpoints, fire=fire
-        ),
+        jobs=make_eval_jobs(config, games, entry.checkpoints, fire=fire),
         get_job_key=_get_job_key,
         is_done=lambda _, records: len(_index_episodes(records, config)) == config.episodes,
         job_label="jobs",
@@ -114,13 +113,6 @@ def run(config: EvalConfig, run: Run) -> Result:
     _add_protocol_notes(config, run, num_finished)
 
     # Run the remaining episodes
-    engine = make_engine(
-        config.engine,
-        num_workers=config.workers,
-        threads_per_worker=THREADS_PER_WORKER,
-        silence_limit_s=config.silence_limit_s,
-        preload=("ale_py", "torch") if entry.uses_torch else ("ale_py",),
-    )
     progress = EvaluationProgress(run, num_finished, len(grid.jobs) * config.episodes)
 
     def begin() -> None:
@@ -150,15 +142,25 @@ def _restore_legacy_sb3_settings(config: EvalConfig, run: Run) -> EvalConfig:
     return dataclasses.replace(config, fire=bool(config.fire), deterministic=True)
 
 
-def _select_device(name: str, entry: AgentEntry) -> str:
-    """Return the inference device, skipping auto-detection for agents that do not use torch.
+def _make_eval_engine(config: EvalConfig, entry: AgentEntry) -> JobEngine:
+    """Create the engine, skipping device detection for agents that do not use torch.
 
     Raises:
         UserError: The requested device is not available.
     """
-    if name == "cpu" or (name == "auto" and not entry.uses_torch):
-        return "cpu"
-    return resolve_device(name)
+    make = functools.partial(
+        make_engine,
+        config.engine,
+        device="cpu" if config.device == "auto" and not entry.uses_torch else config.device,
+        threads_per_worker=THREADS_PER_WORKER,
+        silence_limit_s=config.silence_limit_s,
+        preload=("ale_py", "torch") if entry.uses_torch else ("ale_py",),
+    )
+    engine = make(num_workers=config.workers)
+    if engine.device == "mps" and not config.workers and not engine.is_remote:
+        # Emulation is the bottleneck, and an MPS process has no costly context as a CUDA one does.
+        return make(num_workers=get_default_num_workers(THREADS_PER_WORKER))
+    return engine
 
 
 def _choose_games(config: EvalConfig, covered: Sequence[str] | None) -> list[str]:

@@ -4,30 +4,20 @@ import dataclasses
 import json
 
 import pytest
+from inline_engine import InlineEngine
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
 from transformers import AutoTokenizer, RobertaConfig, RobertaForMaskedLM
 
-from mlscale.core.engine.jobs import JobFinished, JobRecorded
 from mlscale.core.runs import open_run
 from mlscale.pretrain.data import corpus
 from mlscale.pretrain.finetune import run as finetune
 from mlscale.pretrain.finetune.config import FinetuneConfig
-from mlscale.pretrain.finetune.job import run_finetune_job
 from mlscale.pretrain.runs import record_dtype
 from mlscale.pretrain.trained import load_trained, load_tuned
 from mlscale.pretrain.training import run as pretrain
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 TEXT = "in 12 days"
-
-
-class InlineEngine:
-    def run(self, work, jobs, finished):
-        for job in jobs:
-            for item in run_finetune_job(job.payload, finished[job.key]):
-                if isinstance(item, dict):
-                    yield JobRecorded(job, item)
-            yield JobFinished(job)
 
 
 def get_ids(trained):
@@ -82,7 +72,7 @@ def test_finetune_exports_training_tokenization(origin, tmp_path, monkeypatch):
     config = FinetuneConfig(
         ckpt=tmp_path / "source", task=str(tmp_path / "task.csv"), epochs=1, seeds=1, device="cpu"
     )
-    monkeypatch.setattr(finetune, "make_engine_from_settings", lambda *_, **__: InlineEngine())
+    monkeypatch.setattr(finetune, "make_job_engine", lambda *_, **__: InlineEngine())
     run = open_run("pretrain.finetune", config, out=tmp_path / "run")
     if origin == "legacy_run":  # interrupted in its first epoch
         (tmp_path / "run").mkdir(exist_ok=True)

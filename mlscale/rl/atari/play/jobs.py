@@ -35,7 +35,6 @@ POLICY_THREADS = 1  # a second thread would spin-wait for the emulators' core
 def make_eval_jobs(
     config: EvalConfig,
     games: Sequence[str],
-    devices: Sequence[str] = ("cpu",),
     checkpoints: Mapping[str, Path] | None = None,
     *,
     fire: bool = False,
@@ -45,7 +44,6 @@ def make_eval_jobs(
     Args:
         config: Evaluation config.
         games: ROM IDs.
-        devices: Inference devices, assigned to jobs round-robin.
         checkpoints: Checkpoint path by game. Each path pins a step, because a newer checkpoint may
             be saved before the job starts.
         fire: Whether to press FIRE for the agent.
@@ -63,7 +61,6 @@ def make_eval_jobs(
                 "checkpoints": checkpoints_by_game.get(game, []),
                 "trust": config.trust,
                 "deterministic": config.deterministic,
-                "device": devices[index % len(devices)],
                 "game": game,
                 "seed": seed,
                 "episodes": config.episodes,
@@ -71,7 +68,7 @@ def make_eval_jobs(
                 "protocol": dataclasses.asdict(protocol),
             },
         )
-        for index, (game, seed) in enumerate(itertools.product(games, seeds))
+        for game, seed in itertools.product(games, seeds)
     ]
 
 
@@ -116,7 +113,7 @@ def run_eval_job(
             game=game,
             action_ids=action_ids,
             seed=derive_seed(seed, "group", game, group),
-            device=payload["device"],
+            device=payload.get("device", "cpu"),
         )
         return make_agent(entry.factory, task)
 

@@ -10,8 +10,8 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import list_job_devices, resolve_device
-from mlscale.core.engine.factory import make_engine_from_settings
+from mlscale.core.devices import list_job_devices
+from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.qd.config import RunConfig
@@ -39,17 +39,16 @@ def run(config: StudyConfig, run: Run) -> Result:
         UserError: A batch or the archive does not fit in memory.
         WorkFailed: A search failed; `partial` holds the results of the others.
     """
-    run.device = device = resolve_device(config.device)
-    devices = list_job_devices(device)
-    largest = config.make_run_config(max(config.batches), config.seed)
-    make_search_loop(largest, devices[0])  # fail here rather than in every job
+    engine = make_job_engine(config, ("torch",))
+    if not engine.is_remote:  # fail here rather than in every job
+        largest = config.make_run_config(max(config.batches), config.seed)
+        make_search_loop(largest, list_job_devices(engine.device or "cpu")[0])
 
-    def make_payload(batch: int, seed: int, device: str) -> dict[str, Any]:
-        return {"settings": to_dict(config.make_run_config(batch, seed)), "device": device}
+    def make_payload(batch: int, seed: int) -> dict[str, Any]:
+        return {"settings": to_dict(config.make_run_config(batch, seed))}
 
     sweep = make_sweep(config)
-    grid = sweep.make_grid(JOB_FUNCTION_PATH, sweep.make_jobs(make_payload, devices))
-    engine = make_engine_from_settings(config, devices, ("torch",))
+    grid = sweep.make_grid(JOB_FUNCTION_PATH, sweep.make_jobs(make_payload))
     outcome = run_sweep(run, grid, engine, unit="evaluations", job_size=config.evaluations)
     result = compare_batch_sizes(config, run, status=outcome.status)
     if config.report and run.path is not None and result.tables["batches"]:

@@ -7,15 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from inline_engine import InlineEngine
 
 from mlscale.core.config import SeededConfig
 from mlscale.core.engine.jobs import (
     Job,
     JobEvent,
-    JobFinished,
-    JobProgressed,
-    JobRecorded,
-    Progress,
 )
 from mlscale.core.errors import UserError
 from mlscale.core.grid import JobGrid
@@ -29,26 +26,19 @@ from mlscale.pretrain.finetune.model import get_candidate_model_dir, select_best
 EXECUTED_JOBS: list[str] = []
 
 
-class InlineEngine:
-    """An engine that runs jobs sequentially in this process."""
+class RecordingEngine(InlineEngine):
+    """Adds the keys of the jobs that it runs to `EXECUTED_JOBS`."""
 
     def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[JobEvent]:
-        assert work == "mlscale.pretrain.finetune.job:run_finetune_job"
-        for job in jobs:
-            EXECUTED_JOBS.append(job.key)
-            for item in run_finetune_job(job.payload, finished[job.key]):
-                if isinstance(item, Progress):
-                    yield JobProgressed(job, item.values)
-                elif item is not None:
-                    yield JobRecorded(job, item)
-            yield JobFinished(job)
+        EXECUTED_JOBS.extend(job.key for job in jobs)
+        return super().run(work, jobs, finished)
 
 
 @pytest.fixture
 def config(
     write_model_dir: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> FinetuneConfig:
-    monkeypatch.setattr(study, "make_engine_from_settings", lambda *_, **__: InlineEngine())
+    monkeypatch.setattr(study, "make_job_engine", lambda *_, **__: RecordingEngine())
     table = tmp_path / "words.csv"
     table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
     return FinetuneConfig(
@@ -95,7 +85,7 @@ def test_select_best_model_skips_seeds_without_saved_model(
     run = open_run("pretrain.finetune", config, out=tmp_path / "tuned")
     outcomes = [{"seed": seed, "dev": dev} for seed, dev in enumerate((0.5, 0.9, 0.9, 0.95))]
     for seed in range(3):  # the best seed has no saved model, as in earlier versions
-        directory = get_candidate_model_dir(tmp_path / "tuned", seed)
+        directory = tmp_path / "tuned" / get_candidate_model_dir(seed)
         directory.mkdir(parents=True)
         metadata = {"mlscale_finetuned": {"seed": seed}}
         (directory / "config.json").write_text(json.dumps(metadata))
@@ -104,20 +94,10 @@ def test_select_best_model_skips_seeds_without_saved_model(
     assert select_best_model(run, outcomes) == {"seed": 1}
 
 
-def test_finetune_jobs_assign_devices_round_robin(config: FinetuneConfig) -> None:
-    config = dataclasses.replace(config, seeds=3)
-    jobs = study.make_finetune_jobs(
-        config, data="", devices=["cuda:0", "cuda:1"], checkpoint_dir=None
-    )
-    assert [job.payload["device"] for job in jobs] == ["cuda:0", "cuda:1", "cuda:0"]
-
-
 def test_finetune_job_rejects_changed_dataset(config: FinetuneConfig) -> None:
-    (job,) = study.make_finetune_jobs(
-        config, data="another hash", devices=["cpu"], checkpoint_dir=None
-    )
+    (job,) = study.make_finetune_jobs(config, data="another hash", checkpoint_dir=None)
     with pytest.raises(UserError, match="task words has changed"):
-        list(run_finetune_job(job.payload, ()))
+        list(run_finetune_job({**job.payload, "device": "cpu"}, ()))
 
 
 def test_finetune_rejects_resuming_with_different_dataset(

@@ -9,12 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from inline_engine import InlineEngine
 
 from mlscale.core.engine.jobs import (
     Job,
     JobEvent,
-    JobFinished,
-    JobProgressed,
     JobRecorded,
     Progress,
 )
@@ -31,28 +30,22 @@ FINISHED_RUNS: list[Any] = []
 BOUNDARIES = ("none", "marker")
 
 
-class InlineEngine:
+class CrashingEngine(InlineEngine):
     """An engine that runs jobs sequentially in this process and can crash after some records."""
 
     def __init__(self, max_records: int | None = None) -> None:
+        super().__init__()
         self.left = max_records
 
     def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[JobEvent]:
-        assert work == "mlscale.pretrain.study.jobs:run_cell_job"
-        for job in jobs:
-            for item in run_cell_job(job.payload, finished[job.key]):
-                if isinstance(item, Progress):
-                    yield JobProgressed(job, item.values)
-                elif item is not None:
-                    if self.left == 0:
-                        raise ConnectionError
-                    self.left = None if self.left is None else self.left - 1
-                    if "outcome" in item:
-                        FINISHED_RUNS.append(
-                            (item["boundary"], item.get("task"), item.get("model"))
-                        )
-                    yield JobRecorded(job, item)
-            yield JobFinished(job)
+        for event in super().run(work, jobs, finished):
+            if isinstance(event, JobRecorded):
+                if self.left == 0:
+                    raise ConnectionError
+                self.left = None if self.left is None else self.left - 1
+                if "outcome" in (item := event.record):
+                    FINISHED_RUNS.append((item["boundary"], item.get("task"), item.get("model")))
+            yield event
 
 
 @pytest.fixture
@@ -62,7 +55,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> StudyC
         "very-low",
         ModelScale(layers=1, width=16, heads=2, inner=32, lr=2e-3, batch_chars=4_096),
     )
-    monkeypatch.setattr(grid, "make_engine_from_settings", lambda *_, **__: InlineEngine())
+    monkeypatch.setattr(grid, "make_job_engine", lambda *_, **__: CrashingEngine())
     (tmp_path / "text.txt").write_text(text[:60_000], encoding="utf-8")
     for name in ("words", "more"):
         table = "text,label\n" + "to read,1\nto write,0\n" * 20
@@ -103,7 +96,7 @@ def test_study_resumes_exactly_after_crash(
     )  # bag of words; per cell, pretraining and two fine-tuning runs
     with monkeypatch.context() as patch:
         # Crash within the second cell's pretraining records.
-        patch.setattr(grid, "make_engine_from_settings", lambda *_, **__: InlineEngine(9))
+        patch.setattr(grid, "make_job_engine", lambda *_, **__: CrashingEngine(9))
         with pytest.raises(ConnectionError):
             run_study(config, tmp_path / "killed")
     before = len(FINISHED_RUNS)
@@ -151,12 +144,12 @@ def submitted_jobs(monkeypatch: pytest.MonkeyPatch) -> list[Job]:
     """Return a list that collects the grid's jobs, which are submitted but never finish."""
     jobs: list[Job] = []
 
-    class Engine:
+    class Engine(InlineEngine):
         def run(self, work: str, submitted: list[Job], finished: object) -> Iterator[JobRecorded]:
             jobs.extend(submitted)
             yield JobRecorded(submitted[0], submitted[0].payload["names"])
 
-    monkeypatch.setattr(grid, "make_engine_from_settings", lambda *_, **__: Engine())
+    monkeypatch.setattr(grid, "make_job_engine", lambda *_, **__: Engine())
     return jobs
 
 
@@ -178,7 +171,7 @@ def test_study_keeps_original_dtype_when_resumed(
 ) -> None:
     for device_dtype in ("bfloat16", "float32"):
         monkeypatch.setattr(
-            "mlscale.pretrain.runs.resolve_dtype",
+            "mlscale.core.engine.dtype_probe.resolve_dtype",
             lambda *_, taken=device_dtype: taken,
         )
         run_study(config, tmp_path / "study")

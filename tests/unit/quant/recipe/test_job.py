@@ -9,8 +9,10 @@ import numpy as np
 import pytest
 
 from mlscale.core.checkpoints import list_checkpoint_steps
+from mlscale.core.engine.job_files import write_job_files
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import DivergenceError
+from mlscale.core.runs import Run
 from mlscale.quant.recipe import job
 from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.config import RecipeConfig
@@ -26,9 +28,9 @@ CONTROL = {"weight_decay": 0.1, "clip": 1.0, "dropout": 0.0, "number_format": "b
 def make_payload(
     config: RecipeConfig, directory: Path | None = None, **changed: Any
 ) -> dict[str, Any]:
-    (first, *_) = make_jobs(config, directory=None, models=None, vocab_size=256, devices=["cpu"])
+    (first, *_) = make_jobs(config, directory=None, save_models=False, vocab_size=256)
     checkpoint_dir = None if directory is None else str(directory)
-    return {**first.payload, "folder": checkpoint_dir, **changed}
+    return {**first.payload, "device": "cpu", "folder": checkpoint_dir, **changed}
 
 
 def run_job(payload: dict[str, Any], finished: list[Any] | None = None) -> list[dict[str, Any]]:
@@ -134,18 +136,19 @@ def test_saved_recipe_model_reproduces_recorded_losses(
 
     from mlscale.quant.recipe.evaluate import evaluate_quantization
 
-    records = run_job(make_payload(config, model=str(tmp_path / "model")))
+    *_, files, outcome = job.train_job(make_payload(config, model_dir="model"), [])
+    write_job_files(Run("quant.recipe", config, tmp_path), files)
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "model", local_files_only=True)
     tokens, _, _ = load_tokens(config)
     windows = torch.from_numpy(tokens.get_validation_windows(8, 16))
     metrics = evaluate_quantization(model.eval(), model, "float32", windows)
     for name in ("loss", "loss_w8a8", "loss_w4"):
-        assert metrics[name] == pytest.approx(records[-1][name], rel=1e-6)
+        assert metrics[name] == pytest.approx(outcome[name], rel=1e-6)
     assert [path.name for path in tmp_path.iterdir() if "model" in path.name] == ["model"]
 
 
 def test_make_jobs_creates_one_job_per_condition_and_seed(config: RecipeConfig) -> None:
-    jobs = make_jobs(config, directory=Path("f"), models=None, vocab_size=256, devices=["cpu"])
+    jobs = make_jobs(config, directory=Path("f"), save_models=False, vocab_size=256)
     assert len({item.key for item in jobs}) == len(jobs) == 13 * 2
     assert len({item.payload["folder"] for item in jobs}) == len(jobs)
     assert jobs[0].key == f"{RecipeCondition(0.1, 1.0, 0.0, 'bfloat16').label}, seed 0"

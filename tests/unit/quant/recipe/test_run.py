@@ -7,14 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from inline_engine import InlineEngine
 
 from mlscale.core.engine.jobs import (
     Job,
     JobEvent,
     JobFailed,
-    JobFinished,
-    JobRecorded,
-    Progress,
     Record,
 )
 from mlscale.core.errors import UserError, WorkFailed
@@ -22,29 +20,25 @@ from mlscale.core.runs import Run, open_run
 from mlscale.quant.recipe import plan
 from mlscale.quant.recipe import run as recipe
 from mlscale.quant.recipe.config import RecipeConfig, make_410m_config
-from mlscale.quant.recipe.job import train_job
 
 
-class InProcessEngine:
+class InProcessEngine(InlineEngine):
     """Runs jobs sequentially in this process, failing those whose key contains `failing`."""
 
     def __init__(self, failing: str = "") -> None:
+        super().__init__()
         self.failing = failing
         self.done: list[str] = []
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
     ) -> Generator[JobEvent]:
-        assert work == "mlscale.quant.recipe.job:train_job"
         for job in jobs:
             if self.failing and self.failing in job.key:
                 yield JobFailed(job, WorkFailed("its worker died"))
                 continue
-            for item in train_job(job.payload, finished[job.key]):
-                if item is not None and not isinstance(item, Progress):
-                    yield JobRecorded(job, item)
+            yield from super().run(work, [job], finished)
             self.done.append(job.key)
-            yield JobFinished(job)
 
 
 @pytest.fixture
@@ -57,7 +51,7 @@ def small_config(config: RecipeConfig) -> RecipeConfig:
 @pytest.fixture
 def engine(monkeypatch: pytest.MonkeyPatch) -> InProcessEngine:
     in_process = InProcessEngine()
-    monkeypatch.setattr(recipe, "make_engine_from_settings", lambda *_, **__: in_process)
+    monkeypatch.setattr(recipe, "make_job_engine", lambda *_, **__: in_process)
     return in_process
 
 

@@ -46,6 +46,8 @@ def make_record(
 class ScriptedEngine:
     """A fake engine that yields scripted events by job key, or else one record per episode."""
 
+    device = "cpu"
+
     def __init__(self, **events: list[Any]) -> None:
         self.events = {key.replace("__", "/"): job_events for key, job_events in events.items()}
         self.job_keys: list[str] = []

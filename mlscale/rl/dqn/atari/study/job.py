@@ -77,14 +77,15 @@ def train_job(
     """Train one agent on one game with one seed, resuming from its last checkpoint; see `Work`.
 
     Args:
-        payload: `config` (the training settings) and `folder` (the run directory).
+        payload: `config` (the training settings), `device` and `folder` (the run directory).
         finished: Records logged by earlier attempts.
 
     Raises:
         UserError: The settings are inconsistent, or the run has already exceeded the budget.
         WorkFailed: The disk is full, or a loss became NaN or infinite.
     """
-    config = from_dict(AtariTrainConfig, payload["config"], where="job settings")
+    settings = {**payload["config"], "device": payload["device"]}
+    config = from_dict(AtariTrainConfig, settings, where="job settings")
     job_fields: Record = {"agent": config.agent, "game": config.game, "seed": config.seed}
 
     # Train in a thread, so that this generator can yield progress.
@@ -119,10 +120,7 @@ def _train(config: AtariTrainConfig, training_run: Run) -> None:
     """Train in a run directory and write the same files as `mlscale atari train`."""
     assert training_run.path is not None  # noqa: S101 - train_job always passes a directory
     if not training_run.path.parent.is_dir():
-        raise UserError(
-            f"study directory not found: {training_run.path.parent}",
-            "in a multi-node study, --out must be on a file system that all nodes share",
-        )
+        raise UserError(f"study directory not found: {training_run.path.parent}")
     with translate_write_errors(training_run.path):
         training_run.path.mkdir(exist_ok=True)
     training_run.begin()

@@ -7,12 +7,12 @@ Each training run is a job with its own subdirectory, which `mlscale atari eval`
 from __future__ import annotations
 
 import dataclasses
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import list_job_devices, resolve_device
-from mlscale.core.engine.factory import make_engine
-from mlscale.core.engine.jobs import Job, JobProgressed
+from mlscale.core.engine.factory import make_job_engine
+from mlscale.core.engine.jobs import Job, JobProgressed, JobWorkspace
 from mlscale.core.errors import UserError
 from mlscale.core.grid import GridProgress
 from mlscale.core.sweep import run_sweep
@@ -24,7 +24,6 @@ from mlscale.rl.dqn.atari.study.results import compare_agents, get_trained_frame
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from pathlib import Path
 
     from mlscale.core.engine.jobs import JobEvent
     from mlscale.core.results import Result
@@ -49,21 +48,13 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
     references = (
         read_reference_curves(config.beside, games, config.frames, run) if config.beside else []
     )
-    run.device = resolve_device(config.device)
-    devices = list_job_devices(run.device)
+    engine = make_job_engine(config, ("torch.optim",), threads_per_worker=config.threads)
 
-    jobs = make_jobs(config, games, run.path.absolute(), devices)
+    jobs = make_jobs(config, games, run.path.absolute())
     grid = make_sweep(config, games).make_grid(JOB_FUNCTION_PATH, jobs)
     grid = dataclasses.replace(grid, cleanup=lambda _: None)  # the checkpoints are the output
     _check_frame_budget(
         config, max(map(get_trained_frames, grid.group_records(run).values()), default=0), run
-    )
-    engine = make_engine(
-        config.engine,
-        num_workers=config.workers or (None if run.device == "cpu" else len(devices)),
-        threads_per_worker=config.threads,
-        silence_limit_s=config.silence_limit_s,
-        preload=("torch.optim",),
     )
     num_frames = jobs[0].payload["frames"]
     outcome = run_sweep(
@@ -91,20 +82,23 @@ class StudyProgress(GridProgress):
             self._run.note(f"{event.job.key}: {text}")
 
 
-def make_jobs(
-    config: AtariStudyConfig, games: Sequence[str], study_dir: Path, devices: Sequence[str]
-) -> list[Job]:
+def make_jobs(config: AtariStudyConfig, games: Sequence[str], study_dir: Path) -> list[Job]:
     """Create one job per seed, game and agent, in subdirectories of the absolute `study_dir`."""
 
-    def make_payload(game: str, agent: AgentName, seed: int, device: str) -> dict[str, Any]:
+    def make_payload(game: str, agent: AgentName, seed: int) -> dict[str, Any]:
         training = config.make_train_config(agent, game, seed)
         return {
-            "config": {**to_dict(training), "device": device},
+            "config": to_dict(training),
             "folder": str(study_dir / config.get_run_name(agent, game, seed)),
             "frames": count_training_frames(training),
         }
 
-    return make_sweep(config, games).make_jobs(make_payload, devices)
+    return [
+        dataclasses.replace(
+            job, workspace=JobWorkspace(run_dir=study_dir, output=Path(job.payload["folder"]).name)
+        )
+        for job in make_sweep(config, games).make_jobs(make_payload)
+    ]
 
 
 def _check_frame_budget(config: AtariStudyConfig, trained: int, run: Run) -> None:

@@ -22,7 +22,6 @@ def test_make_eval_jobs_creates_json_payload_per_game_and_seed() -> None:
     eval_jobs = make_eval_jobs(
         make_config(seed=3, seeds=2, max_frames=400, lanes=4, trust=True),
         ["pong", "alien"],
-        ["cuda:0", "cuda:1"],
     )
     assert [job.key for job in eval_jobs] == ["pong/3", "pong/4", "alien/3", "alien/4"]
     payload = eval_jobs[1].payload
@@ -31,7 +30,6 @@ def test_make_eval_jobs_creates_json_payload_per_game_and_seed() -> None:
         "agent": "noop",
         "checkpoints": [],
         "trust": True,
-        "device": "cuda:1",
         "game": "pong",
         "seed": 4,
         "episodes": 2,

@@ -103,7 +103,7 @@ def test_eval_job_uses_checkpoint_fixed_at_job_creation(train_run: MakeRun) -> N
     path = train_run(scale=30.0)
     config = EvalConfig(ckpt=(path,), episodes=2, max_frames=200, games="pong")
     entry = find_agent("", checkpoints=config.ckpt)
-    (job,) = make_eval_jobs(config, ["pong"], ["cpu"], entry.checkpoints)
+    (job,) = make_eval_jobs(config, ["pong"], entry.checkpoints)
     assert json.loads(json.dumps(job.payload))["checkpoints"] == [str(path / "checkpoints" / "100")]
     (path / "checkpoints" / "100").rename(path / "checkpoints" / "101")
     with pytest.raises(UserError, match="checkpoints/100"):

@@ -27,22 +27,22 @@ def make_config(**changes: Any) -> AtariStudyConfig:
     return dataclasses.replace(make_tiny_study_preset(), **{**small, **changes})
 
 
-def test_make_jobs_assigns_devices_round_robin_and_varies_seed_slowest(tmp_path: Path) -> None:
-    jobs = make_jobs(make_config(), ["pong", "breakout"], tmp_path, ["cuda:0", "cuda:1", "cuda:2"])
+def test_make_jobs_varies_seed_slowest(tmp_path: Path) -> None:
+    jobs = make_jobs(make_config(), ["pong", "breakout"], tmp_path)
     assert [job.key for job in jobs] == ["pong-s0", "breakout-s0", "pong-s1", "breakout-s1"]
-    devices = [job.payload["config"]["device"] for job in jobs]
-    assert devices == ["cuda:0", "cuda:1", "cuda:2", "cuda:0"]
+    assert jobs[2].workspace.output == "pong-s1"
     assert jobs[2].payload["folder"] == str(tmp_path / "pong-s1")
     assert jobs[2].payload["frames"] == 2_048  # rounded up to a multiple of 64 steps
 
 
 def run_job(job: Any, finished: list[Any]) -> list[Any]:
-    return [item for item in train_job(job.payload, finished) if isinstance(item, dict)]
+    payload = {**job.payload, "device": "cpu"}
+    return [item for item in train_job(payload, finished) if isinstance(item, dict)]
 
 
 @pytest.mark.slow
 def test_train_job_matches_atari_train_command(tmp_path: Path) -> None:
-    job = make_jobs(make_config(), ["breakout"], tmp_path, ["cpu"])[1]
+    job = make_jobs(make_config(), ["breakout"], tmp_path)[1]
     records = run_job(job, [])
     train_config = from_dict(AtariTrainConfig, job.payload["config"], where="job")
     standalone = open_run("atari.train", train_config, out=tmp_path / "alone")
@@ -62,7 +62,7 @@ def test_train_job_matches_atari_train_command(tmp_path: Path) -> None:
 
 
 def test_study_progress_forwards_each_note_once(tmp_path: Path) -> None:
-    jobs = make_jobs(make_config(), ["breakout"], tmp_path, ["cpu"])
+    jobs = make_jobs(make_config(), ["breakout"], tmp_path)
     run = Run("atari.study", make_config())
     progress = StudyProgress(run, "frames", {job.key: 2_048 for job in jobs})
     reporter = BufferedReporter(2_048)
@@ -79,14 +79,14 @@ def test_study_progress_forwards_each_note_once(tmp_path: Path) -> None:
 
 
 def test_train_job_with_invalid_settings_leaves_no_directory(tmp_path: Path) -> None:
-    (job, _) = make_jobs(make_config(agents=("dqn_rnd",)), ["breakout"], tmp_path, ["cpu"])
+    (job, _) = make_jobs(make_config(agents=("dqn_rnd",)), ["breakout"], tmp_path)
     with pytest.raises(UserError, match="dqn_rnd"):
         run_job(job, [])
     assert list(tmp_path.iterdir()) == []
 
 
 def test_train_job_rejects_missing_study_directory(tmp_path: Path) -> None:
-    (job, _) = make_jobs(make_config(), ["breakout"], tmp_path / "elsewhere", ["cpu"])
+    (job, _) = make_jobs(make_config(), ["breakout"], tmp_path / "elsewhere")
     with pytest.raises(UserError, match=r"not found: .*elsewhere"):
         run_job(job, [])
 

@@ -1,0 +1,37 @@
+"""The options that reduce each command's GPU memory, for its out-of-memory error."""
+
+from __future__ import annotations
+
+from mlscale.core.out_of_memory import DEFAULT_HINT
+
+_MICRO_BATCH = "lower --micro-batch-size"
+_ATARI_TRAINING = "lower --batch-size or --num-envs"
+
+MEMORY_HINTS = {
+    "atari.eval": "lower --num-envs",
+    "atari.study": _ATARI_TRAINING,
+    "atari.train": _ATARI_TRAINING,
+    "batch.probe": _MICRO_BATCH,
+    "batch.study": _MICRO_BATCH,
+    "batch.train": _MICRO_BATCH,
+    "decentral.bench": "lower --batch-size, or the numbers of replicas in --n",
+    "decentral.train": "lower --batch-size, or --gpus if the replicas are simulated on one GPU",
+    "interlock.bench": "lower --batch-size",
+    "interlock.train": "raise --micro-batches, or lower --batch-size",
+    "pretrain.finetune": "lower --batch-size",
+    "pretrain.predict": "lower --batch-size",
+    "pretrain.run": 'lower --batch-chars, or "micro_tokens" in a --config file to keep the batch',
+    "pretrain.study": 'use smaller --scales, or lower "batch_chars" in a --config file',
+    "qd.run": "lower --batch-size or --cells",
+    "qd.study": "lower the largest of --batch-sizes, or --cells",
+    "quant.recipe": 'lower --batch-size, or "micro_batch" in a --config file to keep the batch',
+    "walk.train": "lower --num-envs",
+}
+
+
+def get_memory_hint(command_name: str, config: object) -> str:
+    """Return the advice for a command that ran out of GPU memory with the given configuration."""
+    hint = MEMORY_HINTS.get(command_name, DEFAULT_HINT)
+    if (getattr(config, "workers", None) or 1) > 1:
+        return f"{hint}; if jobs share a GPU, lower --workers"
+    return hint
