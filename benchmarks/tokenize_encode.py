@@ -92,7 +92,7 @@ def encode_with_mlscale(text: str, tokenizer: str) -> tuple[float, str]:
 def encode_file_to_file(text: str, tokenizer: str) -> tuple[float, str]:
     """Time the full work of a `mlscale tokenize encode` worker, including file I/O."""
     from mlscale.core.config import to_dict
-    from mlscale.tokenize.corpus.read import open_corpus
+    from mlscale.core.data.corpus.read import open_corpus
     from mlscale.tokenize.encoding.config import EncodeConfig
     from mlscale.tokenize.encoding.shards import split_into_shards
     from mlscale.tokenize.encoding.worker import encode_shards

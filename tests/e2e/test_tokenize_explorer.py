@@ -19,8 +19,8 @@ from tokenizers import (
     pre_tokenizers,
 )
 
+from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.report.assets import read_asset
-from mlscale.tokenize.corpus.read import open_corpus
 from mlscale.tokenize.explorer.pack import serialize_tokenizers
 from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
 from mlscale.tokenize.tokenizer.splitting import WHITESPACE, WORD_START_MARKER

@@ -23,11 +23,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import WordAlignment
-from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.encoding.reader import TokenIdFile, open_ids
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.pretrain.boundaries import check_tokenizer_compatibility
 from mlscale.pretrain.data.corpus import has_legacy_corpus, load_tokenized_corpus
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, load_or_train_tokenizer
-from mlscale.tokenize.corpus.read import open_configured_corpus
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.pretrain.finetune.tasks.base import Example, Task
+    from mlscale.core.data.labeled.base import Example, Task
 
 WORD_PATTERN = r"(?u)\w+|[^\w\s]"
 INVERSE_REGULARIZATION, MAX_SOLVER_ITERATIONS = 10.0, 1_000

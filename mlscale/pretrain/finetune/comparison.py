@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.pretrain.finetune.tasks.base import Example, Task
+    from mlscale.core.data.labeled.base import Example, Task
 
     FloatArray = NDArray[np.float64]
     IntArray = NDArray[np.int64]

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
+    from mlscale.core.data.labeled.base import Example, Task
     from mlscale.pretrain.finetune.config import FinetuneConfig
-    from mlscale.pretrain.finetune.tasks.base import Example, Task
     from mlscale.pretrain.trained import LoadedEncoder
 
 IGNORE_INDEX = -100

@@ -13,6 +13,8 @@ from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.data.hub import HUB_PREFIX as HUB
 from mlscale.core.data.hub_models import parse_hub_model_id
+from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_task
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.job_files import read_directory
 from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
@@ -22,15 +24,13 @@ from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.finetuner import Finetuner
 from mlscale.pretrain.finetune.scores import compute_metrics
-from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
-from mlscale.pretrain.finetune.tasks.registry import BUILTIN_TASK_NAMES, load_task
 from mlscale.pretrain.trained import load_trained
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
 
+    from mlscale.core.data.labeled.base import Example, Task
     from mlscale.pretrain.finetune.finetuner import TokenizedExamples
-    from mlscale.pretrain.finetune.tasks.base import Example, Task
 
 HEARTBEAT_INTERVAL_S = 0.5
 """Seconds between progress heartbeats."""

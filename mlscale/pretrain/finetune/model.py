@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from torch import Tensor
     from transformers import PreTrainedConfig, PreTrainedModel
 
+    from mlscale.core.data.labeled.base import Task, TaskType
     from mlscale.core.runs import Run
-    from mlscale.pretrain.finetune.tasks.base import Task, TaskType
     from mlscale.pretrain.model.build import ModelHead
     from mlscale.pretrain.trained import LoadedEncoder
 

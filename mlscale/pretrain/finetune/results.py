@@ -26,11 +26,11 @@ from mlscale.pretrain.finetune.scores import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from mlscale.core.data.labeled.base import Task
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.pretrain.finetune.config import FinetuneConfig
     from mlscale.pretrain.finetune.predictions import Predictions
-    from mlscale.pretrain.finetune.tasks.base import Task
     from mlscale.pretrain.trained import LoadedEncoder
 
 MAX_CONFUSION_CLASSES = 20

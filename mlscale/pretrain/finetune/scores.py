@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 
+from mlscale.core.data.labeled.tags import are_span_tags, compute_span_metrics, extract_spans
 from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, pack_predictions
-from mlscale.pretrain.finetune.tasks.tags import are_span_tags, compute_span_metrics, extract_spans
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from numpy.typing import NDArray
 
-    from mlscale.pretrain.finetune.tasks.base import Task, TaskType
+    from mlscale.core.data.labeled.base import Task, TaskType
 
     FloatArray = NDArray[np.float64]
     IntArray = NDArray[np.int64]

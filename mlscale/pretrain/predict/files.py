@@ -18,17 +18,17 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.binary_tables import is_parquet, is_workbook
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.json_records import is_json
+from mlscale.core.data.labeled.columns import (
+    KNOWN_COLUMN_NAMES,
+    TEXT_COLUMNS,
+    TEXT_PAIR_COLUMNS,
+)
 from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES, detect_text_file, ensure_regular_file
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.files import to_json, translate_write_errors
 from mlscale.core.results import to_jsonable
 from mlscale.core.safe_text import escape_csv_cell
-from mlscale.pretrain.finetune.tasks.columns import (
-    KNOWN_COLUMN_NAMES,
-    TEXT_COLUMNS,
-    TEXT_PAIR_COLUMNS,
-)
 
 if TYPE_CHECKING:
     from typing import TextIO

@@ -17,12 +17,12 @@ import torch
 from numpy.typing import NDArray
 from scipy.special import expit, softmax
 
-from mlscale.pretrain.data.model_inputs import TokenizedInput
-from mlscale.pretrain.finetune.tasks.tags import (
+from mlscale.core.data.labeled.tags import (
     IOBES_PREFIX_TRANSLATION,
     are_span_tags,
     extract_spans,
 )
+from mlscale.pretrain.data.model_inputs import TokenizedInput
 from mlscale.pretrain.trained import collapse_whitespace
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import InvalidOptionError, opt, validate_fields
+from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
 from mlscale.pretrain.training.config import BoundaryName, RunConfig, ScaleName
-from mlscale.tokenize.corpus.config import CorpusConfig
 
 TokenizerAlgorithm = Literal["bpe", "wordpiece", "unigram"]
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
+from mlscale.core.data.labeled.base import Task
 from mlscale.core.engine.jobs import Job, JobOutput, JobWorkspace, Progress, Record
 from mlscale.core.errors import DivergenceError, UserError, WorkFailed
 from mlscale.core.reporter import SilentReporter
@@ -30,7 +31,6 @@ from mlscale.pretrain.finetune.job import (
     run_finetune_job,
     select_train_examples,
 )
-from mlscale.pretrain.finetune.tasks.base import Task
 from mlscale.pretrain.study.cells import GRID_CELL_KEYS, GridCell, get_tokenizer_dir
 from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.training.config import RunConfig

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.results import Metric, Result
 from mlscale.pretrain.study.cells import make_grid_cells
 from mlscale.pretrain.study.run import load_study_tasks
 from mlscale.pretrain.training.config import MODEL_SCALES
-from mlscale.tokenize.corpus.read import open_configured_corpus
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run

@@ -36,10 +36,10 @@ from mlscale.pretrain.study.jobs import (
 from mlscale.pretrain.study.results import build_study_result
 
 if TYPE_CHECKING:
+    from mlscale.core.data.labeled.base import Task
     from mlscale.core.engine.jobs import Job
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.pretrain.finetune.tasks.base import Task
     from mlscale.pretrain.study.config import StudyConfig
 
 GRID_CELL_JOB_FUNCTION = "mlscale.pretrain.study.jobs:run_cell_job"

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Final, Literal
 
 from mlscale.core.config import opt, validate_fields
+from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import CorpusConfig
 
 ScaleName = Literal["very-low", "low", "medium", "high"]
 BoundaryName = Literal[

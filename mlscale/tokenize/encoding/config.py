@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Final, Literal
 
 from mlscale.core.config import opt
+from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import CorpusConfig
 
 DocumentBoundary = Literal["blank-lines", "lines", "files"]
 NewlineMode = Literal["space", "keep"]

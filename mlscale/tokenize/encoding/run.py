@@ -11,6 +11,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
+from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded, WorkerLost
@@ -18,7 +19,6 @@ from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.core.results import Metric, Result
-from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
 from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
 from mlscale.tokenize.encoding.shards import (
@@ -40,9 +40,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
+    from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.engine.jobs import JobEvent
     from mlscale.core.runs import Run
-    from mlscale.tokenize.corpus.read import Corpus
     from mlscale.tokenize.encoding.config import EncodeConfig
     from mlscale.tokenize.encoding.shards import CorpusShard
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from mlscale.tokenize.corpus.read import SPLITTABLE_ENCODINGS
+from mlscale.core.data.corpus.read import SPLITTABLE_ENCODINGS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from mlscale.tokenize.corpus.read import Corpus, CorpusFileFormat
+    from mlscale.core.data.corpus.read import Corpus, CorpusFileFormat
     from mlscale.tokenize.encoding.config import DocumentBoundary
 
 NEWLINE_PATTERN, BLANK_LINE_PATTERN = re.compile(rb"\n"), re.compile(rb"\n[ \t\r]*\n")

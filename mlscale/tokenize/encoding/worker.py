@@ -12,10 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict
-from mlscale.core.data.text_files import TextFile
-from mlscale.core.engine.jobs import Progress
-from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.records import (
+from mlscale.core.data.corpus.records import (
     READ_CHUNK_BYTES,
     iter_hub_texts,
     iter_jsonl_texts,
@@ -23,6 +20,9 @@ from mlscale.tokenize.corpus.records import (
     iter_table_texts,
     iter_utf8_chunks,
 )
+from mlscale.core.data.text_files import TextFile
+from mlscale.core.engine.jobs import Progress
+from mlscale.core.errors import UserError
 from mlscale.tokenize.encoding.config import EncodeConfig
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
@@ -33,8 +33,8 @@ from mlscale.tokenize.tokenizer.loading import load_tokenizer
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from mlscale.core.data.corpus.config import TextReadOptions
     from mlscale.core.engine.jobs import Record
-    from mlscale.tokenize.corpus.config import TextReadOptions
     from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
     from mlscale.tokenize.encoding.shards import CorpusShard, SourceSpan
     from mlscale.tokenize.encoding.token_codes import BulkEncoder

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mlscale.core.config import opt, validate_fields
+from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import CorpusConfig
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

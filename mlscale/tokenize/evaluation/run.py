@@ -6,9 +6,9 @@ import dataclasses
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
-from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
 from mlscale.tokenize.evaluation.bootstrap import warn_about_small_samples
 from mlscale.tokenize.evaluation.classification import compare_classification_f1, read_labeled_texts
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
+    from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.runs import Run
-    from mlscale.tokenize.corpus.read import Corpus
     from mlscale.tokenize.evaluation.config import EvalConfig
     from mlscale.tokenize.evaluation.parallel import ParallelText
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from mlscale.core.config import opt
-from mlscale.tokenize.corpus.config import CorpusConfig
+from mlscale.core.data.corpus.config import CorpusConfig
 
 SUBWORD_MODELS = ("bpe", "wordpiece", "unigram")
 SPACE_TREATMENTS = ("default", "prime", "removed")

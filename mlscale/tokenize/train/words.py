@@ -7,17 +7,17 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_significant
-from mlscale.tokenize.corpus.read import open_configured_corpus
 from mlscale.tokenize.tokenizer.splitting import WHITESPACE, split_chunk, split_chunks
 from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.runs import Run
-    from mlscale.tokenize.corpus.read import Corpus
     from mlscale.tokenize.tokenizer.variants import UnicodeNormalization
     from mlscale.tokenize.train.config import VocabularyConfig
 

@@ -5,6 +5,7 @@ import pytest
 from scipy.stats import binomtest, spearmanr
 from sklearn.metrics import precision_recall_fscore_support
 
+from mlscale.core.data.labeled.base import Example, Task, TaskType, make_task
 from mlscale.pretrain.finetune.comparison import (
     ResamplingResult,
     _PairedRanks,
@@ -18,7 +19,6 @@ from mlscale.pretrain.finetune.scores import (
     compute_primary_metric,
     count_outcomes,
 )
-from mlscale.pretrain.finetune.tasks.base import Example, Task, TaskType, make_task
 
 
 def make_labeled_task(kind: TaskType, labels: list[str], metric: str | None = None) -> Task:

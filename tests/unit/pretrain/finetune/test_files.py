@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from mlscale.core.data.labeled.files import read_archive_members, read_tar_members
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.files import read_archive_members, read_tar_members
 
 TEXT = b"a line of text\n" * 50
 

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from mlscale.core.data.labeled.base import Example, make_task
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
 from mlscale.pretrain.finetune.config import FinetuneConfig
@@ -13,7 +14,6 @@ from mlscale.pretrain.finetune.results import (
     compare_with_baselines,
 )
 from mlscale.pretrain.finetune.scores import compute_metrics
-from mlscale.pretrain.finetune.tasks.base import Example, make_task
 
 
 def test_finetune_report_shows_verdict_and_escaped_confusion_matrix(tmp_path: Path) -> None:

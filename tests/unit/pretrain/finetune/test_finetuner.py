@@ -10,6 +10,7 @@ import torch
 from transformers import pipeline
 
 from mlscale.core.config import to_dict
+from mlscale.core.data.labeled.base import Example, Task, make_task
 from mlscale.core.engine.jobs import Progress
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
@@ -17,7 +18,6 @@ from mlscale.pretrain.finetune import job
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.finetuner import Finetuner
 from mlscale.pretrain.finetune.scores import compute_metrics
-from mlscale.pretrain.finetune.tasks.base import Example, Task, make_task
 from mlscale.pretrain.model.build import make_masked_lm
 from mlscale.pretrain.trained import LoadedEncoder
 from mlscale.tokenize.tokenizer.loading import load_tokenizer

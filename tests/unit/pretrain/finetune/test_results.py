@@ -1,5 +1,6 @@
 import pytest
 
+from mlscale.core.data.labeled.base import Example, make_task
 from mlscale.pretrain.finetune.predictions import collect_predictions
 from mlscale.pretrain.finetune.results import (
     build_class_tables,
@@ -8,7 +9,6 @@ from mlscale.pretrain.finetune.results import (
     describe_baseline_comparison,
 )
 from mlscale.pretrain.finetune.scores import compute_metrics
-from mlscale.pretrain.finetune.tasks.base import Example, make_task
 
 TEXTS = [Example(str(index), "ab"[index % 2]) for index in range(80)]
 TASK = make_task("x", {"train": TEXTS, "dev": TEXTS}, origin="x")

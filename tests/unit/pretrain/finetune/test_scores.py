@@ -5,10 +5,10 @@ import pytest
 from scipy.stats import pearsonr, spearmanr
 from sklearn import metrics
 
+from mlscale.core.data.labeled.base import Example, Task, make_task
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.predictions import unpack
 from mlscale.pretrain.finetune.scores import compute_metrics
-from mlscale.pretrain.finetune.tasks.base import Example, Task, make_task
 
 
 def make_labeled_task(labels: list[str], texts: list[str] | None = None, **options: str) -> Task:

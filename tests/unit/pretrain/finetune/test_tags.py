@@ -4,18 +4,18 @@ from pathlib import Path
 
 import pytest
 
-from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import Example
-from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
-from mlscale.pretrain.finetune.tasks.conll import read_conll
-from mlscale.pretrain.finetune.tasks.registry import load_task
-from mlscale.pretrain.finetune.tasks.tags import (
+from mlscale.core.data.labeled.base import Example
+from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.conll import read_conll
+from mlscale.core.data.labeled.registry import load_task
+from mlscale.core.data.labeled.tags import (
     TaggedSpan,
     are_span_tags,
     compute_span_metrics,
     convert_to_iob2,
     extract_spans,
 )
+from mlscale.core.errors import UserError
 
 
 @pytest.mark.parametrize(

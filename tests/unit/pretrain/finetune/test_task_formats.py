@@ -8,10 +8,10 @@ import pyarrow as pa  # type: ignore[import-untyped]
 import pyarrow.parquet as pq  # type: ignore[import-untyped]
 import pytest
 
+from mlscale.core.data.labeled.base import Task
+from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.registry import load_task
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import Task
-from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
-from mlscale.pretrain.finetune.tasks.registry import load_task
 
 EXAMPLES = [
     (f"{word} film, No. {n}", label)

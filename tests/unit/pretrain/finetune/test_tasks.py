@@ -9,13 +9,13 @@ from pathlib import Path
 import datasets  # type: ignore[import-untyped]
 import pytest
 
+from mlscale.core.data.labeled import hub
+from mlscale.core.data.labeled.base import Example, make_task, split_examples
+from mlscale.core.data.labeled.brown import convert_to_name_tags, strip_tag_suffixes
+from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.registry import load_task
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.scores import compute_metrics
-from mlscale.pretrain.finetune.tasks import hub
-from mlscale.pretrain.finetune.tasks.base import Example, make_task, split_examples
-from mlscale.pretrain.finetune.tasks.brown import convert_to_name_tags, strip_tag_suffixes
-from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
-from mlscale.pretrain.finetune.tasks.registry import load_task
 
 POSITIVE_TEXT, NEGATIVE_TEXT = "such a fine film", "dull, dull"
 

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from mlscale.core.data.labeled.base import Example, make_task
 from mlscale.pretrain.finetune.comparison import TaskScores
 from mlscale.pretrain.finetune.scores import compute_metrics
-from mlscale.pretrain.finetune.tasks.base import Example, make_task
 from mlscale.pretrain.study.cells import GRID_CELL_KEYS, GridCell
 from mlscale.pretrain.study.results import build_boundary_findings
 from mlscale.pretrain.study.summary import build_pretraining_rows, build_task_rows

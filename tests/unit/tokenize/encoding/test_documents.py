@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mlscale.core.data.corpus.config import TextReadOptions
+from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import TextReadOptions
-from mlscale.tokenize.corpus.read import open_corpus
 from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
 from mlscale.tokenize.encoding.shards import (
     CorpusShard,

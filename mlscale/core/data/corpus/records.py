@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
+    from mlscale.core.data.corpus.config import TextReadOptions
     from mlscale.core.data.text_files import DecodeErrorMode, TextFile
-    from mlscale.tokenize.corpus.config import TextReadOptions
 
 UTF8_ENCODINGS = ("utf-8", "utf-8-sig")
 READ_CHUNK_BYTES = 1 << 20

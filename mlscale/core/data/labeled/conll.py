@@ -11,17 +11,17 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
+from mlscale.core.data.labeled.base import Example, make_task, normalize_split_tags
+from mlscale.core.data.labeled.files import find_split_files
+from mlscale.core.data.labeled.tags import SPAN_TAG_PATTERN, join_words
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError, find_closest_match
-from mlscale.pretrain.finetune.tasks.base import Example, make_task, normalize_split_tags
-from mlscale.pretrain.finetune.tasks.files import find_split_files
-from mlscale.pretrain.finetune.tasks.tags import SPAN_TAG_PATTERN, join_words
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from mlscale.pretrain.finetune.tasks.base import SplitName, Task
+    from mlscale.core.data.labeled.base import SplitName, Task
 
 CONLL_2003_DOCUMENT_MARKER, CONLL_2012_DOCUMENT_MARKER, CONLLU_DOCUMENT_MARKER = (
     "-DOCSTART-",

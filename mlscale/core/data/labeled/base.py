@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
+from mlscale.core.data.labeled.tags import are_span_tags, convert_to_iob2
 from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
-from mlscale.pretrain.finetune.tasks.tags import are_span_tags, convert_to_iob2
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

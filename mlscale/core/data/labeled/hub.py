@@ -10,16 +10,16 @@ import dataclasses
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub import HubDatasetSpec, get_split_version, load_hub_split
+from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.records import SplitTable, TaskOptions, build_task_from_tables
+from mlscale.core.data.labeled.tables import load_table_task
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
-from mlscale.pretrain.finetune.tasks.records import SplitTable, TaskOptions, build_task_from_tables
-from mlscale.pretrain.finetune.tasks.tables import load_table_task
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
+    from mlscale.core.data.labeled.base import SplitName, Task, TaskType
 
 HUB_SPLIT_NAMES: dict[SplitName, tuple[str, ...]] = {
     "train": ("train",),

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.labeled.base import make_task
+from mlscale.core.data.labeled.files import find_split_files
+from mlscale.core.data.labeled.labels import RawExample, resolve_labels
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import make_task
-from mlscale.pretrain.finetune.tasks.files import find_split_files
-from mlscale.pretrain.finetune.tasks.labels import RawExample, resolve_labels
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
+    from mlscale.core.data.labeled.base import SplitName, Task, TaskType
 
 FASTTEXT_LABEL_PREFIX = "__label__"
 UNLABELED_DIR_NAMES = ("unsup", "unsupervised", "unlabeled", "unlabelled")

@@ -9,9 +9,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.labeled.base import Example, Task, make_task
+from mlscale.core.data.labeled.files import read_archive_members
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import Example, Task, make_task
-from mlscale.pretrain.finetune.tasks.files import read_archive_members
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mlscale.core.data.corpus.config import TextReadOptions
+from mlscale.core.data.corpus.records import iter_line_blocks, iter_utf8_chunks
 from mlscale.core.data.text_files import TextFile
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import TextReadOptions
-from mlscale.tokenize.corpus.records import iter_line_blocks, iter_utf8_chunks
 
 SPLIT_LONG_LINES = TextReadOptions(long_lines="cut", max_line_bytes=10)
 

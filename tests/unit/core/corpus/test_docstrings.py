@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus import docstrings
-from mlscale.tokenize.corpus.docstrings import (
+from mlscale.core.data.corpus import docstrings
+from mlscale.core.data.corpus.docstrings import (
     PackageSelection,
     find_packages,
     get_docstring_corpus_file,
 )
-from mlscale.tokenize.corpus.read import open_corpus
+from mlscale.core.data.corpus.read import open_corpus
+from mlscale.core.errors import UserError
 
 SOURCES = {
     "b.py": '"""Of b."""\ndef f():\n    """Twice."""\n',
@@ -79,7 +79,7 @@ def test_docstring_corpus_source_records_package_versions(
 ) -> None:
     (tmp_path / "kept.txt").write_text("Some text.\n")
     monkeypatch.setattr(
-        "mlscale.tokenize.corpus.read.get_docstring_corpus_file", lambda *_: tmp_path / "kept.txt"
+        "mlscale.core.data.corpus.read.get_docstring_corpus_file", lambda *_: tmp_path / "kept.txt"
     )
     corpus = open_corpus(["docstrings:numpy"])
     assert list(corpus.iter_blocks(lambda done, total, text: None)) == ["Some text.\n"]

@@ -13,31 +13,31 @@ from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import HUB_PREFIX as HUB
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.json_records import is_json
-from mlscale.core.data.text_files import detect_text_file
-from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.inputs import track_input, track_inputs
-from mlscale.pretrain.finetune.tasks.brown import (
+from mlscale.core.data.labeled.brown import (
     load_brown_genre,
     load_brown_names,
     load_brown_pos_tags,
 )
-from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMN_NAMES, ColumnSelection
-from mlscale.pretrain.finetune.tasks.conll import load_conll
-from mlscale.pretrain.finetune.tasks.files import find_split_directories, find_split_files
-from mlscale.pretrain.finetune.tasks.hub import GLUE_PRIMARY_METRICS, load_glue, load_hub_task
-from mlscale.pretrain.finetune.tasks.labels import TASK_TYPES_BY_OPTION
-from mlscale.pretrain.finetune.tasks.lines import (
+from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
+from mlscale.core.data.labeled.conll import load_conll
+from mlscale.core.data.labeled.files import find_split_directories, find_split_files
+from mlscale.core.data.labeled.hub import GLUE_PRIMARY_METRICS, load_glue, load_hub_task
+from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
+from mlscale.core.data.labeled.lines import (
     FASTTEXT_LABEL_PREFIX,
     load_class_directories,
     load_labeled_lines,
 )
-from mlscale.pretrain.finetune.tasks.movies import load_movie_sentiment, load_rotten_tomatoes
-from mlscale.pretrain.finetune.tasks.tables import load_table_task
+from mlscale.core.data.labeled.movies import load_movie_sentiment, load_rotten_tomatoes
+from mlscale.core.data.labeled.tables import load_table_task
+from mlscale.core.data.text_files import detect_text_file
+from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.inputs import track_input, track_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.pretrain.finetune.tasks.base import Task
+    from mlscale.core.data.labeled.base import Task
 
 DatasetFileFormat = Literal["table", "words", "fasttext", "label first"]
 

@@ -8,6 +8,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from mlscale.core.data.corpus.config import TextReadOptions
+from mlscale.core.data.corpus.docstrings import (
+    DOCSTRINGS_SPEC,
+    find_packages,
+    get_docstring_corpus_file,
+)
+from mlscale.core.data.corpus.records import (
+    DEFAULT_TEXT_COLUMN,
+    UTF8_ENCODINGS,
+    iter_hub_texts,
+    iter_jsonl_texts,
+    iter_line_blocks,
+    iter_table_texts,
+    iter_utf8_chunks,
+)
 from mlscale.core.data.hub import HUB_PREFIX
 from mlscale.core.data.json_records import is_json_lines
 from mlscale.core.data.source import DataSource
@@ -19,27 +34,12 @@ from mlscale.core.data.text_files import (
 )
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
-from mlscale.tokenize.corpus.config import TextReadOptions
-from mlscale.tokenize.corpus.docstrings import (
-    DOCSTRINGS_SPEC,
-    find_packages,
-    get_docstring_corpus_file,
-)
-from mlscale.tokenize.corpus.records import (
-    DEFAULT_TEXT_COLUMN,
-    UTF8_ENCODINGS,
-    iter_hub_texts,
-    iter_jsonl_texts,
-    iter_line_blocks,
-    iter_table_texts,
-    iter_utf8_chunks,
-)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from mlscale.core.data.corpus.config import CorpusConfig, DecodeErrorMode
     from mlscale.core.runs import Run
-    from mlscale.tokenize.corpus.config import CorpusConfig, DecodeErrorMode
 
 TEXT_SUFFIXES = frozenset({".txt", ".md", ".text"})
 RECORD_SUFFIXES = frozenset({".jsonl", ".ndjson", ".json"})

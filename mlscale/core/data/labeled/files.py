@@ -17,7 +17,7 @@ from mlscale.core.errors import UserError, summarize_error
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.pretrain.finetune.tasks.base import SplitName
+    from mlscale.core.data.labeled.base import SplitName
 
 TRAIN_SPLIT_PATTERN = re.compile("train(ing)?", re.IGNORECASE)
 SPLIT_NAME_VARIANTS: dict[SplitName, tuple[str, ...]] = {

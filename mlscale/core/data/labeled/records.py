@@ -8,17 +8,17 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.header import is_blank_cell
+from mlscale.core.data.labeled.base import make_task, normalize_split_tags
+from mlscale.core.data.labeled.labels import RawExample, resolve_labels
+from mlscale.core.data.labeled.tags import are_span_tags, join_words
 from mlscale.core.data.numbers import DecimalSeparator, parse_number
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import make_task, normalize_split_tags
-from mlscale.pretrain.finetune.tasks.labels import RawExample, resolve_labels
-from mlscale.pretrain.finetune.tasks.tags import are_span_tags, join_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from mlscale.pretrain.finetune.tasks.base import Example, SplitName, Task, TaskType
-    from mlscale.pretrain.finetune.tasks.columns import ColumnSelection, ResolvedColumns
+    from mlscale.core.data.labeled.base import Example, SplitName, Task, TaskType
+    from mlscale.core.data.labeled.columns import ColumnSelection, ResolvedColumns
 
 NUM_TYPE_DETECTION_ROWS = 1_000
 """Number of rows inspected to detect column types."""

@@ -13,18 +13,18 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import (
+from mlscale.core.data.labeled.base import (
     MULTILABEL_SEPARATOR,
     Example,
     TaskType,
     is_finite_number,
 )
+from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.pretrain.finetune.tasks.base import SplitName
+    from mlscale.core.data.labeled.base import SplitName
 
 TASK_TYPES_BY_OPTION: dict[str, TaskType] = {
     "classes": "classes",

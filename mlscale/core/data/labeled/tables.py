@@ -13,23 +13,23 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.binary_tables import is_parquet
 from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.tables import open_table
-from mlscale.pretrain.finetune.tasks.base import is_finite_number
-from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMN_NAMES, ColumnSelection
-from mlscale.pretrain.finetune.tasks.files import find_split_files
-from mlscale.pretrain.finetune.tasks.records import (
+from mlscale.core.data.labeled.base import is_finite_number
+from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
+from mlscale.core.data.labeled.files import find_split_files
+from mlscale.core.data.labeled.records import (
     NUM_TYPE_DETECTION_ROWS,
     SplitTable,
     TaskOptions,
     build_task_from_tables,
 )
+from mlscale.core.data.tables import open_table
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from pathlib import Path
 
+    from mlscale.core.data.labeled.base import SplitName, Task, TaskType
     from mlscale.core.data.tables import InputTable
-    from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
 
 NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
 

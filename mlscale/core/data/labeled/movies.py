@@ -14,10 +14,10 @@ import io
 import re
 from pathlib import Path
 
+from mlscale.core.data.labeled.base import Example, Task, make_task
+from mlscale.core.data.labeled.files import read_archive_members, read_tar_members
 from mlscale.core.environment import get_package_version
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import Example, Task, make_task
-from mlscale.pretrain.finetune.tasks.files import read_archive_members, read_tar_members
 
 VADER_SNIPPETS_PATTERN = r"movieReviewSnippets_GroundTruth\.txt"
 VADER_NESTED_ARCHIVE_PATTERN = r"hutto_ICWSM_2014\.tar\.gz"

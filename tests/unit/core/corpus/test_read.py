@@ -11,10 +11,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from mlscale.core.data.corpus.config import TextReadOptions
+from mlscale.core.data.corpus.docstrings import find_packages
+from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import TextReadOptions
-from mlscale.tokenize.corpus.docstrings import find_packages
-from mlscale.tokenize.corpus.read import open_corpus
 
 TEXTS = ["one fine day", "caf\xe9 \u4e2d\u6587\nsecond line", "the end"]
 FULL_TEXT = "".join(f"{text}\n" for text in TEXTS)
