@@ -5,12 +5,11 @@ from __future__ import annotations
 from mlscale.core.out_of_memory import DEFAULT_HINT
 
 _MICRO_BATCH = "lower --micro-batch-size"
-_ATARI_TRAINING = "lower --batch-size or --num-envs"
 
 MEMORY_HINTS = {
     "atari.eval": "lower --num-envs",
-    "atari.study": _ATARI_TRAINING,
-    "atari.train": _ATARI_TRAINING,
+    "atari.study": "lower --num-envs, or learn.batch in a --config file",
+    "atari.train": "lower --batch-size or --num-envs",
     "batch.probe": _MICRO_BATCH,
     "batch.study": _MICRO_BATCH,
     "batch.train": _MICRO_BATCH,

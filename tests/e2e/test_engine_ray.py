@@ -19,15 +19,18 @@ import time
 from pathlib import Path
 
 import pytest
+import strict_device
 
 import mlscale
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import (
     Job,
     JobFailed,
+    JobFiles,
     JobFinished,
     JobProgressed,
     JobRecorded,
+    JobWorkspace,
     WorkerLost,
 )
 from mlscale.core.engine.ray_isolation import isolate_ray
@@ -112,6 +115,49 @@ def wait_for_file(payload, finished):
             time.sleep(0.05)
             yield None
     yield {"end": True}
+
+
+def use_gpu(payload, finished):
+    import torch
+
+    on_device = torch.ones(1, device=payload["device"])
+    yield {"device": str(on_device.device), "gpu": os.environ["CUDA_VISIBLE_DEVICES"]}
+    yield from wait_for_file(payload, ())
+
+
+def extend_output(payload, finished):
+    folder = Path(payload["folder"])
+    (folder / "checkpoints").mkdir()
+    (folder / "checkpoints" / "0").touch()
+    text = Path(payload["input"]).read_text() + (folder / "earlier").read_text()
+    (folder / "output.json").write_text(f"{text} in {folder}")
+    yield {"folder": str(folder)}
+
+
+def save_model(payload, finished):
+    from mlscale.core.engine.jobs import JobFiles
+
+    yield JobFiles({"weights": bytes(range(256)) * (payload["mb"] << 12)}, "models/a")
+    yield {"i": 0}
+
+
+def block_in_loader(payload, finished):
+    """Leave a DataLoader worker stuck in a read, then end the job as the payload says."""
+    from torch.utils.data import DataLoader
+
+    class Stuck:  # A local class works only with forked workers.
+        def __len__(self):
+            return 2
+
+        def __getitem__(self, index):
+            time.sleep(1000 * index)
+            return os.getpid()
+
+    sys.batches = iter(DataLoader(Stuck(), num_workers=1))
+    yield {"child": int(next(sys.batches))}
+    while payload["end"] == "never":
+        time.sleep(0.05)
+        yield None
 """
 
 
@@ -176,6 +222,15 @@ def run_jobs(function, *payloads, finished=None, **options):
     jobs = [Job(f"job{i}", payload) for i, payload in enumerate(payloads)]
     engine = make_engine("ray", **options)
     return engine.run(f"mlscale_test_ray_works:{function}", jobs, finished or {})
+
+
+def change_driver_context(monkeypatch, **changes):
+    @contextlib.contextmanager
+    def other_context(jobs):
+        with create_driver_context([]) as context:
+            yield dataclasses.replace(context, **changes)
+
+    monkeypatch.setattr("mlscale.core.engine.ray.create_driver_context", other_context)
 
 
 def acknowledge(events, folder):
@@ -321,13 +376,9 @@ class TestSharedCluster:
         ],
     )
     def test_ray_job_fails_if_worker_setup_differs_from_driver(self, changes, message, monkeypatch):
-        @contextlib.contextmanager
-        def other_context(jobs):
-            with create_driver_context(jobs) as context:
-                yield dataclasses.replace(context, **changes)
-
-        monkeypatch.setattr("mlscale.core.engine.ray.create_driver_context", other_context)
-        (failed,) = run_jobs("read_file", {"file": "pyproject.toml"})  # in the cluster's directory
+        change_driver_context(monkeypatch, **changes)
+        # The file exists in the cluster's working directory.
+        (failed,) = run_jobs("read_file", {"file": "pyproject.toml", "folder": "out"})
         assert message in failed.error.message
 
     def test_ray_job_fails_if_worker_input_differs_from_driver(self, tmp_path):
@@ -343,8 +394,63 @@ class TestSharedCluster:
 
     def test_ray_engine_times_out_if_no_job_starts(self, monkeypatch):
         monkeypatch.setattr("mlscale.core.engine.ray._MIN_START_TIMEOUT_S", 0.0)
+        monkeypatch.setattr("mlscale.core.engine.ray.list_node_resources", lambda _: [])
         with pytest.raises(WorkFailed, match="started no job within"):
             list(run_jobs("count", {"num": 1}, threads_per_worker=99, silence_limit_s=0.2))
+
+    def test_ray_engine_rejects_request_that_no_node_satisfies(self):
+        assert make_engine("ray", device="auto").device == "cpu"
+        with pytest.raises(UserError, match="no node of the Ray cluster has a GPU"):
+            make_engine("ray", device="cuda")
+        with pytest.raises(UserError, match="each job needs 99 CPU"):
+            list(run_jobs("count", {"num": 1}, threads_per_worker=99))
+
+    def test_ray_jobs_reserve_gpus_of_worker_node(self, cluster, tmp_path, monkeypatch):
+        with monkeypatch.context() as patch:  # The driver has no GPU.
+            for name, value in strict_device.make_env("cuda:2").items():
+                patch.setenv(name, value)
+            node = cluster.add_node(num_cpus=4, num_gpus=2)
+        running, most_running = {}, 0
+        try:
+            for event in run_jobs("use_gpu", *[{"file": str(tmp_path / "go")}] * 3, device="auto"):
+                assert not isinstance(event, JobFailed | WorkerLost), event
+                if isinstance(event, JobRecorded) and "gpu" in event.record:
+                    assert event.record["device"] == "cuda:0"
+                    running[event.job.key] = event.record["gpu"]
+                    most_running = max(most_running, len(running))
+                    if len(running) == 2 and not (tmp_path / "go").exists():
+                        assert set(running.values()) == {"0", "1"}
+                        (tmp_path / "go").touch()
+                elif isinstance(event, JobRecorded) and event.record.get("end"):
+                    del running[event.job.key]
+        finally:
+            cluster.remove_node(node, allow_graceful=False)
+        assert most_running == 2
+
+    def test_ray_job_returns_files_before_its_record(self):
+        received, recorded, _ = run_jobs("save_model", {"mb": 20})
+        assert received.files == JobFiles({"weights": bytes(range(256)) * (20 << 12)}, "models/a")
+        assert recorded.record == {"i": 0}
+
+    def test_ray_job_works_on_copy_of_unshared_workspace(self, tmp_path, monkeypatch):
+        for name, text in {"text/input": "input, ", "job/earlier": "earlier output"}.items():
+            (tmp_path / name).parent.mkdir()
+            (tmp_path / name).write_text(text)
+        change_driver_context(monkeypatch, token_file="/missing/run/.shared-0")
+        job = Job(
+            "job0",
+            {"folder": str(tmp_path / "job"), "input": str(tmp_path / "text/input")},
+            JobWorkspace(run_dir=tmp_path, output="job", inputs=("text",), scratch=("checkpoints",)),
+        )
+        engine = make_engine("ray", max_attempts=1)
+        received, recorded, _ = engine.run("mlscale_test_ray_works:extend_output", [job], {})
+        expected = f"input, earlier output in {tmp_path / 'job'}".encode()
+        assert received.files == JobFiles({"output.json": expected}, "job")
+        assert not Path(recorded.record["folder"]).is_relative_to(tmp_path)
+
+    def test_loader_workers_exit_with_ray_job(self):
+        recorded, _ = run_jobs("block_in_loader", {"end": "return"})
+        wait_until(lambda: not is_running(recorded.record["child"]), limit_s=60)
 
     def test_engine_retries_job_after_node_failure(self, cluster, tmp_path):
         ray.shutdown()  # the engine connects by address

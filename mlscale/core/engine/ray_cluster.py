@@ -11,7 +11,12 @@ import sys
 import threading
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.engine.ray_isolation import isolate_ray, override_attribute, override_environment
+from mlscale.core.engine.ray_isolation import (
+    find_attribute,
+    isolate_ray,
+    override_attribute,
+    override_environment,
+)
 from mlscale.core.engine.ray_resources import Resources, list_node_resources, select_cluster_device
 from mlscale.core.errors import UserError, WorkFailed
 
@@ -130,13 +135,15 @@ def _import_ray() -> Any:
     return ray
 
 
-def _redirect_cluster_errors(ray: Any) -> contextlib.AbstractContextManager[None]:
+def _redirect_cluster_errors(ray: Any) -> contextlib.AbstractContextManager[object]:
     """Redirect the cluster errors that Ray prints to stderr. Ray has no setting for this.
 
     These messages explain problems that produce no event, such as no node having enough CPUs.
     """
-    module = ray._private.worker
-    show = module.print_to_stdstream
+    module = find_attribute(ray, "_private.worker")
+    show = find_attribute(module, "print_to_stdstream")
+    if show is None:  # This also redirects the caller's output, so it is only the fallback.
+        return contextlib.redirect_stdout(sys.stderr)
     return override_attribute(
         module, "print_to_stdstream", lambda data, **rest: show({**data, "is_err": True}, **rest)
     )

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import warnings
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ def isolate_ray(ray: Any) -> Iterator[None]:
     """Confine the Ray nodes started in this context to the loopback interface.
 
     Shut the nodes down before the context ends: it restores the environment and Ray's settings.
+    If Ray lacks the private names that this needs, warn and use its public settings only.
 
     Args:
         ray: The imported `ray` module.
@@ -39,7 +41,16 @@ def isolate_ray(ray: Any) -> Iterator[None]:
         "RAY_AUTH_MODE": os.environ.get("RAY_AUTH_MODE", "token"),
         "RAY_AUTH_TOKEN": secrets.token_hex(32),
     }
-    constants = ray._private.ray_constants  # read from the environment when Ray was imported
+    # Ray read these from the environment when it was imported.
+    constants = find_attribute(ray, "_private.ray_constants")
+    node_type = find_attribute(ray, "_private.node.Node")
+    if not hasattr(constants, "ENABLE_RAY_CLUSTER") or not hasattr(node_type, "start_api_server"):
+        warnings.warn(
+            f"the local instance of Ray {ray.__version__} is configured by environment variables "
+            "only, so it may listen on all interfaces and query cloud metadata services; install "
+            "the Ray version in constraints.txt to prevent that",
+            stacklevel=1,
+        )
     with contextlib.ExitStack() as stack:
         stack.callback(_reload_authentication, ray)
         stack.enter_context(override_environment(variables))
@@ -49,10 +60,18 @@ def isolate_ray(ray: Any) -> Iterator[None]:
                 stack.enter_context(override_attribute(constants, name, False))
         # No setting disables the API server. Tasks do not need it, and without the dashboard its
         # only module is the one for usage statistics.
-        stack.enter_context(
-            override_attribute(ray._private.node.Node, "start_api_server", lambda *_, **__: None)
-        )
+        if hasattr(node_type, "start_api_server"):
+            stack.enter_context(
+                override_attribute(node_type, "start_api_server", lambda *_, **__: None)
+            )
         yield
+
+
+def find_attribute(owner: object, path: str) -> Any:
+    """Return the attribute at a dotted path, or None if this version of Ray does not have it."""
+    for name in path.split("."):
+        owner = getattr(owner, name, None)
+    return owner
 
 
 @contextlib.contextmanager
@@ -87,6 +106,8 @@ def override_attribute(owner: object, name: str, value: object) -> Iterator[None
 
 def _reload_authentication(ray: Any) -> None:
     """Make Ray read its cached authentication mode and token from the environment again."""
-    if hasattr(ray._raylet, "AuthenticationTokenLoader"):  # older versions have no authentication
-        ray._raylet.Config.initialize("")
-        ray._raylet.AuthenticationTokenLoader.instance().reset_cache()
+    initialize = find_attribute(ray, "_raylet.Config.initialize")
+    get_loader = find_attribute(ray, "_raylet.AuthenticationTokenLoader.instance")
+    if initialize and get_loader:  # older versions have no authentication
+        initialize("")
+        get_loader().reset_cache()

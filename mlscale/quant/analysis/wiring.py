@@ -149,7 +149,8 @@ def _iter_block_stacks(model: nn.Module) -> Iterator[tuple[str, ...]]:
     for name, module in lists.items():
         if _is_block_stack(module) and not any(name.startswith(f"{other}.") for other in lists):
             prefix = f"{name}." if name else ""
-            yield tuple(f"{prefix}{child}" for child in module._modules)
+            paths = (path for path, _ in module.named_modules(remove_duplicate=False))
+            yield tuple(f"{prefix}{path}" for path in paths if path and "." not in path)
 
 
 def _is_block_stack(modules: nn.ModuleList | nn.Sequential) -> bool:

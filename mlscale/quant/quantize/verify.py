@@ -267,6 +267,13 @@ def _compare_weights(name: str, reloaded: nn.Module, weight: Tensor, bias: Tenso
             )
 
 
+def _is_persistent(module: nn.Module, key: str) -> bool:
+    """Return whether a module's own parameter or buffer is part of its state dict."""
+    if hasattr(module, "_non_persistent_buffers_set"):  # private, but it visits no submodules
+        return key not in module._non_persistent_buffers_set
+    return key in module.state_dict()
+
+
 def _compare_other_tensors(
     reloaded: nn.Module, model: nn.Module, layers: Mapping[str, ReferenceLayer]
 ) -> None:
@@ -277,7 +284,7 @@ def _compare_other_tensors(
             continue
         tensors = [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]
         for key, expected in tensors:
-            if key in module._non_persistent_buffers_set:
+            if not _is_persistent(module, key):
                 continue
             actual = getattr(reloaded.get_submodule(prefix), key, None)
             if not isinstance(actual, Tensor) or not torch.equal(actual, expected):

@@ -23,6 +23,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from mlscale.core.devices import detect_cpu_features
 from mlscale.core.seeding import derive_seed
+from mlscale.core.training.foreach import foreach_copy_
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -133,9 +134,7 @@ class MasterWeights:
     def sync_model(self) -> None:
         """Copy the master weights into the 16-bit model."""
         if self._copies:
-            torch._foreach_copy_(
-                self._copies, [param.detach() for param in self.parameters.values()]
-            )
+            foreach_copy_(self._copies, [param.detach() for param in self.parameters.values()])
 
 
 class Float32MatmulMode(TorchFunctionMode):

@@ -149,10 +149,11 @@ def replace_module(model: nn.Module, old: nn.Module, new: nn.Module) -> None:
 
 def replace_modules(model: nn.Module, replacements: Mapping[nn.Module, nn.Module]) -> None:
     """Apply a mapping from old to new submodules in place, including shared references."""
-    for parent in list(model.modules()):
-        for name, child in list(parent._modules.items()):
-            if child is not None and child in replacements:
-                setattr(parent, name, replacements[child])
+    modules = dict(model.named_modules(remove_duplicate=False))
+    for path, module in modules.items():
+        if path and module in replacements:
+            parent, _, name = path.rpartition(".")
+            setattr(modules[parent], name, replacements[module])
 
 
 def find_modules_sharing_weight(model: nn.Module, linear: Linear) -> list[tuple[str, nn.Module]]:

@@ -11,6 +11,7 @@ Shape letters: T tokens; I input and O output features; K selected input feature
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import warnings
 from typing import TYPE_CHECKING, ClassVar, Protocol
@@ -138,8 +139,7 @@ class FbgemmInt8Block:
         with warnings.catch_warnings(), torch.inference_mode(mode=False):
             warnings.simplefilter("ignore")  # quantized tensors are deprecated, sparse ones in beta
             rest_OI = to_row_major(codes_OI - excess_OI)
-            quantized_OI = torch._make_per_tensor_quantized_tensor(rest_OI, 1.0, 0)
-            self._packed = torch.ops.quantized.linear_prepack(quantized_OI, None)
+            self._packed = torch.ops.quantized.linear_prepack(_to_qint8(rest_OI), None)
             sparse = excess_OI.to_sparse_csr()
             self._excess_OI = torch.sparse_csr_tensor(  # int64 would be converted at every call
                 sparse.crow_indices().int(),
@@ -180,12 +180,19 @@ class FbgemmInt8Block:
         return rest_OI + self._excess_OI.to_dense().to(torch.int8)
 
 
+def _to_qint8(codes_OI: Tensor) -> Tensor:
+    """Return int8 codes as a quantized tensor with scale 1, if possible without a float copy."""
+    if hasattr(torch, "_make_per_tensor_quantized_tensor"):
+        return torch._make_per_tensor_quantized_tensor(codes_OI, 1.0, 0)
+    return torch.quantize_per_tensor(codes_OI.float(), 1.0, 0, torch.qint8)
+
+
 def _call_packed_op(operator: Callable[..., Tensor], *arguments: object) -> Tensor:
     """Call an operator without checking its packed weight for `__torch_function__`.
 
     That lookup takes as long as a small matmul.
     """
-    with torch._C.DisableTorchFunctionSubclass():
+    with getattr(torch._C, "DisableTorchFunctionSubclass", contextlib.nullcontext)():
         return operator(*arguments)
 
 

@@ -166,10 +166,11 @@ class QuantisedModel:
             module = model.get_submodule(module_name)
             is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
             replacement = QuantizedLayer(layer, layer_tensors, module if is_convolution else None)
-            for parent in list(model.modules()):
-                for key, child in list(parent._modules.items()):  # a module can have several names
-                    if child is module:
-                        setattr(parent, key, replacement)
+            modules = dict(model.named_modules(remove_duplicate=False))
+            for path, child in modules.items():  # a module can have several names
+                if child is module:
+                    parent, _, key = path.rpartition(".")
+                    setattr(modules[parent], key, replacement)
 
         # Load the remaining tensors as float32
         for name, tensor in tensors.items():

@@ -138,6 +138,10 @@ class FusedAdam:
         import torch
 
         self._steps.add_(1)
+        lr = self._lr if lr is None else lr
+        if not hasattr(torch, "_fused_adam_"):  # a private function, which may be removed
+            self._step_unfused(gradients, lr)
+            return
         torch._fused_adam_(
             self._parameters,
             [gradient.contiguous() for gradient in gradients],  # the CPU kernel ignores strides
@@ -145,7 +149,7 @@ class FusedAdam:
             self._exp_avg_sqs,
             [],
             self._step_views,
-            lr=self._lr if lr is None else lr,
+            lr=lr,
             beta1=ADAM_BETA1,
             beta2=ADAM_BETA2,
             weight_decay=0.0,
@@ -153,6 +157,16 @@ class FusedAdam:
             amsgrad=False,
             maximize=False,
         )
+
+    def _step_unfused(self, gradients: Sequence[Tensor], lr: float) -> None:
+        step = self._step_views[0]
+        step_size, correction = lr / (1 - ADAM_BETA1**step), (1 - ADAM_BETA2**step).sqrt()
+        for parameter, gradient, exp_avg, exp_avg_sq in zip(
+            self._parameters, gradients, self._exp_avgs, self._exp_avg_sqs, strict=True
+        ):
+            exp_avg.lerp_(gradient, 1 - ADAM_BETA1)
+            exp_avg_sq.mul_(ADAM_BETA2).addcmul_(gradient, gradient, value=1 - ADAM_BETA2)
+            parameter.sub_(step_size * exp_avg / (exp_avg_sq.sqrt() / correction + self._eps))
 
     def state_dict(self, name: str) -> dict[str, Tensor]:
         """Return the Adam moments and step counts under the key prefix `name/`."""
@@ -183,5 +197,7 @@ def clip_grad_norm(gradients: list[Tensor], max_norm: float) -> None:
     """
     import torch
 
-    norm = torch.stack(torch._foreach_norm(gradients)).norm()
-    torch._foreach_mul_(gradients, norm.reciprocal_().mul_(max_norm).clamp_(max=1.0))
+    from mlscale.core.training.foreach import foreach_mul_, foreach_norm
+
+    norm = torch.stack(foreach_norm(gradients)).norm()
+    foreach_mul_(gradients, norm.reciprocal_().mul_(max_norm).clamp_(max=1.0))

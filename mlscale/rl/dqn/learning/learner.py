@@ -169,8 +169,10 @@ class DqnLearner:
         """Copy the online network's weights to the target network."""
         import torch
 
+        from mlscale.core.training.foreach import foreach_copy_
+
         with torch.no_grad():
-            torch._foreach_copy_(list(self.target.parameters()), list(self.online.parameters()))
+            foreach_copy_(list(self.target.parameters()), list(self.online.parameters()))
         self._is_target_synced = True
 
     def state_dict(self) -> dict[str, Tensor]:

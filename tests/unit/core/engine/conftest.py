@@ -110,6 +110,31 @@ def clock(payload, finished):
     yield {"began": time.monotonic()}
     time.sleep(0.05)
     yield {"ended": time.monotonic()}
+
+
+def hold_device(payload, finished):
+    yield {"device": payload["device"]}
+    while not Path(payload["until"]).exists():
+        time.sleep(0.01)
+
+
+def block_in_loader(payload, finished):
+    """Leave a DataLoader worker stuck in a read, then end the job as the payload says."""
+    from torch.utils.data import DataLoader
+
+    class Stuck:  # A local class works only with forked workers.
+        def __len__(self):
+            return 2
+
+        def __getitem__(self, index):
+            time.sleep(1000 * index)
+            return os.getpid()
+
+    sys.batches = iter(DataLoader(Stuck(), num_workers=1))
+    yield {"child": int(next(sys.batches))}
+    while payload["end"] == "never":
+        time.sleep(0.05)
+        yield None
 '''
 
 

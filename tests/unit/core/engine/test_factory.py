@@ -2,16 +2,19 @@
 
 import sys
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 
 from mlscale.core.config import SeededConfig
 from mlscale.core.engine.config import JobSettings
-from mlscale.core.engine.factory import make_engine, make_engine_from_settings
+from mlscale.core.engine.factory import make_engine, make_job_engine
 from mlscale.core.engine.jobs import Job
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
+from mlscale.rl.atari.config import EvalConfig
+from mlscale.rl.atari.evaluate import _make_eval_engine
 
 
 def test_make_engine_creates_local_engine_with_defaults():
@@ -41,14 +44,39 @@ class Settings(SeededConfig, JobSettings):
     """A minimal study config with job settings."""
 
 
+@pytest.fixture
+def four_gpus(monkeypatch):
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 4)
+
+
+@pytest.mark.usefixtures("four_gpus")
+@pytest.mark.parametrize("engine", ["local", "ray"])
 @pytest.mark.parametrize(
-    ("workers", "devices", "expected"),
+    ("settings", "options", "expected"),
     [
-        (3, ("cuda:0", "cuda:1"), 3),
-        (None, ("cuda:0", "cuda:1"), 2),
-        (None, ("cpu",), get_default_num_workers(1)),
+        ({"workers": 3}, {}, ("cuda", 3)),
+        ({}, {}, ("cuda", 4)),
+        ({}, {"gpus_per_job": 2}, ("cuda", 2)),
+        ({"device": "cuda:1"}, {}, ("cuda:1", 1)),
+        ({"device": "cpu"}, {"processes_per_job": 2}, ("cpu", get_default_num_workers(2))),
     ],
 )
-def test_default_worker_count_follows_gpus_or_cpu_cores(workers, devices, expected):
-    engine = make_engine_from_settings(Settings(workers=workers, silence_limit_s=5.0), devices)
-    assert (engine.num_workers, engine.silence_limit_s) == (expected, 5.0)
+def test_default_worker_count_follows_gpus_or_cpu_cores(
+    engine, settings, options, expected, monkeypatch
+):
+    monkeypatch.setattr("mlscale.core.engine.ray_cluster.uses_existing_cluster", lambda _: False)
+    made = make_job_engine(Settings(engine=engine, **settings), **options)
+    assert (made.device, made.num_workers) == expected
+
+
+@pytest.mark.usefixtures("four_gpus")
+def test_make_job_engine_rejects_job_with_too_many_gpus():
+    with pytest.raises(UserError, match="each job needs 5 GPUs"):
+        make_job_engine(Settings(), gpus_per_job=5)
+
+
+@pytest.mark.usefixtures("four_gpus")
+def test_atari_eval_runs_one_process_per_gpu():
+    engine = _make_eval_engine(EvalConfig(agent="dqn"), SimpleNamespace(uses_torch=True))
+    assert (engine.device, engine.num_workers) == ("cuda", 4)

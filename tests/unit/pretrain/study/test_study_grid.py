@@ -237,7 +237,7 @@ def test_cell_job_reports_corpus_missing_on_worker() -> None:
     pretraining = {"config": {}, "folder": "/none/models/a", "text": "/none/text/b", "chars": 1}
     payload = {"names": names, "pretraining": pretraining, "tunings": []}
     with pytest.raises(UserError, match="/none/text/b was not found"):
-        list(run_cell_job(payload, ()))
+        list(run_cell_job({**payload, "device": "cpu"}, ()))
 
 
 def test_hung_pretraining_sends_no_heartbeats(
@@ -261,7 +261,11 @@ def test_hung_pretraining_sends_no_heartbeats(
     monkeypatch.setattr("mlscale.pretrain.study.jobs.wait", counting_wait)
     monkeypatch.setattr("mlscale.pretrain.study.jobs.run", hang)
     payload = submitted_jobs[1].payload
-    heartbeats = [item for item in run_cell_job(payload, ()) if isinstance(item, Progress)]
+    heartbeats = [
+        item
+        for item in run_cell_job({**payload, "device": "cpu"}, ())
+        if isinstance(item, Progress)
+    ]
     chars = payload["pretraining"]["chars"]
     assert [item.values["chars"] / chars for item in heartbeats] == [0.25, 0.5]
 

@@ -1,0 +1,70 @@
+"""Results stay the same when a private PyTorch or Ray name is missing."""
+
+import functools
+import os
+import sys
+import types
+
+import pytest
+import torch
+from torch import nn
+
+from mlscale.core.engine.ray_cluster import _redirect_cluster_errors
+from mlscale.core.engine.ray_isolation import isolate_ray
+from mlscale.core.training import eager
+from mlscale.core.training.foreach import foreach_copy_
+from mlscale.quant.runtime import packing
+from mlscale.rl.dqn.learning.gradients import FusedAdam, clip_grad_norm
+
+
+def train_with_clipping():
+    torch.manual_seed(0)
+    network, copy = nn.Linear(5, 3), nn.Linear(5, 3)
+    adam = FusedAdam(network, lr=0.1)
+    for step in range(5):
+        gradients = [torch.randn_like(parameter) * step for parameter in network.parameters()]
+        clip_grad_norm(gradients, 6.0)
+        adam.step(gradients, lr=0.05 if step == 3 else None)
+    with torch.no_grad():
+        foreach_copy_(list(copy.parameters()), list(network.parameters()))
+    return {**copy.state_dict(), **adam.state_dict("adam")}
+
+
+def test_dqn_update_without_fused_and_foreach_functions(monkeypatch):
+    expected = train_with_clipping()
+    for name in ("_fused_adam_", "_foreach_copy_", "_foreach_norm", "_foreach_mul_"):
+        monkeypatch.delattr(torch, name)
+    torch.testing.assert_close(train_with_clipping(), expected)
+
+
+def test_fbgemm_backend_without_private_functions(monkeypatch):
+    if not packing.is_backend_correct(packing.FbgemmInt8Weight):
+        pytest.skip("this CPU has no FBGEMM")
+    # Only mlscale's view changes, because PyTorch itself uses these names.
+    public = {k: v for k, v in vars(torch).items() if k != "_make_per_tensor_quantized_tensor"}
+    monkeypatch.setattr(packing, "torch", types.SimpleNamespace(**public | {"_C": object()}))
+    assert packing.is_backend_correct(packing.FbgemmInt8Weight)
+
+
+def test_eager_optimizer_keeps_unknown_wrapper():
+    calls = []
+
+    class Wrapped(torch.optim.SGD):
+        @functools.wraps(torch.optim.SGD.zero_grad)
+        def zero_grad(self):
+            calls.append("zero_grad")
+
+    @eager._unwrap_methods
+    class Unwrapped(Wrapped):
+        pass
+
+    Unwrapped([torch.ones(1, requires_grad=True)], lr=0.1).zero_grad()
+    assert calls == ["zero_grad"]
+
+
+def test_ray_setup_without_private_modules():
+    ray = types.SimpleNamespace(__version__="9.0")
+    with pytest.warns(UserWarning, match="environment variables only"), isolate_ray(ray):
+        assert os.environ["RAY_USAGE_STATS_ENABLED"] == "0"
+    with _redirect_cluster_errors(ray):
+        assert sys.stdout is sys.stderr
