@@ -142,7 +142,7 @@ def save_model(payload, finished):
 
 
 def block_in_loader(payload, finished):
-    """Leave a DataLoader worker stuck in a read, then end the job as the payload says."""
+    # Leave a DataLoader worker stuck in a read, then end the job as the payload says.
     from torch.utils.data import DataLoader
 
     class Stuck:  # A local class works only with forked workers.
@@ -440,7 +440,9 @@ class TestSharedCluster:
         job = Job(
             "job0",
             {"folder": str(tmp_path / "job"), "input": str(tmp_path / "text/input")},
-            JobWorkspace(run_dir=tmp_path, output="job", inputs=("text",), scratch=("checkpoints",)),
+            JobWorkspace(
+                run_dir=tmp_path, output="job", inputs=("text",), scratch=("checkpoints",)
+            ),
         )
         engine = make_engine("ray", max_attempts=1)
         received, recorded, _ = engine.run("mlscale_test_ray_works:extend_output", [job], {})
