@@ -1,29 +1,42 @@
 """One pipeline stage: its slice of the network, its auxiliary head and its backward passes.
 
-All engines drive a stage with the same calls for each micro-batch m:
+All engines drive a stage with the same calls:
 
-    hidden = stage.forward(m, inputs)           # activations for the next stage
-    stage.compute_loss(m, targets)              # if any stage is trained on this stage's loss
-    grad = stage.backward(m, loss, gradient)    # for each received loss, and for its own
-    stage.step()                                # after all micro-batches
+    stage.begin_batch(num_targets)
+    for each micro-batch m:
+        hidden = stage.forward(m, inputs)           # activations for the next stage
+        stage.compute_loss(m, targets)              # if any stage is trained on this stage's loss
+        grad = stage.backward(m, loss, gradient)    # for each received loss, and for its own
+    stage.finish_batch(has_overflow=stage.unscale_gradients())
+
+Activations are a tensor, or a tuple of the hidden state and side inputs without gradient.
 """
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+
+from mlscale.core.errors import UserError
+from mlscale.core.seeding import RNG_KEY_PREFIX, derive_seed, get_rng_states, set_rng_states
+from mlscale.core.tasks.batch import map_tensors
+from mlscale.core.training.precision import autocast
+from mlscale.interlock.partition import get_hidden_state
+from mlscale.interlock.runtime.activations import ActivationMonitor
+from mlscale.interlock.runtime.gradients import GradientStash, LossScaler
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator, Sequence
 
-    from torch import Tensor
     from torch.optim import Optimizer
 
+    from mlscale.interlock.partition import TiedWeight
     from mlscale.interlock.routing import GradientRoute
 
-    Loss = Callable[[Tensor, Tensor], Tensor]
+    Loss = Callable[[Any, Any], Tensor]
 
 
 class PipelineStage:
@@ -32,15 +45,24 @@ class PipelineStage:
     Args:
         number: The zero-based stage index.
         route: The stage's gradient route.
-        body: The stage's slice of the network.
-        head: The auxiliary head, or None. The last stage has none, since its body produces the
-            network's outputs.
+        body: The stage's slice of the network, on `device`.
+        head: The auxiliary head on `device`, or None. The last stage has none, since its body
+            produces the network's outputs.
         loss: Maps outputs and targets to a mean loss.
-        num_micro_batches: The number of micro-batches M, over which gradients are averaged.
-        optimizer: The optimizer of the body and the head.
+        num_micro_batches: The number of equally weighted micro-batches, until `begin_batch` sets
+            their weights.
+        optimizer: The optimizer of the body and the head, for `step_optimizer`.
+        device: The compute device.
+        dtype: The autocast dtype of the forward passes and losses.
+        scaler: This stage's own gradient scaler, for float16.
+        local_loss_weight: The weight of the stage's own auxiliary loss in the gradient of its body,
+            in addition to the downstream loss that trains it.
+        ties: All weights that the network's stages share, in the same order on every stage.
 
     Attributes:
-        losses: This stage's auxiliary or final loss on each micro-batch since the last step.
+        losses: This stage's auxiliary or final loss on each micro-batch, weighted so that their
+            mean is the loss of the batch.
+        activations: The RMS of the stage's output. The last stage's logits are not tracked.
     """
 
     def __init__(
@@ -52,30 +74,93 @@ class PipelineStage:
         loss: Loss,
         num_micro_batches: int,
         optimizer: Optimizer | None = None,
+        *,
+        device: str = "cpu",
+        dtype: str = "float32",
+        scaler: torch.amp.GradScaler | None = None,
+        local_loss_weight: float = 0.0,
+        ties: Sequence[TiedWeight] = (),
     ) -> None:
         self.number, self.route, self.body, self.head = number, route, body, head
-        self._loss, self._num_micro_batches, self.optimizer = loss, num_micro_batches, optimizer
-        self._inputs: dict[int, Tensor] = {}
-        self._outputs: dict[int, Tensor] = {}
-        self._local_grads: dict[int, Tensor] = {}
+        self.optimizer, self.device, self.dtype, self.scaler = optimizer, device, dtype, scaler
+        self.local_loss_weight, self.ties = local_loss_weight, tuple(ties)
         self.losses: list[Tensor] = []
+        self.activations = ActivationMonitor()
+        self._loss = loss
+        self._scaling = LossScaler(scaler, device) if scaler and scaler.is_enabled() else None
+        self._num_targets: Sequence[int] = [1] * num_micro_batches
+        self._seed: int | None = None
+        self._stash = GradientStash()
+        self._inputs: dict[int, Tensor] = {}
+        self._outputs: dict[int, Any] = {}
+        self._local_grads: dict[int, Tensor] = {}
 
-    def forward(self, micro_batch: int, inputs: Tensor) -> Tensor:
-        """Run the forward pass, and return the detached activations for the next stage."""
-        needs_gradient = bool(self.route.relayed_losses) and inputs.is_floating_point()
-        self._inputs[micro_batch] = inputs.detach().requires_grad_(needs_gradient)
-        self._outputs[micro_batch] = self.body(self._inputs[micro_batch])
-        return self._outputs[micro_batch].detach()
+    @property
+    def is_scaled(self) -> bool:
+        """Whether the stage scales its losses."""
+        return self._scaling is not None
 
-    def compute_loss(self, micro_batch: int, targets: Tensor) -> None:
+    @property
+    def loss_scale(self) -> float:
+        """The loss scale of the current batch, which is 1 without a gradient scaler."""
+        return 1.0 if self._scaling is None else self._scaling.scale
+
+    def parameters(self) -> list[nn.Parameter]:
+        """Return the parameters of the body and the head, including frozen ones."""
+        head_params = () if self.head is None else self.head.parameters()
+        return list(dict.fromkeys([*self.body.parameters(), *head_params]))
+
+    def begin_batch(self, num_targets: Sequence[int], seed: int | None = None) -> None:
+        """Start a batch.
+
+        Args:
+            num_targets: The number of targets of each micro-batch, which weights its mean loss.
+            seed: Makes dropout a function of the seed, the stage and the micro-batch only, and
+                thus independent of the engine and the order of tasks. None uses the global RNG.
+        """
+        self._num_targets, self._seed = num_targets, seed
+        if self._scaling is not None:
+            self._scaling.begin_batch()
+            self._stash = GradientStash(self.parameters())
+        else:
+            own_ties = [tie for tie in self.ties if self.number in tie.stages]
+            self._stash = GradientStash(tie.parameter for tie in own_ties)
+
+    def forward(self, micro_batch: int, inputs: Any) -> Any:
+        """Run the forward pass, and return the detached activations for the next stage.
+
+        Raises:
+            UserError: The stage's output cannot be passed to another stage.
+        """
+        if self.route.relayed_losses:
+            self._inputs[micro_batch] = get_hidden_state(inputs).detach().requires_grad_()
+            inputs = _replace_hidden(inputs, self._inputs[micro_batch])
+        with self._seed_rng("body", micro_batch), autocast(self.dtype, self.device):
+            outputs = self.body(map_tensors(_copy_if_floating, inputs))
+        self._outputs[micro_batch] = outputs
+        if not self.route.is_last:
+            _check_activations(outputs, self.number)
+            self.activations.record(get_hidden_state(outputs))
+        return _replace_hidden(outputs, get_hidden_state(outputs).detach())
+
+    def compute_loss(self, micro_batch: int, targets: Any) -> None:
         """Compute this stage's loss on a micro-batch, and backpropagate it through the head."""
-        hidden = self._outputs[micro_batch].detach().requires_grad_()
-        outputs = hidden if self.head is None else self.head(hidden)
-        loss = self._loss(outputs, targets) / self._num_micro_batches
-        loss.backward()  # type: ignore[no-untyped-call]
-        assert hidden.grad is not None  # noqa: S101 - requires_grad_() was set above
-        self._local_grads[micro_batch] = hidden.grad
-        self.losses.append(loss.detach() * self._num_micro_batches)
+        outputs = self._outputs[micro_batch]
+        hidden = get_hidden_state(outputs).detach().requires_grad_()
+        if not self._num_targets[micro_batch]:  # the mean over no targets would be NaN
+            self._local_grads[micro_batch] = torch.zeros_like(hidden)
+            self.losses.append(torch.zeros((), device=hidden.device))
+            return
+        outputs = _replace_hidden(outputs, hidden)
+        with self._seed_rng("head", micro_batch), autocast(self.dtype, self.device):
+            if self.head is not None:
+                outputs = self.head(_replace_hidden(outputs, hidden.clone()))
+            loss = self._loss(outputs, targets)
+        loss = loss / (sum(self._num_targets) / self._num_targets[micro_batch])
+        scaled_loss = loss if self._scaling is None else loss.float() * self._scaling.scale
+        scaled_loss.backward()  # type: ignore[no-untyped-call]
+        self._local_grads[micro_batch] = _get_gradient(hidden)
+        self.losses.append(loss.detach().float() * len(self._num_targets))
 
     def backward(
         self, micro_batch: int, loss: int, gradient: Tensor | None = None
@@ -87,52 +172,148 @@ class PipelineStage:
         Args:
             micro_batch: The micro-batch index.
             loss: The loss that the gradient belongs to.
-            gradient: The gradient of the stage's outputs, or None for this stage's own loss.
+            gradient: The gradient of the stage's hidden state, or None for this stage's own loss.
 
         Returns:
-            The gradient of the stage's inputs if the previous stage needs it, otherwise None.
+            The gradient of the input hidden state if the previous stage needs it, otherwise None.
         """
-        gradient = self._local_grads.pop(micro_batch) if gradient is None else gradient
-        inputs, outputs = self._inputs[micro_batch], self._outputs[micro_batch]
-        if loss != self.route.training_loss:
-            (input_grad,) = torch.autograd.grad(outputs, inputs, gradient, retain_graph=True)
-            return input_grad
-        del self._inputs[micro_batch], self._outputs[micro_batch]
-        outputs.backward(gradient)  # type: ignore[no-untyped-call]
-        return inputs.grad if loss in self.route.relayed_losses else None
+        hidden = get_hidden_state(self._outputs[micro_batch])
+        is_training_loss = loss == self.route.training_loss
+        if gradient is None:
+            gradient = self._local_grads[micro_batch]
+            if is_training_loss or not self.local_loss_weight:
+                del self._local_grads[micro_batch]
+        elif self._scaling is not None:
+            gradient = (gradient * self._scaling.scale).to(hidden.dtype)
+        if is_training_loss:
+            del self._outputs[micro_batch]
+            self._accumulate_weight_gradients(hidden, gradient, micro_batch)
+            inputs = self._inputs.pop(micro_batch, None)
+            if inputs is None or loss not in self.route.relayed_losses:
+                return None
+            input_grad = _get_gradient(inputs)
+        elif hidden.requires_grad:
+            (input_grad,) = torch.autograd.grad(
+                hidden,
+                self._inputs[micro_batch],
+                gradient,
+                retain_graph=True,
+                materialize_grads=True,
+            )
+        else:  # the stage detaches its output
+            input_grad = torch.zeros_like(self._inputs[micro_batch])
+        return input_grad if self._scaling is None else self._scaling.unscale_relayed(input_grad)
 
-    def step(self) -> float:
-        """Step the optimizer, and return this stage's mean loss, or NaN if it computes none."""
+    def _accumulate_weight_gradients(
+        self, hidden: Tensor, gradient: Tensor, micro_batch: int
+    ) -> None:
+        """Backpropagate the training loss, and the weighted local loss if its gradient was kept."""
+        local_grad = self._local_grads.pop(micro_batch, None)
+        if not hidden.requires_grad:  # a frozen stage that relays nothing
+            return
+        if local_grad is not None and self.route.training_loss not in self.route.relayed_losses:
+            gradient = gradient + self.local_loss_weight * local_grad
+        elif local_grad is not None and (params := _list_trainable(self.body)):
+            # A separate pass, since the local loss must not leak into the relayed gradient.
+            local_grad = self.local_loss_weight * local_grad
+            torch.autograd.backward(hidden, local_grad, retain_graph=True, inputs=params)
+        torch.autograd.backward(hidden, gradient)
+
+    def unscale_gradients(self) -> bool:
+        """Unscale the batch's gradients, and return whether they overflowed.
+
+        With loss scaling, this synchronizes with the device once, as `GradScaler.step` does.
+        """
+        return self._scaling is not None and self._scaling.unscale(self.parameters())
+
+    def finish_batch(self, *, has_overflow: bool = False) -> None:
+        """End a batch. After an overflow its gradients are dropped, so optimizers skip the step."""
+        if self._scaling is not None:
+            self._scaling.update(has_overflow=has_overflow)
+            for param in self.parameters() if has_overflow else ():
+                param.grad = None
+        self._stash.restore()
+        self.activations.finish_batch()
+
+    def step_optimizer(self) -> None:
+        """Step the optimizer, if there is one, and reset the gradients."""
         if self.optimizer is not None:
             self.optimizer.step()
             self.optimizer.zero_grad()
+
+    def pop_loss(self) -> Tensor | None:
+        """Return the batch's mean loss on the device, or None if this stage computes no loss."""
         losses, self.losses = self.losses, []
-        return float(torch.stack(losses).mean()) if losses else float("nan")
+        return torch.stack(losses).mean() if losses else None
+
+    def step(self) -> float:
+        """Step the optimizer, and return this stage's mean loss, or NaN if it computes none."""
+        self.step_optimizer()
+        loss = self.pop_loss()
+        return float("nan") if loss is None else float(loss)
+
+    @contextlib.contextmanager
+    def _seed_rng(self, *names: str | int) -> Iterator[None]:
+        """Seed the CPU and device RNGs inside the block, and restore them afterward."""
+        if self._seed is None:
+            yield
+            return
+        seed, saved_states = (
+            derive_seed(self._seed, self.number, *names),
+            get_rng_states(self.device),
+        )
+        seeded_states = {
+            key: torch.Generator(key.removeprefix(RNG_KEY_PREFIX)).manual_seed(seed).get_state()
+            for key in saved_states
+        }
+        set_rng_states(seeded_states, self.device)
+        try:
+            yield
+        finally:
+            set_rng_states(saved_states, self.device)
+
+
+def _replace_hidden(activations: Any, hidden: Tensor) -> Any:
+    return (hidden, *activations[1:]) if isinstance(activations, tuple) else hidden
+
+
+def _list_trainable(module: nn.Module) -> list[nn.Parameter]:
+    return [param for param in module.parameters() if param.requires_grad]
+
+
+def _get_gradient(leaf: Tensor) -> Tensor:
+    return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
+
+
+def _copy_if_floating(tensor: Tensor) -> Tensor:
+    """Copy a floating-point input, which the stage's first operation may modify in place."""
+    return tensor.clone() if tensor.is_floating_point() else tensor
+
+
+def _check_activations(outputs: Any, stage_index: int) -> None:
+    """Raise `UserError` unless a stage's output is a hidden state with optional side inputs."""
+    hidden, *side_inputs = outputs if isinstance(outputs, tuple) and outputs else (outputs,)
+    if not (isinstance(hidden, Tensor) and hidden.is_floating_point()):
+        actual = hidden.dtype if isinstance(hidden, Tensor) else type(hidden).__name__
+        raise UserError(
+            f"expected a floating-point hidden state from stage {stage_index + 1}, got {actual}",
+            "each layer must return a tensor, or a tuple that starts with the hidden state",
+        )
+    if any(isinstance(item, Tensor) and item.requires_grad for item in side_inputs):
+        raise UserError(
+            f"a side input that stage {stage_index + 1} returns requires a gradient, but only the "
+            "first item of the tuple is backpropagated",
+            "detach the other items, or concatenate them with the hidden state",
+        )
 
 
 def accumulate_pipeline_gradients(
     stages: list[PipelineStage], micro_batches: list[tuple[Any, Any]]
 ) -> None:
-    """Accumulate a batch's gradients through all stages in one process (reference implementation).
+    """Accumulate a batch's gradients through all stages in one process, with equal weights."""
+    from types import SimpleNamespace
 
-    Args:
-        stages: The stages of one network, in order.
-        micro_batches: The inputs and targets of each micro-batch.
-    """
-    for micro_batch, (inputs, targets) in enumerate(micro_batches):
-        hidden = inputs
-        for stage in stages:
-            hidden = stage.forward(micro_batch, hidden)
-            if stage.route.has_loss:
-                stage.compute_loss(micro_batch, targets)
-        incoming: dict[int, Tensor] = {}
-        for stage in reversed(stages):
-            gradients: dict[int, Tensor | None] = dict(incoming)
-            if stage.route.has_loss:
-                gradients[stage.number] = None  # this stage's own loss
-            incoming = {}
-            training_loss = stage.route.training_loss
-            for loss in [*(other for other in gradients if other != training_loss), training_loss]:
-                input_grad = stage.backward(micro_batch, loss, gradients[loss])
-                if input_grad is not None:
-                    incoming[loss] = input_grad
+    from mlscale.interlock.runtime import reference
+
+    batches: Any = [SimpleNamespace(inputs=x, targets=y, num_targets=1) for x, y in micro_batches]
+    reference.accumulate_pipeline_gradients(stages, batches)

@@ -4,11 +4,16 @@ import copy
 
 import pytest
 import torch
+from pipeline_cases import PipelineCase, assert_same_gradients
 from torch import nn
 
 from mlscale.core.errors import UserError
+from mlscale.core.tasks.batch import Batch
+from mlscale.core.training.precision import make_grad_scaler
 from mlscale.interlock.routing import compute_gradient_routes
-from mlscale.interlock.stage import PipelineStage, accumulate_pipeline_gradients
+from mlscale.interlock.runtime.activations import ActivationMonitor, describe_activation_growth
+from mlscale.interlock.runtime.reference import accumulate_pipeline_gradients
+from mlscale.interlock.stage import PipelineStage
 
 
 class ScaleLayer(nn.Module):
@@ -46,7 +51,7 @@ def test_n_wise_gradients_match_manual_computation(reach: int, expected: tuple[f
             zip(compute_gradient_routes(4, reach), (2.0, -1.0, 0.5, 3.0), heads, strict=True)
         )
     ]
-    accumulate_pipeline_gradients(stages, [(torch.ones(1), torch.ones(1))])
+    accumulate_pipeline_gradients(stages, [Batch(torch.ones(1), torch.ones(1), 1, 1)])
     assert [float(stage.body.weight.grad) for stage in stages] == pytest.approx(expected)
     by_head = (4.0, 4.8, -1.0)
     for stage, gradient in zip(stages, by_head, strict=False):
@@ -99,8 +104,9 @@ def test_end_to_end_pipeline_equals_plain_backpropagation(parts: int) -> None:
     full_loss = half_mse_loss(plain(x), y)
     full_loss.backward()
     stages = make_stages(parts, 4, bodies)
-    accumulate_pipeline_gradients(stages, list(zip(x.chunk(parts), y.chunk(parts), strict=True)))
-    loss = stages[-1].step()
+    chunks = zip(x.chunk(parts), y.chunk(parts), strict=True)
+    accumulate_pipeline_gradients(stages, [Batch(x, y, len(x), len(x)) for x, y in chunks])
+    loss = float(stages[-1].pop_loss())
     assert loss == pytest.approx(full_loss.item(), rel=1e-5)
     for staged, reference in zip(
         nn.Sequential(*bodies).parameters(), plain.parameters(), strict=True
@@ -117,6 +123,115 @@ def test_stage_gradient_ignores_layers_after_its_auxiliary_loss() -> None:
         stages = make_stages(1, 2, bodies)
         with torch.no_grad():
             bodies[2][0].weight.mul_(scale)
-        accumulate_pipeline_gradients(stages, [(x, y)])
+        accumulate_pipeline_gradients(stages, [Batch(x, y, 8, 8)])
         gradients.append(bodies[0][0].weight.grad)
     assert torch.equal(*gradients)
+
+
+@pytest.mark.parametrize("reach", [1, 2, 3, 4])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"local_loss_weight": 0.3},
+        {"local_loss_weight": 0.3, "frozen": (0, 2)},
+        {"is_tied": True},
+    ],
+    ids=["plain", "local-loss", "frozen", "tied"],
+)
+def test_pipeline_gradients_match_autograd_oracle(reach: int, options: dict) -> None:
+    case = PipelineCase(4, reach, **options)
+    stages = [case.make_stage(index) for index in range(4)]
+    for _ in range(2):  # gradients accumulate across batches
+        accumulate_pipeline_gradients(stages, case.make_micro_batches())
+        losses = [stage.pop_loss() for stage in stages]
+    for stage, loss in zip(stages, losses, strict=True):
+        gradients, expected_loss = case.compute_oracle(stage.number)
+        assert_same_gradients(stage, [grad if grad is None else 2 * grad for grad in gradients])
+        torch.testing.assert_close(loss, expected_loss)
+
+
+def test_batch_without_targets_has_zero_loss_and_gradients() -> None:
+    case = PipelineCase(3, 2)
+    stages = [case.make_stage(index) for index in range(3)]
+    accumulate_pipeline_gradients(stages, case.make_micro_batches()[1:2])
+    assert stages[-1].pop_loss() == 0
+    assert not any(param.grad.any() for stage in stages for param in stage.body.parameters())
+
+
+@pytest.mark.parametrize("reach", [2, 3, 4])
+def test_float16_stages_with_different_scales_match_oracle(reach: int) -> None:
+    case = PipelineCase(4, reach, local_loss_weight=0.3, is_tied=True, dtype="float16")
+    stages = [case.make_stage(index, scale=2.0 ** (4 + 2 * index)) for index in range(4)]
+    accumulate_pipeline_gradients(stages, case.make_micro_batches())
+    for stage in stages:
+        assert_same_gradients(stage, case.compute_oracle(stage.number)[0], tolerance=5e-3)
+
+
+@pytest.mark.parametrize(
+    ("reach", "frozen", "skipping"),
+    [(1, (), [2]), (2, (), [1, 2]), (2, (2,), [1, 2]), (4, (), [0, 1, 2, 3])],
+)
+def test_float16_overflow_drops_gradients_and_lowers_scale(
+    reach: int, frozen: tuple[int, ...], skipping: list[int]
+) -> None:
+    case = PipelineCase(4, reach, frozen=frozen, dtype="float16")
+    scales = [8.0, 8.0, 2.0**40, 8.0]
+    stages = [case.make_stage(index, scale=scale) for index, scale in enumerate(scales)]
+    accumulate_pipeline_gradients(stages, case.make_micro_batches())
+    for stage, scale in zip(stages, scales, strict=True):
+        is_skipping = stage.number in skipping
+        assert all(param.grad is None for param in stage.parameters()) == is_skipping
+        assert stage.scaler.get_scale() == (scale / 2 if is_skipping else scale)
+
+
+def test_disabled_scaler_leaves_stage_unscaled() -> None:
+    route = compute_gradient_routes(2, 2)[0]
+    scaler = make_grad_scaler("bfloat16", "cpu")
+    stage = PipelineStage(0, route, nn.Linear(2, 2), None, half_mse_loss, 1, scaler=scaler)
+    assert (stage.is_scaled, stage.loss_scale) == (False, 1)
+
+
+def test_dropout_depends_only_on_seed_stage_and_micro_batch() -> None:
+    route = compute_gradient_routes(2, 2)[0]
+    stage = PipelineStage(0, route, nn.Dropout(), None, half_mse_loss, 2)
+    rng_state = torch.get_rng_state()
+
+    def get_masks(seed: int, order: tuple[int, ...]) -> dict[int, list[float]]:
+        stage.begin_batch([1, 1], seed)
+        return {index: stage.forward(index, torch.ones(64)).tolist() for index in order}
+
+    masks = get_masks(5, (0, 1))
+    assert masks == get_masks(5, (1, 0))
+    assert masks[0] != masks[1]
+    assert masks != get_masks(6, (0, 1))
+    assert torch.equal(torch.get_rng_state(), rng_state)
+
+
+def test_stage_rejects_side_input_that_requires_gradient() -> None:
+    class Skip(nn.Linear):
+        def forward(self, x: torch.Tensor) -> tuple[torch.Tensor, ...]:
+            return super().forward(x), super().forward(x)
+
+    stage = PipelineStage(0, compute_gradient_routes(2, 2)[0], Skip(2, 2), None, half_mse_loss, 1)
+    with pytest.raises(UserError, match=r"side input .* requires a gradient"):
+        stage.forward(0, torch.ones(2))
+
+
+def test_activation_monitor_keeps_first_and_latest_rms() -> None:
+    monitor = ActivationMonitor()
+    for values in ((1.0, 7.0), (2.0, 2.0), (300.0, 300.0)):
+        for value in values:
+            monitor.record(torch.full((4, 8), value, dtype=torch.float16))
+        monitor.finish_batch()
+    assert monitor.state_dict() == pytest.approx({"rms": 300, "initial_rms": 5})
+
+
+@pytest.mark.parametrize(
+    ("initial_rms", "rms", "is_exploding"),
+    [(0.03, 1.0, False), (0.03, 61.0, True), (80.0, 200.0, False), (80.0, 900.0, True)],
+)
+def test_activation_growth_is_relative_to_first_batch(
+    initial_rms: float, rms: float, is_exploding: bool
+) -> None:
+    assert (describe_activation_growth(0, rms, initial_rms) is not None) == is_exploding

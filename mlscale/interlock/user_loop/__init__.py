@@ -1,0 +1,1 @@
+"""`Interlock`, the pipeline for custom training loops, and its parts."""

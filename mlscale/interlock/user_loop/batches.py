@@ -1,0 +1,161 @@
+"""Interpret the batches of a user's data loader: inputs, targets, loss and micro-batches."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.batch import Batch, describe_shapes, list_tensors, map_tensors
+from mlscale.core.tasks.datasets import (
+    InputFormat,
+    check_label_range,
+    is_integer_tensor,
+    split_targets,
+)
+from mlscale.core.tasks.model_calls import find_model_call
+from mlscale.core.tasks.objective import IGNORE_INDEX, Objective, upcast
+from mlscale.core.tasks.objective_detection import check_labels, detect_averaging, detect_objective
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+
+NUM_EXAMPLES = 2
+"""Number of examples on which the model is split and its loss is detected."""
+BATCH_HINT = 'a batch is an (inputs, targets) pair, or a dict with the targets under "labels"'
+
+
+@dataclass(frozen=True, slots=True)
+class BatchFormat:
+    """How the model takes a batch, and how its logits are compared with the targets.
+
+    Attributes:
+        input_format: How the inputs are passed to the model.
+        objective: The loss, and the alignment of class labels.
+        num_classes: The number of classes if the loss is a plain cross-entropy.
+        is_mean: Whether the losses of micro-batches average to the loss of the batch.
+    """
+
+    input_format: InputFormat
+    objective: Objective
+    num_classes: int | None
+    is_mean: bool
+
+    def compute_loss(self, logits: Tensor, targets: Any) -> Tensor:
+        """Return the mean loss of a micro-batch."""
+        assert self.objective.logits_loss is not None  # noqa: S101 - see `detect_batch_format`
+        return self.objective.logits_loss(upcast(logits), targets)
+
+    def split(
+        self, batch: Any, num_micro_batches: int, device: str, *, needs_targets: bool = True
+    ) -> list[Batch]:
+        """Split a batch evenly into micro-batches on a device, fewer if it has too few examples.
+
+        Raises:
+            UserError: The batch is empty or malformed, or a label is out of range.
+        """
+        inputs, targets, size = _unpack(batch, needs_targets=needs_targets)
+        inputs, targets = self.input_format.apply(inputs), targets if needs_targets else None
+        if self.num_classes is not None and is_integer_tensor(targets) and targets.is_cpu:
+            check_label_range(targets, self.num_classes, "the batch")
+        count = min(num_micro_batches, size)
+        micro_batches = []
+        for start, end in itertools.pairwise(size * index // count for index in range(count + 1)):
+            micro_inputs, micro_targets = _select((inputs, targets), size, slice(start, end))
+            num_targets = (
+                self.objective.count_targets(micro_targets, end - start) if needs_targets else 0
+            )
+            micro_batch = Batch(micro_inputs, micro_targets, end - start, num_targets)
+            micro_batches.append(micro_batch.to(device))
+        return micro_batches
+
+
+def select_examples(batch: Any) -> tuple[Any, Any]:
+    """Return the inputs and targets of a few examples on the CPU, preferring those with labels."""
+    inputs, targets, size = _unpack(batch, needs_targets=True)
+    if isinstance(inputs, dict):  # other values, such as raw texts, cannot be sent to other ranks
+        inputs = {
+            key: value
+            for key, value in inputs.items()
+            if list_tensors(value) or isinstance(value, bool | int | float | str)
+        }
+    inputs, targets = map_tensors(Tensor.cpu, (inputs, targets))
+    order = torch.arange(size)
+    if is_integer_tensor(targets):
+        num_ignored = (targets == IGNORE_INDEX).reshape(size, -1).sum(1)
+        order = num_ignored.argsort(stable=True)
+    examples: tuple[Any, Any] = _select((inputs, targets), size, order[:NUM_EXAMPLES])
+    return examples
+
+
+def detect_batch_format(
+    model: nn.Module, inputs: Any, targets: Any, loss: Callable[[Any, Any], Tensor] | None
+) -> BatchFormat:
+    """Run the model on an example to find out how it is called and which loss it trains on.
+
+    Raises:
+        UserError: The model, the example and the loss do not fit together.
+    """
+    size = len(list_tensors(targets)[0])
+    with evaluation_mode([model]), torch.enable_grad():  # type: ignore[no-untyped-call]
+        copied_inputs = map_tensors(Tensor.clone, inputs)
+        call = find_model_call(model, copied_inputs, targets, has_loss=loss is not None)
+        objective = detect_objective(call, targets, loss)
+        if objective.logits_loss is None:
+            raise UserError(
+                "the loss cannot be computed from the model's logits only, as a pipeline requires",
+                "pass loss=, a function of the logits and the targets",
+            )
+        num_classes = check_labels(objective, call.outputs, targets)
+        example = Batch(call.input_format.apply(copied_inputs), targets, size, size)
+        averaged = detect_averaging(objective, model, example)
+    return BatchFormat(call.input_format, averaged or objective, num_classes, averaged is not None)
+
+
+@contextlib.contextmanager
+def evaluation_mode(modules: Iterable[nn.Module]) -> Iterator[None]:
+    """Put modules in evaluation mode inside the block, then restore each submodule's own mode."""
+    root = nn.ModuleList(modules)
+    modes = [(module, module.training) for module in root.modules()]
+    root.eval()
+    try:
+        yield
+    finally:
+        for module, is_training in modes:
+            module.training = is_training
+
+
+def _unpack(batch: Any, *, needs_targets: bool) -> tuple[Any, Any, int]:
+    """Return a batch's inputs, its targets and its number of examples."""
+    if batch is None:
+        raise UserError(
+            "rank 0 requires a batch, got None", "only the other ranks may pass None as the batch"
+        )
+    inputs, targets = split_targets(batch)
+    sizes = [len(tensor) for tensor in list_tensors(inputs) if tensor.ndim]
+    target_sizes = [len(tensor) for tensor in list_tensors(targets) if tensor.ndim]
+    if not sizes or (needs_targets and not target_sizes):
+        missing = "targets" if sizes else "input tensors"
+        raise UserError(f"found no {missing} in a batch of {describe_shapes(batch)}", BATCH_HINT)
+    size = target_sizes[0] if needs_targets else sizes[0]
+    if size not in sizes:
+        raise UserError(
+            f"the inputs and targets differ in batch size: {describe_shapes(batch)}",
+            "the first dimension of each tensor must be the batch dimension",
+        )
+    if not size:
+        raise UserError("the batch is empty")
+    return inputs, targets, size
+
+
+def _select(value: Any, size: int, index: slice | Tensor) -> Any:
+    """Index the tensors that have a batch dimension. The others apply to every example."""
+    return map_tensors(
+        lambda tensor: tensor[index] if tensor.ndim and len(tensor) == size else tensor, value
+    )

@@ -1,0 +1,83 @@
+"""Move weights between rank 0's complete model and the stages that train them."""
+
+from __future__ import annotations
+
+import copy
+import weakref
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch.utils.hooks import RemovableHandle
+
+    from mlscale.interlock.runtime.transport import Transport
+
+
+def scatter_weights(stages: Sequence[nn.Module], transport: Transport) -> None:
+    """Overwrite each rank's own stage with rank 0's initial weights and buffers."""
+    if transport.rank:
+        for tensor in _list_state(stages[transport.rank]):
+            tensor.detach().copy_(transport.receive(0, "cpu"))
+        return
+    for rank in range(1, len(stages)):
+        for tensor in _list_state(stages[rank]):
+            transport.send(rank, tensor, via_cpu=True)
+
+
+def gather_weights(
+    model: nn.Module, stages: Sequence[nn.Module], transport: Transport
+) -> tuple[nn.Module | None, list[str]]:
+    """Assemble a CPU copy of the model from all stages on rank 0.
+
+    Returns:
+        The copy and the names of tied weights whose stages disagree. On other ranks, (None, []).
+    """
+    if transport.rank:
+        for tensor in _list_state(stages[transport.rank]):
+            transport.send(0, tensor, via_cpu=True)
+        return None, []
+    names = {id(param): name for name, param in model.named_parameters()}
+    memo: dict[int, Any] = {}
+    diverged = []
+    for rank, stage in enumerate(stages):
+        for tensor in _list_state(stage):
+            value = transport.receive(rank, "cpu") if rank else tensor.detach().to("cpu", copy=True)
+            if id(tensor) not in memo:
+                is_parameter = isinstance(tensor, nn.Parameter)
+                memo[id(tensor)] = (
+                    nn.Parameter(value, tensor.requires_grad) if is_parameter else value
+                )
+            elif id(tensor) in names and not torch.allclose(
+                memo[id(tensor)], value, equal_nan=True
+            ):
+                diverged.append(names[id(tensor)])
+    return copy.deepcopy(model, memo), diverged
+
+
+def guard_model(model: nn.Module) -> list[RemovableHandle]:
+    """Make calling or saving the model raise, since this rank trains only one stage of it."""
+    model_ref = weakref.ref(model)
+
+    def reject(module: nn.Module, *_: Any) -> None:
+        if module is model_ref():  # stages call shallow copies, which share the hooks
+            raise UserError(
+                "cannot call or save a model that Interlock has split: this rank trains only one "
+                "stage of it",
+                "use the model that pipeline.gather_model() returns, or pipeline.predict() and "
+                "pipeline.state_dict()",
+            )
+
+    return [
+        model.register_forward_pre_hook(reject),
+        model.register_state_dict_pre_hook(reject),  # type: ignore[no-untyped-call]
+    ]
+
+
+def _list_state(module: nn.Module) -> list[Tensor]:
+    return [*module.parameters(), *module.buffers()]
