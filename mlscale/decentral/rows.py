@@ -67,7 +67,10 @@ class BenchCellRow(BenchCellKeys):
     Attributes:
         seeds: The seeds that finished training. Without any, all metrics are None.
         curves: The "epoch" axis, and a `MeanCurve` per plotted metric.
-        difference: The accuracy minus that of all-reduce, paired by seed.
+        difference: The accuracy minus that of all-reduce, paired by seed. For a task without
+            accuracy, it is the difference in test loss.
+        local_test_loss: The replicas' mean test loss, for a task without accuracy.
+        task_metrics: The mean model's task-specific metrics, such as perplexity or custom ones.
     """
 
     seeds: list[int]
@@ -76,6 +79,8 @@ class BenchCellRow(BenchCellKeys):
     accuracy: SeedSummary | None
     local_accuracy: SeedSummary | None
     test_loss: SeedSummary | None
+    local_test_loss: SeedSummary | None
+    task_metrics: dict[str, SeedSummary | None]
     disagreement: SeedSummary | None
     gini: SeedSummary | None
     cv: SeedSummary | None
@@ -89,7 +94,7 @@ class BenchCellRow(BenchCellKeys):
 
 
 class CorrelationRow(TypedDict):
-    """The Spearman correlation of one metric with accuracy across topologies, over seeds."""
+    """The Spearman correlation of one metric with the quality metric across topologies."""
 
     variant: str
     n: int

@@ -13,7 +13,12 @@ from mlscale.core.summary import (
     short_table,
 )
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
-from mlscale.decentral.bench.tables import build_accuracy_table, build_traffic_table
+from mlscale.decentral.bench.quality import choose_quality_metric
+from mlscale.decentral.bench.tables import (
+    build_quality_table,
+    build_task_metrics_tables,
+    build_traffic_table,
+)
 from mlscale.decentral.graphs.report import build_properties_table
 from mlscale.decentral.plan.report import build_cost_table
 
@@ -23,6 +28,7 @@ if TYPE_CHECKING:
 TRAIN_METRIC_LABELS = {
     "local_accuracy": "replica accuracy",
     "test_loss": "test loss",
+    "local_test_loss": "replica test loss",
     "bits_per_byte": "bits per byte",
     "disagreement": "consensus distance",
     "gini": "Gini coefficient",
@@ -52,6 +58,7 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the topology comparison and its findings at each world size."""
     tables = document["tables"]
     rows = tables.get("cells", [])
+    quality = choose_quality_metric(rows)
     for variant, num_ranks in dict.fromkeys((row["variant"], row["n"]) for row in rows):
         size_rows = [row for row in rows if (row["variant"], row["n"]) == (variant, num_ranks)]
         has_multiple_algorithms = (
@@ -62,7 +69,11 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
             for row in size_rows
         ]
         yield f"n = {num_ranks}" + (f", {variant}" if variant else "")
-        for table in (build_accuracy_table(labeled), build_traffic_table(labeled)):
+        for table in (
+            build_quality_table(labeled, quality),
+            *build_task_metrics_tables(labeled),
+            build_traffic_table(labeled),
+        ):
             yield short_table(table)
             yield ""
         for entry in tables.get("verdict", []):
@@ -73,7 +84,7 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
         yield ""
     if rows:
         yield "degree: maximum number of replicas that one receives from in a step"
-        yield "vs. all-reduce: percentage points, paired by seed; CIs are over seeds"
+        yield f"vs. all-reduce: {quality.difference_unit}, paired by seed; CIs are over seeds"
         yield "consensus dist.: mean squared distance of the replicas from their average"
         yield "Gini: dispersion of tensor norms across replicas"
         yield "MB/step: data sent per replica; x all-reduce: relative to all-reduce"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import TEXT_COLOR, add_legend, get_series_style, truncate_label
 from mlscale.core.report.numbers import format_percent_tick
+from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.summary import find_baseline_row, group_comparable_rows
 from mlscale.decentral.rows import BenchCellRow, get_metric_summary, get_row_value
 
@@ -36,17 +37,18 @@ def compute_figure_height(rows: Sequence[BenchCellRow]) -> float:
     )
 
 
-def plot_accuracy_vs_metric(
+def plot_quality_vs_metric(
     figure: Figure, rows: Sequence[BenchCellRow], metric: str, title: str
 ) -> None:
-    """Plot accuracy against a metric, with small markers for seeds and large ones for means."""
+    """Plot quality against a metric, with small markers for seeds and large ones for means."""
+    quality = choose_quality_metric(rows)
 
     # One topology: its seeds, and its mean with confidence intervals.
     def plot_row(axes: Axes, row: BenchCellRow, k: int) -> Any:
         style, x, y = (
             get_series_style(k),
             get_metric_summary(row, metric),
-            get_metric_summary(row, "accuracy"),
+            get_metric_summary(row, quality.key),
         )
         axes.plot(
             x["values"], y["values"], style.marker, color=style.color, alpha=0.35, markersize=3.5
@@ -69,27 +71,27 @@ def plot_accuracy_vs_metric(
         )
         return handle
 
-    handles = _plot_panels(figure, rows, plot_row, required_metrics=(metric, "accuracy"))
+    handles = _plot_panels(figure, rows, plot_row, required_metrics=(metric, quality.key))
     # Label each panel, and add the all-reduce baseline with its confidence band.
     for axes, _, (variant, n, _) in _iter_panels(figure, rows):
         axes.set_xlabel(title)
-        _label_accuracy_axis(axes)
+        axes.set_ylabel(f"Test {quality.label.removeprefix('test ')} of the mean model")
+        if quality.is_accuracy:
+            axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))
         if metric == "neighbours":
             axes.set_xscale("log", base=2)
             axes.xaxis.set_major_formatter(lambda value, _: f"{value:g}")
         baseline = find_baseline_row(variant, n, rows)
-        if baseline is not None and baseline["accuracy"] is not None:
+        if baseline is not None and (summary := baseline[quality.key]) is not None:
             line = axes.axhline(
-                baseline["accuracy"]["mean"],
+                summary["mean"],
                 color=TEXT_COLOR,
                 linewidth=1.0,
                 linestyle=":",
                 label="all-reduce",
             )
-            if baseline["accuracy"]["ci95"]:
-                axes.axhspan(
-                    *baseline["accuracy"]["ci95"], color=TEXT_COLOR, alpha=0.07, linewidth=0
-                )
+            if summary["ci95"]:
+                axes.axhspan(*summary["ci95"], color=TEXT_COLOR, alpha=0.07, linewidth=0)
             handles["all-reduce"] = line
     _add_legend_if_any(figure, handles)
 
@@ -127,7 +129,7 @@ def plot_metric_curves(
 
     from matplotlib.ticker import LogFormatter, MaxNLocator
 
-    handles = _plot_panels(figure, rows, plot_row, required_metrics=("accuracy",))
+    handles = _plot_panels(figure, rows, plot_row, required_metrics=("curves",))
     for axes, _, _ in _iter_panels(figure, rows):
         axes.set_yscale("log")
         axes.yaxis.set_major_formatter(LogFormatter())  # the default formatter uses mathtext
@@ -173,11 +175,6 @@ def _get_error_bars(summary: SeedSummary) -> list[list[float]] | None:
         return None
     low, high = summary["ci95"]
     return [[max(summary["mean"] - low, 0.0)], [max(high - summary["mean"], 0.0)]]
-
-
-def _label_accuracy_axis(axes: Axes) -> None:
-    axes.set_ylabel("Test accuracy of the mean model")
-    axes.yaxis.set_major_formatter(lambda value, _: format_percent_tick(round(value, 6)))
 
 
 def _add_legend_if_any(figure: Figure, handles: dict[str, Any]) -> None:

@@ -13,19 +13,22 @@ from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.numbers import (
     format_count,
     format_fixed,
+    format_headline,
     format_percent,
     format_summary_interval,
 )
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.figures import (
     compute_figure_height,
-    plot_accuracy_vs_metric,
     plot_metric_curves,
+    plot_quality_vs_metric,
 )
+from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.summary import group_comparable_rows
 from mlscale.decentral.bench.tables import (
-    build_accuracy_table,
     build_correlations_table,
+    build_quality_table,
+    build_task_metrics_tables,
     build_tensor_dispersion_table,
     build_traffic_table,
     build_training_length_table,
@@ -49,17 +52,19 @@ def write_report(
     """Write `report.html`, including plots of the topologies in `plotted_configs`."""
     tables = result.tables
     rows: Sequence[BenchCellRow] = tables["cells"]
+    quality = choose_quality_metric(rows)
     sections = [*_build_figure_sections(run, rows), *_build_finding_sections(tables["verdict"])]
     sections.append(
         Section(
-            "Accuracy and cost by topology",
-            (build_accuracy_table(rows), build_traffic_table(rows)),
+            f"{quality.label.capitalize()} and cost by topology",
+            (build_quality_table(rows, quality), build_traffic_table(rows)),
             "cells",
         )
     )
+    sections += [Section("Task metrics", (table,)) for table in build_task_metrics_tables(rows)]
     if tables["correlations"]:
         sections.append(
-            Section("Correlations", (build_correlations_table(tables["correlations"]),))
+            Section("Correlations", (build_correlations_table(tables["correlations"], quality),))
         )
     if tables["tensors"]:
         sections.append(
@@ -98,6 +103,7 @@ def _describe_group(entry: Mapping[str, Any]) -> str:
 def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Section]:
     if not group_comparable_rows(rows):
         return []
+    label = choose_quality_metric(rows).label.capitalize()
     legend_note = (
         "Large markers: means over seeds with 95% CIs. Small markers: individual seeds. Dotted "
         "line: all-reduce."
@@ -105,17 +111,17 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
     figures = (
         (
             "accuracy_gini",
-            plot_accuracy_vs_metric,
+            plot_quality_vs_metric,
             "gini",
             "Gini coefficient of tensor norms across replicas",
-            f"Accuracy versus parameter dispersion. {legend_note}",
+            f"{label} versus parameter dispersion. {legend_note}",
         ),
         (
             "accuracy_connections",
-            plot_accuracy_vs_metric,
+            plot_quality_vs_metric,
             "neighbours",
             "Degree (neighbors per step)",
-            "Accuracy versus degree. The degree is the maximum number of replicas that one "
+            f"{label} versus degree. The degree is the maximum number of replicas that one "
             f"replica receives from in a step. {legend_note}",
         ),
         (
@@ -141,26 +147,31 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
             plot_figure = functools.partial(plot, rows=rows, metric=metric, title=title)
             svg = render_figure(run, name, plot_figure, height_in=compute_figure_height(rows))
             blocks.append(FigureBlock(svg=svg, caption=caption, alt=caption.split(".")[0]))
-    return [Section("Accuracy and consensus", tuple(blocks))]
+    return [Section(f"{label} and consensus", tuple(blocks))]
 
 
 def _build_cards(
     rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
 ) -> tuple[MetricCard, ...]:
+    quality = choose_quality_metric(rows)
     baselines = (
         MetricCard(
-            name=f"{row['label']}, n = {row['n']}: accuracy",
-            value=format_percent(row["accuracy"]["mean"], 4),
-            interval=format_summary_interval(row["accuracy"], factor=100),
+            name=f"{row['label']}, n = {row['n']}: {quality.label}",
+            value=(
+                format_percent(summary["mean"], 4)
+                if quality.is_accuracy
+                else format_headline(summary["mean"])
+            ),
+            interval=quality.format_ci(summary),
             n=format_count(len(row["seeds"]), "seed"),
         )
         for row in rows
-        if row["algorithm"] == BASELINE_ALGORITHM and row["accuracy"] is not None
+        if row["algorithm"] == BASELINE_ALGORITHM and (summary := row[quality.key]) is not None
     )
     correlation_cards = (
         MetricCard(
             name=(
-                f"{get_metric_label(row['measure'])} vs. accuracy, n = {row['n']}, "
+                f"{get_metric_label(row['measure'])} vs. {quality.label}, n = {row['n']}, "
                 f"{row['algorithm']}"
             ),
             value=format_fixed(row["mean"]),

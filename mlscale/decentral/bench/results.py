@@ -6,7 +6,6 @@ A finding claims "higher", "lower", "better" or "worse" only if its 95% CI exclu
 from __future__ import annotations
 
 import dataclasses
-import functools
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.comparison import (
@@ -15,15 +14,16 @@ from mlscale.core.comparison import (
     format_verdict,
     get_interval_sign,
 )
-from mlscale.core.report.numbers import format_count, format_mean_with_ci, format_percentage_points
+from mlscale.core.report.numbers import format_count, format_mean_with_ci
 from mlscale.core.results import Metric, Result
 from mlscale.decentral.bench.config import ADA_GRAPH_NAME
+from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.summary import (
     MIN_GRAPHS_FOR_CORRELATION,
     build_bench_cell_rows,
     build_tensor_dispersion_rows,
-    compute_accuracy_difference,
     compute_correlations,
+    compute_quality_difference,
     find_baseline_row,
     group_comparable_rows,
 )
@@ -35,11 +35,16 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import RunStatus
     from mlscale.decentral.bench.config import BenchConfig
+    from mlscale.decentral.bench.quality import QualityMetric
     from mlscale.decentral.bench.training_runs import TrainingLength, TrainingRun
 
-HEADLINE_METRICS = ("accuracy", "local_accuracy", "disagreement", "gini", "sent_bytes_per_step")
-METRIC_DEFINITIONS = {
+HEADLINE_METRICS = ("disagreement", "gini", "sent_bytes_per_step")
+"""The headline metrics in addition to the quality metric."""
+QUALITY_DEFINITIONS = {
     "accuracy": "test accuracy of the mean model after the last epoch",
+    "test_loss": "test loss of the mean model after the last epoch; lower is better",
+}
+METRIC_DEFINITIONS = {
     "connections": "degree: maximum in-degree of any replica in a step, averaged over epochs",
     "dispersion": (
         "spread of each parameter tensor's norm across replicas, before gossip in an epoch's "
@@ -62,7 +67,7 @@ def build_bench_result(
 ) -> Result:
     """Build the benchmark's result from its training runs."""
     protocol = {
-        "task": config.task,
+        "task": config.task_label,
         "seeds": config.seeds,
         "replicas": config.replicas,
         "lr": config.lr,
@@ -89,19 +94,21 @@ def compare_training_runs(
 ) -> Result:
     """Compare training runs: one row per configuration, rank correlations and findings."""
     rows = build_bench_cell_rows(training_runs)
-    correlated = compute_correlations(rows)
-    metrics = {
-        f"{row['algorithm']}/{row['label']}/n{row['n']}/{name}": Metric(
-            summary["mean"], BENCH_METRIC_UNITS[name], len(row["seeds"]), summary["ci95"]
-        )
-        for row in rows
-        for name in HEADLINE_METRICS
-        if (summary := get_row_value(row, name)) is not None
-    }
+    correlated, key = compute_correlations(rows), choose_quality_metric(rows).key
+    metrics = {}
+    for row in rows:
+        names = (key, f"local_{key}", *HEADLINE_METRICS)
+        summaries = {name: get_row_value(row, name) for name in names} | row["task_metrics"]
+        for name, summary in summaries.items():
+            if summary is not None:
+                unit = BENCH_METRIC_UNITS.get(name, "mean model")
+                metrics[f"{row['algorithm']}/{row['label']}/n{row['n']}/{name}"] = Metric(
+                    summary["mean"], unit, len(row["seeds"]), summary["ci95"]
+                )
     return Result(
         study=study,
         metrics=metrics,
-        protocol={**protocol, **METRIC_DEFINITIONS},
+        protocol={**protocol, key: QUALITY_DEFINITIONS[key], **METRIC_DEFINITIONS},
         tables={
             "cells": rows,
             "correlations": correlated,
@@ -117,7 +124,7 @@ def build_findings(
     rows: Sequence[BenchCellRow], correlated: Sequence[CorrelationRow]
 ) -> list[dict[str, Any]]:
     """Summarize each group of compared topologies in a sentence or two per topic."""
-    findings = []
+    findings, quality = [], choose_quality_metric(rows)
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
         names = {"variant": variant, "n": n, "algorithm": algorithm}
         rhos = {
@@ -127,11 +134,11 @@ def build_findings(
         }
         baseline = find_baseline_row(variant, n, rows)
         sentences = {
-            "connections": _describe_degree_effect(group_rows, rhos.get("neighbours")),
-            "dispersion": _describe_dispersion_effect(group_rows, rhos.get("gini")),
-            "all-reduce": _describe_baseline_differences(group_rows),
-            ADA_GRAPH_NAME: _describe_ada(group_rows, baseline),
-            "diverged": _describe_divergence(rows, variant, n, algorithm),
+            "connections": _describe_degree_effect(group_rows, rhos.get("neighbours"), quality),
+            "dispersion": _describe_dispersion_effect(group_rows, rhos.get("gini"), quality),
+            "all-reduce": _describe_baseline_differences(group_rows, quality),
+            ADA_GRAPH_NAME: _describe_ada(group_rows, baseline, quality),
+            "diverged": _describe_divergence(rows, variant, n, algorithm, quality),
         }
         nonempty = {topic: sentence for topic, sentence in sentences.items() if sentence}
         findings.append({**names, "sentences": nonempty})
@@ -145,32 +152,34 @@ def _format_correlation(row: CorrelationRow) -> str:
     return f"rank correlation {format_mean_with_ci(row)} over {row['graphs']} graphs, {seeds}"
 
 
-def _format_points(summary: Mapping[str, Any]) -> str:
-    return format_mean_with_ci(
-        summary, functools.partial(format_percentage_points, digits=2), " points"
-    )
+def _get_improvement_sign(difference: Mapping[str, Any], quality: QualityMetric) -> int | None:
+    """Return 1 if a difference is significantly better, -1 if worse, 0, or None without a CI."""
+    sign = get_interval_sign(difference["ci95"])
+    return sign if sign is None or quality.is_accuracy else -sign
 
 
-def _describe_degree_effect(group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None) -> str:
+def _describe_degree_effect(
+    group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None, quality: QualityMetric
+) -> str:
     if rho is None:
-        return _explain_missing_correlation(group_rows, "degree")
+        return _explain_missing_correlation(group_rows, "degree", quality)
     finding_by_sign = {
-        1: "A higher degree was associated with higher accuracy",
-        -1: "A higher degree was associated with lower accuracy",
-        0: "Degree and accuracy show no significant correlation",
-        None: "Too few seeds to test whether degree and accuracy are correlated",
+        1: f"A higher degree was associated with higher {quality.label}",
+        -1: f"A higher degree was associated with lower {quality.label}",
+        0: f"Degree and {quality.label} show no significant correlation",
+        None: f"Too few seeds to test whether degree and {quality.label} are correlated",
     }
     sentence = f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: {_format_correlation(rho)}."
     ordered = sorted(
         group_rows, key=lambda row: float(get_metric_summary(row, "neighbours")["mean"])
     )
     sparsest, densest = ordered[0], ordered[-1]
-    gap = compute_accuracy_difference(densest, sparsest)
+    gap = compute_quality_difference(densest, sparsest, quality)
     if gap is None:
         return sentence
     return (
         f"{sentence} {_format_label_with_degree(densest)} minus "
-        f"{_format_label_with_degree(sparsest)}: {_format_points(gap)}."
+        f"{_format_label_with_degree(sparsest)}: {quality.format_difference(gap)}."
     )
 
 
@@ -178,29 +187,34 @@ def _format_label_with_degree(row: BenchCellRow) -> str:
     return f"{row['label']} (degree {get_metric_summary(row, 'neighbours')['mean']:.3g})"
 
 
-def _explain_missing_correlation(group_rows: Sequence[BenchCellRow], metric: str) -> str:
+def _explain_missing_correlation(
+    group_rows: Sequence[BenchCellRow], metric: str, quality: QualityMetric
+) -> str:
     if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
         return ""
-    return f"No rank correlation: accuracy or {metric} was identical on all topologies."
+    return f"No rank correlation: {quality.label} or {metric} was identical on all topologies."
 
 
 def _describe_dispersion_effect(
-    group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None
+    group_rows: Sequence[BenchCellRow], rho: CorrelationRow | None, quality: QualityMetric
 ) -> str:
     if rho is None:
-        return _explain_missing_correlation(group_rows, "dispersion")
+        return _explain_missing_correlation(group_rows, "dispersion", quality)
     finding_by_sign = {
-        1: "More dispersion of tensor norms was associated with higher accuracy",
-        -1: "More dispersion of tensor norms was associated with lower accuracy",
-        0: "Dispersion of tensor norms and accuracy show no significant correlation",
+        1: f"More dispersion of tensor norms was associated with higher {quality.label}",
+        -1: f"More dispersion of tensor norms was associated with lower {quality.label}",
+        0: f"Dispersion of tensor norms and {quality.label} show no significant correlation",
         None: (
-            "Too few seeds to test whether dispersion of tensor norms and accuracy are correlated"
+            f"Too few seeds to test whether dispersion of tensor norms and {quality.label} are "
+            "correlated"
         ),
     }
     return f"{finding_by_sign[get_interval_sign(rho['ci95'])]}: Gini {_format_correlation(rho)}."
 
 
-def _describe_baseline_differences(group_rows: Sequence[BenchCellRow]) -> str:
+def _describe_baseline_differences(
+    group_rows: Sequence[BenchCellRow], quality: QualityMetric
+) -> str:
     compared = [
         (row["label"], row["difference"]) for row in group_rows if row["difference"] is not None
     ]
@@ -214,19 +228,21 @@ def _describe_baseline_differences(group_rows: Sequence[BenchCellRow]) -> str:
         (None, "Compared with all-reduce (too few seeds for a CI)"),
     ):
         entries = [
-            f"{label} {_format_points(difference)}"
+            f"{label} {quality.format_difference(difference)}"
             for label, difference in compared
-            if get_interval_sign(difference["ci95"]) == sign
+            if _get_improvement_sign(difference, quality) == sign
         ]
         if entries:
             parts.append(f"{heading}: {'; '.join(entries)}.")
     return " ".join(parts)
 
 
-def _describe_ada(group_rows: Sequence[BenchCellRow], baseline: BenchCellRow | None) -> str:
+def _describe_ada(
+    group_rows: Sequence[BenchCellRow], baseline: BenchCellRow | None, quality: QualityMetric
+) -> str:
     """Compare Ada with all-reduce, and with the topology whose traffic is closest to Ada's.
 
-    That topology is chosen by cost, not accuracy, because picking the best would bias the result.
+    That topology is chosen by cost, not quality, because picking the best would bias the result.
     """
     for ada in group_rows:
         if ada["graph"] == ADA_GRAPH_NAME:
@@ -238,8 +254,8 @@ def _describe_ada(group_rows: Sequence[BenchCellRow], baseline: BenchCellRow | N
     if baseline is not None and ada["difference"] is not None:
         traffic_ratio = num_bytes / get_metric_summary(baseline, "sent_bytes_per_step")["mean"]
         parts.append(
-            f"Ada vs. all-reduce: {_format_points(ada['difference'])} with {traffic_ratio:.2f} "
-            "times the traffic."
+            f"Ada vs. all-reduce: {quality.format_difference(ada['difference'])} with "
+            f"{traffic_ratio:.2f} times the traffic."
         )
     others = [row for row in group_rows if row is not ada]
     if others:
@@ -247,19 +263,21 @@ def _describe_ada(group_rows: Sequence[BenchCellRow], baseline: BenchCellRow | N
             others,
             key=lambda row: abs(get_metric_summary(row, "sent_bytes_per_step")["mean"] - num_bytes),
         )
-        gap = compute_accuracy_difference(ada, nearest)
+        gap = compute_quality_difference(ada, nearest, quality)
         if gap is not None:
             nearest_ratio = num_bytes / get_metric_summary(nearest, "sent_bytes_per_step")["mean"]
             parts.append(
                 f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
                 f"{nearest_ratio:.2f} times as much): "
-                f"{format_verdict(VERDICT_BY_SIGN[get_interval_sign(gap['ci95'])])}, "
-                f"{_format_points(gap)}."
+                f"{format_verdict(VERDICT_BY_SIGN[_get_improvement_sign(gap, quality)])}, "
+                f"{quality.format_difference(gap)}."
             )
     return " ".join(parts)
 
 
-def _describe_divergence(rows: Sequence[BenchCellRow], variant: str, n: int, algorithm: str) -> str:
+def _describe_divergence(
+    rows: Sequence[BenchCellRow], variant: str, n: int, algorithm: str, quality: QualityMetric
+) -> str:
     entries = [
         f"{row['label']} in {len(row['diverged'])} of "
         f"{len(row['diverged']) + len(row['seeds']) + len(row['unfinished'])} seeds"
@@ -268,8 +286,9 @@ def _describe_divergence(rows: Sequence[BenchCellRow], variant: str, n: int, alg
         and (row["variant"], row["n"]) == (variant, n)
         and row["algorithm"] in (algorithm, "allreduce")
     ]
+    bias = "upward" if quality.is_accuracy else "downward"
     return (
-        f"{'; '.join(entries)}. Diverged seeds are excluded, which biases these means upward."
+        f"{'; '.join(entries)}. Diverged seeds are excluded, which biases these means {bias}."
         if entries
         else ""
     )

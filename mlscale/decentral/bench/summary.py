@@ -17,19 +17,23 @@ from mlscale.core.comparison import (
     summarize_seeds,
 )
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
 from mlscale.decentral.rows import BenchCellRow, CorrelationRow, TensorDispersionRow, get_row_value
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
+from mlscale.decentral.training.records import list_task_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.comparison import MeanDifference
+    from mlscale.decentral.bench.quality import QualityMetric
     from mlscale.decentral.bench.training_runs import TrainingRun
 
-CURVE_METRICS = ("accuracy", "disagreement", "gini")
+CURVE_METRICS = ("disagreement", "gini")
+"""The metrics whose curves are stored in addition to that of the quality metric."""
 CORRELATED_METRICS = (*DISPERSION_METRICS, "disagreement", "neighbours", "sent_bytes_per_step")
-"""The metrics that are correlated with accuracy."""
+"""The metrics that are correlated with the quality metric."""
 MIN_GRAPHS_FOR_CORRELATION = 3
 """With two topologies, the rank correlation is always +1 or -1 and carries no information."""
 
@@ -54,22 +58,29 @@ def build_bench_cell_rows(training_runs: Sequence[TrainingRun]) -> list[BenchCel
         run_metrics = [training.compute_metrics() for training in trained]
         for name in BENCH_METRIC_UNITS:
             row[name] = summarize_seeds([item[name] for item in run_metrics])
+        row["task_metrics"] = {
+            name: summarize_seeds([training.epochs[-1].get(name) for training in trained])
+            for name in list_task_metrics(trained[0].epochs[-1] if trained else {})
+        }
         if cell.graph is None:
             row["neighbours"] = None  # global averaging has no degree
         row["curves"] = _average_curves(trained)
         rows.append(cast("BenchCellRow", row))
+    quality = choose_quality_metric(rows)
     for cell_row in rows:
         baseline = find_baseline_row(cell_row["variant"], cell_row["n"], rows)
         cell_row["difference"] = None
         if baseline is not None and cell_row is not baseline:
-            cell_row["difference"] = compute_accuracy_difference(cell_row, baseline)
+            cell_row["difference"] = compute_quality_difference(cell_row, baseline, quality)
     return rows
 
 
-def compute_accuracy_difference(first: BenchCellRow, second: BenchCellRow) -> MeanDifference | None:
-    """Return the first configuration's accuracy minus the second's, paired by seed."""
+def compute_quality_difference(
+    first: BenchCellRow, second: BenchCellRow, quality: QualityMetric
+) -> MeanDifference | None:
+    """Return the first configuration's quality metric minus the second's, paired by seed."""
     first_by_seed, second_by_seed = (
-        index_by_seed(row["seeds"], row["accuracy"]) for row in (first, second)
+        index_by_seed(row["seeds"], row[quality.key]) for row in (first, second)
     )
     return compute_paired_difference(first_by_seed, second_by_seed)
 
@@ -96,22 +107,22 @@ def find_baseline_row(variant: str, n: int, rows: Sequence[BenchCellRow]) -> Ben
 
 
 def compute_correlations(rows: Sequence[BenchCellRow]) -> list[CorrelationRow]:
-    """Correlate each metric with accuracy across topologies per seed, and average over seeds.
+    """Correlate each metric with the quality metric across topologies, averaged over seeds.
 
     Only seeds that finished on every topology are used. A seed is excluded if the metric is
     identical on all topologies.
     """
-    results = []
+    results, quality = [], choose_quality_metric(rows)
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
         if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
             continue
-        accuracy = [index_by_seed(row["seeds"], row["accuracy"]) for row in group_rows]
-        common = [seed for seed in accuracy[0] if all(seed in entry for entry in accuracy)]
+        scores = [index_by_seed(row["seeds"], row[quality.key]) for row in group_rows]
+        common = [seed for seed in scores[0] if all(seed in entry for entry in scores)]
         for name in CORRELATED_METRICS:
             metric = [index_by_seed(row["seeds"], get_row_value(row, name)) for row in group_rows]
             rho_by_seed = {
                 seed: spearman_correlation(
-                    [entry[seed] for entry in metric], [entry[seed] for entry in accuracy]
+                    [entry[seed] for entry in metric], [entry[seed] for entry in scores]
                 )
                 for seed in common
                 if all(seed in entry for entry in metric)
@@ -152,7 +163,8 @@ def _average_curves(training_runs: Sequence[TrainingRun]) -> dict[str, Any] | No
         return None
     epochs = list(zip(*(training.epochs for training in training_runs), strict=False))
     curves: dict[str, Any] = {"epoch": [records[0]["epoch"] for records in epochs]}
-    for name in CURVE_METRICS:
+    quality_key = "accuracy" if "accuracy" in epochs[0][0] else "test_loss"
+    for name in (quality_key, *CURVE_METRICS):
         curves[name] = summarize_seed_curves(
             np.transpose([[record[name] for record in records] for records in epochs])
         )

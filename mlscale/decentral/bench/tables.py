@@ -21,10 +21,25 @@ from mlscale.decentral.rows import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from mlscale.decentral.bench.quality import QualityMetric
+
 DISPERSION_KEYS = ("gini", "cv", "iod", "qcd")
 """The keys of the metrics in `training.dispersion`."""
 ROW_ID_COLUMNS = (Column("graph", short="graph"), Column("n", "number", 0), Column("algorithm"))
 """The columns that identify a row."""
+QUALITY_COLUMNS = {
+    "accuracy": (
+        Column("accuracy (%)", "percent", 2, "Test accuracy of the mean model", "acc. %"),
+        Column("vs. all-reduce", "percent", 2, short="vs. all-reduce"),
+        Column("replica accuracy (%)", "percent", 2, "Mean accuracy of individual replicas"),
+    ),
+    "test_loss": (
+        Column("test loss", "magnitude", 4, "Test loss of the mean model", "loss"),
+        Column("vs. all-reduce", "magnitude", 3, short="vs. all-reduce"),
+        Column("replica test loss", "magnitude", 4, "Mean test loss of individual replicas"),
+    ),
+}
+"""The columns of each quality metric: the mean model, its difference, and the replicas."""
 METRIC_LABELS = {
     "neighbours": "degree",
     "disagreement": "consensus distance",
@@ -35,24 +50,25 @@ METRIC_LABELS = {
 }
 
 
-def build_accuracy_table(rows: Sequence[BenchCellRow]) -> SortableTable:
-    """Build the table of mean-model accuracies and their differences from all-reduce."""
+def build_quality_table(rows: Sequence[BenchCellRow], quality: QualityMetric) -> SortableTable:
+    """Build the table of the mean models' quality and its differences from all-reduce."""
     missing = [
         name for name in ("diverged", "unfinished") if any(get_row_value(row, name) for row in rows)
     ]
+    value, difference, replicas = QUALITY_COLUMNS[quality.key]
     return SortableTable(
         caption=(
-            "Means over seeds. Differences from all-reduce are in percentage points, paired by "
-            "seed."
+            f"Means over seeds. Differences from all-reduce are in {quality.difference_unit}, "
+            "paired by seed."
         ),
         columns=(
             *ROW_ID_COLUMNS,
             Column("degree", "number", 1, "Maximum in-degree of any replica", "degree"),
-            Column("accuracy (%)", "percent", 2, "Test accuracy of the mean model", "acc. %"),
+            value,
             Column("95% CI", short="95% CI"),
-            Column("vs. all-reduce", "percent", 2, short="vs. all-reduce"),
+            difference,
             Column("95% CI of the difference", short="95% CI"),
-            Column("replica accuracy (%)", "percent", 2, "Mean accuracy of individual replicas"),
+            replicas,
             Column("seeds", "number", 0),
             *(Column(name, "number", 0, short=name) for name in missing),
         ),
@@ -60,17 +76,32 @@ def build_accuracy_table(rows: Sequence[BenchCellRow]) -> SortableTable:
             (
                 *_get_key_cells(row),
                 get_scaled_mean(row["neighbours"]),
-                get_scaled_mean(row["accuracy"]),
-                format_summary_interval(row["accuracy"], factor=100),
+                get_scaled_mean(row[quality.key]),
+                quality.format_ci(row[quality.key]),
                 get_scaled_mean(row["difference"]),
-                format_summary_interval(row["difference"], factor=100),
-                get_scaled_mean(row["local_accuracy"]),
+                quality.format_ci(row["difference"]),
+                get_scaled_mean(get_row_value(row, f"local_{quality.key}")),
                 len(row["seeds"]),
                 *(len(get_row_value(row, name)) for name in missing),
             )
             for row in rows
         ),
     )
+
+
+def build_task_metrics_tables(rows: Sequence[BenchCellRow]) -> list[SortableTable]:
+    """Build the table of task-specific metrics, or no table if the task has none."""
+    summaries = [row.get("task_metrics", {}) for row in rows]  # absent from older results
+    names = list(dict.fromkeys(name for by_name in summaries for name in by_name))
+    table = SortableTable(
+        caption="Task metrics of the mean model after the last epoch, averaged over seeds.",
+        columns=(*ROW_ID_COLUMNS, *(Column(name, "magnitude", 4, short=name) for name in names)),
+        rows=tuple(
+            (*_get_key_cells(row), *(get_scaled_mean(by_name.get(name)) for name in names))
+            for row, by_name in zip(rows, summaries, strict=True)
+        ),
+    )
+    return [table] if names else []
 
 
 def build_traffic_table(rows: Sequence[BenchCellRow]) -> SortableTable:
@@ -124,10 +155,15 @@ def build_traffic_table(rows: Sequence[BenchCellRow]) -> SortableTable:
     )
 
 
-def build_correlations_table(rows: Sequence[CorrelationRow]) -> SortableTable:
-    """Build the table of rank correlations between each metric and accuracy."""
+def build_correlations_table(
+    rows: Sequence[CorrelationRow], quality: QualityMetric
+) -> SortableTable:
+    """Build the table of rank correlations between each metric and the quality metric."""
     return SortableTable(
-        caption="Spearman rank correlation with accuracy across topologies, averaged over seeds.",
+        caption=(
+            f"Spearman rank correlation with {quality.label} across topologies, averaged over "
+            "seeds."
+        ),
         columns=(
             Column("metric"),
             Column("n", "number", 0),

@@ -24,14 +24,15 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.decentral.bench.config import BenchConfig
 
-FINAL_EPOCH_METRICS = ("accuracy", "local_accuracy", "test_loss")
+FINAL_EPOCH_METRICS = ("accuracy", "local_accuracy", "test_loss", "local_test_loss")
 """Metrics that are taken from the last epoch."""
 EPOCH_AVERAGED_METRICS = ("disagreement", *DISPERSION_METRICS, "neighbours", "sent_bytes_per_step")
 """Metrics that are averaged over epochs, since learning rate decay makes the last one atypical."""
 BENCH_METRIC_UNITS = {
     "accuracy": "fraction of test targets, mean model",
     "local_accuracy": "fraction of test targets, mean over replicas",
-    "test_loss": "nats, mean model",
+    "test_loss": "mean model",
+    "local_test_loss": "mean over replicas",
     "disagreement": "consensus distance, mean over epochs",
     "gini": "tensor norms across replicas before gossip, mean over tensors and epochs",
     "cv": "coefficient of variation of tensor norms",

@@ -12,12 +12,13 @@ from mlscale.cli.summary import print_summary
 from mlscale.core.results import to_jsonable
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.figures import plot_metric_curves
+from mlscale.decentral.bench.quality import ACCURACY
 from mlscale.decentral.bench.results import build_findings, compare_training_runs
 from mlscale.decentral.bench.summary import (
     build_bench_cell_rows,
     build_tensor_dispersion_rows,
-    compute_accuracy_difference,
     compute_correlations,
+    compute_quality_difference,
 )
 from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun, collect_training_runs
 from mlscale.decentral.terminal import summarize_bench
@@ -127,7 +128,7 @@ def test_accuracy_differences_are_paired_by_seed() -> None:
     assert rows["complete"]["difference"]["ci95"] is None  # three identical differences
     assert rows["complete"]["accuracy"]["ci95"][0] < 0.92 < rows["complete"]["accuracy"]["ci95"][1]
     assert rows["torus"]["difference"]["mean"] == pytest.approx(-0.09)
-    difference = compute_accuracy_difference(rows["complete"], rows["torus"])
+    difference = compute_quality_difference(rows["complete"], rows["torus"], ACCURACY)
     assert difference is not None
     assert difference["values"] == pytest.approx([0.11, 0.1, 0.09])
 

@@ -1,0 +1,66 @@
+"""The metric by which `decentral bench` compares models: accuracy, or the test loss without it.
+
+This module does not import NumPy, so that stored results display quickly.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal
+
+from mlscale.core.report.numbers import (
+    format_interval,
+    format_magnitude,
+    format_mean_with_ci,
+    format_percentage_points,
+    format_summary_interval,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from mlscale.decentral.rows import BenchCellRow
+
+
+@dataclass(frozen=True, slots=True)
+class QualityMetric:
+    """A test metric of the mean model.
+
+    Attributes:
+        key: Its key in records and result rows.
+        label: Its name in sentences.
+        difference_unit: The unit of a difference between two values.
+    """
+
+    key: Literal["accuracy", "test_loss"]
+    label: str
+    difference_unit: str
+
+    @property
+    def is_accuracy(self) -> bool:
+        """Whether values are fractions, of which higher is better. Otherwise lower is better."""
+        return self.key == "accuracy"
+
+    def format_difference(self, difference: Mapping[str, Any]) -> str:
+        """Format a paired difference with its CI and unit."""
+        if self.is_accuracy:
+            return format_mean_with_ci(
+                difference, lambda value: format_percentage_points(value, 2), " points"
+            )
+        return format_mean_with_ci(difference, format_magnitude, " in test loss")
+
+    def format_ci(self, summary: Mapping[str, Any] | None) -> str:
+        """Format the CI of a value or difference. Accuracies are in percent."""
+        if self.is_accuracy:
+            return format_summary_interval(summary, factor=100)
+        return format_interval(summary["ci95"] if summary else None, format_magnitude)
+
+
+ACCURACY = QualityMetric("accuracy", "accuracy", "percentage points")
+TEST_LOSS = QualityMetric("test_loss", "test loss", "test loss (lower is better)")
+
+
+def choose_quality_metric(rows: Sequence[BenchCellRow]) -> QualityMetric:
+    """Return the accuracy, unless a trained configuration has none, as in regression."""
+    lacks_accuracy = any(row["seeds"] and row["accuracy"] is None for row in rows)
+    return TEST_LOSS if lacks_accuracy else ACCURACY
