@@ -11,7 +11,12 @@ from mlscale.core.torchrun import torchrun_world
 from mlscale.decentral.bench.config import BENCH_PRESETS, BenchConfig, ReportConfig
 from mlscale.decentral.graphs.config import GraphsConfig
 from mlscale.decentral.plan.config import PlanConfig
-from mlscale.decentral.training.config import REPLICA_PRELOAD_MODULES, TRAIN_PRESETS, TrainConfig
+from mlscale.decentral.training.config import (
+    TRAIN_PRESETS,
+    TrainConfig,
+    get_train_defaults,
+    list_preloaded_modules,
+)
 
 
 def _start_fork_server(config: TrainConfig) -> None:
@@ -19,7 +24,7 @@ def _start_fork_server(config: TrainConfig) -> None:
     from mlscale.core.engine.process import prepare_fork_server
 
     if config.engine == "processes" and torchrun_world() is None:
-        prepare_fork_server(REPLICA_PRELOAD_MODULES, num_threads=1)
+        prepare_fork_server(list_preloaded_modules(config), num_threads=1)
 
 
 def _select_variant(invocation: Invocation[GraphsConfig]) -> Invocation[GraphsConfig]:
@@ -39,6 +44,7 @@ DECENTRAL_TRAIN_COMMAND = Command(
     run="mlscale.decentral.training.run:run",
     summarize="mlscale.decentral.terminal:summarize_train",
     presets=TRAIN_PRESETS,
+    defaults=get_train_defaults,
     label=lambda config: f"{config.algorithm}-{config.graph}",
     prepare=_start_fork_server,
     distributed=True,
@@ -54,6 +60,14 @@ DECENTRAL_TRAIN_COMMAND = Command(
                 },
             ),
             Panel("Loss", {"train_loss": "train (replicas)", "test_loss": "test (mean model)"}),
+            Panel(
+                "Test loss of the replicas",
+                {
+                    "local_test_loss": "replica mean",
+                    "local_test_loss_max": "worst replica",
+                    "local_test_loss_min": "best replica",
+                },
+            ),
             Panel("Test bits per byte", {"bits_per_byte": "mean model"}),
             Panel("Test perplexity", {"perplexity": "mean model"}),
             Panel("Consensus distance", {"disagreement": "consensus distance"}),
@@ -86,7 +100,8 @@ DECENTRAL_BENCH_COMMAND = Command(
     run="mlscale.decentral.bench.run:run",
     summarize="mlscale.decentral.terminal:summarize_bench",
     presets=BENCH_PRESETS,
-    label=lambda config: config.task,
+    defaults=get_train_defaults,
+    label=lambda config: config.task_label,
     policy=RunPolicy(nested_runs=("unfinished/*",), nested_study="decentral.train"),
 )
 DECENTRAL_REPORT_COMMAND = Command(

@@ -5,6 +5,7 @@ Shape letters: N replicas; P parameters.
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import re
@@ -18,6 +19,7 @@ import jsonschema
 import numpy as np
 import pytest
 import torch
+from decentral_cases import train_plain_loop
 from runner import TIMEOUT_S, child_pids, run_mlscale, start_mlscale, wait_until
 from safetensors.torch import load_file
 
@@ -25,13 +27,12 @@ from mlscale.cli import main
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.metrics_log import read_records
 from mlscale.core.runs import Run
-from mlscale.core.tasks.base import evaluate_models
-from mlscale.core.tasks.registry import make_task
+from mlscale.core.tasks.evaluation import evaluate
+from mlscale.core.tasks.registry import load_task
 from mlscale.decentral.exchange.flat import ParameterLayout
 from mlscale.decentral.training import run as train
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.engines import processes
-from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
     import subprocess
@@ -112,21 +113,9 @@ def test_process_and_simulation_engines_give_same_parameters(
 def test_gossip_on_complete_graph_equals_large_batch_training(engine: str, tmp_path: Path) -> None:
     config = TrainConfig(graph="complete", gpus=4, epochs=2, batch=32, engine=engine)  # type: ignore[arg-type]
     mixed_NP = train_and_load_parameters(config, tmp_path / "run")
-    setup = build_training_setup(config)
-    model = setup.task.make_model(config.seed)
-    optimizer = torch.optim.SGD(
-        model.parameters(), lr=0.1, momentum=config.momentum, weight_decay=config.weight_decay
-    )
-    for epoch in range(config.epochs):
-        batches = [setup.get_batches(rank, epoch) for rank in range(config.gpus)]
-        for step in range(setup.steps_per_epoch):
-            taken = [batch.get_batch(step) for batch in batches]
-            optimizer.param_groups[0]["lr"] = setup.get_lr(epoch * setup.steps_per_epoch + step)
-            optimizer.zero_grad()
-            output = model(torch.cat([x_B for x_B, _ in taken]))
-            setup.task.loss(output, torch.cat([y_B for _, y_B in taken])).backward()
-            optimizer.step()
-    single_P = ParameterLayout.from_model(model).flatten(model)
+    sgd = functools.partial(torch.optim.SGD, momentum=0.9, weight_decay=config.weight_decay)
+    weights = train_plain_loop(config, sgd, torch.nn.functional.cross_entropy)
+    single_P = torch.cat([weight.flatten() for weight in weights.values()])
     assert torch.allclose(mixed_NP, single_P.expand_as(mixed_NP), atol=1e-5)
 
 
@@ -161,7 +150,7 @@ def test_killed_or_interrupted_training_resumes_exactly(
     assert len(read_records(stopped / "metrics.jsonl")) < EPOCHS
     resumed = run_cli("runs", "resume", "stopped")
     assert resumed.returncode == 0, resumed.stderr
-    assert "note: resuming from the checkpoint of epoch" in resumed.stderr
+    assert "note: resuming from the checkpoint of " in resumed.stderr
     records = [
         read_records(directory / "metrics.jsonl")
         for directory in (stopped, reference_runs / engine)
@@ -183,16 +172,12 @@ def test_train_writes_result_metrics_model_and_last_two_checkpoints(reference_ru
         records = read_records(directory / "metrics.jsonl")
         assert [record["epoch"] for record in records] == list(range(1, EPOCHS + 1))
         assert result["metrics"]["accuracy"]["value"] == records[-1]["accuracy"]
-        task = make_task("digits")
+        task = load_task(TrainConfig())
         model = task.make_model(5)
         model.load_state_dict(load_file(directory / "model.safetensors"))
-        model.eval()
-        with torch.no_grad():
-            losses, accuracies = evaluate_models(
-                task, task.test, lambda x, net=model: iter([net(x)]), 1
-            )
-        assert accuracies[0] == records[-1]["accuracy"] > 0.5
-        assert losses[0] == pytest.approx(records[-1]["test_loss"])
+        (metrics,) = evaluate(task, [model.eval()])
+        assert metrics["accuracy"] == records[-1]["accuracy"] > 0.5
+        assert metrics["test_loss"] == pytest.approx(records[-1]["test_loss"])
     saved_epochs = [
         list_checkpoint_steps(reference_runs / "processes" / "checkpoints" / f"rank-{n}")
         for n in (0, 1)
@@ -413,7 +398,7 @@ def test_exported_model_is_mean_of_replicas(tmp_path: Path) -> None:
     config = TrainConfig(gpus=3, epochs=1, batch=64, graph="ring", engine="simulate")
     x_NP = train_and_load_parameters(config, tmp_path / "run")
     model = load_file(tmp_path / "run" / "model.safetensors")
-    layout = ParameterLayout.from_model(make_task("digits").make_model(0))
+    layout = ParameterLayout.from_model(load_task(TrainConfig()).make_model(0))
     mean_P = torch.cat([model[name].flatten() for name in layout.names])
     expected_P = x_NP.double().mean(dim=0).float()
     assert np.abs((mean_P - expected_P).numpy()).max() < 1e-7

@@ -25,7 +25,7 @@ def barrier(world: TorchrunWorld) -> None:
         dist.all_reduce(torch.zeros(1))
 
 
-def run_until_all_finish(work: Iterable[object], world: TorchrunWorld, timeout_s: float) -> None:
+def run_until_all_finish(work: Iterable[object], world: TorchrunWorld, timeout_s: float) -> Any:
     """Exhaust this rank's `work`, then wait for the other ranks, however long their work takes.
 
     A busy rank regularly joins the idle ranks' all-reduce, so only a stalled rank times out.
@@ -34,6 +34,9 @@ def run_until_all_finish(work: Iterable[object], world: TorchrunWorld, timeout_s
         work: Yields after each short piece of work. It is empty on an idle rank.
         world: This process's position in the launch.
         timeout_s: The timeout of the process group.
+
+    Returns:
+        The return value of `work`, if it is a generator.
     """
 
     def is_any_rank_busy(*, is_busy: bool) -> bool:
@@ -42,13 +45,18 @@ def run_until_all_finish(work: Iterable[object], world: TorchrunWorld, timeout_s
             dist.all_reduce(num_busy)
         return bool(num_busy)
 
-    reported_s = time.monotonic()
-    for _ in work:
-        if time.monotonic() - reported_s >= timeout_s / 4:
-            is_any_rank_busy(is_busy=True)
-            reported_s = time.monotonic()
+    reported_s, pieces = time.monotonic(), iter(work)
+    try:
+        while True:
+            next(pieces)
+            if time.monotonic() - reported_s >= timeout_s / 4:
+                is_any_rank_busy(is_busy=True)
+                reported_s = time.monotonic()
+    except StopIteration as finished:
+        result = finished.value
     while is_any_rank_busy(is_busy=False):
         pass
+    return result
 
 
 def gather_tensors(tensor: Tensor, world: TorchrunWorld) -> list[Tensor]:

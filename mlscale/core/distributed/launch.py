@@ -11,7 +11,6 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, TCPStore
 
 from mlscale.core.distributed.agreement import check_launch_configs_match, describe_launch
 from mlscale.core.distributed.monitor import MissingRankError, RankMonitor, is_transport_error
@@ -33,6 +32,7 @@ from mlscale.core.distributed.store import (
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.native_output import discard_native_stdout
+from mlscale.core.out_of_memory import translate_out_of_memory
 from mlscale.core.torchrun import AlreadyReportedError
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ def _connect(world: TorchrunWorld, timeout_s: float) -> Store:
     def connect() -> Store:
         socket.getaddrinfo(host, port)  # torch would retry an unknown name until the timeout
         timeout = timedelta(seconds=timeout_s)
-        return TCPStore(
+        return dist.TCPStore(
             host, port, None, is_server, timeout, wait_for_workers=False, multi_tenant=True
         )
 
@@ -155,7 +155,7 @@ def _init_process_group(session: RankSession) -> None:
         if interface:
             os.environ[GLOO_INTERFACE_ENV_VAR] = interface
     # A separate connection, which gloo's blocking calls do not share with the session.
-    store = PrefixStore(f"{session.prefix}/group", _connect(world, session.timeout_s))
+    store = dist.PrefixStore(f"{session.prefix}/group", _connect(world, session.timeout_s))
     initialize = functools.partial(
         dist.init_process_group,
         get_backend(session.device),
@@ -207,8 +207,9 @@ def _publish_failures(session: RankSession) -> Iterator[None]:
             raise cause from None
         attributed = _attribute_to_rank(session, error)
         is_first = session.report_failure(attributed) is attributed
-        if shares_terminal_with_rank_0 and isinstance(error, WorkFailed) and not is_first:
-            raise AlreadyReportedError(error.message) from None  # e.g. a NaN loss on all ranks
+        failure = error if isinstance(error, WorkFailed) else translate_out_of_memory(error)
+        if shares_terminal_with_rank_0 and failure and not is_first:
+            raise AlreadyReportedError(failure.message) from None  # e.g. a NaN loss on all ranks
         raise
 
 

@@ -22,7 +22,7 @@ from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.core.distributed.launch import get_backend
 from mlscale.core.distributed.monitor import MissingRankError
 from mlscale.core.distributed.store import TimeoutStore
-from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded
+from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded, Progress
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import WorkFailed
 from mlscale.core.interrupts import defer_interrupts
@@ -38,7 +38,7 @@ T = TypeVar("T")
 GROUP_TIMEOUT_MARGIN_S = 5.0
 """The process group times out this long before the heartbeat, to identify the stalled rank."""
 EPOCH_POLL_INTERVAL_S = 0.01
-LOADING_HEARTBEAT_INTERVAL_S = 0.5
+HEARTBEAT_INTERVAL_S = 0.5
 STOP_REQUEST_FILE = "stop-requested"
 
 
@@ -92,12 +92,17 @@ def _collect_until_stopped(
 ) -> None:
     """Collect the ranks' events. Once all ranks train, Ctrl-C asks them to save and exit."""
     stop_request = collector.logged_epochs.path.with_name(STOP_REQUEST_FILE)
-    interrupts = None
+    interrupts, stopped = None, set()
 
     def forward_interrupts() -> Iterator[JobEvent]:
         nonlocal interrupts
         for event in events:
-            yield event
+            if isinstance(event, JobProgressed) and event.values.get("stopped"):
+                stopped.add(event.job.payload["rank"])
+            else:
+                yield event
+            if collector.alive <= stopped:
+                return
             if interrupts is None and not collector.starting:
                 interrupts = stack.enter_context(defer_interrupts())
             if interrupts is not None and interrupts.pending and not stop_request.exists():
@@ -123,6 +128,13 @@ def make_local_checkpoint_timer(
     return CheckpointTimer(every_s, TimeoutStore(store, timeout_s).set_default, stop_request.exists)
 
 
+def wait_until_all_stop() -> Iterator[Progress]:
+    """After a stop decision, keep this rank's connections open until the parent ends all ranks."""
+    while True:
+        yield Progress({"stopped": True})
+        time.sleep(HEARTBEAT_INTERVAL_S)
+
+
 def call_with_heartbeats(function: Callable[[], T]) -> Generator[None, None, T]:
     """Call a slow function, such as loading a dataset, in a thread while yielding heartbeats."""
     future: Future[T] = Future()
@@ -136,7 +148,7 @@ def call_with_heartbeats(function: Callable[[], T]) -> Generator[None, None, T]:
     thread = threading.Thread(target=call, daemon=True)
     thread.start()
     while True:
-        thread.join(LOADING_HEARTBEAT_INTERVAL_S)
+        thread.join(HEARTBEAT_INTERVAL_S)
         if not thread.is_alive():
             return future.result()
         yield

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.checkpoints import list_checkpoint_steps
+from mlscale.core.config import to_dict
 from mlscale.core.devices import select_rank_device
 from mlscale.core.distributed.launch import explain_missing_rank, join_world, to_missing_rank_error
 from mlscale.core.distributed.session import ReportedUserError
 from mlscale.core.errors import Interrupted, UserError, WorkFailed
 from mlscale.core.inputs import get_current_fingerprints
 from mlscale.core.results import Result
-from mlscale.core.safe_text import format_shell_command
+from mlscale.core.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -91,13 +92,20 @@ def check_same_data(session: RankSession, source: DataSource) -> None:
 
 
 @contextlib.contextmanager
-def explain_failures(run: Run, session: RankSession, directory_prefix: str) -> Iterator[None]:
+def explain_failures(
+    run: Run,
+    session: RankSession,
+    directory_prefix: str,
+    describe_checkpoint: Callable[[], str] | None = None,
+) -> Iterator[None]:
     """On rank 0, extend another rank's failure message with the last checkpoint on disk.
 
     Args:
         run: Has one record per finished epoch.
         session: The connection to the other ranks.
         directory_prefix: The name of a rank's checkpoint directory, without the rank.
+        describe_checkpoint: Names the checkpoint from which the run would resume, e.g. "step 70
+            in epoch 2", or returns "". Default: the last epoch that all ranks have saved.
 
     Raises:
         WorkFailed: On rank 0: another rank has exited, timed out or failed.
@@ -109,20 +117,23 @@ def explain_failures(run: Run, session: RankSession, directory_prefix: str) -> I
         if session.world.rank:
             raise
         epoch = find_common_checkpoint(run, session.world.size, directory_prefix)
+        checkpoint = f"epoch {epoch:,}" if epoch else ""
+        if describe_checkpoint is not None:
+            checkpoint = describe_checkpoint()
         if missing := to_missing_rank_error(session.world, error):
             cause = explain_missing_rank(session, missing)
         elif isinstance(error, KeyboardInterrupt) and (reported := session.read_failure()):
             cause = reported  # torchrun sends SIGTERM when another rank has failed
-        elif isinstance(error, KeyboardInterrupt) and run.records and not epoch:
+        elif isinstance(error, KeyboardInterrupt) and run.records and not checkpoint:
             interrupted = Interrupted("interrupted; there is no checkpoint")
             interrupted.partial = Result(study=run.study, status="interrupted")
             raise interrupted from None
         else:
             raise
-        if epoch and run.path is not None:
-            resume = format_shell_command(["mlscale", "runs", "resume", run.path])
+        if checkpoint and run.path is not None:
+            resume = format_resume_command(run.path, to_dict(run.config))
             raise WorkFailed(
-                f"{cause.message}; the checkpoint of epoch {epoch:,} is kept",
+                f"{cause.message}; the checkpoint of {checkpoint} is kept",
                 f"resume with: torchrun ... -m {resume}",
             ) from None
         raise WorkFailed(f"{cause.message}; there is no checkpoint", cause.hint) from None

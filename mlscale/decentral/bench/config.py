@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
-from mlscale.core.engine.config import JobSettings
+from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.plan.config import check_graph_names, check_world_sizes
@@ -38,7 +38,7 @@ ALGORITHMS_OR_GRAPHS_BY_OPTION = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BenchConfig(TrainingRecipe, JobSettings):
+class BenchConfig(TrainingRecipe, SweepSettings):
     """Configuration of `mlscale decentral bench`."""
 
     graphs: tuple[str, ...] = opt(
@@ -99,6 +99,7 @@ class BenchConfig(TrainingRecipe, JobSettings):
         """Validate the fields, topologies, algorithms and engines."""
         validate_fields(self)
         check_device_name(self.device)
+        self.check_task_options()
         check_world_sizes(self.n)
         check_graph_names(tuple(name for name in self.graphs if name != ADA_GRAPH_NAME))
         if self.graphs.count(ADA_GRAPH_NAME) > 1:

@@ -5,31 +5,41 @@ Shape letters: N replicas; K parameter tensors.
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.devices import set_torch_threads
-from mlscale.core.engine.jobs import Progress, Record
+from mlscale.core.distributed.local import call_with_heartbeats
+from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import WorkFailed
 from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
+from mlscale.core.tasks.saving import serialize_model
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
+from mlscale.decentral.training.engines.processes import train_in_processes
+from mlscale.decentral.training.engines.simulate import train_simulated
 from mlscale.decentral.training.observer import EpochEvaluator
-from mlscale.decentral.training.run import TRAINING_ENGINES, choose_device
+from mlscale.decentral.training.run import build_checked_model
 from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     import numpy as np
     from numpy.typing import NDArray
+
+    from mlscale.core.engine.jobs import JobOutput
+    from mlscale.decentral.training.setup import TrainingSetup
 
 HEARTBEAT_INTERVAL_S = 0.5
 """Minimum time between heartbeats, because small models take many steps per second."""
@@ -37,14 +47,13 @@ DIVERGENCE_MESSAGE = "training diverged"
 """The phrase in the trainer's error when a loss is NaN or infinite."""
 
 
-def train_job(
-    payload: Mapping[str, Any], finished: Sequence[Record]
-) -> Iterator[Record | Progress | None]:
+def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Run one training job, yielding new epoch records and finally its outcome. See `Work`.
 
     Args:
-        payload: "cell" (the keys that start every record), "training" (the configuration) and
-            "folder" (a run directory for checkpoints, or None to restart if interrupted).
+        payload: "cell" (the keys that start every record), "training" (the configuration),
+            "folder" (a run directory for checkpoints, or None to restart if interrupted), and the
+            sweep's "device", "devices" and "model_dir".
         finished: The records of earlier attempts.
 
     Raises:
@@ -53,12 +62,18 @@ def train_job(
     """
     cell_keys: Record = dict(payload["cell"])
     config = from_dict(TrainConfig, dict(payload["training"]), where="job configuration")
+    set_torch_threads()
+    keep_freed_memory()
+    setup = yield from call_with_heartbeats(functools.partial(build_training_setup, config))
     logged_epochs = {record["epoch"] for record in finished if "epoch" in record}
     stream = _RecordStream(logged_epochs)
     run = _open_job_run(config, payload["folder"], stream)
     run.listeners.append(stream)
+    run.device = payload["device"]
+    observer = PerTensorEvaluator(setup, run, build_checked_model(setup, run.device, config.gpus))
+    train = functools.partial(_train, setup, run, observer, payload.get("devices", ()))
     try:
-        for message in stream.train_and_stream(config, run):
+        for message in stream.stream(train, run):
             yield message if isinstance(message, Progress) else {**cell_keys, **message}
     except WorkFailed as error:
         if DIVERGENCE_MESSAGE not in error.message:
@@ -66,6 +81,9 @@ def train_job(
         run.finish(Result(study=run.study, status="failed"))
         yield {**cell_keys, "outcome": "diverged", "why": error.message}
         return
+    if payload.get("model_dir"):
+        files = serialize_model(setup.task, observer.get_final_model())
+        yield JobFiles(files, payload["model_dir"])
     run.finish(Result(study=run.study))
     yield {**cell_keys, "outcome": "trained"}
 
@@ -93,13 +111,14 @@ class PerTensorEvaluator(EpochEvaluator):
         }
 
 
-def train_from_checkpoint(config: TrainConfig, run: Run) -> None:
+def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator, gpus: Sequence[str]) -> None:
     """Train from the last checkpoint, logging each epoch."""
-    set_torch_threads()
-    keep_freed_memory()
-    run.device = choose_device(config)
-    setup = build_training_setup(config)
-    TRAINING_ENGINES[config.engine](setup, run, PerTensorEvaluator(setup, run, run.device))
+    if setup.config.engine == "processes":
+        train_in_processes(setup, run, observer, gpus)
+        return
+    if run.device.startswith("cuda"):  # the current device is a setting of each thread
+        torch.cuda.set_device(run.device)
+    train_simulated(setup, run, observer)
 
 
 class _RecordStream:
@@ -134,12 +153,12 @@ class _RecordStream:
     def close(self) -> None:
         """Do nothing, because a restarted run repeats the same epochs."""
 
-    def train_and_stream(self, config: TrainConfig, run: Run) -> Iterator[Record | Progress]:
+    def stream(self, train: Callable[[], None], run: Run) -> Iterator[Record | Progress]:
         """Train in a thread, yielding its events and re-raising its exception."""
 
         def work() -> None:
             try:
-                train_from_checkpoint(config, run)
+                train()
                 self.logged(run.records)
             except BaseException as error:  # noqa: BLE001 - re-raised below
                 self._queue.put(error)

@@ -10,15 +10,22 @@ protocol is unpublished, so mlscale defines its own.
 from __future__ import annotations
 
 import re
+import sys
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.engine.factory import make_engine
+from mlscale.core.devices import get_memory_bytes
+from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.environment import count_usable_cpus
-from mlscale.core.grid import GridProgress, JobGrid, run_grid
+from mlscale.core.environment import get_default_num_workers
+from mlscale.core.grid import JobGrid
 from mlscale.core.seeding import derive_seed
+from mlscale.core.sweep import run_sweep
+from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.tasks.registry import apply_task_lr, load_task
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.report import write_report
 from mlscale.decentral.bench.results import build_bench_result
 from mlscale.decentral.bench.training_runs import (
@@ -26,13 +33,20 @@ from mlscale.decentral.bench.training_runs import (
     collect_training_runs,
     compute_training_length,
 )
+from mlscale.decentral.training.checks import check_memory, estimate_memory_bytes
+from mlscale.decentral.training.run import choose_device
+from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
+    from torch import nn
+
+    from mlscale.core.engine.jobs import JobEngine
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.core.tasks.base import TrainingTask
     from mlscale.decentral.bench.config import BenchConfig
     from mlscale.decentral.bench.training_runs import BenchCell, TrainingLength
 
@@ -41,6 +55,8 @@ PRELOADED_MODULES = ("torch._dynamo",)
 """Modules that the first `torch.func` gradient would otherwise import."""
 UNFINISHED_RUNS_DIR = "unfinished"
 """The directory for the checkpoints of training runs in progress."""
+MEMORY_MARGIN = 2.0
+"""The assumed ratio of a job's peak memory to its lower bound."""
 JOB_KEY_FIELDS = ("algorithm", "graph", "n", "seed")
 
 
@@ -51,9 +67,17 @@ def run(config: BenchConfig, run: Run) -> Result:
         UserError: The task, topologies and algorithms are incompatible.
         WorkFailed: A training run failed. `partial` contains the result of the others.
     """
+    task = load_task(config)
+    config = apply_task_lr(config, task)
+    for note in task.notes:
+        run.note(note)
+
     # Equalize the examples seen across world sizes, and skip unsupported topologies.
-    scales = {n: compute_training_length(config, n) for n in config.n}
-    cells = build_bench_cells(config, run)
+    scales = {n: compute_training_length(config, task, n) for n in config.n}
+    model = task.make_model(config.seed)
+    cells = build_bench_cells(config, task, model, run)
+    engine = make_bench_engine(config, task, model, run)
+    del task, model  # each job loads its own
     if config.judged < max(config.n):
         run.note(
             f"per-replica accuracy is evaluated on at most {config.judged} evenly spaced replicas"
@@ -64,23 +88,14 @@ def run(config: BenchConfig, run: Run) -> Result:
         None if run.path is None or config.engine == "ray" else run.path / UNFINISHED_RUNS_DIR
     )
     jobs = make_jobs(config, cells, scales, directory)
-    processes_per_job = max(config.n) if config.replicas == "processes" else 1
-    engine = make_engine(
-        config.engine,
-        num_workers=config.workers
-        or (None if processes_per_job == 1 else max(1, count_usable_cpus() // processes_per_job)),
-        threads_per_worker=1,
-        silence_limit_s=config.silence_limit_s,
-        preload=PRELOADED_MODULES,
+    ended = run_sweep(
+        run,
+        JobGrid(work=WORKER_ENTRY_POINT, jobs=jobs, get_job_key=_format_job_key),
+        engine,
+        unit="epoch",
+        job_size={job.key: int(job.payload["training"]["epochs"]) for job in jobs},
+        models=ModelSelection(config.save_models, method_fields=("algorithm", "graph", "n")),
     )
-    grid = JobGrid(work=WORKER_ENTRY_POINT, jobs=jobs, get_job_key=_format_job_key)
-    finished = grid.group_records(run)
-    epochs = {
-        job.key: int(job.payload["training"]["epochs"])
-        for job in jobs
-        if not grid.is_done(job, finished[job.key])
-    }
-    ended = run_grid(run, grid, engine, take=GridProgress(run, "epoch", epochs).take)
     if directory is not None:
         with suppress(OSError):  # failed runs keep their checkpoints
             directory.rmdir()
@@ -92,8 +107,34 @@ def run(config: BenchConfig, run: Run) -> Result:
     )
     if config.report and run.path is not None:
         plotted_configs = config.drawn(scales[min(config.n)].epochs)
-        write_report(run, result, plotted_configs, title=f"DBench on {config.task}")
+        write_report(run, result, plotted_configs, title=f"DBench on {config.task_label}")
     return ended.raise_on_failure(result)
+
+
+def make_bench_engine(
+    config: BenchConfig, task: TrainingTask, model: nn.Module, run: Run
+) -> JobEngine:
+    """Create the engine, with no more parallel jobs than fit in this machine's memory.
+
+    Raises:
+        UserError: The device is not available, or the largest job does not fit in memory.
+    """
+    num_replicas = max(config.n)
+    largest = config.training(BASELINE_ALGORITHM, None, num_replicas, seed=config.seed, epochs=1)
+    num_processes = num_replicas if config.replicas == "processes" else 1
+    if config.engine == "local":  # the jobs of a Ray cluster check their own machines
+        config = replace(config, device=choose_device(largest))
+    if config.engine == "local" and config.device == "cpu":
+        setup = build_training_setup(largest, task)
+        check_memory(setup, model, "cpu", num_replicas)
+        job_bytes = MEMORY_MARGIN * estimate_memory_bytes(setup, model, num_replicas)
+        num_fitting = max(1, int((get_memory_bytes() or sys.maxsize) / job_bytes))
+        if config.workers is None and num_fitting < get_default_num_workers(num_processes):
+            run.note(f"memory limits the parallel training runs to {num_fitting}; see --workers")
+            config = replace(config, workers=num_fitting)
+    return make_job_engine(
+        config, PRELOADED_MODULES, processes_per_job=num_processes, gpus_per_job=num_processes
+    )
 
 
 def make_jobs(

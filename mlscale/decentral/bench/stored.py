@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.metrics_log import read_records
-from mlscale.core.safe_text import format_shell_command
 from mlscale.core.stored_runs import read_run
+from mlscale.core.trust import format_resume_command
 from mlscale.decentral.algorithms.compatibility import GRAPHLESS_ALGORITHMS
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.report import write_report
@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from mlscale.decentral.bench.config import ReportConfig
 
 BENCH_STUDY, TRAIN_STUDY = "decentral.bench", "decentral.train"
-IGNORED_OPTIONS = {"seed", "data_dir", "device", "silence_limit_s"}
+IGNORED_OPTIONS = {"seed", "data_dir", "device", "silence_limit_s"} | {
+    "checkpoint_every_s",
+    "loader_workers",
+}
 """Options in which two runs may differ and still count as seeds of one configuration."""
 
 
@@ -64,7 +67,11 @@ def run(config: ReportConfig, run: Run) -> Result:
     )
     if run.path is not None:
         plotted_configs = [training for loaded in stored for training in loaded.plotted_configs]
-        tasks = " and ".join(dict.fromkeys(str(loaded.settings["task"]) for loaded in stored))
+        tasks = " and ".join(
+            dict.fromkeys(
+                str(loaded.settings["model"] or loaded.settings["task"]) for loaded in stored
+            )
+        )
         write_report(run, result, plotted_configs, title=f"Decentralized training on {tasks}")
     return result
 
@@ -85,7 +92,7 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
         run.note(f"{path} is {stored.status}: using its partial results")
     records = read_records(path / "metrics.jsonl")
     if not any("epoch" in record for record in records):
-        resume = format_shell_command(["mlscale", "runs", "resume", path])
+        resume = format_resume_command(path, stored.config)
         raise UserError(f"{path} has no finished epoch", f"resume with: {resume}")
     where = str(path / "config.json")
     if stored.study == BENCH_STUDY:

@@ -12,16 +12,19 @@ from mlscale.core.errors import UserError
 from mlscale.decentral.algorithms.compatibility import (
     GRAPHLESS_ALGORITHMS,
     check_graph_compatible,
-    check_optimizer_compatible,
 )
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 from mlscale.decentral.training.setup import build_topology_schedule, build_training_setup
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from torch import nn
+
     from mlscale.core.runs import Run
+    from mlscale.core.tasks.base import TrainingTask
     from mlscale.decentral.bench.config import BenchConfig
 
 FINAL_EPOCH_METRICS = ("accuracy", "local_accuracy", "test_loss", "local_test_loss")
@@ -84,24 +87,26 @@ class TrainingLength:
         return self.n * self.batch * self.steps_per_epoch * self.epochs
 
 
-def compute_training_length(config: BenchConfig, n: int) -> TrainingLength:
+def compute_training_length(config: BenchConfig, task: TrainingTask, n: int) -> TrainingLength:
     """Choose the epochs for `n` replicas so that all world sizes see equally many examples.
 
     Each replica drops its incomplete last batch, so larger world sizes drop more examples per epoch
     and get more epochs, rounded to the nearest integer.
 
     Raises:
-        UserError: The task is unknown, or has too few examples for `n` replicas.
+        UserError: The task has too few examples for `n` replicas.
     """
     setup = build_training_setup(
-        config.training(BASELINE_ALGORITHM, None, n, seed=config.seed, epochs=config.epochs)
+        config.training(BASELINE_ALGORITHM, None, n, seed=config.seed, epochs=config.epochs), task
     )
     seen = n * setup.batch * setup.steps_per_epoch
     epochs = max(1, round(config.epochs * len(setup.task.train) / seen))
     return TrainingLength(n, setup.batch, setup.steps_per_epoch, epochs)
 
 
-def build_bench_cells(config: BenchConfig, run: Run) -> list[BenchCell]:
+def build_bench_cells(
+    config: BenchConfig, task: TrainingTask, model: nn.Module, run: Run
+) -> list[BenchCell]:
     """List the configurations to compare, with the baseline first at each world size.
 
     A topology that does not support the world size or algorithm is skipped with a note.
@@ -119,7 +124,7 @@ def build_bench_cells(config: BenchConfig, run: Run) -> list[BenchCell]:
             for graph in config.graphs:
                 cell = BenchCell(algorithm, graph, n)
                 try:
-                    _check_cell(config, cell, run)
+                    _check_cell(config, task, model, cell, run)
                 except UserError as error:
                     errors.append(error)
                     run.note(f"skipped {algorithm} on {graph} at n = {n}: {error.message}")
@@ -130,11 +135,13 @@ def build_bench_cells(config: BenchConfig, run: Run) -> list[BenchCell]:
     return list(dict.fromkeys(cells))
 
 
-def _check_cell(config: BenchConfig, cell: BenchCell, run: Run) -> None:
+def _check_cell(
+    config: BenchConfig, task: TrainingTask, model: nn.Module, cell: BenchCell, run: Run
+) -> None:
     training = config.training(
         cell.algorithm, cell.graph, cell.n, seed=config.seed, epochs=config.epochs
     )
-    check_optimizer_compatible(cell.algorithm, config.optimizer)
+    check_optimizer(training, task, model)
     for _, graph in build_topology_schedule(training).stages:
         for warning in check_graph_compatible(cell.algorithm, graph):
             run.note(warning)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
+from mlscale.core.tasks.options import TASK_HELP, TaskOptions, make_task_defaults
 from mlscale.core.torchrun import get_torchrun_world_size
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
@@ -36,12 +37,10 @@ CodecName = Literal["top-k", "sign", "quantise"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainingRecipe(SeededConfig):
+class TrainingRecipe(SeededConfig, TaskOptions):
     """Task and optimizer options that `decentral train` and `decentral bench` share."""
 
-    task: str = opt(
-        "digits", help="Training task, e.g. digits, fashion_mnist or text-gpt.", section="Data"
-    )
+    task: str = opt("digits", help=TASK_HELP, section="Data")
     data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
     max_train: int | None = opt(
         None,
@@ -74,7 +73,9 @@ class TrainingRecipe(SeededConfig):
         16, help="Batch size per replica.", ge=1, cli_name="batch-size", section="Optimization"
     )
     optimizer: Literal["sgd", "adam", "adamw"] = opt(
-        "sgd", help="Optimizer used by each replica.", section="Optimization"
+        "sgd",
+        help="Optimizer used by each replica, unless the task defines one.",
+        section="Optimization",
     )
     lr: float = opt(
         0.05, help="Base learning rate, before --lr-scaling.", gt=0, section="Optimization"
@@ -115,6 +116,13 @@ class TrainingRecipe(SeededConfig):
         gt=0,
         section="Data",
     )
+    checkpoint_every_s: float = opt(
+        300.0,
+        help="Seconds between checkpoints within an epoch. Every epoch also ends with one.",
+        ge=0,
+        flag=False,
+        may_change=True,
+    )
     silence_limit_s: float = opt(
         600.0,
         help="Heartbeat timeout in seconds, after which a process counts as failed.",
@@ -127,9 +135,10 @@ class TrainingRecipe(SeededConfig):
     )
 
     def __post_init__(self) -> None:
-        """Validate the fields and the device name."""
+        """Validate the fields, the device name and the task options."""
         validate_fields(self)
         check_device_name(self.device)
+        self.check_task_options()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -195,10 +204,29 @@ class TrainConfig(TrainingRecipe):
         """Validate the fields, the device name and the failure policy."""
         validate_fields(self)
         check_device_name(self.device)
+        self.check_task_options()
         if self.on_failure == "continue" and self.engine == "simulate":
             raise InvalidOptionError(
                 ("on_failure",), "continue requires --engine processes", has_flag=True
             )
+
+
+FINETUNING_DEFAULTS = {
+    "optimizer": "adamw",
+    "lr": 5e-5,
+    "weight_decay": 0.01,
+    "max_grad_norm": 1.0,
+    "epochs": 3,
+    "batch": 8,
+}
+"""The defaults of `--model` runs."""
+get_train_defaults = make_task_defaults(FINETUNING_DEFAULTS)
+
+
+def list_preloaded_modules(config: TrainConfig) -> tuple[str, ...]:
+    """Return the modules that are imported once for all replica processes."""
+    transformers = ("transformers.modeling_utils",) if config.model else ()
+    return (*REPLICA_PRELOAD_MODULES, *transformers)
 
 
 def make_tiny_config() -> TrainConfig:

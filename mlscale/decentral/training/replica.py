@@ -1,114 +1,195 @@
-"""A replica that runs in its own process, with flattened parameters, and its epoch loop.
+"""Replicas that are ordinary modules, with parameters and gradients in flat tensors.
 
-Shape letters: P parameters; K parameter tensors; B batch size; C classes.
+Shape letters: N replicas; P parameters; K parameter tensors.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+import functools
+from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.core.tasks.base import evaluate_models
-from mlscale.decentral.exchange.flat import FlatModel
-from mlscale.decentral.training.observer import ReplicaEpochReport
-from mlscale.decentral.training.trainer import train_epoch
+from mlscale.core.errors import UserError
+from mlscale.core.seeding import derive_seed
+from mlscale.core.training.precision import autocast
+from mlscale.decentral.exchange.flat import ParameterLayout, get_trainable_parameters
+from mlscale.decentral.training.randomness import seed_model_rngs
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator
+    from collections.abc import Callable, Mapping, Sequence
 
     from torch import Tensor, nn
 
-    from mlscale.decentral.exchange.processes import ProcessMixer
-    from mlscale.decentral.training.setup import TrainingSetup
-    from mlscale.decentral.training.trainer import Trainer
+    from mlscale.core.tasks.batch import Batch
+    from mlscale.decentral.training.trainer import BackwardPass
 
-    Loss = Callable[[Tensor, Tensor], Tensor]
+    ComputeLoss = Callable[[nn.Module, Batch], Tensor]
 
 
-class Replica(FlatModel):
-    """A model whose parameters and gradients are views of flat tensors.
+class Replica:
+    """A model whose trainable parameters and their gradients are views of flat tensors.
 
     Args:
-        model: It is moved to `device`, and its parameters become views.
-        loss: Maps outputs and targets to a scalar.
-        device: The compute device.
+        model: The model, on its compute device. Its parameters become views.
+        x_P: (P,) receives the parameters.
+        g_P: (P,) receives the gradients. Parameters that the loss does not use get zeros.
 
     Attributes:
-        g: (P,) gradients. Parameters that the loss does not use have zero gradients.
+        model: The model.
+        parameters: The K trainable parameters.
+        gradient_counts: How many gradients each parameter has received in the current step.
+        on_gradient: Called during the backward pass with a parameter's index and gradient count.
     """
 
-    def __init__(self, model: nn.Module, loss: Loss, device: str = "cpu") -> None:
-        super().__init__(model.to(device))
-        self.model, self._loss = model, loss
-        self.g = torch.zeros_like(self.x)
-        for parameter, view in zip(self.parameters, self.layout.views(self.g), strict=True):
+    def __init__(self, model: nn.Module, x_P: Tensor, g_P: Tensor) -> None:
+        layout = ParameterLayout.from_model(model)
+        self.model = model
+        self.parameters: list[Tensor] = [param for _, param in get_trainable_parameters(model)]
+        self.gradient_counts = [0] * len(self.parameters)
+        self.on_gradient: Callable[[int, int], None] | None = None
+        self._views, self._gradients = layout.views(x_P), layout.views(g_P)
+        self._data_ptrs = [view.data_ptr() for view in self._views]
+        self.restore_views()
+        for index, parameter in enumerate(self.parameters):
+            hook = functools.partial(self._count_gradient, index)
+            parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+
+    def restore_views(self) -> None:
+        """Move parameters into the flat tensor, e.g. after user code has assigned their `.data`."""
+        for parameter, view, ptr in zip(self.parameters, self._views, self._data_ptrs, strict=True):
+            if parameter.data_ptr() != ptr:
+                parameter.data = view.copy_(parameter.detach())
+
+    def start_step(self) -> None:
+        """Switch to training mode, and direct the gradients to the flat tensor."""
+        self.model.train()
+        self.gradient_counts = [0] * len(self.parameters)
+        for parameter, view in zip(self.parameters, self._gradients, strict=True):
             parameter.grad = view
 
-    def forward_backward(self, x_B: Tensor, y_B: Tensor) -> Tensor:
-        """Write the batch gradient to `g`, and return the loss (1,)."""
-        self.model.train()
-        self.g.zero_()
-        loss = self._loss(self.model(x_B), y_B)
-        loss.backward()  # type: ignore[no-untyped-call]
-        return loss.detach().reshape(1)
-
-    def outputs(self, x_B: Tensor) -> Iterator[Tensor]:
-        """Yield this replica's eval-mode outputs (B, C)."""
-        self.model.eval()
-        with torch.no_grad():
-            yield self.model(x_B)
-
-    def buffers(self) -> dict[str, Tensor]:
-        """Return the model's buffers, such as batch norm statistics."""
-        return dict(self.model.named_buffers())
+    def _count_gradient(self, index: int, parameter: Tensor) -> None:
+        self.gradient_counts[index] += 1
+        if self.on_gradient is not None:
+            self.on_gradient(index, self.gradient_counts[index])
 
 
-class FinishedEpoch(NamedTuple):
-    """An epoch that a replica has trained but not yet saved.
+class ModuleReplicas:
+    """The replica of one process, or simulated replicas that run one after another.
+
+    Before each forward pass, the global random number generators are seeded from the replica's seed
+    and the step. Dropout therefore differs between replicas, and is the same on every engine and
+    after a resume.
+
+    Args:
+        models: One model per replica, on the same device.
+        seeds: One seed per replica.
+        compute_loss: Maps a model and a batch to the mean loss.
+        dtype: The autocast dtype.
+        stacked: Whether `x`, `g` and the buffers have a leading dimension N, as in a simulation.
 
     Attributes:
-        epoch: The zero-based epoch.
-        report: The replica's statistics.
-        norms_K: (K,) tensor norms before the last gossip round.
+        layout: The position of each parameter tensor in the flat vector.
+        x: (P,) or (N, P) parameters.
+        g: (P,) or (N, P) gradients.
+        members: The replicas.
     """
 
-    epoch: int
-    report: ReplicaEpochReport
-    norms_K: Tensor
+    def __init__(
+        self,
+        models: Sequence[nn.Module],
+        seeds: Sequence[int],
+        compute_loss: ComputeLoss,
+        dtype: str = "float32",
+        *,
+        stacked: bool = False,
+    ) -> None:
+        self.layout = ParameterLayout.from_model(models[0])
+        self._seeds, self._compute_loss, self._dtype = seeds, compute_loss, dtype
+        self._stacked = stacked
+        _, first = get_trainable_parameters(models[0])[0]
+        x_NP = first.detach().new_empty(len(models), self.layout.num_parameters)
+        g_NP = torch.empty_like(x_NP)
+        self.x, self.g = (x_NP, g_NP) if stacked else (x_NP[0], g_NP[0])
+        self.members = [Replica(*items) for items in zip(models, x_NP, g_NP, strict=True)]
+        self._frozen_sums = self._sum_frozen_parameters()
+
+    def get_parameter_sets(self) -> list[list[Tensor]]:
+        """Return each replica's parameters, which get an optimizer of their own."""
+        return [replica.parameters for replica in self.members]
+
+    def forward_backward(
+        self, batches: Sequence[Batch], step: int, backward: BackwardPass
+    ) -> Tensor:
+        """Write each replica's batch gradient to `g`, and return the losses (N,)."""
+        self.g.zero_()
+        device, losses = str(self.x.device), []
+        for index, (replica, batch) in enumerate(zip(self.members, batches, strict=True)):
+            replica.start_step()
+            with seed_model_rngs(derive_seed(self._seeds[index], step), device):
+                with autocast(self._dtype, device):
+                    loss = self._compute_loss(replica.model, batch)
+                losses.append(backward(index, loss))
+        self.restore_views()
+        return torch.stack(losses)
+
+    def find_unused_parameters(self) -> list[set[int]]:
+        """Return, per replica, the indices of the parameters that got no gradient in this step."""
+        return [
+            {index for index, count in enumerate(replica.gradient_counts) if not count}
+            for replica in self.members
+        ]
+
+    def restore_views(self) -> None:
+        """Move parameters whose `.data` was replaced back into `x`."""
+        for replica in self.members:
+            replica.restore_views()
+
+    def check_frozen_parameters(self) -> None:
+        """Raise `UserError` if a frozen parameter has changed, which no checkpoint would record."""
+        for name, total in self._sum_frozen_parameters().items():
+            if total != self._frozen_sums.get(name):
+                raise UserError(
+                    f"the frozen parameter {name} changed during training",
+                    "store state that the model updates itself, such as an EMA, in a buffer",
+                )
+
+    def get_eval_model(self, index: int) -> nn.Module:
+        """Return a replica in eval mode."""
+        return self.members[index].model.eval()
+
+    def buffers(self) -> dict[str, Tensor]:
+        """Return the model buffers, such as batch norm statistics."""
+        buffers = [dict(replica.model.named_buffers()) for replica in self.members]
+        if not self._stacked:
+            return buffers[0]
+        return {
+            name: torch.stack([named[name] for named in buffers])
+            for name, first in buffers[0].items()
+            # A cache that grows with the inputs can differ in shape, and is rebuilt when needed.
+            if all(name in named and named[name].shape == first.shape for named in buffers)
+        }
+
+    def load_buffers(self, buffers: Mapping[str, Tensor]) -> None:
+        """Restore the result of `buffers`."""
+        for index, replica in enumerate(self.members):
+            for name, values in buffers.items():
+                set_buffer(replica.model, name, values[index] if self._stacked else values)
+
+    def _sum_frozen_parameters(self) -> dict[str, float]:
+        named = self.members[0].model.named_parameters()
+        sums = {name: param.sum().float() for name, param in named if not param.requires_grad}
+        totals = torch.stack(list(sums.values())).nan_to_num().tolist() if sums else []
+        return dict(zip(sums, totals, strict=True))
 
 
-def train_replica_epochs(
-    setup: TrainingSetup,
-    rank: int,
-    replica: Replica,
-    trainer: Trainer,
-    mixer: ProcessMixer,
-    start_epoch: int,
-) -> Generator[int | FinishedEpoch]:
-    """Train a replica's remaining epochs, yielding each step count and each `FinishedEpoch`.
-
-    Raises:
-        DivergenceError: The loss is NaN or infinite.
-        MissingRankError: Another replica exited or timed out.
-    """
-    task = setup.task
-    for epoch in range(start_epoch, setup.config.epochs):
-        batches = setup.get_batches(rank, epoch)
-        trained = yield from train_epoch(
-            trainer, setup.steps_per_epoch, batches.get_batch, setup.get_lr
-        )
-        is_evaluated = rank in setup.get_evaluated_ranks(epoch)
-        _, accuracies = evaluate_models(
-            task, task.test, replica.outputs, int(is_evaluated), str(replica.x.device)
-        )
-        report = ReplicaEpochReport(
-            rank,
-            float(trained.loss),
-            accuracies[0] if is_evaluated else None,
-            mixer.traffic.sent_bytes,
-            mixer.traffic.waited_s,
-            trained.seconds,
-        )
-        mixer.traffic.sent_bytes = mixer.traffic.waited_s = 0.0
-        yield FinishedEpoch(epoch, report, trained.norms)
+def set_buffer(model: nn.Module, name: str, values: Tensor) -> None:
+    """Copy values to a model's buffer, or replace the buffer if training has changed its shape."""
+    module_name, _, attribute = name.rpartition(".")
+    module = model.get_submodule(module_name)
+    buffer = getattr(module, attribute, None)
+    # An expanded buffer, such as `position_ids`, cannot be written in place.
+    if buffer is not None and buffer.shape == values.shape and 0 not in buffer.stride():
+        buffer.detach().copy_(values)
+    else:
+        setattr(module, attribute, values.to(next(model.parameters()).device, copy=True))

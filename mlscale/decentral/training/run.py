@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -11,31 +10,35 @@ import torch
 from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
+from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
+from mlscale.core.training.precision import check_dtype_supported
+from mlscale.decentral.training.checks import check_memory, check_optimizer
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import train_simulated
 from mlscale.decentral.training.engines.torchrun import (
     join_replica_process_group,
     train_torchrun_replica,
 )
-from mlscale.decentral.training.observer import EpochEvaluator, load_mean_parameters
+from mlscale.decentral.training.observer import EpochEvaluator
+from mlscale.decentral.training.records import list_task_metrics
 from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
+
+    from torch import nn
 
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.decentral.training.config import TrainConfig
     from mlscale.decentral.training.setup import TrainingSetup
 
-    Engine = Callable[[TrainingSetup, Run, EpochEvaluator], None]
-
-TRAINING_ENGINES: dict[str, Engine] = {"processes": train_in_processes, "simulate": train_simulated}
 METRIC_UNITS = {
     "accuracy": "fraction of test targets, mean model",
     "local_accuracy": "fraction of test targets, mean over replicas",
-    "test_loss": "nats, mean model",
+    "test_loss": "{loss_unit}, mean model",
+    "local_test_loss": "{loss_unit}, mean over replicas",
     "bits_per_byte": "bits, mean model",
     "perplexity": "exp(test loss), mean model",
     "disagreement": "mean squared distance from the mean model",
@@ -50,42 +53,63 @@ def run(config: TrainConfig, run: Run) -> Result:
     Raises:
         UserError: The task, topology and algorithm are incompatible, or there are too few GPUs.
         WorkFailed: A loss became NaN or infinite, or a replica failed. Checkpoints are kept.
-        KeyboardInterrupt: Ctrl-C or SIGTERM. The last finished epoch was saved.
+        KeyboardInterrupt: Ctrl-C or SIGTERM. Except under torchrun, the current step was saved.
     """
     set_torch_threads()
     with contextlib.ExitStack() as stack:
         # Replicas run either on this machine or in one torchrun process each.
-        world = torchrun_world()
+        world, session = torchrun_world(), None
         if world is None:
-            run.device, engine = choose_device(config), TRAINING_ENGINES[config.engine]
+            run.device = choose_device(config)
         else:
             session = stack.enter_context(join_replica_process_group(config, world))
             run.device = session.device
-            engine = functools.partial(train_torchrun_replica, session=session)
 
-        # Load the task, partition the data, and build and validate the topology.
-        setup = build_training_setup(config)
+        # Load the task, partition the data, and validate the topology, optimizer and memory.
+        with session.heartbeat() if session else contextlib.nullcontext():
+            setup = build_training_setup(config)
+            observer = None
+            if world is None or world.rank == 0:
+                num_local = world.local_size if world else config.gpus
+                observer = EpochEvaluator(
+                    setup, run, build_checked_model(setup, run.device, num_local)
+                )
         for note in (
             *setup.warnings,
+            *setup.task.notes,
             setup.task.source.format_summary(),
             *_generate_notes(config, run.device),
         ):
             run.note(note)
-        run.reporter.note(describe_compute_setup("float32", run.device))
+        run.reporter.note(describe_compute_setup(config.dtype, run.device))
 
         # Train from the last checkpoint, evaluating after each epoch.
-        observer = EpochEvaluator(setup, run, run.device)
         try:
-            engine(setup, run, observer)
+            if session is not None:
+                train_torchrun_replica(setup, run, observer, session=session)
+            elif observer is not None:
+                train = train_simulated if config.engine == "simulate" else train_in_processes
+                train(setup, run, observer)
         except WorkFailed as error:
             error.partial = build_result(setup, run, "failed")
             raise
 
-        # Export the mean model.
-        if run.path is not None and not observer.has_logged:  # resumed after its last epoch
-            observer.mean_model.load_parameters(load_mean_parameters(run.path / "checkpoints"))
-        run.write("model.safetensors", observer.mean_model.to_safetensors())
-        return build_result(setup, run, "complete")
+    if observer is not None and run.path is not None:
+        save_model(setup.task, observer.get_final_model(), run)
+    return build_result(setup, run, "complete")
+
+
+def build_checked_model(setup: TrainingSetup, device: str, num_local: int) -> nn.Module:
+    """Build the task's model on the CPU, and check that `num_local` replicas of it can train.
+
+    Raises:
+        UserError: The dtype or optimizer is not supported, or the replicas do not fit in memory.
+    """
+    check_dtype_supported(setup.config.dtype, device)
+    model = setup.task.make_model(setup.config.seed)
+    check_optimizer(setup.config, setup.task, model)
+    check_memory(setup, model, device, num_local)
+    return model
 
 
 def _generate_notes(config: TrainConfig, device: str) -> Iterator[str]:
@@ -148,10 +172,16 @@ def _describe_unused_gpus(config: TrainConfig) -> str:
 def build_result(setup: TrainingSetup, run: Run, status: RunStatus) -> Result:
     """Build the result from the epochs that the run has logged."""
     last = run.records[-1] if run.records else {}
+    units = {
+        name: unit.format(loss_unit=setup.task.loss_unit) for name, unit in METRIC_UNITS.items()
+    }
+    custom = {name: "mean model" for name in list_task_metrics(last) if name not in units}
     return Result(
         study=run.study,
         metrics={
-            name: Metric(last[name], unit, 1) for name, unit in METRIC_UNITS.items() if name in last
+            name: Metric(last[name], unit, 1)
+            for name, unit in (units | custom).items()
+            if name in last
         },
         protocol=build_protocol(setup),
         tables={"epochs": run.records},
@@ -163,7 +193,7 @@ def build_protocol(setup: TrainingSetup) -> dict[str, Any]:
     """Describe the training conditions for the result's protocol."""
     config = setup.config
     return {
-        "task": config.task,
+        "task": setup.task.name,
         "source": setup.task.source.to_json(),
         "graphs": [
             {"epoch": epoch + 1, "graph": graph.name} for epoch, graph in setup.topology.stages
@@ -172,6 +202,9 @@ def build_protocol(setup: TrainingSetup) -> dict[str, Any]:
         "replicas": config.gpus,
         "replicas_judged": len(setup.get_evaluated_ranks(config.epochs - 1)),
         "engine": config.engine,
+        "dtype": config.dtype,
+        "optimizer": "Task.optimizer" if setup.task.optimizer else config.optimizer,
+        "lr": config.lr,
         "batch_per_replica": setup.batch,
         "steps_per_epoch": setup.steps_per_epoch,
         "train_examples": sum(map(len, setup.parts)),

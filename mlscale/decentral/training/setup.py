@@ -1,30 +1,28 @@
-"""The task, data partition and topology, which every process derives from the configuration.
-
-Shape letters: N replicas; B batch size.
-"""
+"""The task, data partition and topology, which every process derives from the configuration."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed, make_rng
-from mlscale.core.tasks.base import Task
-from mlscale.core.tasks.registry import make_task
+from mlscale.core.tasks.base import TrainingTask
+from mlscale.core.tasks.batch import Batch
+from mlscale.core.tasks.registry import apply_task_lr, load_task
+from mlscale.core.training.loader import BatchRequest
 from mlscale.core.training.schedules import compute_decay_factor
 from mlscale.decentral.algorithms.compatibility import (
     check_fault_tolerant,
-    check_optimizer_compatible,
     check_schedule_compatible,
 )
 from mlscale.decentral.algorithms.diloco import DEFAULT_OUTER_LR, DEFAULT_OUTER_MOMENTUM
-from mlscale.decentral.algorithms.registry import find_algorithm, make_algorithm
+from mlscale.decentral.algorithms.registry import find_algorithm
 from mlscale.decentral.graphs.mixing import check_connected
 from mlscale.decentral.graphs.names import parse_graph_name
 from mlscale.decentral.graphs.registry import make_graph
@@ -42,16 +40,13 @@ from mlscale.decentral.training.partition import (
     partition_dirichlet,
     partition_iid,
 )
+from mlscale.decentral.training.records import is_task_metric
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
-    import torch
-    from torch import Tensor
-
-    from mlscale.decentral.exchange.mixer import GossipMixer
+    from mlscale.core.training.loader import BatchLoader
     from mlscale.decentral.graphs.mixing import MixingMatrix
-    from mlscale.decentral.training.trainer import Replicas, Trainer
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -67,7 +62,7 @@ class TrainingSetup:
     """
 
     config: TrainConfig
-    task: Task
+    task: TrainingTask
     parts: Sequence[NDArray[np.int64]]
     batch: int
     steps_per_epoch: int
@@ -78,6 +73,24 @@ class TrainingSetup:
     def get_mixing(self) -> Callable[[int], MixingMatrix]:
         """A function from the step to its mixing matrix, with the algorithm's weights."""
         return self.topology.prepare_mixing(find_algorithm(self.config.algorithm).prepare_mixing)
+
+    @property
+    def score_key(self) -> str:
+        """The metric on which replicas are evaluated: accuracy, or the test loss without it."""
+        return "accuracy" if self.task.has_accuracy else "test_loss"
+
+    @property
+    def has_identical_replicas(self) -> bool:
+        """Whether all replicas have the same parameters after every step."""
+        return self.config.gpus == 1 or find_algorithm(self.config.algorithm).averages_gradients
+
+    @property
+    def mean_model_equals_replicas(self) -> bool:
+        """Whether evaluating the mean model makes it redundant to evaluate the replicas.
+
+        This excludes built-in models with batch norm, whose statistics are recomputed.
+        """
+        return self.has_identical_replicas and (self.task.is_custom or self.task.vmap_safe)
 
     def get_lr(self, step: int) -> float:
         """Return the learning rate of a zero-based step: linear warmup, then the schedule."""
@@ -95,56 +108,51 @@ class TrainingSetup:
             return []
         return select_evenly_spaced_ranks(config.gpus, config.judged)
 
-    def build_trainer(self, replicas: Replicas, mixer: GossipMixer) -> Trainer:
-        """Build the trainer, with its algorithm and optimizer, for the given replicas."""
-        from mlscale.decentral.training.trainer import Trainer
+    def iter_batch_requests(self, rank: int, first_step: int = 0) -> Iterator[BatchRequest]:
+        """Yield a replica's batch requests from a global step until the end of training."""
+        seed, num_steps = self.config.seed, self.steps_per_epoch
+        for epoch in range(first_step // num_steps, self.config.epochs):
+            indices = make_batch_indices(self.parts[rank], epoch, seed, rank, self.batch)
+            epoch_seed = derive_seed(seed, "transforms", rank, epoch)
+            for step in range(max(0, first_step - epoch * num_steps), num_steps):
+                yield BatchRequest(indices[step], epoch_seed + step)
 
-        config = self.config
-        algorithm = make_algorithm(
-            config.algorithm,
-            replicas.x.detach(),
-            mixer,
-            codec=config.codec,
-            inner_steps=config.inner_steps,
-            outer_lr=config.outer_lr,
-            outer_momentum=config.outer_momentum,
-        )
-        optimizer = make_optimizer(config, replicas.parameters)
-        return Trainer(replicas, algorithm, optimizer, config.max_grad_norm)
-
-    def get_batches(self, rank: int, epoch: int) -> ReplicaBatches:
-        """Return a replica's batches for an epoch."""
-        return ReplicaBatches(self, rank, epoch)
-
-
-class ReplicaBatches:
-    """The batches of one replica in one epoch."""
-
-    def __init__(self, setup: TrainingSetup, rank: int, epoch: int) -> None:
-        import torch
-
-        seed = setup.config.seed
-        self._task = setup.task
-        self._index = make_batch_indices(setup.parts[rank], epoch, seed, rank, setup.batch)
-        self._rng = torch.Generator()
-        self._rng.manual_seed(derive_seed(seed, "augment", rank, epoch))
-
-    def get_batch(self, step: int) -> tuple[Tensor, Tensor]:
-        """Return the inputs and targets of a step. Calls must be in step order."""
-        x_B, y_B = self._task.train.take(self._index[step])
-        return self._task.augment(x_B, self._rng), y_B
+    def load_batches(
+        self, loader: BatchLoader, ranks: Sequence[int], first_step: int = 0
+    ) -> Iterator[list[Batch]]:
+        """Yield the batches of the given replicas for each step, before built-in augmentation."""
+        steps = zip(*(self.iter_batch_requests(rank, first_step) for rank in ranks), strict=True)
+        if self.task.is_custom:
+            batches = loader.iterate(request for requests in steps for request in requests)
+            yield from map(list, zip(*[batches] * len(ranks), strict=True))
+            return
+        # Built-in examples all have the same shape, so one request serves all replicas.
+        merged = (BatchRequest(np.concatenate([item.indices for item in step])) for step in steps)
+        for batch in loader.iterate(merged):
+            pairs = zip(
+                batch.inputs.split(self.batch), batch.targets.split(self.batch), strict=True
+            )
+            yield [Batch(*pair, self.batch, batch.num_targets // len(ranks)) for pair in pairs]
 
 
-def build_training_setup(config: TrainConfig) -> TrainingSetup:
+def build_training_setup(config: TrainConfig, task: TrainingTask | None = None) -> TrainingSetup:
     """Load the task, partition its data, and build and validate the topology.
+
+    Args:
+        config: The configuration. The setup's copy has the learning rate of the task's optimizer.
+        task: The configuration's task, if it has already been loaded.
 
     Raises:
         UserError: The task or topology is invalid, or incompatible with the algorithm.
     """
-    check_optimizer_compatible(config.algorithm, config.optimizer)
-    task = make_task(
-        config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
-    )
+    task = task or load_task(config)
+    config = apply_task_lr(config, task)
+    for name in task.metrics:
+        if name != "accuracy" and not is_task_metric(name):
+            raise UserError(
+                f"the name of Task.metrics[{name!r}] is reserved for a metric of mlscale decentral",
+                f"rename it, e.g. to 'test_{name}'",
+            )
     parts = partition_examples(config, task)
     batch, steps = compute_batch_size_and_steps(parts, config.batch)
     topology = build_topology_schedule(config, steps)
@@ -219,7 +227,7 @@ def build_topology_schedule(config: TrainConfig, steps_per_epoch: int = 1) -> To
     return TopologySchedule(graphs, steps_per_epoch)
 
 
-def partition_examples(config: TrainConfig, task: Task) -> list[NDArray[np.int64]]:
+def partition_examples(config: TrainConfig, task: TrainingTask) -> list[NDArray[np.int64]]:
     """Partition the training examples across the replicas.
 
     Raises:
@@ -235,33 +243,7 @@ def partition_examples(config: TrainConfig, task: Task) -> list[NDArray[np.int64
     return partition_dirichlet(task.train.labels, config.gpus, config.alpha, rng)
 
 
-def make_optimizer(config: TrainConfig, parameters: Sequence[Tensor]) -> torch.optim.Optimizer:
-    """Build the replicas' optimizer. SGD has no momentum if the algorithm has built-in momentum.
-
-    The `eager` optimizers start faster because they do not import `torch._dynamo`.
-    """
-    from mlscale.core.training import eager
-
-    common: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}
-    if config.optimizer == "sgd":
-        has_builtin_momentum = find_algorithm(config.algorithm).has_builtin_momentum
-        momentum = 0.0 if has_builtin_momentum else config.momentum
-        return eager.SGD(parameters, momentum=momentum, **common)
-    optimizer_class = eager.Adam if config.optimizer == "adam" else eager.AdamW
-    return optimizer_class(parameters, **common)
-
-
 def select_evenly_spaced_ranks(num_replicas: int, max_count: int) -> list[int]:
     """Select at most `max_count` evenly spaced ranks, starting at rank 0."""
     count = min(num_replicas, max_count)
     return [k * num_replicas // count for k in range(count)]
-
-
-def stack_replica_batches(batches: Sequence[ReplicaBatches], step: int) -> tuple[Tensor, Tensor]:
-    """Stack all replicas' inputs and targets for one step, each with shape (N, B, ...)."""
-    import torch
-
-    inputs, targets = zip(
-        *(replica_batches.get_batch(step) for replica_batches in batches), strict=True
-    )
-    return torch.stack(inputs), torch.stack(targets)

@@ -1,25 +1,33 @@
-"""The training step and epoch loop, shared by per-process replicas and the simulation.
+"""The training step, shared by per-process replicas and the simulation.
 
-Shape letters: N replicas; P parameters; K parameter tensors; B batch size; C classes.
+Shape letters: N replicas in this process; P parameters; K parameter tensors.
 """
 
 from __future__ import annotations
 
-import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
+from torch import Tensor
 
 from mlscale.core.errors import DivergenceError
+from mlscale.core.seeding import derive_seed
+from mlscale.core.training.divergence import LossMonitor
+from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.exchange.flat import clip_flat_grad_norm
+from mlscale.decentral.training.all_reduce import GlobalBatchAllReduce
+from mlscale.decentral.training.randomness import seed_model_rngs
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator
+    from collections.abc import Mapping, Sequence
 
-    from torch import Tensor
-
-    from mlscale.decentral.algorithms.base import Algorithm
+    from mlscale.core.tasks.batch import Batch
     from mlscale.decentral.exchange.flat import ParameterLayout
+    from mlscale.decentral.training.optimizer import ReplicaOptimizer
+
+BackwardPass = Callable[[int, Tensor], Tensor]
+"""Backpropagates a replica's loss, given its index in this process. Returns the loss to log."""
 
 
 class Replicas(Protocol):
@@ -29,129 +37,44 @@ class Replicas(Protocol):
         layout: The position of each parameter tensor in the flat vector.
         x: (P,) or (N, P) parameters.
         g: (P,) or (N, P) gradients.
-        parameters: The tensors to pass to the optimizer.
     """
 
     layout: ParameterLayout
     x: Tensor
     g: Tensor
-    parameters: list[Tensor]
 
-    def forward_backward(self, x_B: Tensor, y_B: Tensor) -> Tensor:
-        """Write the batch gradients to `g`, and return the losses, (1,) or (N,)."""
+    def get_parameter_sets(self) -> list[list[Tensor]]:
+        """Return the K tensors that each optimizer updates."""
 
-    def outputs(self, x_B: Tensor) -> Iterator[Tensor]:
-        """Yield each replica's eval-mode outputs (B, C) for the same inputs."""
+    def forward_backward(
+        self, batches: Sequence[Batch], step: int, backward: BackwardPass
+    ) -> Tensor:
+        """Write the gradients of one batch per replica to `g`, and return the losses (N,)."""
+
+    def find_unused_parameters(self) -> list[set[int]]:
+        """Return, per parameter set, the indices of the tensors without a gradient in this step."""
+
+    def restore_views(self) -> None:
+        """Move parameters whose `.data` was replaced back into `x`."""
+
+    def check_frozen_parameters(self) -> None:
+        """Raise `UserError` if a frozen parameter has changed."""
+
+    def get_eval_model(self, index: int) -> Callable[..., Any]:
+        """Return the eval-mode forward function of a replica."""
 
     def buffers(self) -> dict[str, Tensor]:
         """Return the model buffers, such as batch norm statistics."""
 
-
-class Trainer:
-    """Runs training steps: forward and backward pass, optimizer step and gossip.
-
-    Args:
-        replicas: Their parameters are updated in place.
-        algorithm: The decentralized algorithm that mixes the parameters.
-        optimizer: Updates `replicas.parameters`. Its learning rate is set before each step.
-        max_grad_norm: Clipping threshold for each replica's gradient, or for the averaged gradient
-            with all-reduce. None disables clipping.
-    """
-
-    def __init__(
-        self,
-        replicas: Replicas,
-        algorithm: Algorithm,
-        optimizer: torch.optim.Optimizer,
-        max_grad_norm: float | None = None,
-    ) -> None:
-        self.replicas, self.algorithm = replicas, algorithm
-        self._optimizer, self._max_grad_norm = optimizer, max_grad_norm
-
-    @property
-    def step_number(self) -> int:
-        """The number of training steps taken so far."""
-        return self.algorithm.step
-
-    def step(
-        self, x_B: Tensor, y_B: Tensor, lr: float, *, compute_norms: bool = False
-    ) -> StepOutput:
-        """Run one training step.
-
-        Args:
-            x_B: (B, ...) inputs, or (N, B, ...) in a simulation.
-            y_B: (B, ...) targets, or (N, B, ...) in a simulation.
-            lr: The learning rate.
-            compute_norms: Whether to compute the tensor norms before gossip.
-
-        Raises:
-            DivergenceError: A loss is NaN or infinite. The parameters are unchanged.
-        """
-        replicas, algorithm = self.replicas, self.algorithm
-        algorithm.before_forward()
-        device = replicas.x.device
-        loss = replicas.forward_backward(x_B.to(device), y_B.to(device))
-        if not torch.isfinite(loss).all():
-            raise DivergenceError(
-                f"training diverged: the loss became {float(loss.max())} in step "
-                f"{algorithm.step:,}",
-                "try a lower --lr",
-            )
-        max_norm, clips_average = self._max_grad_norm, algorithm.averages_gradients
-        with torch.no_grad():
-            if max_norm is not None and not clips_average:
-                clip_flat_grad_norm(replicas.g, max_norm)
-            algorithm.transform_gradient(replicas.g)
-            if max_norm is not None and clips_average:
-                clip_flat_grad_norm(replicas.g, max_norm)
-            algorithm.before_step()
-            for group in self._optimizer.param_groups:
-                group["lr"] = lr
-            self._optimizer.step()
-            norms = replicas.layout.compute_norms(replicas.x.detach()) if compute_norms else None
-            algorithm.after_step(lr)
-        return StepOutput(loss, norms)
-
-    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return the tensors and JSON state of a checkpoint, for `load_state_dict`."""
-        tensors = {"x": self.replicas.x.detach()}
-        tensors |= {
-            f"algorithm/{name}": tensor for name, tensor in self.algorithm.state_dict().items()
-        }
-        tensors |= {f"buffers/{name}": tensor for name, tensor in self.replicas.buffers().items()}
-        scalars: dict[str, Any] = {}
-        for index, state in self._optimizer.state_dict()["state"].items():
-            for name, value in state.items():
-                if isinstance(value, torch.Tensor):
-                    tensors[f"optimizer/{index}/{name}"] = value
-                else:
-                    scalars[f"{index}/{name}"] = value
-        return tensors, {"step": self.step_number, "optimizer": scalars}
-
-    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Restore the replicas, algorithm and optimizer from the result of `state_dict`."""
-        with torch.no_grad():
-            self.replicas.x.copy_(tensors["x"])
-            for name, buffer in self.replicas.buffers().items():
-                buffer.copy_(tensors[f"buffers/{name}"])
-            algorithm_state = _select_by_prefix("algorithm/", tensors)
-            self.algorithm.load_state_dict(algorithm_state, int(state["step"]))
-        optimizer_state = self._optimizer.state_dict()
-        optimizer_state["state"] = {}
-        for key, value in {
-            **_select_by_prefix("optimizer/", tensors),
-            **state["optimizer"],
-        }.items():
-            index, name = key.split("/", 1)
-            optimizer_state["state"].setdefault(int(index), {})[name] = value
-        self._optimizer.load_state_dict(optimizer_state)
+    def load_buffers(self, buffers: Mapping[str, Tensor]) -> None:
+        """Restore the result of `buffers`."""
 
 
 class StepOutput(NamedTuple):
     """The output of one training step.
 
     Attributes:
-        loss: (1,) or (N,) batch loss before the update.
+        loss: (N,) batch loss before the update.
         norms: (..., K) tensor norms between the optimizer step and gossip, if requested.
     """
 
@@ -159,52 +82,156 @@ class StepOutput(NamedTuple):
     norms: Tensor | None
 
 
-def _select_by_prefix(prefix: str, tensors: dict[str, Tensor]) -> dict[str, Any]:
-    return {
-        name.removeprefix(prefix): tensor
-        for name, tensor in tensors.items()
-        if name.startswith(prefix)
-    }
+class Trainer:
+    """Runs training steps: forward and backward pass, optimizer step and gossip.
 
-
-class EpochOutput(NamedTuple):
-    """The output of one training epoch.
-
-    Attributes:
-        loss: (1,) or (N,) mean batch loss.
-        norms: (K,) or (N, K) tensor norms before the last gossip round.
-        seconds: Duration, excluding evaluation.
-    """
-
-    loss: Tensor
-    norms: Tensor
-    seconds: float
-
-
-def train_epoch(
-    trainer: Trainer,
-    steps: int,
-    get_batch: Callable[[int], tuple[Tensor, Tensor]],
-    lr: Callable[[int], float],
-) -> Generator[int, None, EpochOutput]:
-    """Train one epoch, yielding the global step count after each step.
+    With float16, a replica whose gradients overflow skips its optimizer step and lowers its loss
+    scale, but takes part in the gossip round as usual. With all-reduce, all replicas skip together.
 
     Args:
-        trainer: Runs the steps.
-        steps: The number of steps.
-        get_batch: Returns the inputs and targets for a step within the epoch.
-        lr: Returns the learning rate for a global step.
-
-    Raises:
-        DivergenceError: A loss is NaN or infinite.
+        replicas: Their parameters are updated in place.
+        algorithm: The decentralized algorithm that mixes the parameters.
+        optimizers: One per parameter set of the replicas.
+        max_grad_norm: Clipping threshold for each replica's gradient, or for the averaged gradient
+            with all-reduce. None disables clipping.
+        seed: Seeds the global generators during the optimizer step, equally on all replicas.
     """
-    start_s = time.monotonic()
-    losses: list[Tensor] = []
-    for step in range(steps):
-        x_B, y_B = get_batch(step)
-        output = trainer.step(x_B, y_B, lr(trainer.step_number), compute_norms=step == steps - 1)
-        losses.append(output.loss)
-        yield trainer.step_number
-    norms = output.norms
-    assert norms is not None  # noqa: S101 - the last step computes them
-    return EpochOutput(torch.stack(losses).mean(dim=0), norms, time.monotonic() - start_s)
+
+    def __init__(
+        self,
+        replicas: Replicas,
+        algorithm: Algorithm,
+        optimizers: Sequence[ReplicaOptimizer],
+        max_grad_norm: float | None = None,
+        seed: int = 0,
+    ) -> None:
+        self.replicas, self.algorithm = replicas, algorithm
+        self._optimizers, self._max_grad_norm, self._seed = optimizers, max_grad_norm, seed
+        self._monitor = LossMonitor()
+        self._transforms_gradients = (
+            type(algorithm).transform_gradient is not Algorithm.transform_gradient
+        )
+
+    @property
+    def step_number(self) -> int:
+        """The number of training steps taken so far."""
+        return self.algorithm.step
+
+    def step(
+        self, batches: Sequence[Batch], lr: float, *, compute_norms: bool = False
+    ) -> StepOutput:
+        """Run one training step.
+
+        Args:
+            batches: One batch per replica, on the device.
+            lr: The learning rate.
+            compute_norms: Whether to compute the tensor norms before gossip.
+
+        Raises:
+            DivergenceError: A loss is NaN or infinite. On an accelerator, it can be an earlier one.
+        """
+        replicas, algorithm, step = self.replicas, self.algorithm, self.step_number
+        if isinstance(algorithm, GlobalBatchAllReduce):
+            algorithm.set_num_targets([batch.num_targets for batch in batches])
+        algorithm.before_forward()
+        loss = replicas.forward_backward(batches, step, self._backward)
+        self._monitor.update(loss, step)
+        if not step:
+            replicas.check_frozen_parameters()
+        with torch.no_grad():
+            skipped = self._prepare_gradients()
+            algorithm.before_step()
+            for optimizer, indices in zip(self._optimizers, skipped, strict=True):
+                with seed_model_rngs(derive_seed(self._seed, step), str(replicas.x.device)):
+                    optimizer.step(lr, indices)
+            replicas.restore_views()
+            norms = replicas.layout.compute_norms(replicas.x.detach()) if compute_norms else None
+            algorithm.after_step(lr)
+        return StepOutput(loss, norms)
+
+    def check_state(self) -> None:
+        """Check that the state is worth saving. This synchronizes the device.
+
+        Raises:
+            DivergenceError: A loss or a parameter is NaN or infinite.
+            UserError: A frozen parameter has changed.
+        """
+        self._monitor.check()
+        if not torch.stack(torch.aminmax(self.replicas.x.detach())).isfinite().all():
+            raise DivergenceError(
+                f"training diverged: a parameter is not finite after step {self.step_number:,}",
+                "try a lower --lr",
+            )
+        for optimizer in self._optimizers:
+            optimizer.check_loss_scale()
+        self.replicas.check_frozen_parameters()
+
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the tensors and JSON state of a checkpoint, for `load_state_dict`."""
+        groups = {"algorithm": self.algorithm.state_dict(), "buffers": self.replicas.buffers()}
+        for index, optimizer in enumerate(self._optimizers):
+            groups[f"optimizer-{index}"] = optimizer.collect_state()
+        tensors = {"x": self.replicas.x.detach()} | {
+            f"{prefix}/{name}": tensor
+            for prefix, group in groups.items()
+            for name, tensor in group.items()
+        }
+        scalers = [optimizer.scaler.state_dict() for optimizer in self._optimizers]
+        return tensors, {"step": self.step_number, "scalers": scalers}
+
+    def load_state_dict(self, tensors: Mapping[str, Tensor], state: Mapping[str, Any]) -> None:
+        """Restore the replicas, algorithm and optimizers from the result of `state_dict`."""
+        groups: dict[str, dict[str, Tensor]] = {}
+        for key, tensor in tensors.items():
+            prefix, _, name = key.partition("/")
+            if prefix == "optimizer":  # the format of earlier releases: optimizer/INDEX/NAME
+                prefix, name = "optimizer-0", "/".join(reversed(name.split("/", 1)))
+            groups.setdefault(prefix, {})[name] = tensor
+        with torch.no_grad():
+            self.replicas.x.copy_(tensors["x"])
+            self.replicas.load_buffers(groups.get("buffers", {}))
+            self.algorithm.load_state_dict(groups.get("algorithm", {}), int(state["step"]))
+        for index, optimizer in enumerate(self._optimizers):
+            optimizer.load_state(groups.get(f"optimizer-{index}", {}))
+            if optimizer.scaler.is_enabled():
+                optimizer.scaler.load_state_dict(state["scalers"][index])
+
+    def _backward(self, index: int, loss: Tensor) -> Tensor:
+        if isinstance(self.algorithm, GlobalBatchAllReduce):
+            loss = loss * self.algorithm.get_loss_weight(index)
+        scaled = self._optimizers[index].scaler.scale(loss)
+        if scaled.requires_grad:
+            scaled.backward()  # type: ignore[no-untyped-call]
+        return loss.detach().reshape(())
+
+    def _prepare_gradients(self) -> list[set[int]]:
+        """Unscale, clip and transform the gradients. Return the indices that optimizers skip."""
+        algorithm, g = self.algorithm, self.replicas.g
+        unused = self.replicas.find_unused_parameters()
+        if algorithm.averages_gradients:
+            algorithm.transform_gradient(g)
+        if isinstance(algorithm, GlobalBatchAllReduce):
+            unused = algorithm.merge_unused_parameters(unused)
+        for optimizer in self._optimizers:
+            optimizer.unscale()
+        if self._max_grad_norm is not None:
+            clip_flat_grad_norm(g, self._max_grad_norm)
+        if algorithm.averages_gradients or not self._transforms_gradients:
+            return unused
+        if self._optimizers[0].scaler.is_enabled():  # an overflow must not enter gossiped state
+            g.masked_fill_(~g.isfinite().all(dim=-1, keepdim=True), 0.0)
+        algorithm.transform_gradient(g)
+        if algorithm.has_builtin_momentum:  # as in SGD, momentum needs a gradient to apply
+            return unused
+        # Gradient tracking also applies the gradients of other replicas.
+        return [
+            _find_zero_gradients(optimizer.parameters, sorted(indices))
+            for optimizer, indices in zip(self._optimizers, unused, strict=True)
+        ]
+
+
+def _find_zero_gradients(parameters: Sequence[Tensor], indices: Sequence[int]) -> set[int]:
+    """Return the given indices of the parameters to which the algorithm has added no gradient."""
+    gradients = [grad for index in indices if (grad := parameters[index].grad) is not None]
+    is_nonzero = torch.stack([grad.any() for grad in gradients]).tolist() if gradients else []
+    return {index for index, has_values in zip(indices, is_nonzero, strict=True) if not has_values}

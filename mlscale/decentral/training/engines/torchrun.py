@@ -1,6 +1,6 @@
 """Decentralized training under torchrun: each process is one replica, and rank 0 logs.
 
-Shape letters: N replicas; P parameters; K parameter tensors.
+Shape letters: N replicas; C parameters of a chunk; K parameter tensors.
 """
 
 from __future__ import annotations
@@ -11,9 +11,14 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.distributed.agreement import ANY_PATH, get_shared_settings
-from mlscale.core.distributed.collectives import barrier, gather_reports, gather_tensors
+from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
+from mlscale.core.distributed.collectives import (
+    barrier,
+    gather_reports,
+    gather_tensors,
+    run_until_all_finish,
+)
 from mlscale.core.distributed.training import (
     check_same_data,
     check_world_size,
@@ -23,11 +28,19 @@ from mlscale.core.distributed.training import (
 )
 from mlscale.core.errors import UserError
 from mlscale.decentral.exchange.group import make_mixer
-from mlscale.decentral.training.engines.processes import find_resume_point
-from mlscale.decentral.training.observer import ReplicaEpochReport
-from mlscale.decentral.training.replica import Replica, train_replica_epochs
+from mlscale.decentral.training.checkpoints import (
+    ReplicaCheckpoints,
+    ResumePoint,
+    find_resume_point,
+    remove_step_checkpoints,
+    rewind_to_resume_point,
+)
+from mlscale.decentral.training.epochs import EpochLoop, ReplicaEpochReport
+from mlscale.decentral.training.factory import build_rank_trainer
+from mlscale.decentral.training.mean_model import list_persistent_buffers, split_into_chunks
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from contextlib import AbstractContextManager
 
     from torch import Tensor
@@ -36,9 +49,10 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import TorchrunWorld
     from mlscale.decentral.training.config import TrainConfig
+    from mlscale.decentral.training.epochs import TrainedEpoch
     from mlscale.decentral.training.observer import EpochEvaluator
-    from mlscale.decentral.training.replica import FinishedEpoch
     from mlscale.decentral.training.setup import TrainingSetup
+    from mlscale.decentral.training.trainer import Replicas
 
 
 def join_replica_process_group(
@@ -57,21 +71,26 @@ def join_replica_process_group(
 
 
 def train_torchrun_replica(
-    setup: TrainingSetup, run: Run, observer: EpochEvaluator, *, session: RankSession
+    setup: TrainingSetup, run: Run, observer: EpochEvaluator | None, *, session: RankSession
 ) -> None:
     """Train the replica of this process, from the last checkpoint that all ranks have.
 
     Args:
         setup: The task, data partition and graphs.
         run: Has a directory only on rank 0.
-        observer: Evaluates and logs each epoch, on rank 0.
+        observer: Evaluates and logs each epoch on rank 0. None on the other ranks.
         session: The connection to the other ranks.
 
     Raises:
         UserError: The ranks have different inputs, or cannot all see the checkpoints.
         WorkFailed: A replica has failed, exited or timed out.
     """
-    with explain_failures(run, session, "rank-"):
+
+    def describe_checkpoint() -> str:
+        point = find_resume_point(run, setup.config.gpus, setup.steps_per_epoch)
+        return point.describe() if point.has_checkpoint else ""
+
+    with explain_failures(run, session, "rank-", describe_checkpoint):
         _train(setup, run, observer, session)
 
 
@@ -91,46 +110,90 @@ def check_torchrun_config(config: TrainConfig, world: TorchrunWorld) -> None:
         )
 
 
-def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator, session: RankSession) -> None:
-    config, task, world = setup.config, setup.task, session.world
-    rank = world.rank
+def _train(
+    setup: TrainingSetup, run: Run, observer: EpochEvaluator | None, session: RankSession
+) -> None:
+    config, world = setup.config, session.world
+    rank, num_steps = world.rank, setup.steps_per_epoch
     keep_freed_memory()
-    check_same_data(session, task.source)
-    start_epoch, source_ranks = session.broadcast(None if rank else find_resume_point(run, config))
-    directory = find_shared_checkpoint_dir(run, session, resumes=start_epoch > 0)
-    run.rewind(start_epoch)
+    check_same_data(session, setup.task.source)
+    point = ResumePoint(
+        *session.broadcast(None if rank else find_resume_point(run, world.size, num_steps))
+    )
+    root = find_shared_checkpoint_dir(run, session, resumes=point.has_checkpoint)
+    rewind_to_resume_point(run, world.size, num_steps)
     mixer = make_mixer(
         torch.device(run.device), rank, world.size, setup.get_mixing, seed=config.seed
     )
-    replica = Replica(task.make_model(config.seed), task.loss, run.device)
-    trainer = setup.build_trainer(replica, mixer)
-    if directory and start_epoch:
-        trainer.load_state_dict(
-            *load_checkpoint(directory / f"rank-{source_ranks[rank]}", start_epoch)
-        )
-    for event in train_replica_epochs(setup, rank, replica, trainer, mixer, start_epoch):
+    loop = EpochLoop(
+        setup,
+        build_rank_trainer(setup, rank, mixer, run.device),
+        [rank],
+        CheckpointTimer(config.checkpoint_every_s, session.agree),
+        None if root is None else ReplicaCheckpoints(root, rank),
+    )
+    if root is not None:
+        loop.resume(ReplicaCheckpoints(root, point.source_ranks[rank]), point)
+    buffer_names = session.broadcast(
+        observer and list_persistent_buffers(observer.mean_model.model)
+    )
+    for event in loop.train():
         if isinstance(event, int):
-            epochs_done = event / setup.steps_per_epoch
-            run.reporter.progress(epochs_done, config.epochs, f"step {event:,}")
-            continue
-        barrier(world)  # the previous epoch is now logged, so older checkpoints may be pruned
-        if directory:
-            save_checkpoint(directory / f"rank-{rank}", event.epoch + 1, *trainer.state_dict())
-        _gather_and_log_epoch(event, replica.x, observer, world)
+            run.reporter.progress(event / num_steps, config.epochs, f"step {event:,}")
+        else:
+            _finish_epoch(event, loop, observer, session, buffer_names)
     barrier(world)
+    remove_step_checkpoints(run, world.size)
 
 
-def _gather_and_log_epoch(
-    finished: FinishedEpoch, x: Tensor, observer: EpochEvaluator, world: TorchrunWorld
+def _finish_epoch(
+    trained: TrainedEpoch,
+    loop: EpochLoop,
+    observer: EpochEvaluator | None,
+    session: RankSession,
+    buffer_names: Sequence[str],
 ) -> None:
-    """Gather all replicas' parameters and reports on rank 0, which evaluates and logs the epoch."""
-    parameters = gather_tensors(x.detach(), world)
-    norms = gather_tensors(finished.norms_K, world)
-    reports = gather_reports(asdict(finished.report), world)
-    if world.rank == 0:
-        observer.log_epoch(
-            finished.epoch,
-            [ReplicaEpochReport(**report | {"rank": rank}) for rank, report in enumerate(reports)],
-            torch.stack(parameters).numpy(),
-            torch.stack(norms).numpy(),
-        )
+    """Evaluate and save the replicas. Rank 0 then averages them and logs the epoch."""
+    world, timeout_s = session.world, session.timeout_s
+    # Once all ranks are here, the previous epoch is logged, so older checkpoints may be pruned.
+    (report,) = run_until_all_finish(loop.evaluate(trained), world, timeout_s)
+    loop.save_epoch(trained)
+    norms = gather_tensors(trained.norms, world)
+    reports = gather_reports(asdict(report), world)
+    states = GatheredStates(loop.trainer.replicas, world)
+    if observer is None:
+        states.send(buffer_names)
+        run_until_all_finish((), world, timeout_s)
+        return
+    distance = observer.run_with_progress(trained.epoch, observer.mean_model.load(states))
+    work = observer.show_evaluation(trained.epoch, observer.evaluate_mean_model())
+    observer.write_record(
+        trained.epoch,
+        [ReplicaEpochReport(**values | {"rank": rank}) for rank, values in enumerate(reports)],
+        run_until_all_finish(work, world, timeout_s),
+        distance,
+        torch.stack(norms).numpy(),
+    )
+
+
+class GatheredStates:
+    """The states of all replicas, gathered on rank 0 as it reads them. See `ReplicaStates`."""
+
+    def __init__(self, replica: Replicas, world: TorchrunWorld) -> None:
+        self._x_P, self._buffers, self._world = replica.x.detach(), replica.buffers(), world
+        self.num_replicas = world.size
+
+    def read_parameters(self, part: slice) -> Tensor:
+        """Gather a slice (N, C) of the flat parameters."""
+        return torch.stack(gather_tensors(self._x_P[part], self._world))
+
+    def read_buffer(self, name: str) -> Sequence[Tensor]:
+        """Gather each replica's value of a buffer."""
+        return gather_tensors(self._buffers[name].detach().contiguous(), self._world)
+
+    def send(self, buffer_names: Sequence[str]) -> None:
+        """On a rank other than 0, answer the reads of `MeanModel.load`."""
+        for part in split_into_chunks(len(self._x_P), self.num_replicas):
+            gather_tensors(self._x_P[part], self._world)
+        for name in buffer_names:
+            self.read_buffer(name)

@@ -7,11 +7,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from custom_tasks import task_reference
+from inline_engine import InlineEngine
+from safetensors.torch import load_file
 
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
+from mlscale.core.tasks.evaluation import evaluate
+from mlscale.core.tasks.registry import load_task
+from mlscale.decentral.bench import run as bench
 from mlscale.decentral.bench import stored as report
 from mlscale.decentral.bench.config import BenchConfig, ReportConfig, make_tiny_bench_config
 from mlscale.decentral.bench.job import train_job
@@ -35,14 +41,19 @@ SMALL_CONFIG = BenchConfig(
 
 
 def build_cells(config: BenchConfig, run: Run | None = None) -> list[BenchCell]:
-    return build_bench_cells(config, run or Run("decentral.bench", config))
+    task = load_task(config)
+    return build_bench_cells(
+        config, task, task.make_model(0), run or Run("decentral.bench", config)
+    )
 
 
 def make_payload(directory: Path | None = None, **changed: Any) -> dict[str, Any]:
     config = dataclasses.replace(SMALL_CONFIG, **changed)
     cells = [BenchCell("atc", "ring", 4)]
-    (first, *_) = make_jobs(config, cells, {4: compute_training_length(config, 4)}, directory)
-    return dict(first.payload)
+    (first, *_) = make_jobs(
+        config, cells, {4: compute_training_length(config, load_task(config), 4)}, directory
+    )
+    return {**first.payload, "device": "cpu"}
 
 
 def run_job(job: dict[str, Any], finished: list[Any] | None = None) -> list[dict[str, Any]]:
@@ -76,7 +87,10 @@ def test_replicas_are_evaluated_periodically_and_in_last_epoch() -> None:
 
 def test_training_length_equalizes_examples_across_world_sizes() -> None:
     config = BenchConfig(n=(8, 64), epochs=20)
-    few, many = compute_training_length(config, 8), compute_training_length(config, 64)
+    few, many = (
+        compute_training_length(config, load_task(config), 8),
+        compute_training_length(config, load_task(config), 64),
+    )
     # With 1,442 examples and batch size 16, 8 replicas take 11 steps and 64 replicas take one.
     assert (few.steps_per_epoch, many.steps_per_epoch) == (11, 1)
     assert (few.epochs, many.epochs) == (20, 28)
@@ -99,7 +113,12 @@ def test_bench_skips_incompatible_topologies_with_note() -> None:
 
 def test_bench_jobs_of_one_seed_differ_only_in_topology_and_algorithm(tmp_path: Path) -> None:
     cells = build_cells(SMALL_CONFIG)
-    jobs = make_jobs(SMALL_CONFIG, cells, {4: compute_training_length(SMALL_CONFIG, 4)}, tmp_path)
+    jobs = make_jobs(
+        SMALL_CONFIG,
+        cells,
+        {4: compute_training_length(SMALL_CONFIG, load_task(SMALL_CONFIG), 4)},
+        tmp_path,
+    )
     assert len({job.key for job in jobs}) == len(jobs) == 5 * 3
     assert len({job.payload["folder"] for job in jobs}) == len(jobs)
     varying = {"algorithm", "graph", "k0", "gamma"}
@@ -252,3 +271,28 @@ def test_bench_config_rejects_invalid_options(settings: dict[str, Any], message:
 def test_tiny_bench_preset_has_twelve_runs() -> None:
     config = make_tiny_bench_config()
     assert len(build_cells(config)) * config.seeds == 12
+
+
+@pytest.mark.usefixtures("blank_figures")
+def test_bench_compares_regression_by_test_loss_and_saves_best_models(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bench, "make_job_engine", lambda *args, **kwargs: InlineEngine())
+    config = BenchConfig(
+        task=task_reference("regression"), graphs=("ring",), n=(4,), seeds=2, epochs=1, batch=8
+    )
+    run = open_run("decentral.bench", config, out=tmp_path / "run")
+    document = run.finish(run_bench(config, run))
+    baseline, ring = document["tables"]["cells"]
+    assert ring["difference"]["mean"] == pytest.approx(
+        ring["test_loss"]["mean"] - baseline["test_loss"]["mean"]
+    )
+    assert document["metrics"]["atc/ring/n4/mae"]["value"] == ring["task_metrics"]["mae"]["mean"]
+    assert "Test loss and cost by topology" in (tmp_path / "run" / "report.html").read_text()
+    (weights,) = (tmp_path / "run" / "models").glob("atc*/model.safetensors")
+    task = load_task(config)
+    model = task.make_model(0).eval()
+    model.load_state_dict(load_file(weights))
+    assert evaluate(task, [model])[0]["test_loss"] == pytest.approx(
+        min(ring["test_loss"]["values"])
+    )

@@ -5,8 +5,7 @@ import torch
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.exchange.flat import ParameterLayout, clip_flat_grad_norm
-from mlscale.decentral.training.replica import Replica
+from mlscale.decentral.exchange.flat import FlatModel, ParameterLayout, clip_flat_grad_norm
 
 
 class TiedWeightsModel(nn.Module):
@@ -23,14 +22,10 @@ class TiedWeightsModel(nn.Module):
         return output
 
 
-def mse_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-    return (output - target).square().mean()
-
-
-def test_replica_parameters_share_memory_with_flat_tensor() -> None:
+def test_flat_model_parameters_share_memory_with_flat_tensor() -> None:
     model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
     before = [param.clone() for param in model.parameters()]
-    replica = Replica(model, mse_loss)
+    replica = FlatModel(model)
     assert torch.equal(replica.x, torch.cat([param.flatten() for param in before]))
     with torch.no_grad():
         replica.x.copy_(torch.arange(11.0))
@@ -50,37 +45,9 @@ def test_parameter_layout_deduplicates_tied_and_skips_frozen_parameters() -> Non
     assert layout.names == ("scale", "first.weight", "first.bias", "second.bias")
     assert layout.shapes == ((), (2, 2), (2,), (2,))
     assert layout.num_parameters == 9
-    replica = Replica(model, mse_loss)
+    replica = FlatModel(model)
     assert model.second.weight.data_ptr() == model.first.weight.data_ptr()
     assert model.first.weight.data_ptr() == replica.x[1:].data_ptr()
-
-
-def test_replica_gradients_match_autograd_and_are_zero_for_unused_parameters() -> None:
-    torch.manual_seed(0)
-    model, twin = TiedWeightsModel(), TiedWeightsModel()
-    twin.load_state_dict(model.state_dict())
-    replica = Replica(model, mse_loss)
-    x, y = torch.randn(5, 2), torch.randn(5, 2)
-    replica.g.fill_(9)  # stale gradients
-    loss = replica.forward_backward(x, y)
-    expected = mse_loss(twin(x), y)
-    expected.backward()
-    assert loss.shape == (1,)
-    assert float(loss) == pytest.approx(float(expected.detach()))
-    named = replica.layout.named_views(replica.g)
-    assert torch.equal(named["unused.weight"], torch.zeros(3, 1))
-    for name, param in twin.named_parameters():
-        if param.grad is not None:
-            assert torch.allclose(named[name], param.grad, atol=1e-6), name
-    assert twin.unused.weight.grad is None
-
-
-def test_optimizer_step_updates_flat_tensor() -> None:
-    replica = Replica(nn.Linear(2, 1), mse_loss)
-    before = replica.x.clone()
-    replica.g.copy_(torch.tensor([1.0, 2.0, 3.0]))
-    torch.optim.SGD(replica.parameters, lr=0.5).step()
-    assert torch.allclose(replica.x, before - torch.tensor([0.5, 1.0, 1.5]))
 
 
 def test_parameter_layout_rejects_mixed_dtypes() -> None:

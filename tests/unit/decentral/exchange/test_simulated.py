@@ -16,8 +16,7 @@ from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.training import run as train
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.engines.processes import SharedParameters
-from mlscale.decentral.training.observer import compute_consensus_distance
+from mlscale.decentral.training.mean_model import compute_consensus_distance
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -64,14 +63,6 @@ def test_simulated_compression_depends_on_seed_rank_and_step() -> None:
 def test_consensus_distance_matches_manual_computation() -> None:
     x_NP = np.array([[0, 0], [2, 0], [1, 3]], np.float32)
     assert compute_consensus_distance(x_NP) == pytest.approx((2 + 2 + 4) / 3)
-
-
-def test_shared_parameters_keep_one_row_per_rank(tmp_path: Path) -> None:
-    reader, writer = (SharedParameters(tmp_path / "shared", 3, 2, 1) for _ in range(2))
-    writer.write(2, np.array([1, 2], np.float32), np.array([3], np.float32))
-    writer.write(0, np.array([4, 5], np.float32), np.array([6], np.float32))
-    x_NP, norms_NK = reader.read([0, 2])
-    assert (x_NP.tolist(), norms_NK.tolist()) == ([[4, 5], [1, 2]], [[6], [3]])
 
 
 class InterruptedRun(Run):

@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
+from mlscale.core.training.loader import BatchLoader
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.setup import (
     TrainingSetup,
     build_training_setup,
     scale_lr,
     select_evenly_spaced_ranks,
-    stack_replica_batches,
 )
 
 SMALL_OPTIONS = {"max_train": 100, "gpus": 4, "batch": 8}
@@ -30,11 +30,11 @@ def test_training_setup_gives_replicas_disjoint_shards_and_equal_steps() -> None
     assert [len(part) for part in setup.parts] == [25] * 4
     assert (setup.batch, setup.steps_per_epoch) == (8, 3)
     assert sorted(np.concatenate(setup.parts).tolist()) == list(range(100))
-    x_NB, y_NB = stack_replica_batches([setup.get_batches(rank, 0) for rank in range(4)], 1)
-    assert (tuple(x_NB.shape), tuple(y_NB.shape)) == ((4, 8, 1, 8, 8), (4, 8))
-    x_B, y_B = setup.get_batches(2, 0).get_batch(1)
-    assert torch.equal(x_NB[2], x_B)
-    assert torch.equal(y_NB[2], y_B)
+    batches = next(setup.load_batches(BatchLoader(setup.task), range(4), 1))
+    x_B, y_B = setup.task.train.take(list(setup.iter_batch_requests(2))[1].indices)
+    assert [batch.num_targets for batch in batches] == [8] * 4
+    assert torch.equal(batches[2].inputs, x_B)
+    assert torch.equal(batches[2].targets, y_B)
 
 
 def test_training_setup_is_deterministic() -> None:
@@ -43,29 +43,16 @@ def test_training_setup_is_deterministic() -> None:
         build_small_setup(split="dirichlet", alpha=0.1),
     )
     assert all(np.array_equal(a, b) for a, b in zip(first.parts, second.parts, strict=True))
-    assert torch.equal(
-        first.get_batches(1, 4).get_batch(0)[0], second.get_batches(1, 4).get_batch(0)[0]
-    )
-    assert not torch.equal(
-        first.get_batches(1, 4).get_batch(0)[0], first.get_batches(1, 5).get_batch(0)[0]
-    )
+    resumed, whole = list(first.iter_batch_requests(1, 4)), list(second.iter_batch_requests(1))
+    np.testing.assert_equal(resumed, whole[4:])
+    assert not np.array_equal(whole[0].indices, whole[3].indices)
     another = build_small_setup(split="dirichlet", alpha=0.1, seed=1)
     assert not np.array_equal(first.parts[0], another.parts[0])
 
 
-def test_augmentation_differs_by_epoch_and_replica() -> None:
-    setup = build_small_setup()
-    task = dataclasses.replace(
-        setup.task, augment=lambda x_B, rng: torch.rand(len(x_B), generator=rng)
-    )
-    setup = dataclasses.replace(setup, task=task)
-    first, same, later, other = (
-        setup.get_batches(rank, epoch).get_batch(0)[0]
-        for rank, epoch in ((1, 0), (1, 0), (1, 1), (2, 0))
-    )
-    assert torch.equal(first, same)
-    assert not torch.equal(first, later)
-    assert not torch.equal(first, other)
+def test_transform_seeds_differ_by_step_and_replica() -> None:
+    setup = build_small_setup(epochs=3)
+    assert len({item.seed for rank in range(4) for item in setup.iter_batch_requests(rank)}) == 36
 
 
 def test_lr_follows_cosine_schedule() -> None:
@@ -83,7 +70,7 @@ def test_lr_warms_up_to_scaled_peak() -> None:
 
 
 def test_optimizer_has_no_momentum_if_algorithm_provides_it() -> None:
-    from mlscale.decentral.training.setup import make_optimizer
+    from mlscale.decentral.training.optimizer import make_optimizer
 
     parameters = [torch.zeros(2, requires_grad=True)]
     for algorithm, momentum in (("atc", 0.9), ("decentlam", 0.0), ("qg-dsgdm", 0.0)):
@@ -153,12 +140,6 @@ def test_evaluated_ranks_are_evenly_spaced_and_periodic() -> None:
         False,
         True,
     ]
-
-
-def test_training_setup_requires_sgd_for_algorithms_with_builtin_momentum() -> None:
-    with pytest.raises(UserError, match="decentlam has built-in momentum") as caught:
-        build_small_setup(algorithm="decentlam", graph="ring", optimizer="adam")
-    assert caught.value.hint == "use --optimizer sgd"
 
 
 def test_training_setup_warns_about_unused_options() -> None:

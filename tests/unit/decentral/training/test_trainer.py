@@ -5,55 +5,51 @@ Shape letters: N replicas; P parameters.
 
 from __future__ import annotations
 
-import json
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import pytest
 import torch
+from custom_tasks import task_reference
 from torch import nn
 from torch.nn import functional as F
 
 from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.errors import DivergenceError
-from mlscale.decentral.algorithms.registry import ALGORITHMS, make_algorithm
+from mlscale.core.training.loader import BatchLoader
+from mlscale.decentral.algorithms.registry import ALGORITHMS
 from mlscale.decentral.exchange.simulated import SimulatedMixer
+from mlscale.decentral.training import factory
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.engines.simulate import StackedReplicas
-from mlscale.decentral.training.replica import Replica
-from mlscale.decentral.training.setup import (
-    TrainingSetup,
-    build_training_setup,
-    stack_replica_batches,
-)
-from mlscale.decentral.training.trainer import Trainer, train_epoch
+from mlscale.decentral.training.setup import TrainingSetup, build_training_setup
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from mlscale.core.tasks.batch import Batch
+    from mlscale.decentral.training.trainer import Trainer
+
 SMALL_CONFIG = TrainConfig(max_train=64, gpus=4, batch=4, graph="ring", engine="simulate")
 
 
-def build_small_setup(**changes: object) -> TrainingSetup:
-    settings = {name: getattr(SMALL_CONFIG, name) for name in TrainConfig.__dataclass_fields__}
-    return build_training_setup(TrainConfig(**(settings | changes)))
+def build_small_setup(**changes: Any) -> TrainingSetup:
+    return build_training_setup(replace(SMALL_CONFIG, **changes))
 
 
 def build_simulated_trainer(setup: TrainingSetup) -> Trainer:
-    task, seed = setup.task, setup.config.seed
-    stack = StackedReplicas(
-        task.make_model(seed), setup.config.gpus, task.loss, vmap_safe=task.vmap_safe
-    )
-    return setup.build_trainer(stack, SimulatedMixer(setup.get_mixing, seed))
+    return factory.build_simulated_trainer(setup, SimulatedMixer(setup.get_mixing))
+
+
+def load_batches(setup: TrainingSetup, step: int) -> list[Batch]:
+    return next(setup.load_batches(BatchLoader(setup.task), range(setup.config.gpus), step))
 
 
 def run_steps(setup: TrainingSetup, trainer: Trainer, first: int, last: int) -> list[list[float]]:
-    """Run steps that cycle through the first epoch's batches, and return their losses."""
-    losses = []
-    for step in range(first, last):
-        batches = [setup.get_batches(rank, 0) for rank in range(setup.config.gpus)]
-        x_NB, y_NB = stack_replica_batches(batches, step % setup.steps_per_epoch)
-        losses.append(trainer.step(x_NB, y_NB, 0.1 / (1 + step)).loss.tolist())
-    return losses
+    """Run steps, and return their losses."""
+    return [
+        trainer.step(load_batches(setup, step), 0.1 / (1 + step)).loss.tolist()
+        for step in range(first, last)
+    ]
 
 
 @pytest.mark.parametrize("algorithm", ["atc", "awc"])
@@ -65,8 +61,7 @@ def test_trainer_step_with_zero_lr_only_applies_mixing_matrix(algorithm: str) ->
         x_NP.add_(torch.randn(x_NP.shape, generator=torch.Generator().manual_seed(0)))
     mixing = torch.tensor(setup.get_mixing(0).to_dense(), dtype=torch.float32)
     expected_NP = mixing @ x_NP.detach()
-    x_NB, y_NB = stack_replica_batches([setup.get_batches(rank, 0) for rank in range(4)], 0)
-    trainer.step(x_NB, y_NB, 0.0)
+    trainer.step(load_batches(setup, 0), 0.0)
     torch.testing.assert_close(x_NP.detach(), expected_NP)
 
 
@@ -95,76 +90,46 @@ def test_trainer_resumes_bitwise_from_checkpoint(
     assert not torch.equal(first.replicas.x[0], first.replicas.x[1]) or algorithm == "allreduce"
 
 
-def test_trainer_state_dict_includes_buffers_and_json_state() -> None:
-    def trainer() -> Trainer:
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4), nn.BatchNorm1d(4), nn.Linear(4, 10))
-        stack = StackedReplicas(model, 2, F.cross_entropy)
-        mixing = build_training_setup(SMALL_CONFIG).topology.at(0)
-        algorithm = make_algorithm("local", stack.x.detach(), SimulatedMixer(lambda step: mixing))
-        return Trainer(stack, algorithm, torch.optim.Adam(stack.parameters))
-
-    x_NB, y_NB = torch.randn(2, 6, 1, 8, 8), torch.randint(10, (2, 6))
-    first, second = trainer(), trainer()
-    first.step(x_NB, y_NB, 0.01)
-    tensors, state = first.state_dict()
-    tensors = {name: item.clone() for name, item in tensors.items()}
-    assert tensors["buffers/2.running_mean"].shape == (2, 4)
-    second.load_state_dict(tensors, json.loads(json.dumps(state)))
-    for item in (first, second):
-        item.step(x_NB, y_NB, 0.01)
-    for name, buffer in first.replicas.buffers().items():
-        assert torch.equal(buffer, second.replicas.buffers()[name]), name
-    assert torch.equal(first.replicas.x, second.replicas.x)
+def test_trainer_loads_optimizer_state_in_released_format() -> None:
+    setup = build_small_setup(task="digits-resnet8", gpus=2, optimizer="adam")
+    first, second = build_simulated_trainer(setup), build_simulated_trainer(setup)
+    run_steps(setup, first, 0, 1)
+    tensors = {k: v.clone() for k, v in first.state_dict()[0].items() if "optimizer" not in k}
+    for index, state in first._optimizers[0]._optimizer.state_dict()["state"].items():
+        tensors |= {f"optimizer/{index}/{name}": value for name, value in state.items()}
+    second.load_state_dict(tensors, {"step": 1, "optimizer": {}})
+    assert run_steps(setup, second, 1, 2) == run_steps(setup, first, 1, 2)
+    torch.testing.assert_close(second.state_dict()[0], first.state_dict()[0], rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("max_grad_norm", [None, 0.5])
 @pytest.mark.parametrize("task", ["digits", "digits-cnn"])
 def test_single_replica_matches_plain_training(task: str, max_grad_norm: float | None) -> None:
     setup = build_small_setup(
-        task=task, gpus=1, batch=16, max_grad_norm=max_grad_norm, graph="complete"
+        task=task,
+        gpus=1,
+        batch=16,
+        max_grad_norm=max_grad_norm,
+        graph="complete",
+        algorithm="local",
+        weight_decay=0.0,
     )
-    replica = Replica(setup.task.make_model(0), setup.task.loss)
-    trainer = Trainer(
-        replica,
-        make_algorithm("local", replica.x, SimulatedMixer(setup.get_mixing)),
-        torch.optim.SGD(replica.parameters, lr=0.1, momentum=0.9),
-        max_grad_norm,
-    )
+    mixer: Any = SimulatedMixer(setup.get_mixing)
+    trainer = factory.build_rank_trainer(setup, 0, mixer)
     model = setup.task.make_model(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    batches = setup.get_batches(0, 0)
     for step in range(3):
-        x_B, y_B = batches.get_batch(step)
-        loss = trainer.step(x_B, y_B, 0.1).loss
+        (batch,) = load_batches(setup, step)
+        loss = trainer.step([batch], 0.1).loss
         optimizer.zero_grad()
-        expected = setup.task.loss(model(x_B), y_B)
+        expected = F.cross_entropy(model(batch.inputs), batch.targets)
         expected.backward()
         if max_grad_norm is not None:
             nn.utils.clip_grad_norm_(model.parameters(), max_grad_norm)
         optimizer.step()
         assert float(loss) == pytest.approx(float(expected.detach()), rel=1e-6)
     flat = torch.cat([param.detach().flatten() for param in model.parameters()])
-    assert torch.allclose(replica.x, flat, atol=1e-6)
-
-
-def test_all_reduce_clips_mean_gradient_like_large_batch_training() -> None:
-    torch.manual_seed(0)
-    model = nn.Linear(10, 3)
-    sizes_N = torch.tensor([1.0, 1.0, 1.0, 9.0]).view(4, 1, 1)  # one replica's gradient is larger
-    x_NB, y_NB = torch.randn(4, 8, 10) * sizes_N, torch.randint(3, (4, 8))
-    F.cross_entropy(model(x_NB.flatten(0, 1)), y_NB.flatten()).backward()
-    nn.utils.clip_grad_norm_(model.parameters(), 0.5)
-    expected_P = torch.cat(
-        [(param - param.grad).detach().flatten() for param in model.parameters()]
-    )  # type: ignore[operator]
-
-    stack = StackedReplicas(model, 4, F.cross_entropy, vmap_safe=True)
-    mixer = SimulatedMixer(build_training_setup(SMALL_CONFIG).get_mixing)
-    algorithm = make_algorithm("allreduce", stack.x.detach(), mixer)
-    optimizer = torch.optim.SGD(stack.parameters)
-    Trainer(stack, algorithm, optimizer, max_grad_norm=0.5).step(x_NB, y_NB, 1.0)
-    torch.testing.assert_close(stack.x.detach(), expected_P.expand(4, -1))
+    assert torch.allclose(trainer.replicas.x, flat, atol=1e-6)
 
 
 def test_nan_loss_raises_before_updating_parameters() -> None:
@@ -172,28 +137,61 @@ def test_nan_loss_raises_before_updating_parameters() -> None:
     trainer = build_simulated_trainer(setup)
     run_steps(setup, trainer, 0, 2)
     before = trainer.replicas.x.detach().clone()
-    x_NB, y_NB = stack_replica_batches([setup.get_batches(rank, 0) for rank in range(4)], 0)
-    x_NB[2, 0] = float("nan")
+    batches = load_batches(setup, 2)
+    batches[2].inputs[0] = float("nan")
     with pytest.raises(DivergenceError) as raised:
-        trainer.step(x_NB, y_NB, 0.1)
+        trainer.step(batches, 0.1)
     assert str(raised.value) == "training diverged: the loss became nan in step 2"
     assert raised.value.hint == "try a lower --lr"
     assert torch.equal(trainer.replicas.x, before)
 
 
-def test_train_epoch_yields_steps_and_returns_norms_before_gossip() -> None:
+def test_trainer_step_returns_norms_before_gossip() -> None:
     setup = build_small_setup(algorithm="atc")
     trainer = build_simulated_trainer(setup)
-    batches = [setup.get_batches(rank, 0) for rank in range(4)]
-    epoch = train_epoch(
-        trainer, 3, lambda step: stack_replica_batches(batches, step), lambda step: 0.1
-    )
-    assert [next(epoch), next(epoch), next(epoch)] == [1, 2, 3]
-    with pytest.raises(StopIteration) as ended:
-        next(epoch)
-    result = ended.value.value
-    assert tuple(result.loss.shape) == (4,)
-    assert tuple(result.norms.shape) == (4, len(trainer.replicas.layout.names))
-    # Replicas differ more before gossip than after it.
+    norms_NK = trainer.step(load_batches(setup, 0), 0.1, compute_norms=True).norms
+    assert norms_NK is not None
     after_NK = trainer.replicas.layout.compute_norms(trainer.replicas.x.detach())
-    assert result.norms.std(dim=0).sum() > after_NK.std(dim=0).sum()
+    assert norms_NK.std(dim=0).sum() > after_NK.std(dim=0).sum()
+
+
+def test_dropout_differs_between_replicas_and_steps() -> None:
+    setup = build_small_setup(task=task_reference("classification"))
+    trainer, batches = build_simulated_trainer(setup), load_batches(setup, 0)[:1] * 4
+    losses = [loss for _ in range(2) for loss in trainer.step(batches, 0.0).loss.tolist()]
+    assert len({round(loss, 5) for loss in losses}) == 8
+
+
+@pytest.mark.parametrize("algorithm", list(ALGORITHMS))
+def test_float16_overflow_skips_the_update_but_not_the_gossip_round(algorithm: str) -> None:
+    setup = build_small_setup(
+        task=task_reference("regression"), dtype="float16", algorithm=algorithm, form="lazy"
+    )
+    trainer, batches = build_simulated_trainer(setup), load_batches(setup, 0)
+    tensors, state = trainer.state_dict()
+    state["scalers"] = [scaler | {"scale": 8.0} for scaler in state["scalers"]]
+    trainer.load_state_dict(tensors, state)
+    before_P = trainer.replicas.x[1].clone()
+    batches[1].targets.fill_(1e6)
+    norms_NK = trainer.step(batches, 0.1, compute_norms=True).norms
+    assert norms_NK is not None
+    tensors, state = trainer.state_dict()
+    assert all(tensor.isfinite().all() for tensor in tensors.values())
+    skipped = [True] * 4 if algorithm == "allreduce" else [False, True, False, False]
+    assert [scaler["scale"] == 4 for scaler in state["scalers"]] == skipped
+    norms_K = trainer.replicas.layout.compute_norms(before_P)
+    assert [torch.allclose(row_K, norms_K) for row_K in norms_NK] == skipped
+    if algorithm == "atc":
+        assert not torch.allclose(trainer.replicas.x[1], before_P)
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_mixed_precision_step_is_close_to_float32(dtype: str) -> None:
+    updates = []
+    for name in ("float32", dtype):
+        setup = build_small_setup(dtype=name, max_grad_norm=0.5)
+        trainer = build_simulated_trainer(setup)
+        before_NP = trainer.replicas.x.detach().clone()
+        run_steps(setup, trainer, 0, 2)
+        updates.append(trainer.replicas.x.detach() - before_NP)
+    assert 0 < (updates[1] - updates[0]).norm() < 0.1 * updates[0].norm()

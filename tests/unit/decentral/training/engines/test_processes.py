@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import pytest
+import torch
 
+from mlscale.core.checkpoints import list_checkpoint_steps, save_checkpoint
 from mlscale.core.distributed import LostRankError
 from mlscale.core.engine.jobs import Job, JobFailed, JobFinished, JobProgressed, JobRecorded
 from mlscale.core.errors import DivergenceError, MlscaleError, UserError, WorkFailed
 from mlscale.core.runs import Run
+from mlscale.decentral.training.checkpoints import rewind_to_resume_point
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.engines.processes import (
-    ReplicaCollector,
-    SharedParameters,
-    find_resume_point,
-)
+from mlscale.decentral.training.engines.processes import ReplicaCollector
 from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
@@ -24,7 +22,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.engine.jobs import JobEvent
-    from mlscale.decentral.training.observer import ReplicaEpochReport
+    from mlscale.decentral.training.epochs import ReplicaEpochReport
+    from mlscale.decentral.training.mean_model import ReplicaStates
 
 KILLED_ERROR = WorkFailed("its worker died: it was killed by SIGKILL")
 
@@ -39,24 +38,25 @@ class FakeEvaluator:
         self,
         epoch: int,
         reports: Sequence[ReplicaEpochReport],
-        x_NP: np.ndarray,
-        norms_NK: np.ndarray,
+        states: ReplicaStates,
+        norms_NK: Any,
     ) -> None:
+        x_NP = states.read_parameters(slice(0, 2))
         self.epochs.append((epoch, [report.rank for report in reports], x_NP[:, 0].tolist()))
 
 
 class CollectorHarness:
-    """A `ReplicaCollector` for three replicas, with shared parameters and a fake evaluator."""
+    """A `ReplicaCollector` for three replicas, with a fake evaluator."""
 
     def __init__(self, directory: Path, on_failure: str = "stop", start_epoch: int = 0) -> None:
         config = TrainConfig(gpus=3, max_train=60, batch=4, on_failure=on_failure)  # type: ignore[arg-type]
-        self.shared = SharedParameters(directory / "shared", 3, 2, 1)
+        self.root = directory / "checkpoints"
         self.run, self.evaluator = Run("decentral.train", config, directory), FakeEvaluator()
         self.collector = ReplicaCollector(
             build_training_setup(config),
             self.run,
             self.evaluator,  # type: ignore[arg-type]
-            self.shared,
+            self.root,
             directory,
             start_epoch,
         )
@@ -70,11 +70,12 @@ class CollectorHarness:
         return raised.value
 
     def report(self, rank: int, epoch: int) -> JobRecorded:
-        self.shared.write(rank, np.full(2, 10 * epoch + rank, np.float32), np.ones(1, np.float32))
+        tensors = {"x": torch.full((2,), 10.0 * epoch + rank), "norms": torch.ones(1)}
+        save_checkpoint(self.root / f"rank-{rank}", epoch + 1, tensors, {})
         numbers: dict[str, Any] = {
             "rank": rank,
             "loss": 1.0,
-            "accuracy": 0.5,
+            "score": 0.5,
             "sent_bytes": 8.0,
             "waited_s": 0.0,
             "seconds": 1.0,
@@ -107,6 +108,7 @@ def test_replica_collector_logs_epoch_after_all_ranks_report(tmp_path: Path) -> 
 
 def test_replica_collector_reports_root_cause_instead_of_secondary_errors(tmp_path: Path) -> None:
     group = CollectorHarness(tmp_path, start_epoch=2)
+    group.run.records = make_run_with_checkpoints(tmp_path, 2, [2], [2], [2]).records
     error = group.collect_until_failure(
         *make_heartbeats(0, 1, 2),
         make_failure(1, LostRankError(2)),
@@ -204,5 +206,27 @@ def test_find_resume_point_returns_epoch_and_checkpoint_source_ranks(
     tmp_path: Path,
 ) -> None:
     run = make_run_with_checkpoints(tmp_path, records, *saved_epochs)
-    assert find_resume_point(run, run.config) == expected  # type: ignore[arg-type]
+    point = rewind_to_resume_point(run, len(saved_epochs), 10)
+    assert (point.epoch, list(point.source_ranks)) == expected
     assert run.notes == notes
+
+
+@pytest.mark.parametrize(
+    ("records", "saved_steps", "expected"),
+    [
+        (1, [[13, 16], [16, 19]], 16),
+        (1, [[13], [16]], None),  # no common step
+        (1, [[7], [7]], None),  # older than the epoch
+        (0, [[7, 13], [7, 13]], 7),  # killed while the first epoch was evaluated
+    ],
+)
+def test_resume_point_is_last_common_step_after_logged_epochs(
+    records: int, saved_steps: list[list[int]], expected: int | None, tmp_path: Path
+) -> None:
+    run = make_run_with_checkpoints(tmp_path, records, [1], [1])
+    directories = [tmp_path / "checkpoints" / f"rank-{rank}-steps" for rank in range(2)]
+    for directory, steps in zip(directories, saved_steps, strict=True):
+        for step in steps:
+            save_checkpoint(directory, step, {}, {})
+    assert rewind_to_resume_point(run, 2, 10) == (records, expected, (0, 1))
+    assert list(map(list_checkpoint_steps, directories)) == [[expected] if expected else []] * 2

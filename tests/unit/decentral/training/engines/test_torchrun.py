@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -10,7 +9,8 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.checkpoints import load_checkpoint
-from mlscale.core.distributed import RankSession, collectives
+from mlscale.core.distributed import RankSession
+from mlscale.core.distributed.collectives import gather_reports
 from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
@@ -18,8 +18,7 @@ from mlscale.core.torchrun import TorchrunWorld
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.engines import torchrun
 from mlscale.decentral.training.engines.torchrun import check_torchrun_config
-from mlscale.decentral.training.observer import EpochEvaluator, ReplicaEpochReport
-from mlscale.decentral.training.replica import FinishedEpoch
+from mlscale.decentral.training.observer import EpochEvaluator
 from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
@@ -83,7 +82,10 @@ def train_and_load_parameters(run: Run, store: Any) -> torch.Tensor:
     """Train and return the parameters of the last checkpoint."""
     setup = build_training_setup(run.config)  # type: ignore[arg-type]
     torchrun.train_torchrun_replica(
-        setup, run, EpochEvaluator(setup, run), session=RankSession(store, SINGLE_RANK_WORLD, 60)
+        setup,
+        run,
+        EpochEvaluator(setup, run, setup.task.make_model(0)),
+        session=RankSession(store, SINGLE_RANK_WORLD, 60),
     )
     assert run.path is not None
     return load_checkpoint(run.path / "checkpoints" / "rank-0", setup.config.epochs)[0]["x"]
@@ -99,24 +101,7 @@ def test_torchrun_replica_resumes_exactly(tmp_path: Path, store: Any) -> None:
     assert resumed.records[2]["accuracy"] == uninterrupted.records[2]["accuracy"]
 
 
-def test_gathered_report_has_no_accuracy_for_unevaluated_replica(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def fake_gather(values: torch.Tensor, world: TorchrunWorld) -> list[torch.Tensor]:
-        other = values.clone()
-        if len(values) == 6:
-            other[2] = math.nan
-        return [values, other]
-
-    arguments: list[Any] = []
-    observer: Any = type(
-        "FakeEvaluator", (), {"log_epoch": lambda self, *given: arguments.extend(given)}
-    )()
-    monkeypatch.setattr(torchrun, "gather_tensors", fake_gather)
-    monkeypatch.setattr(collectives, "gather_tensors", fake_gather)
-    report = ReplicaEpochReport(0, 1.5, 0.5, 8.0, 0.25, 2.0)
-    finished = FinishedEpoch(3, report, torch.ones(2))
-    torchrun._gather_and_log_epoch(finished, torch.zeros(4), observer, TorchrunWorld(0, 2, 0, 2))
-    epoch, reports, x_NP, norms_NK = arguments
-    assert (epoch, x_NP.shape, norms_NK.shape) == (3, (2, 4), (2, 2))
-    assert reports == [report, ReplicaEpochReport(1, 1.5, None, 8.0, 0.25, 2.0)]
+@pytest.mark.usefixtures("store")
+def test_gather_reports_keeps_missing_values() -> None:
+    report = {"loss": 1.5, "score": None}
+    assert gather_reports(report, SINGLE_RANK_WORLD) == [report]

@@ -7,9 +7,17 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from mlscale.decentral.training.engines.simulate import StackedReplicas
+from mlscale.core.tasks.batch import Batch
+from mlscale.decentral.training.stacked import StackedReplicas
 
 NUM_REPLICAS = 3
+
+
+def forward_backward(
+    stack: StackedReplicas, x_NB: torch.Tensor, y_NB: torch.Tensor
+) -> torch.Tensor:
+    batches = [Batch(x_B, y_B, len(y_B), len(y_B)) for x_B, y_B in zip(x_NB, y_NB, strict=True)]
+    return stack.forward_backward(batches, 0, lambda index, loss: loss)
 
 
 def make_mlp() -> nn.Module:
@@ -59,7 +67,7 @@ def test_stacked_replicas_match_separate_models_in_training(build: object, vmap_
     for _ in range(2):  # running statistics accumulate
         x_NB = torch.randn(NUM_REPLICAS, 5, 1, 6, 6, dtype=torch.float64)
         y_NB = torch.randint(4, (NUM_REPLICAS, 5))
-        losses_N = stack.forward_backward(x_NB, y_NB)
+        losses_N = forward_backward(stack, x_NB, y_NB)
         for reference, x_B, y_B, g_P, loss in zip(
             models, x_NB, y_NB, stack.g, losses_N, strict=True
         ):
@@ -80,15 +88,13 @@ def test_stacked_replicas_match_separate_models_in_eval_mode() -> None:
     stack, models = make_stack_and_reference_models(make_cnn_with_batch_norm, vmap_safe=False)
     x_NB = torch.randn(NUM_REPLICAS, 5, 1, 6, 6, dtype=torch.float64)
     y_NB = torch.randint(4, (NUM_REPLICAS, 5))
-    stack.forward_backward(x_NB, y_NB)
+    forward_backward(stack, x_NB, y_NB)
     for reference, x_B in zip(models, x_NB, strict=True):
         reference(x_B)
         reference.eval()
     expected = [reference(x_NB[0]) for reference in models]
-    for output, other in zip(stack.outputs(x_NB[0]), expected, strict=True):
-        assert torch.allclose(output, other)
-    (only,) = stack.outputs(x_NB[0], ranks=[2])
-    assert torch.allclose(only, expected[2])
+    for index, output in enumerate(expected):
+        assert torch.allclose(stack.get_eval_model(index)(x_NB[0]), output)
 
 
 def test_stacked_replicas_zero_gradients_of_unused_parameters() -> None:
@@ -104,7 +110,7 @@ def test_stacked_replicas_zero_gradients_of_unused_parameters() -> None:
     for vmap_safe in (True, False):
         stack = StackedReplicas(Half(), 2, F.cross_entropy, vmap_safe=vmap_safe)
         stack.g.fill_(9)
-        stack.forward_backward(torch.randn(2, 4, 2), torch.randint(3, (2, 4)))
+        forward_backward(stack, torch.randn(2, 4, 2), torch.randint(3, (2, 4)))
         named = stack.layout.named_views(stack.g)
         assert not named["unused.weight"].any()
         assert named["used.weight"].any()

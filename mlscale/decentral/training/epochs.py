@@ -1,0 +1,207 @@
+"""The epoch loop of all engines: load batches, train, checkpoint by time, and evaluate replicas.
+
+Shape letters: N replicas in this process; K parameter tensors; S steps per epoch.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+
+from mlscale.core.seeding import derive_seed
+from mlscale.core.tasks.evaluation import iter_evaluation
+from mlscale.core.training.loader import BatchLoader
+from mlscale.decentral.training.randomness import seed_model_rngs
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator, Sequence
+
+    from torch import Tensor
+
+    from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
+    from mlscale.core.tasks.batch import Batch
+    from mlscale.decentral.training.checkpoints import ReplicaCheckpoints, ResumePoint
+    from mlscale.decentral.training.setup import TrainingSetup
+    from mlscale.decentral.training.trainer import Trainer
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaEpochReport:
+    """One replica's statistics for an epoch.
+
+    Attributes:
+        loss: Mean training loss.
+        score: Test accuracy as a fraction, or the test loss if the task has no accuracy. None if
+            the replica was not evaluated.
+        sent_bytes: Bytes sent during the epoch.
+        waited_s: Seconds spent waiting for other ranks.
+        seconds: Duration of the epoch, excluding evaluation.
+    """
+
+    rank: int
+    loss: float
+    score: float | None
+    sent_bytes: float
+    waited_s: float
+    seconds: float
+
+
+class TrainedEpoch(NamedTuple):
+    """An epoch that has been trained, but not yet evaluated or saved.
+
+    Attributes:
+        epoch: The zero-based epoch.
+        losses: Each replica's mean batch loss.
+        norms: (K,) or (N, K) tensor norms before the last gossip round.
+        seconds: Its duration.
+    """
+
+    epoch: int
+    losses: list[float]
+    norms: Tensor
+    seconds: float
+
+
+class EpochLoop:
+    """Trains the replicas of this process. The engine evaluates, saves and logs each epoch.
+
+    Args:
+        setup: The task, data partition and graphs.
+        trainer: Runs the steps.
+        ranks: The ranks of the trainer's replicas.
+        timer: Decides when to checkpoint within an epoch, and when to stop.
+        checkpoints: Where to save, or None to save nothing.
+    """
+
+    def __init__(
+        self,
+        setup: TrainingSetup,
+        trainer: Trainer,
+        ranks: Sequence[int],
+        timer: CheckpointTimer,
+        checkpoints: ReplicaCheckpoints | None,
+    ) -> None:
+        self._setup, self.trainer, self._ranks = setup, trainer, ranks
+        self._timer, self._checkpoints = timer, checkpoints
+        self._device = str(trainer.replicas.x.device)
+        # The progress within the current epoch.
+        self._losses_SN = torch.zeros(setup.steps_per_epoch, len(ranks), device=self._device)
+        self._augment_rngs = [torch.Generator() for _ in ranks]
+        self._seconds = 0.0
+
+    def resume(self, checkpoints: ReplicaCheckpoints, point: ResumePoint) -> None:
+        """Load the checkpoint of a resume point, if it has one."""
+        if not point.has_checkpoint:
+            return
+        tensors, state = checkpoints.load(point)
+        self.trainer.load_state_dict(tensors, state)
+        if point.step is not None:
+            self._losses_SN.copy_(tensors["epoch/losses"])
+            for rng, rng_state in zip(self._augment_rngs, tensors["epoch/augment"], strict=True):
+                rng.set_state(rng_state.clone())
+            traffic = self.trainer.algorithm.mixer.traffic
+            traffic.sent_bytes, traffic.waited_s = state["sent_bytes"], state["waited_s"]
+            self._seconds = state["seconds"]
+
+    def train(self) -> Generator[int | TrainedEpoch]:
+        """Train until the last epoch or a stop request, yielding each step count and each epoch.
+
+        Raises:
+            DivergenceError: A loss is NaN or infinite.
+            MissingRankError: Another replica exited or timed out.
+        """
+        setup, config = self._setup, self._setup.config
+        with BatchLoader(setup.task, self._device, config.loader_workers) as loader:
+            batches = setup.load_batches(loader, self._ranks, self.trainer.step_number)
+            for epoch in range(self.trainer.step_number // setup.steps_per_epoch, config.epochs):
+                trained = yield from self._train_epoch(epoch, batches)
+                if trained is None:
+                    return
+                yield trained
+
+    def evaluate(self, trained: TrainedEpoch) -> Generator[None, None, list[ReplicaEpochReport]]:
+        """Evaluate the replicas that are due, yielding after each batch, and report on all."""
+        setup, config = self._setup, self._setup.config
+        due = set(setup.get_evaluated_ranks(trained.epoch))
+        if setup.mean_model_equals_replicas:
+            due.clear()
+        indices = [index for index, rank in enumerate(self._ranks) if rank in due]
+        with seed_model_rngs(derive_seed(config.seed, "evaluation"), self._device):
+            metrics = yield from iter_evaluation(
+                setup.task,
+                [self.trainer.replicas.get_eval_model(index) for index in indices],
+                self._device,
+                dtype=config.dtype,
+                loader_workers=config.loader_workers,
+            )
+        scores = {k: values[setup.score_key] for k, values in zip(indices, metrics, strict=True)}
+        traffic = self.trainer.algorithm.mixer.traffic
+        totals = traffic.sent_bytes, traffic.waited_s, trained.seconds
+        return [
+            ReplicaEpochReport(rank, trained.losses[index], scores.get(index), *totals)
+            for index, rank in enumerate(self._ranks)
+        ]
+
+    def save_epoch(self, trained: TrainedEpoch) -> None:
+        """Save the checkpoint of an epoch. The previous epoch must have been logged."""
+        if self._checkpoints is not None:
+            tensors, state = self.trainer.state_dict()
+            first_step = trained.epoch * self._setup.steps_per_epoch
+            self._checkpoints.remove_steps(keep=range(first_step, self.trainer.step_number))
+            self._checkpoints.save_epoch(
+                trained.epoch + 1, {**tensors, "norms": trained.norms}, state
+            )
+        self._timer.mark_saved()
+
+    def _train_epoch(
+        self, epoch: int, batches: Iterator[list[Batch]]
+    ) -> Generator[int, None, TrainedEpoch | None]:
+        """Train the remaining steps of an epoch. Return None after a stop request."""
+        setup, trainer = self._setup, self.trainer
+        num_steps = setup.steps_per_epoch
+        first = trainer.step_number - epoch * num_steps
+        if not first:
+            self._start_epoch(epoch)
+        start_s = time.monotonic() - self._seconds
+        for step in range(first, num_steps):
+            decision = self._timer.poll(trainer.step_number)
+            if decision.save and step > first:
+                self._save_step(time.monotonic() - start_s)
+            if decision.stop:
+                return None
+            step_batches = [
+                setup.task.augment_batch(batch, rng)
+                for batch, rng in zip(next(batches), self._augment_rngs, strict=True)
+            ]
+            lr = setup.get_lr(trainer.step_number)
+            output = trainer.step(step_batches, lr, compute_norms=step == num_steps - 1)
+            self._losses_SN[step] = output.loss
+            yield trainer.step_number
+        trainer.check_state()
+        assert output.norms is not None  # noqa: S101 - the last step computes them
+        losses = self._losses_SN.mean(dim=0).tolist()
+        return TrainedEpoch(epoch, losses, output.norms, time.monotonic() - start_s)
+
+    def _start_epoch(self, epoch: int) -> None:
+        traffic = self.trainer.algorithm.mixer.traffic
+        traffic.sent_bytes = traffic.waited_s = self._seconds = 0.0
+        for rank, rng in zip(self._ranks, self._augment_rngs, strict=True):
+            rng.manual_seed(derive_seed(self._setup.config.seed, "augment", rank, epoch))
+
+    def _save_step(self, seconds: float) -> None:
+        if self._checkpoints is not None:
+            self.trainer.check_state()
+            tensors, state = self.trainer.state_dict()
+            tensors["epoch/losses"] = self._losses_SN
+            tensors["epoch/augment"] = torch.stack([rng.get_state() for rng in self._augment_rngs])
+            traffic = self.trainer.algorithm.mixer.traffic
+            progress: dict[str, Any] = {
+                "sent_bytes": traffic.sent_bytes,
+                "waited_s": traffic.waited_s,
+                "seconds": seconds,
+            }
+            self._checkpoints.save_step(self.trainer.step_number, tensors, state | progress)
+        self._timer.mark_saved()

@@ -1,0 +1,95 @@
+"""Construction of the trainer of one rank, or of all replicas of a simulation."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.allocator import return_freed_memory
+from mlscale.core.seeding import derive_seed
+from mlscale.decentral.algorithms.registry import make_algorithm
+from mlscale.decentral.training.all_reduce import BucketedAllReduce, GlobalBatchAllReduce
+from mlscale.decentral.training.optimizer import ReplicaOptimizer, make_optimizer
+from mlscale.decentral.training.replica import ModuleReplicas
+from mlscale.decentral.training.stacked import StackedReplicas
+from mlscale.decentral.training.trainer import Trainer
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from mlscale.decentral.algorithms.base import Algorithm
+    from mlscale.decentral.exchange.mixer import GossipMixer
+    from mlscale.decentral.exchange.processes import ProcessMixer
+    from mlscale.decentral.training.setup import TrainingSetup
+    from mlscale.decentral.training.trainer import Replicas
+
+
+def build_rank_trainer(
+    setup: TrainingSetup, rank: int, mixer: ProcessMixer, device: str = "cpu"
+) -> Trainer:
+    """Build the trainer of a replica that has its own process."""
+    config, task = setup.config, setup.task
+    model = task.make_model(config.seed).to(device)
+    seeds = [derive_seed(config.seed, "dropout", rank)]
+    replica = ModuleReplicas([model], seeds, task.compute_loss, config.dtype)
+    if config.algorithm == "allreduce" and config.gpus > 1:
+        algorithm = BucketedAllReduce(replica, mixer, is_uniform=not task.is_custom)
+        return _build_trainer(setup, replica, algorithm)
+    return _build_trainer(setup, replica, _make_algorithm(setup, replica, mixer))
+
+
+def build_simulated_trainer(
+    setup: TrainingSetup, mixer: GossipMixer, device: str = "cpu"
+) -> Trainer:
+    """Build the trainer of all replicas of a simulation."""
+    config, task = setup.config, setup.task
+    replicas: Replicas
+    if task.is_custom or config.dtype != "float32":
+        seeds = [derive_seed(config.seed, "dropout", rank) for rank in range(config.gpus)]
+        models = _build_models(setup, device)
+        replicas = ModuleReplicas(models, seeds, task.compute_loss, config.dtype, stacked=True)
+    else:
+        replicas = StackedReplicas(
+            task.make_model(config.seed), config.gpus, task.loss, device, vmap_safe=task.vmap_safe
+        )
+    return _build_trainer(setup, replicas, _make_algorithm(setup, replicas, mixer))
+
+
+def _build_models(setup: TrainingSetup, device: str) -> list[nn.Module]:
+    """Build one model per replica. They share the memory of their frozen parameters."""
+    models: list[nn.Module] = []
+    for _ in range(setup.config.gpus):
+        models.append(setup.task.make_model(setup.config.seed).to(device))
+        for first, param in zip(models[0].parameters(), models[-1].parameters(), strict=True):
+            if not param.requires_grad:
+                param.data = first.data
+    return models
+
+
+def _make_algorithm(setup: TrainingSetup, replicas: Replicas, mixer: GossipMixer) -> Algorithm:
+    config = setup.config
+    if config.algorithm == "allreduce":
+        return GlobalBatchAllReduce(replicas.x.detach(), mixer)
+    return make_algorithm(
+        config.algorithm,
+        replicas.x.detach(),
+        mixer,
+        codec=config.codec,
+        inner_steps=config.inner_steps,
+        outer_lr=config.outer_lr,
+        outer_momentum=config.outer_momentum,
+    )
+
+
+def _build_trainer(setup: TrainingSetup, replicas: Replicas, algorithm: Algorithm) -> Trainer:
+    config = setup.config
+    optimizers = [
+        ReplicaOptimizer(
+            parameters,
+            setup.task.make_optimizer(parameters, config.lr) or make_optimizer(config, parameters),
+            config.dtype,
+        )
+        for parameters in replicas.get_parameter_sets()
+    ]
+    return_freed_memory()  # the parameters' original storage
+    seed = derive_seed(config.seed, "optimizer")
+    return Trainer(replicas, algorithm, optimizers, config.max_grad_norm, seed)

@@ -1,0 +1,149 @@
+"""Simulated replicas of a built-in model, as the rows of one matrix with a single optimizer.
+
+Shape letters: N replicas; P parameters; B batch size.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+import torch
+from torch import nn
+from torch.func import functional_call, grad_and_value, vmap
+
+from mlscale.decentral.exchange.flat import ParameterLayout
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from torch import Tensor
+
+    from mlscale.core.tasks.batch import Batch
+    from mlscale.decentral.training.trainer import BackwardPass
+
+    Loss = Callable[[Tensor, Tensor], Tensor]
+
+CONVOLUTION_TYPES = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+
+
+class StackedReplicas:
+    """N replicas of a model in one process, all initialized with the model's weights.
+
+    This is faster than one module per replica, but needs a float32 model without dropout that maps
+    a tensor to logits, and batches of equal shape.
+
+    Dense models are vectorized with vmap. Convolutional models run one replica at a time, because
+    vmap turns per-replica convolutions into grouped convolutions, which are slower.
+
+    Args:
+        model: Provides the forward pass. It is moved to `device`.
+        num_replicas: N.
+        loss: Maps outputs and targets to a scalar.
+        device: The compute device.
+        vmap_safe: Whether the model supports vmap.
+
+    Attributes:
+        layout: The position of each parameter tensor in a row.
+        x: (N, P) parameters.
+        g: (N, P) gradients.
+        parameters: Views of shape (N, *shape) for the optimizer. One optimizer equals N separate
+            ones only if it is elementwise, like SGD and Adam.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        num_replicas: int,
+        loss: Loss,
+        device: str = "cpu",
+        *,
+        vmap_safe: bool = False,
+    ) -> None:
+        self.model, self._loss = model.to(device), loss
+        self.layout = ParameterLayout.from_model(self.model)
+        self.x = self.layout.flatten(self.model).expand(num_replicas, -1).clone()
+        self.g = torch.zeros_like(self.x)
+        self.parameters = [view.requires_grad_() for view in self.layout.views(self.x)]
+        for parameter, view in zip(self.parameters, self.layout.views(self.g), strict=True):
+            parameter.grad = view
+        self._buffers = {
+            name: buffer.expand(num_replicas, *buffer.shape).clone()
+            for name, buffer in self.model.named_buffers()
+        }
+        has_convolutions = any(
+            isinstance(module, CONVOLUTION_TYPES) for module in self.model.modules()
+        )
+        self._forward_backward = (
+            self._forward_backward_vmap
+            if vmap_safe and not has_convolutions
+            else self._forward_backward_loop
+        )
+        self._vmapped_grad = vmap(grad_and_value(self._compute_loss), randomness="different")
+
+    def _compute_loss(self, parameters: dict[str, Tensor], x_B: Tensor, y_B: Tensor) -> Tensor:
+        loss: Tensor = self._loss(functional_call(self.model, parameters, (x_B,)), y_B)
+        return loss
+
+    def get_parameter_sets(self) -> list[list[Tensor]]:
+        """Return the stacked parameters, which share one optimizer."""
+        return [self.parameters]
+
+    def forward_backward(
+        self, batches: Sequence[Batch], step: int, backward: BackwardPass
+    ) -> Tensor:
+        """Write each replica's batch gradient to `g`, and return the losses (N,)."""
+        del step, backward  # there is no dropout to seed, and no loss to weight or scale
+        self.model.train()
+        x_NB = torch.stack([cast("Tensor", batch.inputs) for batch in batches])
+        y_NB = torch.stack([cast("Tensor", batch.targets) for batch in batches])
+        return self._forward_backward(x_NB, y_NB)
+
+    def _forward_backward_vmap(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
+        parameters = self.layout.named_views(self.x.detach())
+        gradients, loss_N = self._vmapped_grad(parameters, x_NB, y_NB)
+        for name, view in self.layout.named_views(self.g).items():
+            view.copy_(gradients[name])
+        losses_N: Tensor = loss_N.detach()
+        return losses_N
+
+    def _forward_backward_loop(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
+        losses = []
+        for replica, (x_B, y_B) in enumerate(zip(x_NB, y_NB, strict=True)):
+            leaves = [view.detach().requires_grad_() for view in self.layout.views(self.x[replica])]
+            state = dict(zip(self.layout.names, leaves, strict=True)) | self._get_replica_buffers(
+                replica
+            )
+            loss = self._loss(functional_call(self.model, state, (x_B,)), y_B)
+            gradients = torch.autograd.grad(loss, leaves, allow_unused=True)
+            for view, gradient in zip(self.layout.views(self.g[replica]), gradients, strict=True):
+                view.zero_() if gradient is None else view.copy_(gradient)
+            losses.append(loss.detach())
+        return torch.stack(losses)
+
+    def find_unused_parameters(self) -> list[set[int]]:
+        """Return no indices: the optimizer updates all parameters."""
+        return [set()]
+
+    def restore_views(self) -> None:
+        """Do nothing, because built-in optimizers update the parameters in place."""
+
+    def check_frozen_parameters(self) -> None:
+        """Do nothing, because built-in models have no frozen parameters."""
+
+    def get_eval_model(self, index: int) -> Callable[[Tensor], Tensor]:
+        """Return the eval-mode forward function of a replica."""
+        self.model.eval()
+        state = self.layout.named_views(self.x[index].detach()) | self._get_replica_buffers(index)
+        return lambda x_B: functional_call(self.model, state, (x_B,))
+
+    def buffers(self) -> dict[str, Tensor]:
+        """Return the model buffers of all replicas, each of shape (N, ...)."""
+        return dict(self._buffers)
+
+    def load_buffers(self, buffers: Mapping[str, Tensor]) -> None:
+        """Restore the result of `buffers`."""
+        for name, buffer in self._buffers.items():
+            buffer.copy_(buffers[name])
+
+    def _get_replica_buffers(self, replica: int) -> dict[str, Tensor]:
+        return {name: buffer[replica] for name, buffer in self._buffers.items()}
