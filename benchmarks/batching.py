@@ -21,12 +21,12 @@ from mlscale.batching.loop import Batching
 from mlscale.core.tasks.registry import make_task
 
 if TYPE_CHECKING:
-    from mlscale.core.tasks.base import Task
+    from mlscale.core.tasks.base import TrainingTask
 
 MICRO_BATCHES_PER_STEP = 4
 
 
-def make_batching(task: Task, micro_batch: int, *, measures: bool, every: int = 1) -> Batching:
+def make_batching(task: TrainingTask, micro_batch: int, *, measures: bool, every: int = 1) -> Batching:
     """Create a new model and optimizer, wrapped in a `Batching`."""
     model = task.make_model(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
@@ -40,12 +40,12 @@ def make_batching(task: Task, micro_batch: int, *, measures: bool, every: int = 
     )
 
 
-def time_steps(task: Task, batching: Batching, micro_batch: int, steps: int) -> float:
+def time_steps(task: TrainingTask, batching: Batching, micro_batch: int, steps: int) -> float:
     """Return the CPU time of `steps` optimizer steps, in seconds."""
-    x, y = task.train.take(torch.arange(micro_batch).numpy())
+    batch = task.get_batch(torch.arange(micro_batch).numpy())
     start_s = time.process_time()
     for _ in range(steps * MICRO_BATCHES_PER_STEP):
-        task.loss(batching._model(x), y).backward()  # type: ignore[no-untyped-call]
+        task.compute_loss(batching._model, batch).backward()  # type: ignore[no-untyped-call]
         batching.step()
     return time.process_time() - start_s
 

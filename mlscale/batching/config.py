@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
-from mlscale.core.engine.config import JobSettings
+from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
+from mlscale.core.tasks.options import TASK_HELP, TaskOptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 LrRule = Literal["none", "root", "linear", "adascale"]
 
+DEFAULT_MAX_BATCH_SIZE = 1024
+DEFAULT_FIXED_BATCH_SIZES = (16, 64, 256)
+
 
 @dataclass(frozen=True, kw_only=True)
-class TrainingRecipe:
+class TrainingRecipe(TaskOptions):
     """Task and optimizer settings shared by the `mlscale batch` commands."""
 
     __slots__ = ()  # only one base class may define nonempty slots
 
     task: str = opt(
         "digits-cnn",
-        help="Built-in task to train on, e.g. digits-cnn, fashion_mnist or text-gpt.",
+        help=TASK_HELP,
         section="Task",
     )
     data_dir: Path | None = opt(
-        None, help="Directory that contains the task's dataset.", section="Task"
+        None, help="Directory that contains a built-in task's dataset.", section="Task"
     )
     max_train: int | None = opt(
         None,
@@ -47,7 +51,7 @@ class TrainingRecipe:
         section="Batch size",
     )
     optimizer: Literal["sgd", "adamw"] = opt(
-        "sgd", help="Optimizer to train with.", section="Optimization"
+        "sgd", help="Optimizer to train with, unless the task defines one.", section="Optimization"
     )
     momentum: float = opt(0.9, help="Momentum of the SGD optimizer.", ge=0, le=1, flag=False)
     weight_decay: float = opt(1e-4, help="Weight decay coefficient.", ge=0, flag=False)
@@ -73,6 +77,10 @@ class TrainingRecipe:
     evaluations: int = opt(
         20, help="Number of test set evaluations during training.", ge=1, flag=False
     )
+
+    def get_recipe(self) -> dict[str, Any]:
+        """Return the shared settings, as keyword arguments for another command's config."""
+        return {field.name: getattr(self, field.name) for field in fields(TrainingRecipe)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,9 +116,9 @@ class TrainConfig(TrainingRecipe, SeededConfig):
         cli_name="min-batch-size",
         section="Batch size",
     )
-    max_batch: int = opt(
-        1024,
-        help="Maximum batch size, in examples.",
+    max_batch: int | None = opt(
+        DEFAULT_MAX_BATCH_SIZE,
+        help="Maximum batch size, in examples. With --model, the default suits the dataset's size.",
         ge=1,
         cli_name="max-batch-size",
         section="Batch size",
@@ -138,6 +146,7 @@ class TrainConfig(TrainingRecipe, SeededConfig):
     def __post_init__(self) -> None:
         """Validate the field ranges and the device name."""
         validate_fields(self)
+        self.check_task_options()
         check_device_name(self.device)
 
 
@@ -175,10 +184,14 @@ class ProbeConfig(TrainingRecipe, SeededConfig):
     device: str = opt(
         "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
     )
+    checkpoint_every_s: float = opt(
+        60.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
+    )
 
     def __post_init__(self) -> None:
         """Validate the fields and check that a batch has at least two micro-batches."""
         validate_fields(self)
+        self.check_task_options()
         check_device_name(self.device)
         if self.batch < 2 * self.micro_batch:
             raise UserError(
@@ -189,11 +202,11 @@ class ProbeConfig(TrainingRecipe, SeededConfig):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StudyConfig(TrainingRecipe, JobSettings, SeededConfig):
+class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
     """Config of `mlscale batch study`."""
 
     fixed: tuple[int, ...] = opt(
-        (16, 64, 256),
+        DEFAULT_FIXED_BATCH_SIZES,
         help="Comma-separated fixed batch sizes to use as baselines.",
         cli_name="fixed-batch-sizes",
         metavar="N,N",
@@ -219,9 +232,10 @@ class StudyConfig(TrainingRecipe, JobSettings, SeededConfig):
     seeds: int = opt(
         5, help="Number of seeds per configuration, counting up from --seed.", ge=1, may_change=True
     )
-    max_batch: int = opt(
-        1024,
-        help="Maximum batch size that a controller can choose.",
+    max_batch: int | None = opt(
+        DEFAULT_MAX_BATCH_SIZE,
+        help=("Maximum batch size that a controller can choose. With --model, the default suits "
+        "the dataset's size."),
         cli_name="max-batch-size",
         ge=1,
         section="Batch size",
@@ -239,6 +253,7 @@ class StudyConfig(TrainingRecipe, JobSettings, SeededConfig):
     def __post_init__(self) -> None:
         """Validate the fields and reject lists that are empty or contain duplicates."""
         validate_fields(self)
+        self.check_task_options()
         check_device_name(self.device)
         for flag, values in (("fixed-batch-sizes", self.fixed), ("lrs", self.lrs)):
             if not values or len(set(values)) != len(values):
@@ -271,6 +286,27 @@ def make_tiny_study_config() -> StudyConfig:
         controllers=("noise-scale", "seesaw"),
     )
 
+
+FINETUNE_RECIPE = {
+    "optimizer": "adamw",
+    "weight_decay": 0.01,
+    "schedule": "linear",
+    "max_grad_norm": 1.0,
+    "epochs": 3,
+    "evaluations": 6,
+}
+"""Defaults of all `mlscale batch` commands with `--model`."""
+TRAIN_FINETUNE_DEFAULTS = {**FINETUNE_RECIPE, "lr": 5e-5, "max_batch": None}
+PROBE_FINETUNE_DEFAULTS = {**FINETUNE_RECIPE, "lr": 5e-5, "batch": 32, "branch_seeds": 3}
+STUDY_FINETUNE_DEFAULTS = {
+    **FINETUNE_RECIPE,
+    "evaluations": 12,  # the resolution of the steps and samples to the target loss
+    "lrs": [3e-5, 1e-4],
+    "fixed": [16, 64],
+    "controllers": ["noise-scale", "simigrad"],
+    "seeds": 3,
+    "max_batch": None,
+}
 
 TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": make_tiny_train_config}
 PROBE_PRESETS: dict[str, Callable[[], ProbeConfig]] = {"tiny": make_tiny_probe_config}

@@ -35,9 +35,15 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
     )
 
     tables = document["tables"]
-    yield short_table(build_noise_table(tables["noise"]))
-    yield ""
-    yield short_table(build_forecast_table(tables["forecast"]))
+    final = {key: metric for key, metric in document["metrics"].items() if key != "noise_scale"}
+    if final:
+        yield metrics_table(final, labels=TRAINING_METRIC_LABELS)
+        yield ""
+    if tables["noise"]:
+        yield short_table(build_noise_table(tables["noise"]))
+    if tables["forecast"]:
+        yield ""
+        yield short_table(build_forecast_table(tables["forecast"]))
     if tables["branches"]:
         yield ""
         yield short_table(build_branches_table(tables["branches"]))
@@ -46,11 +52,14 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Show one row per batch size method, followed by the study's findings."""
-    from mlscale.batching.study.report import build_methods_table
+    from mlscale.batching.study.report import build_custom_metrics_table, build_methods_table
 
     tables = document["tables"]
     if tables.get("contenders"):
         yield short_table(build_methods_table(tables["contenders"]))
+        if "metrics" in tables["contenders"][0]:
+            yield ""
+            yield short_table(build_custom_metrics_table(tables["contenders"]))
         yield from _summarize_findings(tables["found"])
 
 

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from mlscale.batching.config import (
+    PROBE_FINETUNE_DEFAULTS,
+    STUDY_FINETUNE_DEFAULTS,
+    TRAIN_FINETUNE_DEFAULTS,
     PROBE_PRESETS,
     STUDY_PRESETS,
     TRAIN_PRESETS,
@@ -12,16 +15,18 @@ from mlscale.batching.config import (
 )
 from mlscale.commands.base import Command, TrainingReport
 from mlscale.core.report.panels import Panel
+from mlscale.core.tasks.options import make_task_defaults
 
 BATCH_TRAIN_COMMAND = Command(
     name="batch.train",
     summary="Train a model with an adaptive batch size.",
-    examples=("mlscale batch train --task digits --controller simigrad",),
+    examples=("mlscale batch train --task digits --controller simigrad", "mlscale batch train --task my_task.py:make_task", "mlscale batch train --model distilbert/distilgpt2 --data train.txt"),
     config_type=TrainConfig,
     run="mlscale.batching.training.run:run",
     summarize="mlscale.batching.terminal:summarize_train",
     presets=TRAIN_PRESETS,
-    label=lambda config: f"{config.task}-{config.controller}",
+    defaults=make_task_defaults(finetune=TRAIN_FINETUNE_DEFAULTS),
+    label=lambda config: f"{config.task_label}-{config.controller}",
     report=TrainingReport(
         panels=(
             Panel("Training and test loss", {"loss": "training", "test_loss": "test"}),
@@ -45,22 +50,24 @@ BATCH_TRAIN_COMMAND = Command(
 BATCH_PROBE_COMMAND = Command(
     name="batch.probe",
     summary="Measure the gradient noise scale and predict batch size trade-offs.",
-    examples=("mlscale batch probe --task digits --branches 2,4,8",),
+    examples=("mlscale batch probe --task digits --branches 2,4,8", "mlscale batch probe --model distilbert/distilgpt2 --data train.txt"),
     config_type=ProbeConfig,
     run="mlscale.batching.probe.run:run",
     summarize="mlscale.batching.terminal:summarize_probe",
     presets=PROBE_PRESETS,
-    label=lambda config: config.task,
+    defaults=make_task_defaults(finetune=PROBE_FINETUNE_DEFAULTS),
+    label=lambda config: config.task_label,
 )
 BATCH_STUDY_COMMAND = Command(
     name="batch.study",
     summary="Compare adaptive and fixed batch sizes over learning rates and seeds.",
-    examples=("mlscale batch study --task digits --seeds 3",),
+    examples=("mlscale batch study --task digits --seeds 3", "mlscale batch study --task my_task.py:make_task --fixed-batch-sizes 32,128"),
     config_type=StudyConfig,
     run="mlscale.batching.study.run:run",
     summarize="mlscale.batching.terminal:summarize_study",
     presets=STUDY_PRESETS,
-    label=lambda config: config.task,
+    defaults=make_task_defaults(finetune=STUDY_FINETUNE_DEFAULTS),
+    label=lambda config: config.task_label,
 )
 
 GROUP_COMMANDS = (BATCH_TRAIN_COMMAND, BATCH_PROBE_COMMAND, BATCH_STUDY_COMMAND)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.batching.probe.results import BranchVerdict
+from mlscale.batching.training.metrics import make_loss_column
 from mlscale.core.figures import get_series_style, render_figure
 from mlscale.core.report.blocks import (
     Column,
@@ -15,7 +16,9 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
-from mlscale.core.report.numbers import format_compact, format_fixed, format_interval
+from mlscale.core.report.numbers import format_compact, format_fixed, format_headline, format_interval
+from mlscale.core.report.panels import format_metric_title
+from mlscale.core.report.units import format_unit
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -70,9 +73,14 @@ def write_report(run: Run, result: Result) -> None:
         interval=format_interval(metric.ci95, lambda end: format_fixed(end, 0)),
         unit="samples",
     )
-    title = f"Gradient noise scale: {run.config.task}"  # type: ignore[attr-defined]
+    final_cards = (
+        MetricCard(name=format_metric_title(key), value=format_headline(final.value), unit=format_unit(final.unit))
+        for key, final in result.metrics.items()
+        if key != "noise_scale"
+    )
+    title = f"Gradient noise scale: {run.config.task_label}"  # type: ignore[attr-defined]
     write_html_report(
-        run, build_report(run, result, title=title, cards=(card,), sections=tuple(sections))
+        run, build_report(run, result, title=title, cards=(card, *final_cards), sections=tuple(sections))
     )
 
 
@@ -125,18 +133,20 @@ def build_forecast_table(rows: Sequence[BatchSizeForecastRow]) -> SortableTable:
 
 def build_branches_table(rows: Sequence[BatchSizeBranchRow]) -> SortableTable:
     """Build the table of test losses of the batch sizes branched from one checkpoint."""
+    losses = [loss for row in rows if (loss := row["test_loss"]) is not None]
     return SortableTable(
         caption=(
             "Test loss after the same number of samples. The confidence interval is for the "
             "relative difference from the original batch size, paired by data order. A "
-            "difference below 1% counts as no degradation."
+            "difference below 1% counts as no degradation. A missing loss means that training diverged."
         ),
         columns=(
             _count_column("batch size"),
-            Column("test loss", "number", 4, short="test loss"),
+            make_loss_column(losses, 4, short="test loss"),
             Column("difference, 95% CI low", "percent", 2, short="CI low (%)"),
             Column("difference, 95% CI high", "percent", 2, short="CI high (%)"),
             Column("verdict", short="verdict"),
+            *(Column(key, "magnitude", 4) for key in rows[0].get("metrics", {})),
         ),
         rows=tuple(
             (
@@ -144,6 +154,7 @@ def build_branches_table(rows: Sequence[BatchSizeBranchRow]) -> SortableTable:
                 row["test_loss"],
                 *(row["difference"] or (None, None)),
                 BranchVerdict(row["verdict"]).label,
+                *row.get("metrics", {}).values(),
             )
             for row in rows
         ),

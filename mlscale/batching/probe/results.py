@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import numpy as np
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.batching.config import ProbeConfig
+    from mlscale.batching.training.metrics import TaskMetrics
     from mlscale.core.runs import Run
 
     Records = Sequence[Mapping[str, Any]]
@@ -69,15 +70,19 @@ class BatchSizeForecastRow(TypedDict):
 
 
 class BatchSizeBranchRow(TypedDict):
-    """A branch's mean test loss, and the 95% CI of its relative difference from the baseline."""
+    """A branch's mean test loss, and the 95% CI of its relative difference from the baseline.
+
+    `metrics` holds the means of the user's metrics, if the task has any.
+    """
 
     batch: int
-    test_loss: float
+    test_loss: float | None
     difference: list[float] | None
     verdict: str
+    metrics: NotRequired[dict[str, float | None]]
 
 
-def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
+def build_probe_result(config: ProbeConfig, run: Run, data_name: str, metrics: TaskMetrics) -> Result:
     """Summarize the probe's log records as noise scale, forecast and branch tables."""
     measured = [record for record in run.records if record.get("trace") is not None]
     noise = estimate_noise_by_segment(measured)
@@ -86,13 +91,13 @@ def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
     scale = overall["noise_scale"]
     rows = [] if scale is None else forecast_batch_sizes(config.batch, steps, scale)
     branches = compare_branches(
-        [record for record in run.records if "branch" in record], config.batch
+        [record for record in run.records if "branch" in record], config.batch, metrics.custom
     )
     low, high = overall["low"], overall["high"]
     ci95 = None if low is None or high is None else (low, high)
     return Result(
         study=run.study,
-        metrics={"noise_scale": Metric(scale, "samples", len(measured), ci95)},
+        metrics={"noise_scale": Metric(scale, "samples", len(measured), ci95), **metrics.collect_final(run.records)},
         protocol={
             "batch": config.batch,
             "data": data_name,
@@ -139,7 +144,7 @@ def estimate_noise_scale(records: Records) -> NoiseScaleInterval:
     low, high = ratio_interval(*estimates_N2.T) or (None, math.inf)
     trace, squared = estimates_N2.mean(axis=0)
     return {
-        "noise_scale": float(trace / squared),
+        "noise_scale": max(float(trace / squared), 0.0),
         "low": low,
         "high": high if math.isfinite(high) else None,
     }
@@ -160,28 +165,38 @@ def forecast_batch_sizes(batch: int, steps: int, noise: float) -> list[BatchSize
     return rows
 
 
-def compare_branches(records: Records, batch: int) -> list[BatchSizeBranchRow]:
-    """Compare each branch's test loss with the original batch size's, paired by data order."""
+def compare_branches(records: Records, batch: int, metric_keys: Sequence[str] = ()) -> list[BatchSizeBranchRow]:
+    """Compare each branch's test loss with the original batch size's, paired by data order.
+
+    A branch that diverged has a test loss of None, and counts as a degradation.
+    """
     losses: dict[int, dict[int, float]] = {}
     for record in records:
         losses.setdefault(record["branch"], {})[record["order"]] = record["test_loss"]
+    baseline = _compute_mean([*losses.get(batch, {}).values()])
     rows: list[BatchSizeBranchRow] = []
     for size, loss_by_order in sorted(losses.items()):
-        comparison = (
-            compute_paired_difference(loss_by_order, losses[batch]) if size != batch else None
-        )
-        ci95 = comparison["ci95"] if comparison else None
-        relative_ci = None if ci95 is None else [end / abs(rows[0]["test_loss"]) for end in ci95]
-        verdict = BranchVerdict.BASELINE if size == batch else _classify_branch(relative_ci)
-        rows.append(
-            {
-                "batch": size,
-                "test_loss": float(np.mean([*loss_by_order.values()])),
-                "difference": relative_ci,
-                "verdict": verdict.value,
-            }
-        )
+        loss, relative_ci = _compute_mean([*loss_by_order.values()]), None
+        if size != batch and loss is not None and baseline:
+            comparison = compute_paired_difference(loss_by_order, losses[batch])
+            if comparison and comparison["ci95"] is not None:
+                relative_ci = [end / abs(baseline) for end in comparison["ci95"]]
+        verdict = BranchVerdict.DEGRADATION if loss is None else _classify_branch(relative_ci)
+        row: BatchSizeBranchRow = {
+            "batch": size,
+            "test_loss": loss,
+            "difference": relative_ci,
+            "verdict": (BranchVerdict.BASELINE if size == batch else verdict).value,
+        }
+        for key in metric_keys:
+            values = [record.get(key) for record in records if record["branch"] == size]
+            row.setdefault("metrics", {})[key] = _compute_mean(values)
+        rows.append(row)
     return rows
+
+
+def _compute_mean(values: Sequence[Any]) -> float | None:
+    return None if not values or None in values else float(np.mean(values))
 
 
 def _classify_branch(relative_ci: Sequence[float] | None) -> BranchVerdict:

@@ -6,10 +6,12 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import numpy as np
 
+from mlscale.batching.training.metrics import TaskMetrics, make_loss_column
 from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS
 from mlscale.core.comparison import (
     INTERVAL_METHOD,
     MeanDifference,
+    SeedSummary,
     format_verdict,
     summarize_values,
 )
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.batching.config import StudyConfig
+    from mlscale.core.report.blocks import Column
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
@@ -55,7 +58,8 @@ class TrainingCurve(TypedDict):
 class MethodSummaryRow(LearningRateRow):
     """A row of the `contenders` table: a fixed batch size or controller at its best learning rate.
 
-    The optional fields are present if any fixed batch size completed.
+    `metrics` holds the user's metrics, if the task has any. The other optional fields are present
+    if any fixed batch size completed.
     """
 
     contender: str
@@ -64,6 +68,7 @@ class MethodSummaryRow(LearningRateRow):
     rounds: dict[str, float]
     each_s: float
     curve: TrainingCurve
+    metrics: NotRequired[dict[str, SeedSummary | None]]
     difference: NotRequired[MeanDifference | None]
     verdict: NotRequired[str]
     samples_to_quality: NotRequired[float | None]
@@ -84,7 +89,7 @@ def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
+def compare_methods(config: StudyConfig, run: Run, metrics: TaskMetrics, *, status: RunStatus) -> Result:
     """Compare fixed batch sizes and controllers over the completed runs in `run.records`."""
     sweep = make_batch_size_sweep(config)
     rows = []
@@ -96,7 +101,7 @@ def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Resu
                 run.records, is_job_complete, contender=method, lr=lr
             ).items()
         }
-        if (row := summarize_at_best_lr(method, config, runs)) is None:
+        if (row := summarize_at_best_lr(method, config, runs, metrics)) is None:
             continue
         rows.append(row)
         if len(row["seeds"]) < config.seeds:
@@ -113,10 +118,10 @@ def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Resu
     return Result(
         study=run.study,
         metrics={
-            f"{row['contender']}/test_loss": make_metric(row["test_loss"], "nats") for row in rows
+            f"{row['contender']}/test_loss": make_metric(row["test_loss"], metrics.loss_unit) for row in rows
         },
         protocol={
-            "task": config.task,
+            "task": config.task_label,
             "epochs": config.epochs,
             "learning_rates": list(config.lrs),
             "seeds": config.seeds,
@@ -130,30 +135,29 @@ def compare_methods(config: StudyConfig, run: Run, *, status: RunStatus) -> Resu
 
 
 def summarize_at_best_lr(
-    method: str, config: StudyConfig, runs: dict[tuple[str, float, int], list[dict[str, Any]]]
+    method: str, config: StudyConfig, runs: dict[tuple[str, float, int], list[dict[str, Any]]], metrics: TaskMetrics
 ) -> MethodSummaryRow | None:
     """Summarize a method at its best learning rate; return None if it has no completed run.
 
     `runs` maps (method, learning rate, seed) to the records of a completed training run.
     """
     return select_best_lr(
-        _build_row(method, lr, by_seed)
+        _build_row(method, lr, by_seed, metrics)
         for lr in config.lrs
         if (by_seed := {key[2]: run for key, run in runs.items() if key[:2] == (method, lr)})
     )
 
 
-def _build_row(method: str, lr: float, runs: RecordsBySeed) -> MethodSummaryRow:
+def _build_row(method: str, lr: float, runs: RecordsBySeed, metrics: TaskMetrics) -> MethodSummaryRow:
     seeds = sorted(runs)
     curves = [runs[seed][:-1] for seed in seeds]
     outcomes = [runs[seed][-1] for seed in seeds]
     final_points = [curve[-1] for curve in curves]
-    return {
+    row: MethodSummaryRow = {
         "contender": method,
         "lr": lr,
         "seeds": seeds,
         "test_loss": summarize_values(point["test_loss"] for point in final_points),
-        "accuracy": summarize_values(point["accuracy"] for point in final_points),
         "steps": float(np.mean([point["steps"] for point in final_points])),
         "mean_batch": float(np.mean([point["step"] / point["steps"] for point in final_points])),
         "rounds": {
@@ -163,6 +167,12 @@ def _build_row(method: str, lr: float, runs: RecordsBySeed) -> MethodSummaryRow:
         "each_s": float(np.mean([end["seconds"] / end["rounds_1"] for end in outcomes])),
         "curve": _average_curves(curves),
     }
+    if metrics.has_accuracy:
+        row["accuracy"] = summarize_values(point["accuracy"] for point in final_points)
+    for key in metrics.custom:
+        values = [point[key] for point in final_points]  # a non-finite value is logged as None
+        row.setdefault("metrics", {})[key] = None if None in values else summarize_values(values)
+    return row
 
 
 def _average_curves(curves: list[list[dict[str, Any]]]) -> TrainingCurve:
@@ -189,7 +199,8 @@ def _add_baseline_comparison(
     rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow, tolerance: float
 ) -> None:
     """Add each row's paired loss difference, cost to reach the target loss and projected times."""
-    target_loss = baseline["test_loss"]["mean"] * (1 + tolerance)
+    baseline_loss = baseline["test_loss"]["mean"]
+    target_loss = baseline_loss * (1 + tolerance if baseline_loss >= 0 else 1 - tolerance)
     micro_batch_s = float(np.median([row["each_s"] for row in rows]))
     for row in rows:
         if row is baseline:
@@ -209,11 +220,16 @@ def _add_baseline_comparison(
         }
 
 
+def make_study_loss_column(rows: Sequence[MethodSummaryRow]) -> Column:
+    """Create the column that formats the test losses of all methods alike."""
+    return make_loss_column((row["test_loss"]["mean"] for row in rows), 3, short="loss")
+
+
 def describe_controller_findings(
     rows: Sequence[MethodSummaryRow], baseline: MethodSummaryRow
 ) -> dict[str, str]:
     """Describe each controller's cost and final loss relative to the best fixed batch size."""
-    loss = format_fixed(baseline["test_loss"]["mean"], 3)
+    loss = make_study_loss_column(rows).show(baseline["test_loss"]["mean"])
     findings = {BASELINE_VERDICT: f"{baseline['contender']}, test loss {loss}"}
     baseline_steps, baseline_samples = baseline["steps_to_quality"], baseline["samples_to_quality"]
     for row in rows:

@@ -6,120 +6,143 @@ loss, not their best. An interrupted job restarts from scratch and reproduces th
 
 from __future__ import annotations
 
+import math
+import time
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from mlscale.batching.config import TrainConfig
+from mlscale.batching.config import DEFAULT_FIXED_BATCH_SIZES, TrainConfig
 from mlscale.batching.study.report import write_report
 from mlscale.batching.study.results import (
     FIXED_BATCH_NAME_PREFIX,
     compare_methods,
     make_batch_size_sweep,
 )
+from mlscale.batching.training.batch_sizes import count_training_samples, fit_batch_sizes
+from mlscale.batching.training.metrics import TaskMetrics
+from mlscale.batching.training.run import prepare_task
 from mlscale.batching.training.trainer import (
     PROJECTED_WORKER_COUNTS,
     AdaptiveBatchTrainer,
-    count_training_samples,
     resolve_controller,
 )
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import list_job_devices, resolve_device, set_torch_threads
-from mlscale.core.engine.factory import make_engine_from_settings
-from mlscale.core.engine.jobs import Progress, Record
-from mlscale.core.errors import WorkFailed
+from mlscale.core.devices import set_torch_threads
+from mlscale.core.engine.factory import make_job_engine
+from mlscale.core.engine.jobs import JobFiles, Progress, Record
+from mlscale.core.errors import DivergenceError
 from mlscale.core.sweep import run_sweep
-from mlscale.core.tasks.registry import make_task
+from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.tasks.registry import load_task
+from mlscale.core.tasks.saving import serialize_model
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from mlscale.batching.config import StudyConfig
+    from mlscale.core.engine.jobs import JobOutput
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.core.tasks.base import Task
+    from mlscale.core.tasks.base import TrainingTask
 
 TRAINING_JOB_FUNCTION = "mlscale.batching.study.run:run_training_job"
-SHARED_CONFIG_FIELDS = (
-    "task", "data_dir", "max_train", "epochs", "micro_batch", "optimizer", "momentum",
-    "weight_decay", "schedule", "warmup", "lr_rule", "max_grad_norm", "evaluations",
-)  # fmt: skip
+PROGRESS_INTERVAL_S = 0.5
+"""Time between a job's progress reports, which are also its heartbeats."""
 
 
 def run(config: StudyConfig, run: Run) -> Result:
     """Run the missing training jobs and compare the controllers with the fixed batch sizes.
 
     Raises:
-        UserError: A controller is unknown, or the task's data cannot be loaded.
+        UserError: A controller is unknown, the task is invalid or unavailable, or a batch size
+            does not fit the micro-batch size or the dataset.
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
-    run.device = device = resolve_device(config.device)
-    devices = list_job_devices(device)
     for name in config.controllers:
-        resolve_controller(name, 1)  # fail here rather than in every job
-    num_samples = count_training_samples(
-        TrainConfig(**_get_shared_settings(config)), _make_task(config)
-    )
-    sweep = make_batch_size_sweep(config)
-    grid = sweep.make_grid(
-        TRAINING_JOB_FUNCTION, sweep.make_jobs(partial(_make_payload, config), devices)
-    )
-    engine = make_engine_from_settings(config, devices, ("torch",))
-    outcome = run_sweep(run, grid, engine, unit="samples", job_size=num_samples)
-    result = compare_methods(config, run, status=outcome.status)
+        resolve_controller(name, 1)  # fail before the task is loaded
+    engine = make_job_engine(config, preload=("torch",))
+    config, task = prepare_task(config, run)
+    config = _drop_oversized_defaults(config, task, run)
+    sweep, metrics = make_batch_size_sweep(config), TaskMetrics.from_task(task)
+    methods = {name: _configure_method(config, name, task, run) for name in sweep.axes["contender"]}
+    num_samples = count_training_samples(config, task)
+    del task  # each job loads its own
+    grid = sweep.make_grid(TRAINING_JOB_FUNCTION, sweep.make_jobs(partial(_make_payload, methods)))
+    models = ModelSelection(config.save_models, method_fields=("contender",))
+    outcome = run_sweep(run, grid, engine, unit="samples", job_size=num_samples, models=models)
+    result = compare_methods(config, run, metrics, status=outcome.status)
     if run.path is not None and result.tables["contenders"]:
-        write_report(run, result)
-    return outcome.raise_on_failure(result)
+        write_report(run, result, metrics.loss_unit)
+    result = outcome.raise_on_failure(result)
+    if not result.tables["contenders"]:
+        error = DivergenceError("every training run diverged", "try lower --lrs")
+        error.partial = replace(result, status="failed")
+        raise error
+    return result
 
 
-def _make_payload(config: StudyConfig, *, device: str, **point: Any) -> dict[str, Any]:
-    """Build the payload of one training job. Controllers start at the smallest fixed batch size."""
-    method = point["contender"]
+def _drop_oversized_defaults(config: StudyConfig, task: TrainingTask, run: Run) -> StudyConfig:
+    """Omit the default fixed batch sizes that exceed a custom task's dataset."""
+    fitting = tuple(size for size in config.fixed if size <= len(task.train))
+    is_default = config.fixed == DEFAULT_FIXED_BATCH_SIZES[: len(config.fixed)]
+    if not (task.is_custom and is_default and fitting) or fitting == config.fixed:
+        return config
+    run.note(f"skipping fixed batch sizes that exceed the {len(task.train):,} training examples")
+    return replace(config, fixed=fitting)
+
+
+def _configure_method(
+    config: StudyConfig, method: str, task: TrainingTask, run: Run
+) -> TrainConfig:
+    """Return a method's validated settings. Controllers start at the smallest fixed batch size."""
     fixed_sizes = {f"{FIXED_BATCH_NAME_PREFIX}{size}": size for size in config.fixed}
     batch_size = fixed_sizes.get(method, min(config.fixed))
     settings = TrainConfig(
-        **_get_shared_settings(config),
+        **config.get_recipe(),
         controller="fixed" if method in fixed_sizes else method,
         batch=batch_size,
-        lr=point["lr"],
-        seed=point["seed"],
-        max_batch=max(config.max_batch, batch_size),
+        max_batch=config.max_batch and max(config.max_batch, batch_size),
     )
-    return {"name": method, "settings": to_dict(settings), "device": device}
+    controller = resolve_controller(settings.controller, 1)
+    return fit_batch_sizes(settings, task, controller, run, "--fixed-batch-sizes")
 
 
-def _get_shared_settings(config: StudyConfig) -> dict[str, Any]:
-    return {name: getattr(config, name) for name in SHARED_CONFIG_FIELDS}
+def _make_payload(
+    methods: Mapping[str, TrainConfig], *, contender: str, lr: float, seed: int
+) -> dict[str, Any]:
+    return {"name": contender, "settings": to_dict(replace(methods[contender], lr=lr, seed=seed))}
 
 
-def _make_task(config: StudyConfig | TrainConfig) -> Task:
-    return make_task(
-        config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
-    )
-
-
-def run_training_job(
-    payload: Mapping[str, Any], finished: Sequence[Record]
-) -> Iterator[Record | Progress | None]:
+def run_training_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Train one model and yield the test evaluations that are not yet logged; see `Work`."""
     set_torch_threads()
     config = from_dict(TrainConfig, payload["settings"], where="job settings")
     job_fields: Record = {"contender": payload["name"], "lr": config.lr, "seed": config.seed}
+    task = load_task(config)
+    yield None
+    logged_keys = ("step", "steps", "batch", *task.metric_names)
     records: list[dict[str, Any]] = []
-    trainer = AdaptiveBatchTrainer(config, _make_task(config), payload["device"], records.append)
-    num_evaluations = 0
-    try:
-        while trainer.step < trainer.last_step:
-            trainer.advance()
-            record = records.pop()
-            if "test_loss" in record:
-                num_evaluations += 1
-                if num_evaluations > len(finished):
-                    logged_keys = ("step", "steps", "batch", "test_loss", "accuracy")
-                    yield {**job_fields, **{name: record[name] for name in logged_keys}}
-                yield Progress({"samples": trainer.step})
-    except WorkFailed as error:
-        yield {**job_fields, "outcome": "diverged", "why": error.message}
-        return
+    num_evaluations, reported_s = 0, -math.inf
+    with AdaptiveBatchTrainer(config, task, payload["device"], records.append) as trainer:
+        try:
+            while trainer.step < trainer.last_step:
+                for _ in trainer.iter_advance():
+                    if time.monotonic() - reported_s >= PROGRESS_INTERVAL_S:
+                        reported_s = time.monotonic()
+                        yield Progress({"samples": trainer.step})
+                if records and "test_loss" in (record := records[-1]):
+                    if not math.isfinite(record["test_loss"]):
+                        raise DivergenceError("the test loss is not finite")  # noqa: TRY301
+                    num_evaluations += 1
+                    if num_evaluations > len(finished):
+                        yield {**job_fields, **{key: record.get(key) for key in logged_keys}}
+                records.clear()
+        except DivergenceError as error:
+            yield {**job_fields, "outcome": "diverged", "why": error.message}
+            return
+    if payload["model_dir"]:
+        yield JobFiles(serialize_model(task, trainer.model), payload["model_dir"])
     yield {
         **job_fields,
         "outcome": "complete",

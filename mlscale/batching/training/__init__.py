@@ -1,1 +1,1 @@
-"""`mlscale batch train`: train a built-in task with an adaptive batch size."""
+"""`mlscale batch train`: train a task with an adaptive batch size."""

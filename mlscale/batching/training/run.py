@@ -2,63 +2,95 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import math
+from typing import TYPE_CHECKING, TypeVar
 
-from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS, AdaptiveBatchTrainer
+from mlscale.batching.config import TrainingRecipe
+from mlscale.batching.training.batch_sizes import count_training_samples, fit_batch_sizes
+from mlscale.batching.training.metrics import TaskMetrics
+from mlscale.batching.training.trainer import (
+    PROJECTED_WORKER_COUNTS,
+    AdaptiveBatchTrainer,
+    resolve_controller,
+)
 from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Metric, Result
-from mlscale.core.tasks.registry import make_task
+from mlscale.core.tasks.registry import apply_task_lr, load_task
+from mlscale.core.tasks.saving import save_model
 from mlscale.core.training.loop import run_training_loop
 
 if TYPE_CHECKING:
     from mlscale.batching.config import TrainConfig
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
+    from mlscale.core.tasks.base import TrainingTask
+
+RecipeT = TypeVar("RecipeT", bound=TrainingRecipe)
 
 
 def run(config: TrainConfig, run: Run) -> Result:
     """Train with an adaptive batch size, resuming from the last checkpoint if there is one.
 
     Raises:
-        UserError: The task's dataset is unavailable, or the batch sizes are inconsistent.
+        UserError: The task is invalid or unavailable, or the batch sizes are inconsistent.
         WorkFailed: The loss is not finite. Earlier checkpoints are kept.
     """
     set_torch_threads()
     run.device = device = resolve_device(config.device)
-    task = make_task(
-        config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
+    resolve_controller(config.controller, 1)  # fail before the task is loaded
+    config, task = prepare_task(config, run)
+    controller = resolve_controller(config.controller, count_training_samples(config, task))
+    config = fit_batch_sizes(config, task, controller, run)
+    with AdaptiveBatchTrainer(config, task, device, run.log, controller) as trainer:
+        try:
+            train_and_save(trainer, config, task, run)
+        except WorkFailed as error:
+            error.partial = build_train_result(run, trainer, task, "failed")
+            raise
+    return build_train_result(run, trainer, task, "complete")
+
+
+def prepare_task(config: RecipeT, run: Run) -> tuple[RecipeT, TrainingTask]:
+    """Load the task, show its notes, and return it after the config with its learning rate."""
+    task = load_task(config)
+    for note in task.notes:
+        run.note(note)
+    if task.optimizer is not None and config.optimizer != TrainingRecipe.optimizer:
+        run.note("--optimizer is ignored because the task defines its own optimizer")
+    return apply_task_lr(config, task), task
+
+
+def train_and_save(
+    trainer: AdaptiveBatchTrainer, config: TrainConfig, task: TrainingTask, run: Run
+) -> None:
+    """Train to the end with progress and checkpoints, and save the final model."""
+
+    def report_progress() -> None:
+        plan = trainer.batching.plan
+        parts = [f"batch size {plan.parts * config.micro_batch:,}"]
+        if run.records and (loss := run.records[-1].get("loss")) is not None:
+            parts.append(f"loss {loss:.3g}")
+        if trainer.is_evaluating:
+            parts.append("evaluating")
+        elif plan.noise_scale is not None and math.isfinite(plan.noise_scale):
+            parts.append(f"noise scale {plan.noise_scale:,.0f}")
+        run.reporter.progress(trainer.step, trainer.last_step, ", ".join(parts))
+
+    trainer.on_progress = report_progress
+    run.reporter.note(describe_compute_setup(config.dtype, run.device))
+    run_training_loop(
+        trainer, run, trainer.last_step, every_s=config.checkpoint_every_s, unit="sample"
     )
-
-    def log(record: dict[str, Any]) -> None:
-        run.log(record)
-        noise = record["noise_scale"]
-        message = f"batch size {record['batch']:,.0f}, loss {record['loss']:.3g}"
-        message += f", noise scale {noise:,.0f}" if noise is not None else ""
-        run.reporter.progress(record["step"], trainer.last_step, message)
-
-    trainer = AdaptiveBatchTrainer(config, task, device, log)
-    run.reporter.note(describe_compute_setup("float32", run.device))
-    try:
-        run_training_loop(
-            trainer, run, trainer.last_step, every_s=config.checkpoint_every_s, unit="sample"
-        )
-    except WorkFailed as error:
-        error.partial = build_train_result(run, trainer, task.source.name, "failed")
-        raise
-    return build_train_result(run, trainer, task.source.name, "complete")
+    save_model(task, trainer.model, run)
 
 
 def build_train_result(
-    run: Run, trainer: AdaptiveBatchTrainer, data_name: str, status: RunStatus
+    run: Run, trainer: AdaptiveBatchTrainer, task: TrainingTask, status: RunStatus
 ) -> Result:
     """Collect the final test metrics, step count and projected times of a training run."""
-    evaluations = [record for record in run.records if "accuracy" in record]
     steps = trainer.batching.plan.steps
-    metrics = {}
-    if evaluations:
-        metrics["accuracy"] = Metric(evaluations[-1]["accuracy"], "of the test's targets", 1)
-        metrics["test_loss"] = Metric(evaluations[-1]["test_loss"], "nats", 1)
+    metrics = TaskMetrics.from_task(task).collect_final(run.records)
     if steps:
         metrics["steps"] = Metric(steps, "of the optimizer", 1)
         metrics["mean_batch"] = Metric(trainer.step / steps, "samples", steps)
@@ -67,7 +99,7 @@ def build_train_result(
             metrics[f"time_{workers}"] = Metric(seconds, unit, 1)
     protocol = {
         "samples": trainer.step,
-        "data": data_name,
+        "data": task.source.name,
         "projected_time": (
             "sequential micro-batches per worker times the measured mean time per micro-batch, "
             "ignoring communication; larger batches save no time on one worker"

@@ -1,73 +1,111 @@
 """Trainer with an adaptive batch size, which measures progress in samples.
 
-Every method sees the same examples in the same order, regardless of its batch sizes.
+Every method sees the same examples in the same order, regardless of its batch sizes. The loader
+therefore prefetches one stream of micro-batches, which the controller only groups into batches.
 """
 
 from __future__ import annotations
 
 import math
+import random
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
+import numpy as np
+import torch
+
+from mlscale.batching.accumulation import read_scalars
 from mlscale.batching.controllers.registry import make_controller
 from mlscale.batching.controllers.schedules import DoublingBatchSchedule
 from mlscale.batching.loop import Batching
-from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.seeding import derive_seed
-from mlscale.core.tasks.base import evaluate_models
-from mlscale.core.training.optimizers import collect_training_state, load_training_state
+from mlscale.batching.training.batch_sizes import count_training_samples
+from mlscale.batching.training.buffers import collect_buffers, load_buffers
+from mlscale.core.errors import DivergenceError, WorkFailed
+from mlscale.core.seeding import derive_seed, get_rng_states, set_rng_states
+from mlscale.core.tasks.evaluation import iter_evaluation
+from mlscale.core.tasks.objective import upcast
+from mlscale.core.training import eager
+from mlscale.core.training.divergence import CHECK_INTERVAL_STEPS
+from mlscale.core.training.loader import BatchLoader, BatchRequest
+from mlscale.core.training.optimizers import (
+    collect_training_state,
+    load_training_state,
+    set_learning_rate,
+)
+from mlscale.core.training.precision import autocast, check_dtype_supported, make_grad_scaler
 from mlscale.core.training.sampler import EpochSampler
 from mlscale.core.training.schedules import compute_warmup_decay_factor
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Generator, Iterator
 
     from torch import Tensor
     from torch.optim import Optimizer
 
     from mlscale.batching.config import TrainConfig
     from mlscale.batching.controllers.base import Controller
-    from mlscale.core.tasks.base import Task
+    from mlscale.core.tasks.base import TrainingTask
+    from mlscale.core.tasks.batch import Batch
 
 PROJECTED_WORKER_COUNTS = (1, 8, 64)
 """Data-parallel worker counts for which training time is projected."""
 DEFAULT_NUM_BATCH_DOUBLINGS = 3
 """Number of batch size doublings per run if `doubling` is given without an interval."""
-BUFFER_KEY_PREFIX = "buffer"
+
+
+class _UnreadStep(NamedTuple):
+    """A step whose loss, `loss_sum / weight`, is still on the device. None without any target."""
+
+    record: dict[str, Any]
+    loss_sum: Tensor | None
+    weight: float
 
 
 class AdaptiveBatchTrainer:
     """Trains a task with an adaptive batch size. `step` counts samples, not optimizer steps.
 
-    Attributes:
-        last_step: Sample count at which the learning rate schedule ends.
-        until: Sample count at which training stops. No batch extends past it.
-        seconds: Training time so far.
-        rounds: Number of sequential micro-batches per worker, for each projected worker count.
+    Use it as a context manager, which stops the data loading processes.
 
     Args:
         config: Training settings.
         task: The task to train.
         device: The device to train on.
-        log: Called with each step's record, which periodically includes test metrics.
+        log: Called with each step's record, which periodically includes test metrics. On an
+            accelerator, records arrive in groups, at the latest with an evaluation or checkpoint.
         controller: Overrides the controller named in `config`.
+
+    Attributes:
+        last_step: Sample count at which the learning rate schedule ends.
+        until: Sample count at which training stops. No batch extends past it.
+        data_seed: Seed of the data order and of random transforms. Set it before training.
+        evaluates: Whether to evaluate on the test set at regular intervals.
+        is_evaluating: Whether an evaluation is in progress.
+        on_progress: Called after each micro-batch and evaluation batch.
+        seconds: Training time so far.
+        rounds: Number of sequential micro-batches per worker, for each projected worker count.
+
+    Raises:
+        UserError: The batch sizes are inconsistent, or the device does not support the dtype.
     """
 
     def __init__(
         self,
         config: TrainConfig,
-        task: Task,
+        task: TrainingTask,
         device: str,
         log: Callable[[dict[str, Any]], None],
         controller: Controller | None = None,
     ) -> None:
-        import torch
-
+        check_dtype_supported(config.dtype, device)
         self._config, self._task, self._device, self._log = config, task, device, log
+        self._is_on_cpu = device == "cpu"  # where reading a value costs nothing
         self.last_step = count_training_samples(config, task)
         self.model = task.make_model(config.seed).to(device)
         self._parameters = dict(self.model.named_parameters())
-        self._optimizer = make_optimizer(config, list(self._parameters.values()))
+        trainable = [param for param in self._parameters.values() if param.requires_grad]
+        self._optimizer = make_optimizer(config, task, trainable)
+        self._scaler = make_grad_scaler(config.dtype, device)
+        self._record: dict[str, Any] = {}
         self.batching = Batching(
             self.model,
             self._optimizer,
@@ -79,130 +117,220 @@ class AdaptiveBatchTrainer:
             lr_rule=config.lr_rule,
             keep_beta2=config.keep_beta2,
             max_grad_norm=config.max_grad_norm,
+            scaler=self._scaler,
             measure_every=config.measure_every,
-            log=self._store_record,
+            log=self._record.update,
+            check_finite=self._is_on_cpu,
         )
         torch.manual_seed(derive_seed(config.seed, "dropout"))
         self._augment_rng = torch.Generator().manual_seed(derive_seed(config.seed, "augment"))
-        self.order = EpochSampler(len(task.train), config.seed)
-        self.step, self.until = 0, self.last_step
+        self._loader = BatchLoader(task, device, config.loader_workers)
+        self._micro_batches: Iterator[Batch] | None = None
+        self._unread: list[_UnreadStep] = []
+        self.step, self.until, self.data_seed = 0, self.last_step, config.seed
+        self.evaluates, self.is_evaluating = True, False
+        self.on_progress: Callable[[], None] | None = None
         self.seconds = 0.0
         self.rounds = dict.fromkeys(PROJECTED_WORKER_COUNTS, 0)
-        self._record: dict[str, Any] = {}
+
+    def __enter__(self) -> Self:
+        """Return the trainer, which cannot train after the block ends."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Stop the data loading processes, and remove the hooks that keep the model in memory."""
+        self._micro_batches = None
+        self._loader.close()
+        self.batching.close()
+        self.on_progress = None
 
     def advance(self) -> None:
         """Train on one batch, and evaluate on the test set if an evaluation is due.
 
         Raises:
-            WorkFailed: The loss is not finite.
+            DivergenceError: The loss is not finite.
         """
+        for _ in self.iter_advance():
+            self._report_progress()
+
+    def iter_advance(self) -> Iterator[None]:
+        """Like `advance`, but yield after each micro-batch and evaluation batch."""
+        start_sample = self.step
+        yield from self._train_batch()
+        interval = self.last_step / self._config.evaluations
+        is_last = self.step == self.last_step
+        is_due = is_last or int(self.step / interval) > int(start_sample / interval)
+        if self.evaluates and is_due:
+            *earlier, record = self._read_steps()
+            self._write(earlier)
+            record |= yield from self._iter_test_metrics()
+            if is_last and not math.isfinite(record["test_loss"]):
+                raise self._make_divergence_error("test")
+            self._log(record)
+        elif self._is_on_cpu or self.step == self.until or len(self._unread) >= CHECK_INTERVAL_STEPS:
+            self._write(self._read_steps())
+
+    def evaluate_test_set(self) -> dict[str, float]:
+        """Return the test metrics of the current model."""
+        batches = self._iter_test_metrics()
+        try:
+            while True:
+                next(batches)
+                self._report_progress()
+        except StopIteration as finished:
+            return dict(finished.value)
+
+    def _report_progress(self) -> None:
+        if self.on_progress is not None:
+            self.on_progress()
+
+    def _iter_test_metrics(self) -> Generator[None, None, dict[str, float]]:
+        """Yield after each batch of the test set, and return the test metrics."""
         config = self._config
-        start_s, start_sample = time.perf_counter(), self.step
-        remaining = (self.until - start_sample) // config.micro_batch
-        num_micro_batches = min(self.batching.plan.parts, remaining)
-        middle = start_sample + num_micro_batches * config.micro_batch / 2
+        self.model.eval()
+        self.is_evaluating = True
+        (metrics,) = yield from iter_evaluation(
+            self._task,
+            [self.model],
+            self._device,
+            dtype=config.dtype,
+            loader_workers=config.loader_workers,
+        )
+        self.is_evaluating = False
+        return metrics
+
+    def _train_batch(self) -> Iterator[None]:
+        """Run one backward pass per micro-batch, and step the optimizer."""
+        config, size = self._config, self._config.micro_batch
+        num_micro_batches = min(self.batching.plan.parts, (self.until - self.step) // size)
+        middle = self.step + num_micro_batches * size / 2
         lr = config.lr * compute_warmup_decay_factor(
             middle / self.last_step, warmup=config.warmup, decay=config.schedule
         )
-        for group in self._optimizer.param_groups:
-            group["lr"] = lr
-
-        # One backward pass for each micro-batch
+        set_learning_rate(self._optimizer, lr)
+        if self._task.is_custom:  # checkpoints do not hold these generators, which a model may use
+            seed = derive_seed(config.seed, "forward", self.step)
+            random.seed(seed)
+            np.random.seed(seed)  # noqa: NPY002
         self.model.train()
-        losses = []
+
+        loss_sum: Tensor | None = None
+        total_weight, first_num_targets = 0.0, 0
         for index in range(num_micro_batches):
-            if index:
-                self.batching.step()
-            x_B, y_B = self._task.train.take(self.order.take(self.step, config.micro_batch))
-            x_B, y_B = (
-                self._task.augment(x_B, self._augment_rng).to(self._device),
-                y_B.to(self._device),
-            )
-            loss = self._task.loss(self.model(x_B), y_B)
-            loss.backward()  # type: ignore[no-untyped-call]
-            losses.append(loss.detach())
-            self.step += config.micro_batch
-        mean_loss = float(sum(losses)) / num_micro_batches
-        if math.isfinite(mean_loss):  # otherwise the run fails below, without a warning
-            self.batching.step()
-            self.batching.finish()
-        self.seconds += time.perf_counter() - start_s
+            batch = self._load_micro_batch()
+            start_s, is_last = time.perf_counter(), index == num_micro_batches - 1
+            self.step += size
+            # Relative weights are exactly 1 if all micro-batches have equally many targets.
+            first_num_targets = first_num_targets or batch.num_targets
+            weight = batch.num_targets / (first_num_targets or 1)
+            if weight:
+                loss = self._backward(batch) * weight
+                loss_sum = loss if loss_sum is None else loss_sum + loss
+                total_weight += weight
+            if is_last and self._is_on_cpu and loss_sum is not None and not loss_sum.isfinite():
+                raise self._make_divergence_error("training")  # before Batching warns
+            try:
+                self.batching.step(weight=size * weight)
+                if is_last:
+                    self.batching.finish()
+            except WorkFailed as error:
+                raise DivergenceError(error.message, self._divergence_hint) from error
+            self.seconds += time.perf_counter() - start_s
+            yield
+
         for workers in PROJECTED_WORKER_COUNTS:
             self.rounds[workers] += math.ceil(num_micro_batches / workers)
-        if not math.isfinite(mean_loss):
-            raise WorkFailed("the training loss is not finite", "try a lower --lr")
-
         record = {**self._record, "steps": self._record["step"], "step": self.step}
-        record |= {"loss": mean_loss, "lr": lr}
         del record["samples"]
-        eval_interval = self.last_step / config.evaluations
-        if (
-            int(self.step / eval_interval) > int(start_sample / eval_interval)
-            or self.step == self.last_step
-        ):
-            record |= self.evaluate_test_set()
-        self._log(record)
+        self._unread.append(_UnreadStep(record | {"loss": None, "lr": lr}, loss_sum, total_weight))
 
-    def _store_record(self, record: dict[str, Any]) -> None:
-        self._record = record
-
-    def evaluate_test_set(self) -> dict[str, float]:
-        """Evaluate the test loss and accuracy."""
-        import torch
-
-        self.model.eval()
-        with torch.no_grad():
-            losses, accuracies = evaluate_models(
-                self._task,
-                self._task.test,
-                lambda x_B: iter([self.model(x_B)]),
-                device=self._device,
+    def _load_micro_batch(self) -> Batch:
+        if self._micro_batches is None:  # starting the loader does not count as training time
+            size, seed = self._config.micro_batch, self.data_seed
+            order = EpochSampler(len(self._task.train), seed)
+            self._micro_batches = self._loader.iterate(
+                BatchRequest(order.take(start, size), derive_seed(seed, "batch", start))
+                for start in range(self.step, self.last_step, size)
             )
-        return {"test_loss": losses[0], "accuracy": accuracies[0]}
+            return next(self._micro_batches)
+        start_s = time.perf_counter()
+        batch = next(self._micro_batches)
+        self.seconds += time.perf_counter() - start_s
+        return batch
+
+    def _backward(self, batch: Batch) -> Tensor:
+        """Compute the gradient of a micro-batch's mean loss, and return that loss."""
+        batch = self._task.augment_batch(batch, self._augment_rng)
+        with autocast(self._config.dtype, self._device):
+            loss = upcast(self._task.compute_loss(self.model, batch))
+        self._scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
+
+    def _read_steps(self) -> list[dict[str, Any]]:
+        """Return the records of the unread steps, reading their losses in one transfer.
+
+        Raises:
+            DivergenceError: A loss is not finite. The records before it are logged.
+        """
+        steps, self._unread = self._unread, []
+        start_s = time.perf_counter()
+        sums = iter(read_scalars([step.loss_sum for step in steps if step.loss_sum is not None]))
+        self.seconds += time.perf_counter() - start_s  # the wait for queued kernels
+        records: list[dict[str, Any]] = []
+        for record, loss_sum, weight in steps:
+            if loss_sum is not None:
+                record["loss"] = next(sums) / weight
+                if not math.isfinite(record["loss"]):
+                    self._write(records)
+                    self.step = record["step"]
+                    raise self._make_divergence_error("training")
+            records.append(record)
+        return records
+
+    def _write(self, records: list[dict[str, Any]]) -> None:
+        for record in records:
+            self._log(record)
+
+    @property
+    def _divergence_hint(self) -> str:
+        return "try a lower --lr" + ", or --dtype bfloat16" * (self._config.dtype == "float16")
+
+    def _make_divergence_error(self, split: str) -> DivergenceError:
+        return DivergenceError(f"the {split} loss is not finite", self._divergence_hint)
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return the tensors and the JSON state needed to resume training."""
-        import torch
+        """Log the unread steps, and return the tensors and JSON state needed to resume training.
 
+        Raises:
+            DivergenceError: The loss of an unread step is not finite.
+        """
+        self._write(self._read_steps())
         tensors = collect_training_state(self._parameters, self._optimizer)
-        tensors |= {
-            f"{BUFFER_KEY_PREFIX}/{name}": buffer for name, buffer in self.model.named_buffers()
-        }
-        tensors |= {"changes": self._augment_rng.get_state(), "dropout": torch.get_rng_state()}
+        tensors |= collect_buffers(self.model) | get_rng_states(self._device)
+        tensors["changes"] = self._augment_rng.get_state()
         state = {
             "step": self.step,
             "seconds": self.seconds,
             "rounds": [self.rounds[workers] for workers in PROJECTED_WORKER_COUNTS],
             "batching": self.batching.state_dict(),
+            "scaler": self._scaler.state_dict(),
         }
         return tensors, state
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Restore the training state from a checkpoint."""
-        import torch
-
+        """Restore the training state from a checkpoint, whose tensors are copied."""
         load_training_state(self._parameters, self._optimizer, tensors)
-        for name, buffer in self.model.named_buffers():
-            buffer.copy_(tensors[f"{BUFFER_KEY_PREFIX}/{name}"])
+        load_buffers(self.model, tensors, self._device)
         self._augment_rng.set_state(tensors["changes"])
-        torch.set_rng_state(tensors["dropout"])
+        if "dropout" in tensors:  # the CPU generator's key in checkpoints of earlier versions
+            torch.set_rng_state(tensors["dropout"])
+        set_rng_states(tensors, self._device)
+        if self._scaler.is_enabled():
+            self._scaler.load_state_dict(state["scaler"])
         self.step, self.seconds = int(state["step"]), float(state["seconds"])
         self.rounds = dict(zip(PROJECTED_WORKER_COUNTS, state["rounds"], strict=True))
         self.batching.load_state_dict(state["batching"])
-
-
-def count_training_samples(config: TrainConfig, task: Task) -> int:
-    """Return the total number of training samples, rounded down to whole micro-batches.
-
-    Raises:
-        UserError: The task has fewer examples than a micro-batch.
-    """
-    if len(task.train) < config.micro_batch:
-        raise UserError(
-            f"{task.name} has {len(task.train)} training examples, fewer than a micro-batch of "
-            f"{config.micro_batch}"
-        )
-    return config.epochs * len(task.train) // config.micro_batch * config.micro_batch
+        self._micro_batches, self._unread = None, []
 
 
 def resolve_controller(name: str, last_step: int) -> Controller:
@@ -214,10 +342,10 @@ def resolve_controller(name: str, last_step: int) -> Controller:
     )
 
 
-def make_optimizer(config: TrainConfig, parameters: list[Any]) -> Optimizer:
-    """Create the SGD or AdamW optimizer that the config specifies."""
-    from mlscale.core.training import eager
-
+def make_optimizer(config: TrainConfig, task: TrainingTask, parameters: list[Any]) -> Optimizer:
+    """Create the task's own optimizer if it has one, or the SGD or AdamW of the config."""
+    if (optimizer := task.make_optimizer(parameters, config.lr)) is not None:
+        return optimizer
     if config.optimizer == "adamw":
         return eager.AdamW(parameters, lr=config.lr, weight_decay=config.weight_decay)
     return eager.SGD(
