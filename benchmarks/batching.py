@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 MICRO_BATCHES_PER_STEP = 4
 
 
-def make_batching(task: TrainingTask, micro_batch: int, *, measures: bool, every: int = 1) -> Batching:
+def make_batching(
+    task: TrainingTask, micro_batch: int, *, measures: bool, every: int = 1
+) -> Batching:
     """Create a new model and optimizer, wrapped in a `Batching`."""
     model = task.make_model(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)

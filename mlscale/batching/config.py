@@ -234,8 +234,10 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
     )
     max_batch: int | None = opt(
         DEFAULT_MAX_BATCH_SIZE,
-        help=("Maximum batch size that a controller can choose. With --model, the default suits "
-        "the dataset's size."),
+        help=(
+            "Maximum batch size that a controller can choose. With --model, the default suits "
+            "the dataset's size."
+        ),
         cli_name="max-batch-size",
         ge=1,
         section="Batch size",

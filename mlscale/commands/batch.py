@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from mlscale.batching.config import (
     PROBE_FINETUNE_DEFAULTS,
-    STUDY_FINETUNE_DEFAULTS,
-    TRAIN_FINETUNE_DEFAULTS,
     PROBE_PRESETS,
+    STUDY_FINETUNE_DEFAULTS,
     STUDY_PRESETS,
+    TRAIN_FINETUNE_DEFAULTS,
     TRAIN_PRESETS,
     ProbeConfig,
     StudyConfig,
@@ -20,7 +20,11 @@ from mlscale.core.tasks.options import make_task_defaults
 BATCH_TRAIN_COMMAND = Command(
     name="batch.train",
     summary="Train a model with an adaptive batch size.",
-    examples=("mlscale batch train --task digits --controller simigrad", "mlscale batch train --task my_task.py:make_task", "mlscale batch train --model distilbert/distilgpt2 --data train.txt"),
+    examples=(
+        "mlscale batch train --task digits --controller simigrad",
+        "mlscale batch train --task my_task.py:make_task",
+        "mlscale batch train --model distilbert/distilgpt2 --data train.txt",
+    ),
     config_type=TrainConfig,
     run="mlscale.batching.training.run:run",
     summarize="mlscale.batching.terminal:summarize_train",
@@ -50,7 +54,10 @@ BATCH_TRAIN_COMMAND = Command(
 BATCH_PROBE_COMMAND = Command(
     name="batch.probe",
     summary="Measure the gradient noise scale and predict batch size trade-offs.",
-    examples=("mlscale batch probe --task digits --branches 2,4,8", "mlscale batch probe --model distilbert/distilgpt2 --data train.txt"),
+    examples=(
+        "mlscale batch probe --task digits --branches 2,4,8",
+        "mlscale batch probe --model distilbert/distilgpt2 --data train.txt",
+    ),
     config_type=ProbeConfig,
     run="mlscale.batching.probe.run:run",
     summarize="mlscale.batching.terminal:summarize_probe",
@@ -61,7 +68,10 @@ BATCH_PROBE_COMMAND = Command(
 BATCH_STUDY_COMMAND = Command(
     name="batch.study",
     summary="Compare adaptive and fixed batch sizes over learning rates and seeds.",
-    examples=("mlscale batch study --task digits --seeds 3", "mlscale batch study --task my_task.py:make_task --fixed-batch-sizes 32,128"),
+    examples=(
+        "mlscale batch study --task digits --seeds 3",
+        "mlscale batch study --task my_task.py:make_task --fixed-batch-sizes 32,128",
+    ),
     config_type=StudyConfig,
     run="mlscale.batching.study.run:run",
     summarize="mlscale.batching.terminal:summarize_study",

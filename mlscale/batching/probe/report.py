@@ -16,7 +16,12 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
-from mlscale.core.report.numbers import format_compact, format_fixed, format_headline, format_interval
+from mlscale.core.report.numbers import (
+    format_compact,
+    format_fixed,
+    format_headline,
+    format_interval,
+)
 from mlscale.core.report.panels import format_metric_title
 from mlscale.core.report.units import format_unit
 
@@ -74,13 +79,20 @@ def write_report(run: Run, result: Result) -> None:
         unit="samples",
     )
     final_cards = (
-        MetricCard(name=format_metric_title(key), value=format_headline(final.value), unit=format_unit(final.unit))
+        MetricCard(
+            name=format_metric_title(key),
+            value=format_headline(final.value),
+            unit=format_unit(final.unit),
+        )
         for key, final in result.metrics.items()
         if key != "noise_scale"
     )
     title = f"Gradient noise scale: {run.config.task_label}"  # type: ignore[attr-defined]
     write_html_report(
-        run, build_report(run, result, title=title, cards=(card, *final_cards), sections=tuple(sections))
+        run,
+        build_report(
+            run, result, title=title, cards=(card, *final_cards), sections=tuple(sections)
+        ),
     )
 
 
@@ -138,7 +150,8 @@ def build_branches_table(rows: Sequence[BatchSizeBranchRow]) -> SortableTable:
         caption=(
             "Test loss after the same number of samples. The confidence interval is for the "
             "relative difference from the original batch size, paired by data order. A "
-            "difference below 1% counts as no degradation. A missing loss means that training diverged."
+            "difference below 1% counts as no degradation. A missing loss means that "
+            "training diverged."
         ),
         columns=(
             _count_column("batch size"),

@@ -82,7 +82,9 @@ class BatchSizeBranchRow(TypedDict):
     metrics: NotRequired[dict[str, float | None]]
 
 
-def build_probe_result(config: ProbeConfig, run: Run, data_name: str, metrics: TaskMetrics) -> Result:
+def build_probe_result(
+    config: ProbeConfig, run: Run, data_name: str, metrics: TaskMetrics
+) -> Result:
     """Summarize the probe's log records as noise scale, forecast and branch tables."""
     measured = [record for record in run.records if record.get("trace") is not None]
     noise = estimate_noise_by_segment(measured)
@@ -97,7 +99,10 @@ def build_probe_result(config: ProbeConfig, run: Run, data_name: str, metrics: T
     ci95 = None if low is None or high is None else (low, high)
     return Result(
         study=run.study,
-        metrics={"noise_scale": Metric(scale, "samples", len(measured), ci95), **metrics.collect_final(run.records)},
+        metrics={
+            "noise_scale": Metric(scale, "samples", len(measured), ci95),
+            **metrics.collect_final(run.records),
+        },
         protocol={
             "batch": config.batch,
             "data": data_name,
@@ -165,7 +170,9 @@ def forecast_batch_sizes(batch: int, steps: int, noise: float) -> list[BatchSize
     return rows
 
 
-def compare_branches(records: Records, batch: int, metric_keys: Sequence[str] = ()) -> list[BatchSizeBranchRow]:
+def compare_branches(
+    records: Records, batch: int, metric_keys: Sequence[str] = ()
+) -> list[BatchSizeBranchRow]:
     """Compare each branch's test loss with the original batch size's, paired by data order.
 
     A branch that diverged has a test loss of None, and counts as a degradation.

@@ -50,7 +50,10 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
     loss_label = "test loss (nats)" if loss_unit == "nats" else "test loss"
     show_loss = make_study_loss_column(rows).show
     svg = render_figure(
-        run, "contenders", lambda figure: plot_training_curves(figure, rows, loss_label), height_in=3.4
+        run,
+        "contenders",
+        lambda figure: plot_training_curves(figure, rows, loss_label),
+        height_in=3.4,
     )
     caption = "Means over seeds, with each method at its best learning rate."
     block = FigureBlock(svg=svg, caption=caption, alt="Test loss and batch size during training")
@@ -76,7 +79,9 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         sections.append(Section("Custom test metrics", (table,), export_name="metrics"))
     sections.append(Section("Protocol", (KeyValueList.from_values(protocol),)))
     title = f"Adaptive and fixed batch sizes on {protocol['task']}"
-    write_html_report(run, build_report(run, result, title=title, cards=cards, sections=tuple(sections)))
+    write_html_report(
+        run, build_report(run, result, title=title, cards=cards, sections=tuple(sections))
+    )
 
 
 def plot_training_curves(figure: Figure, rows: Sequence[MethodSummaryRow], loss_label: str) -> None:
@@ -158,7 +163,9 @@ def build_custom_metrics_table(rows: Sequence[MethodSummaryRow]) -> SortableTabl
                 row["contender"],
                 key,
                 summary["mean"] if summary else None,
-                format_interval(summary["ci95"] if summary else None, partial(format_magnitude, digits=4)),
+                format_interval(
+                    summary["ci95"] if summary else None, partial(format_magnitude, digits=4)
+                ),
             )
             for key in rows[0]["metrics"]
             for row in rows

@@ -89,7 +89,9 @@ def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_methods(config: StudyConfig, run: Run, metrics: TaskMetrics, *, status: RunStatus) -> Result:
+def compare_methods(
+    config: StudyConfig, run: Run, metrics: TaskMetrics, *, status: RunStatus
+) -> Result:
     """Compare fixed batch sizes and controllers over the completed runs in `run.records`."""
     sweep = make_batch_size_sweep(config)
     rows = []
@@ -118,7 +120,8 @@ def compare_methods(config: StudyConfig, run: Run, metrics: TaskMetrics, *, stat
     return Result(
         study=run.study,
         metrics={
-            f"{row['contender']}/test_loss": make_metric(row["test_loss"], metrics.loss_unit) for row in rows
+            f"{row['contender']}/test_loss": make_metric(row["test_loss"], metrics.loss_unit)
+            for row in rows
         },
         protocol={
             "task": config.task_label,
@@ -135,7 +138,10 @@ def compare_methods(config: StudyConfig, run: Run, metrics: TaskMetrics, *, stat
 
 
 def summarize_at_best_lr(
-    method: str, config: StudyConfig, runs: dict[tuple[str, float, int], list[dict[str, Any]]], metrics: TaskMetrics
+    method: str,
+    config: StudyConfig,
+    runs: dict[tuple[str, float, int], list[dict[str, Any]]],
+    metrics: TaskMetrics,
 ) -> MethodSummaryRow | None:
     """Summarize a method at its best learning rate; return None if it has no completed run.
 
@@ -148,7 +154,9 @@ def summarize_at_best_lr(
     )
 
 
-def _build_row(method: str, lr: float, runs: RecordsBySeed, metrics: TaskMetrics) -> MethodSummaryRow:
+def _build_row(
+    method: str, lr: float, runs: RecordsBySeed, metrics: TaskMetrics
+) -> MethodSummaryRow:
     seeds = sorted(runs)
     curves = [runs[seed][:-1] for seed in seeds]
     outcomes = [runs[seed][-1] for seed in seeds]

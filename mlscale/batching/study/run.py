@@ -133,7 +133,7 @@ def run_training_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
                         yield Progress({"samples": trainer.step})
                 if records and "test_loss" in (record := records[-1]):
                     if not math.isfinite(record["test_loss"]):
-                        raise DivergenceError("the test loss is not finite")  # noqa: TRY301
+                        raise DivergenceError("the test loss is not finite")
                     num_evaluations += 1
                     if num_evaluations > len(finished):
                         yield {**job_fields, **{key: record.get(key) for key in logged_keys}}

@@ -93,7 +93,7 @@ def build_train_result(
     metrics = TaskMetrics.from_task(task).collect_final(run.records)
     if steps:
         metrics["steps"] = Metric(steps, "of the optimizer", 1)
-        metrics["mean_batch"] = Metric(trainer.step / steps, "samples", steps)
+        metrics["mean_batch"] = Metric(trainer.batching.plan.samples / steps, "samples", steps)
         for workers, seconds in project_training_times(trainer).items():
             unit = f"seconds, projected for {workers} worker{'s' if workers > 1 else ''}"
             metrics[f"time_{workers}"] = Metric(seconds, unit, 1)

@@ -167,7 +167,9 @@ class AdaptiveBatchTrainer:
             if is_last and not math.isfinite(record["test_loss"]):
                 raise self._make_divergence_error("test")
             self._log(record)
-        elif self._is_on_cpu or self.step == self.until or len(self._unread) >= CHECK_INTERVAL_STEPS:
+        elif (
+            self._is_on_cpu or self.step == self.until or len(self._unread) >= CHECK_INTERVAL_STEPS
+        ):
             self._write(self._read_steps())
 
     def evaluate_test_set(self) -> dict[str, float]:

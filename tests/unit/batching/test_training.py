@@ -13,9 +13,10 @@ from mlscale.batching.probe.results import (
     forecast_batch_sizes,
 )
 from mlscale.batching.study.results import summarize_at_best_lr
+from mlscale.batching.training.metrics import TaskMetrics
 from mlscale.batching.training.trainer import AdaptiveBatchTrainer
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.tasks.registry import make_task
+from mlscale.core.tasks.registry import load_task
 from mlscale.core.training.sampler import EpochSampler
 
 CONFIG = TrainConfig(task="digits", max_train=200, epochs=2, evaluations=4)
@@ -23,7 +24,7 @@ CONFIG = TrainConfig(task="digits", max_train=200, epochs=2, evaluations=4)
 
 def make_trainer(config: TrainConfig, records: list) -> AdaptiveBatchTrainer:
     torch.set_num_threads(1)
-    return AdaptiveBatchTrainer(config, make_task("digits", max_train=200), "cpu", records.append)
+    return AdaptiveBatchTrainer(config, load_task(config), "cpu", records.append)
 
 
 def test_example_order_visits_each_example_once_per_epoch() -> None:
@@ -103,7 +104,8 @@ def test_best_learning_rate_excludes_rates_with_diverged_seeds() -> None:
         ("seesaw", 0.05, 0): run(2.1),
         ("seesaw", 0.05, 1): run(2.3),
     }
-    row = summarize_at_best_lr("seesaw", StudyConfig(lrs=(0.05, 0.1, 0.2), seeds=2), trained)
+    config = StudyConfig(lrs=(0.05, 0.1, 0.2), seeds=2)
+    row = summarize_at_best_lr("seesaw", config, trained, TaskMetrics())
     assert (row["lr"], row["test_loss"]["mean"]) == (0.1, pytest.approx(2.1))
 
 
