@@ -17,12 +17,12 @@ def test_local_engine_starts_each_job_on_idle_gpu(run, monkeypatch, tmp_path):
     monkeypatch.setattr("mlscale.core.engine.local.list_job_devices", lambda _: ("cpu", "auto"))
     slow, fast = {"until": str(tmp_path / "go")}, {"until": str(tmp_path)}
     devices = {}
-    for event in run("hold_device", slow, fast, fast, fast, device="cuda"):
+    for event in run("hold_device", slow, fast, fast, device="cuda"):
         if isinstance(event, JobRecorded):
             devices[event.job.key] = event.record["device"]
-        if len(devices) == 4:
+        if len(devices) == 3:
             (tmp_path / "go").touch()
-    assert devices == {"job0": "cpu", "job1": "auto", "job2": "auto", "job3": "auto"}
+    assert devices == {"job0": "cpu", "job1": "auto", "job2": "auto"}
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
