@@ -153,7 +153,7 @@ def _build_custom_head(
 
 def _is_channels_first(stage: nn.Module, hidden: Tensor) -> bool:
     """Infer the layout of a hidden state from the stage's last convolution or linear layer."""
-    if hidden.ndim == 2 or isinstance(stage, TransformerSlice):
+    if hidden.ndim == 2 or (hidden.ndim == 3 and isinstance(stage, TransformerSlice)):
         return False
     for module in reversed(list(stage.modules())):
         if isinstance(module, CONVOLUTIONS):

@@ -14,6 +14,9 @@ from torch import Tensor, nn
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+DISABLED_OUTPUTS = ("use_cache", "output_hidden_states", "output_attentions")
+"""Forward options that are switched off if the model's configuration enables them."""
+
 
 def get_hidden_state(activations: Any) -> Tensor:
     """Return the hidden state of a layer's output: the tensor itself, or a tuple's first item."""
@@ -21,8 +24,10 @@ def get_hidden_state(activations: Any) -> Tensor:
     return hidden
 
 
-def call_model(model: nn.Module, inputs: Any, **options: Any) -> Any:
+def call_model(model: nn.Module, inputs: Any) -> Any:
     """Call a model on a batch's inputs, and return its logits."""
+    config = model.config if is_transformers_model(model) else None
+    options = {name: False for name in DISABLED_OUTPUTS if getattr(config, name, False)}
     if isinstance(inputs, Mapping):
         outputs = model(**{**inputs, **options})
     elif isinstance(inputs, tuple | list):

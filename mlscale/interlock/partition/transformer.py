@@ -30,9 +30,6 @@ from mlscale.interlock.partition.verification import SplitError, compute_referen
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-DISABLED_OUTPUTS = ("use_cache", "output_hidden_states", "output_attentions")
-"""Forward options that are switched off if the model's configuration enables them."""
-
 
 @dataclass(frozen=True, eq=False)
 class ModelStructure:
@@ -97,15 +94,9 @@ class TransformerSlice(nn.Module):
         model_inputs = (
             tuple(arguments[i] for i in sorted(arguments)) if is_positional else arguments
         )
-        config = getattr(structure.model, "config", None)
-        options = {
-            name: False
-            for name in DISABLED_OUTPUTS
-            if is_transformers_model(structure.model) and getattr(config, name, False)
-        }
         view = _copy_with(structure.model, self._make_placeholders(hidden), self.training)
         try:
-            logits = call_model(view, model_inputs, **options)
+            logits = call_model(view, model_inputs)
         except _EndOfSlice as stop:
             return (stop.args[0], *map(_shrink_images, tensors))
         if self.end < structure.num_layers:
