@@ -92,3 +92,8 @@ def _run_git(folder: Path, *arguments: str) -> str:
 def get_default_num_workers(threads_per_worker: int) -> int:
     """Return the number of workers that fit on the CPU cores available to this process."""
     return max(1, count_usable_cpus() // threads_per_worker)
+
+
+def get_cache_dir() -> Path:
+    """Return the directory for files that mlscale can recreate."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "mlscale"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import sys
 import warnings
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -28,6 +29,11 @@ def quiet_transformers() -> Iterator[None]:
         settings.set_verbosity(verbosity)
         if bars:
             settings.enable_progress_bar()
+
+
+def quiet_transformers_if_imported() -> AbstractContextManager[None]:
+    """Like `quiet_transformers`, but never import Transformers."""
+    return quiet_transformers() if "transformers" in sys.modules else nullcontext()
 
 
 CONTEXT_LENGTH_CONFIG_KEYS = ("max_position_embeddings", "n_positions", "n_ctx")

@@ -69,6 +69,11 @@ def resolve_model_path(name: Path | str, *, weights: bool = True) -> Path:
     if repository is None:
         track_model(Path(name), weights=weights)
         return Path(name)
+    return download_hub_model(repository, weights=weights)
+
+
+def download_hub_model(repository: str, *, weights: bool = True) -> Path:
+    """Download a model by its Hub ID, and return its directory. See `resolve_model_path`."""
     directory = download_hub_files(
         repository, (*TOKENIZER_FILE_PATTERNS, *(SAFETENSORS_WEIGHT_PATTERNS if weights else ()))
     )

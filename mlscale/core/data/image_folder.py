@@ -57,7 +57,9 @@ def list_images(directory: Path) -> ImageFolder:
     )
     for label, subdirectory in enumerate(subfolders):
         class_paths = sorted(
-            path for path in subdirectory.iterdir() if path.suffix.lower() in IMAGE_SUFFIXES
+            path
+            for path in subdirectory.iterdir()
+            if path.suffix.lower() in IMAGE_SUFFIXES and not path.name.startswith(".")
         )
         if not class_paths:
             raise UserError(
@@ -73,6 +75,21 @@ def list_images(directory: Path) -> ImageFolder:
     return ImageFolder(
         tuple(paths), np.array(labels, np.int64), tuple(entry.name for entry in subfolders)
     )
+
+
+def read_rgb_image(image: Path | IO[bytes] | Image.Image, name: str = "") -> Image.Image:
+    """Decode an image and convert it to RGB. See `read_center_crop` for the arguments.
+
+    Raises:
+        UserError: The file is not an image or is truncated.
+    """
+    from PIL import Image, UnidentifiedImageError
+
+    try:
+        with nullcontext(image) if isinstance(image, Image.Image) else Image.open(image) as opened:
+            return opened.convert("RGB")
+    except (OSError, UnidentifiedImageError, SyntaxError, ValueError) as error:
+        raise UserError(f"{name or image} cannot be read as an image: {error}") from error
 
 
 def read_center_crop(
@@ -93,13 +110,9 @@ def read_center_crop(
     Raises:
         UserError: The file is not an image or is truncated.
     """
-    from PIL import Image, UnidentifiedImageError
+    from PIL import Image
 
-    try:
-        with nullcontext(image) if isinstance(image, Image.Image) else Image.open(image) as opened:
-            rgb = opened.convert("RGB")
-    except (OSError, UnidentifiedImageError, SyntaxError, ValueError) as error:
-        raise UserError(f"{name or image} cannot be read as an image: {error}") from error
+    rgb = read_rgb_image(image, name)
     half = crop_fraction * min(rgb.size) / 2
     x, y = rgb.width / 2, rgb.height / 2
     box = (x - half, y - half, x + half, y + half)

@@ -24,7 +24,7 @@ from mlscale.core.tasks.datasets import CollatedDataset, InputFormat, collate_ex
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.model_calls import find_model_call
 from mlscale.core.tasks.model_factory import ModelFactory
-from mlscale.core.tasks.objective import get_logits
+from mlscale.core.tasks.objective import IGNORE_INDEX, get_logits
 from mlscale.core.tasks.objective_detection import (
     adapt_to_outputs,
     check_labels,
@@ -32,6 +32,7 @@ from mlscale.core.tasks.objective_detection import (
     detect_objective,
 )
 from mlscale.core.tasks.user_metrics import check_metric_names, convert_metric_value
+from mlscale.core.transformers_models import quiet_transformers_if_imported
 from mlscale.core.user_code import load_user_function, translate_user_errors
 
 if TYPE_CHECKING:
@@ -93,7 +94,8 @@ def prepare_task(
             sha256=digest,
             hashed="dataset sizes and the leading values of a few examples",
         )
-        task = _validate_on_examples(definition, model, train, test, factory, source)
+        with quiet_transformers_if_imported():
+            task = _validate_on_examples(definition, model, train, test, factory, source)
     notes = [*task.notes]
     if factory.has_half_weights:
         notes.append("half-precision weights are trained in float32; --dtype enables autocast")
@@ -184,7 +186,7 @@ def _take_example(dataset: CollatedDataset) -> tuple[Any, Any, int]:
     candidates = _spread_indices(len(dataset), NUM_COLLATED_EXAMPLES)
     for chunk in np.array_split(candidates, -(-len(candidates) // NUM_FORWARD_EXAMPLES)):
         inputs, targets = dataset.take(chunk)
-        if not isinstance(targets, torch.Tensor) or (targets.flatten()[1:] != -100).any():
+        if not isinstance(targets, torch.Tensor) or (targets.flatten()[1:] != IGNORE_INDEX).any():
             break
     return inputs, targets, len(chunk)
 
@@ -219,6 +221,9 @@ def _validate_on_examples(
             "divided into micro-batches and replicas"
         )
     objective = averaged or objective
+    with translate_user_errors("the backward pass"):
+        objective.compute_loss(call.outputs, example).backward()  # type: ignore[no-untyped-call]
+    model.zero_grad()
 
     for dataset in (train, test):
         dataset.take(_spread_indices(len(dataset), NUM_COLLATED_EXAMPLES))

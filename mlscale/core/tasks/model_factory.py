@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
-import sys
 import weakref
 from typing import TYPE_CHECKING
 
@@ -12,7 +10,7 @@ import torch
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.transformers_models import quiet_transformers_if_imported
 from mlscale.core.user_code import translate_user_errors
 
 if TYPE_CHECKING:
@@ -39,8 +37,7 @@ class ModelFactory:
         Raises:
             UserError: The factory raises, or it does not return a trainable module.
         """
-        quiet = quiet_transformers() if "transformers" in sys.modules else contextlib.nullcontext()
-        with translate_user_errors("Task.model"), quiet:
+        with translate_user_errors("Task.model"), quiet_transformers_if_imported():
             model = self._build()
             _check_model(model)
             if self._first_parameters is None:

@@ -29,19 +29,24 @@ class LabelLayout:
     Args:
         class_dim: The class dimension of the logits: -1, or 1 as in (B, C, height, width).
         shift: Whether position t predicts label t + 1, as in Transformers' causal language models.
+        ignore_index: A label that the loss ignores.
     """
 
     class_dim: int = -1
     shift: bool = False
+    ignore_index: int = IGNORE_INDEX
 
     def align(self, labels: Tensor) -> Tensor:
-        """Return the label that each position of the logits predicts."""
+        """Return the label that each position of the logits predicts, or -100 for none."""
+        labels = labels.long()
+        if self.ignore_index != IGNORE_INDEX:
+            labels = labels.masked_fill(labels == self.ignore_index, IGNORE_INDEX)
         return F.pad(labels[..., 1:], (0, 1), value=IGNORE_INDEX) if self.shift else labels
 
     def cross_entropy(self, logits: Tensor, labels: Tensor) -> Tensor:
         """Compute the mean cross-entropy over the labels that are not ignored, in nats."""
         logits_NC = logits.movedim(self.class_dim, -1).flatten(0, -2)
-        return F.cross_entropy(logits_NC, self.align(labels).flatten().long())
+        return F.cross_entropy(logits_NC, self.align(labels).flatten())
 
     def count_correct(self, logits: Tensor, labels: Tensor) -> Tensor:
         """Count the correct top-1 predictions, as a scalar tensor."""
@@ -50,7 +55,7 @@ class LabelLayout:
 
     def count_labels(self, labels: Tensor) -> Tensor:
         """Count the labels that are not ignored, as a scalar tensor."""
-        return (self.align(labels).long() != IGNORE_INDEX).sum()
+        return (self.align(labels) != IGNORE_INDEX).sum()
 
 
 CLASSES_LAST = LabelLayout()

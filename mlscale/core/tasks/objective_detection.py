@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
     Loss = Callable[[Any, Any], Tensor]
 
+COMMON_IGNORE_INDICES = (0, 1, 255, -1)
+"""Usual IDs of padding tokens and void pixels."""
 SAME_LOSS_TOLERANCE = 1e-5
 MEAN_LOSS_TOLERANCE = 1e-4
 """Relative tolerance between a batch's loss and the weighted mean of the losses of its parts."""
@@ -193,12 +195,7 @@ def _use_custom_loss(objective: Objective, loss: Loss, outputs: Any, targets: An
     layout = objective.labels
     if logits is not None and logits_loss is not None:
         _check_no_broadcast(logits_loss, logits, targets)
-        if (
-            layout is not None
-            and targets.ndim == 2
-            and _ignores_last_position(logits_loss, logits, targets)
-        ):
-            layout = replace(layout, shift=True)
+        layout = layout and _confirm_label_layout(layout, logits_loss, logits, targets)
     return replace(objective, outputs_loss=outputs_loss, logits_loss=logits_loss, labels=layout)
 
 
@@ -207,13 +204,37 @@ def _call_on_same_device(loss: nn.Module, outputs: Any, targets: Any) -> Any:
     return loss.to(list_tensors(targets)[0].device)(outputs, targets)
 
 
-def _ignores_last_position(loss: Loss, logits_BTC: Tensor, labels_BT: Tensor) -> bool:
-    """Return whether a loss shifts the labels, so that the last position predicts nothing."""
-    logits_BTC = logits_BTC.detach().requires_grad_()
-    with contextlib.suppress(Exception), torch.enable_grad():  # type: ignore[no-untyped-call]
-        (grad_BTC,) = torch.autograd.grad(loss(logits_BTC, torch.ones_like(labels_BT)), logits_BTC)
-        return logits_BTC.ndim == 3 and bool(grad_BTC[:, :-1].any() and not grad_BTC[:, -1].any())
-    return False
+def _confirm_label_layout(
+    layout: LabelLayout, loss: Loss, logits: Tensor, labels: Tensor
+) -> LabelLayout | None:
+    """Return the alignment under which a loss rewards the labeled class most, if there is one.
+
+    Otherwise the integer targets are not classes but e.g. counts, and accuracy is meaningless.
+    """
+    generator = torch.Generator().manual_seed(0)
+    scores = torch.rand(logits.shape, generator=generator, dtype=logits.dtype).requires_grad_()
+    try:
+        (gradient,) = torch.autograd.grad(loss(scores, labels), scores)
+    except Exception:  # noqa: BLE001 - the loss needs outputs in a specific range
+        return layout
+    gradient_NC = gradient.movedim(layout.class_dim, -1).flatten(0, -2)
+    for candidate in (layout, replace(layout, shift=True))[: 1 + (labels.ndim == 2)]:
+        labels_N = candidate.align(labels).flatten()
+        # Positions without any gradient are ignored by the loss, e.g. padding.
+        affects_loss_N = gradient_NC.any(1)
+        if torch.equal(gradient_NC[affects_loss_N].argmin(1), labels_N[affects_loss_N]):
+            return replace(candidate, ignore_index=_find_ignore_index(loss, scores, labels))
+    return None
+
+
+def _find_ignore_index(loss: Loss, logits: Tensor, labels: Tensor) -> int:
+    """Return the label that a loss ignores, such as the `ignore_index` of a padding token."""
+    for label in (*COMMON_IGNORE_INDICES, int(labels.flatten()[-1])):
+        with contextlib.suppress(Exception):
+            (gradient,) = torch.autograd.grad(loss(logits, torch.full_like(labels, label)), logits)
+            if not gradient.nan_to_num().any():
+                return label
+    return IGNORE_INDEX
 
 
 def _check_no_broadcast(loss: Loss, logits: Tensor, targets: Any) -> None:

@@ -113,7 +113,7 @@ def load_task(config: TaskOptions) -> TrainingTask:
     settings: Any = config  # The subclass declares `task`, `data_dir`, `max_train` and `seed`.
     name, subset = settings.task, {"max_train": settings.max_train, "seed": settings.seed}
     if config.model is not None:
-        from mlscale.core.tasks.pretrained import load_pretrained_task
+        from mlscale.core.tasks.pretrained.load import load_pretrained_task
 
         task = load_pretrained_task(config, **subset)
     elif is_custom_task(name):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import importlib.util
-import os
 import platform
 import sysconfig
 import warnings
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.texts import extract_docstrings
-from mlscale.core.environment import get_package_version
+from mlscale.core.environment import get_cache_dir, get_package_version
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.files import write_atomic
 
@@ -97,8 +96,7 @@ def get_docstring_corpus_file(
     key = hashlib.sha256(f"{DOCSTRING_CACHE_VERSION} {packages.describe()}".encode()).hexdigest()[
         :16
     ]
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    path = cache / "mlscale" / f"docstrings-{key}.txt"
+    path = get_cache_dir() / f"docstrings-{key}.txt"
     if path.is_file():
         return path
     files = [file for name in packages.versions for file in _list_source_files(name)]

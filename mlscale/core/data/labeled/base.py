@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
 
 from mlscale.core.data.labeled.tags import are_span_tags, convert_to_iob2
 from mlscale.core.data.source import DataSource, hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 TaskType = Literal["classes", "number", "tags", "labels"]
 """Task type: classification, regression, token tagging or multi-label classification."""
@@ -61,6 +59,7 @@ class Task:
         test: Test split. Empty if its labels are not public, as in GLUE.
         source: Provenance of the dataset.
         notes: Messages for the user about how the dataset was read.
+        source_splits: The splits as the source defines them, before any examples are held out.
     """
 
     name: str
@@ -72,6 +71,7 @@ class Task:
     test: tuple[Example, ...]
     source: DataSource
     notes: tuple[str, ...] = ()
+    source_splits: Mapping[SplitName, Sequence[Example]] = field(default_factory=dict)
 
     @property
     def eval_split(self) -> tuple[Example, ...]:
@@ -170,6 +170,7 @@ def make_task(
         test=test,
         source=source,
         notes=notes,
+        source_splits=splits,
     )
 
 

@@ -1,0 +1,1 @@
+"""Tasks that train a Transformers model (`--model`) on files or a Hub dataset (`--data`)."""

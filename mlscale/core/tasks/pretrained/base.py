@@ -1,0 +1,38 @@
+"""What the builder of each objective returns."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from mlscale.core.data.source import DataSource, hash_texts
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from mlscale.core.tasks.definition import Task
+
+HELD_OUT_FRACTION = 0.1
+"""Fraction of the data that is used for testing if it has no test split."""
+
+
+class PretrainedTask(NamedTuple):
+    """A task for a Transformers model, before validation.
+
+    Attributes:
+        definition: The model and the datasets.
+        processor: The tokenizer or image processor to save with the model.
+        source: Provenance of the data.
+        notes: Messages about how the data was read and split.
+    """
+
+    definition: Task
+    processor: Any
+    source: DataSource
+    notes: list[str]
+
+
+def describe_data(data: str, contents: Iterable[str], hashed: str) -> DataSource:
+    """Return the provenance of `--data`, with a hash of `contents`, which `hashed` describes."""
+    return DataSource(
+        name=data, origin=data, version="", licence="", sha256=hash_texts(contents), hashed=hashed
+    )

@@ -1,0 +1,157 @@
+"""Causal and masked language modeling on a corpus that is packed into fixed-length sequences.
+
+Shape letters: P tokens of the corpus; T sequence length.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from mlscale.core.errors import UserError
+from mlscale.core.seeding import make_rng
+from mlscale.core.tasks.definition import Task
+from mlscale.core.tasks.objective import IGNORE_INDEX
+from mlscale.core.tasks.pretrained.base import HELD_OUT_FRACTION, PretrainedTask, describe_data
+from mlscale.core.tasks.pretrained.tokens import tokenize_corpus
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+    from torch import Tensor
+
+    from mlscale.core.tasks.options import TaskOptions
+    from mlscale.core.tasks.pretrained.models import PretrainedModel
+
+MAX_HELD_OUT_SEQUENCES = 5_000
+MASKED_FRACTION = 0.15
+"""Source: Devlin et al. 2018 (arXiv 1810.04805), section 3.1, also for the two fractions below."""
+MASK_TOKEN_FRACTION, RANDOM_TOKEN_FRACTION = 0.8, 0.1
+
+
+class PackedSequences:
+    """Consecutive sequences of a token stream, labeled for a causal language model.
+
+    Args:
+        tokens_P: The token stream. An incomplete last sequence is dropped.
+        seq_len: T, including the special tokens.
+        prefix: Special tokens that start each sequence.
+        suffix: Special tokens that end each sequence.
+    """
+
+    def __init__(
+        self, tokens_P: NDArray[np.int32], seq_len: int, prefix: list[int], suffix: list[int]
+    ) -> None:
+        self._tokens_P, self.prefix, self._suffix = tokens_P, prefix, suffix
+        self.num_text_tokens = seq_len - len(prefix) - len(suffix)
+
+    def __len__(self) -> int:
+        """Return the number of sequences."""
+        return len(self._tokens_P) // self.num_text_tokens
+
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
+        """Return the input IDs (T,) and equal labels, which the model shifts."""
+        start = index * self.num_text_tokens
+        text = self._tokens_P[start : start + self.num_text_tokens].tolist()
+        input_ids_T = torch.tensor(self.prefix + text + self._suffix)
+        return {"input_ids": input_ids_T, "labels": input_ids_T.clone()}
+
+
+class MaskedSequences:
+    """Sequences in which random tokens are corrupted and labeled, as for BERT.
+
+    Args:
+        sequences: The original sequences.
+        tokenizer: Provides the mask token and the vocabulary size.
+        is_fixed: Whether each sequence always has the same mask, as a test set needs.
+    """
+
+    def __init__(self, sequences: PackedSequences, tokenizer: Any, *, is_fixed: bool) -> None:
+        self._sequences, self._is_fixed = sequences, is_fixed
+        self._mask_id, self._vocab_size = tokenizer.mask_token_id, len(tokenizer)
+
+    def __len__(self) -> int:
+        """Return the number of sequences."""
+        return len(self._sequences)
+
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
+        """Return the corrupted input IDs (T,) and the labels of the selected positions."""
+        rng = make_rng(index if self._is_fixed else int(torch.randint(2**31, ())), "mask")
+        input_ids_T = self._sequences[index]["input_ids"].numpy()
+        num_candidates = self._sequences.num_text_tokens
+        count = max(1, round(MASKED_FRACTION * num_candidates))
+        positions = len(self._sequences.prefix) + rng.choice(num_candidates, count, replace=False)
+        labels_T = np.full_like(input_ids_T, IGNORE_INDEX)
+        labels_T[positions] = input_ids_T[positions]
+        choices = rng.random(count)
+        input_ids_T[positions[choices < MASK_TOKEN_FRACTION]] = self._mask_id
+        randomized = positions[choices >= 1 - RANDOM_TOKEN_FRACTION]
+        input_ids_T[randomized] = rng.integers(self._vocab_size, size=len(randomized))
+        return {"input_ids": torch.from_numpy(input_ids_T), "labels": torch.from_numpy(labels_T)}
+
+
+def build_language_modeling_task(
+    model: PretrainedModel, objective: str, data: str, options: TaskOptions, max_train: int | None
+) -> PretrainedTask:
+    """Tokenize the corpus, and hold out its end unless there is separate test data.
+
+    With `max_train`, only the beginning of the corpus is read.
+
+    Raises:
+        UserError: The corpus is unreadable or too short, or the tokenizer has no mask token.
+    """
+    tokenizer, is_masked = model.load_tokenizer(), objective == "masked-lm"
+    if is_masked and tokenizer.mask_token_id is None:
+        raise UserError(f"masked-lm needs a mask token, but the tokenizer of {model.name} has none")
+    seq_len = model.choose_seq_len(options.seq_len, objective)
+    prefix, suffix = _find_special_tokens(tokenizer)
+    pack = functools.partial(
+        PackedSequences, seq_len=seq_len, prefix=prefix, suffix=suffix if is_masked else []
+    )
+    stride = pack(np.empty(0, np.int32)).num_text_tokens
+    read = functools.partial(tokenize_corpus, tokenizer=tokenizer, column=options.text_column)
+
+    max_tokens = None
+    if max_train is not None:
+        fraction = 0.0 if options.test_data else HELD_OUT_FRACTION
+        max_tokens = stride * math.ceil(max_train / (1 - fraction))
+    train_P, digest, notes = read(data, max_tokens=max_tokens)
+    _check_length(train_P, data, stride, min_sequences=1 if options.test_data else 2)
+    if options.test_data:
+        test_P, test_digest, test_notes = read(options.test_data, max_tokens=None)
+        _check_length(test_P, options.test_data, stride, min_sequences=1)
+        digest, notes = digest + test_digest, notes + test_notes
+    else:
+        num_sequences = len(train_P) // stride
+        num_test = min(MAX_HELD_OUT_SEQUENCES, max(1, int(HELD_OUT_FRACTION * num_sequences)))
+        split = (num_sequences - num_test) * stride
+        train_P, test_P = train_P[:split], train_P[split:]
+
+    train: Any = pack(train_P)
+    test: Any = pack(test_P)
+    notes.append(f"{len(train):,} training and {len(test):,} test sequences of {seq_len} tokens")
+    if is_masked:
+        train = MaskedSequences(train, tokenizer, is_fixed=False)
+        test = MaskedSequences(test, tokenizer, is_fixed=True)
+    definition = Task(model=functools.partial(model.build, objective), train=train, test=test)
+    source = describe_data(data, [digest], "the token IDs of the text")
+    return PretrainedTask(definition, tokenizer, source, notes)
+
+
+def _find_special_tokens(tokenizer: Any) -> tuple[list[int], list[int]]:
+    """Return the special tokens that the tokenizer adds before and after a text."""
+    plain, wrapped = (tokenizer("a", add_special_tokens=add)["input_ids"] for add in (False, True))
+    start = next(i for i in range(len(wrapped) + 1) if wrapped[i : i + len(plain)] == plain)
+    return wrapped[:start], wrapped[start + len(plain) :]
+
+
+def _check_length(tokens_P: NDArray[np.int32], name: str, stride: int, min_sequences: int) -> None:
+    if len(tokens_P) < min_sequences * stride:
+        raise UserError(
+            f"{name} is too short: it has {len(tokens_P):,} tokens, but at least "
+            f"{min_sequences * stride:,} are needed",
+            "use more text, or lower --seq-len",
+        )

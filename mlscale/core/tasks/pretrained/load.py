@@ -1,0 +1,92 @@
+"""Loading of the task that `--model` and `--data` define."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from mlscale.core.data.hub import HUB_PREFIX
+from mlscale.core.data.hub_models import parse_hub_model_id
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.custom import prepare_task
+from mlscale.core.tasks.pretrained.image_classification import build_image_classification_task
+from mlscale.core.tasks.pretrained.language_modeling import build_language_modeling_task
+from mlscale.core.tasks.pretrained.models import open_pretrained_model
+from mlscale.core.tasks.pretrained.objectives import choose_objective
+from mlscale.core.tasks.pretrained.text_classification import build_text_classification_task
+from mlscale.core.tasks.text import compute_perplexity
+from mlscale.core.transformers_models import quiet_transformers
+
+if TYPE_CHECKING:
+    from mlscale.core.tasks.base import TrainingTask
+    from mlscale.core.tasks.options import TaskOptions
+
+TASK_BUILDERS = {
+    "causal-lm": build_language_modeling_task,
+    "masked-lm": build_language_modeling_task,
+    "text-classification": build_text_classification_task,
+    "image-classification": build_image_classification_task,
+}
+READER_FLAG_REPLACEMENTS = {
+    r"(; )?use --kind multilabel": "",
+    r"use --errors replace to substitute U\+FFFD, or ": "",
+    r"(?<=classes); override this with --kind": "",
+    r"--kind( classes)?": "--objective text-classification",
+    r"--(text|pair|column)\b(?!-)": "--text-column",
+    r"--label\b(?!-)": "--label-column",
+    r"--task(?! FILE\.py)": "--data",
+}
+"""The shared readers name the flags of `pretrain` and `tokenize`; these are their equivalents."""
+
+
+def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: int) -> TrainingTask:
+    """Load the model and the data, and validate them together.
+
+    Raises:
+        UserError: The model or the data is unavailable, or they do not fit the objective.
+    """
+    assert options.model is not None  # noqa: S101 - checked by the configuration
+    assert options.data is not None  # noqa: S101
+    data = _resolve_data("--data", options.data)
+    if options.test_data is not None:
+        options = replace(options, test_data=_resolve_data("--test-data", options.test_data))
+    with quiet_transformers():
+        model = open_pretrained_model(options.model)
+        try:
+            objective = choose_objective(model, data, options)
+            built = TASK_BUILDERS[objective](model, objective, data, options, max_train)
+        except UserError as error:
+            hint = _replace_reader_flags(error.hint or "")
+            raise UserError(_replace_reader_flags(error.message), hint or None) from error
+        task = prepare_task(built.definition, options.model, max_train=max_train, seed=seed)
+    inferred = " (inferred; set --objective to change it)" if options.objective == "auto" else ""
+    notes = [f"objective: {objective}{inferred}", *map(_replace_reader_flags, built.notes)]
+    return replace(
+        task,
+        source=built.source,
+        processor=built.processor,
+        derived=compute_perplexity if objective == "causal-lm" else task.derived,
+        notes=(*notes, *model.notes, *task.notes),
+    )
+
+
+def _resolve_data(flag: str, data: str) -> str:
+    """Return an existing path, or a Hub dataset specification with its prefix."""
+    if data.startswith(HUB_PREFIX) or Path(data).exists():
+        return data
+    repository = data.partition(":")[0]
+    has_file_suffix = re.search(r"\.[a-z]{2,7}$", repository) is not None
+    if parse_hub_model_id(repository) is None or has_file_suffix:
+        raise UserError(
+            f"{flag} {data}: no such file or directory",
+            f"pass a path, or a Hugging Face Hub dataset as {HUB_PREFIX}OWNER/NAME",
+        )
+    return HUB_PREFIX + data
+
+
+def _replace_reader_flags(text: str) -> str:
+    for pattern, replacement in READER_FLAG_REPLACEMENTS.items():
+        text = re.sub(pattern, replacement, text)
+    return text

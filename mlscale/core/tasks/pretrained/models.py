@@ -1,0 +1,199 @@
+"""Loading of a Transformers model with the head that an objective needs."""
+
+from __future__ import annotations
+
+import copy
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import transformers
+
+from mlscale.core.data.hub_models import download_hub_model, parse_hub_model_id, resolve_model_path
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.tasks.saving import PRETRAINED_DIR
+from mlscale.core.transformers_models import infer_context_length
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch import nn
+
+AUTO_CLASS_NAMES = {
+    "causal-lm": ("AutoModelForCausalLM", "MODEL_FOR_CAUSAL_LM_MAPPING"),
+    "masked-lm": ("AutoModelForMaskedLM", "MODEL_FOR_MASKED_LM_MAPPING"),
+    "text-classification": (
+        "AutoModelForSequenceClassification",
+        "MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING",
+    ),
+    "image-classification": (
+        "AutoModelForImageClassification",
+        "MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING",
+    ),
+}
+"""The Transformers auto class of each objective, and its table of supported configurations."""
+DEFAULT_SEQ_LEN = 128
+MAX_LISTED_MODULES = 3
+
+
+@dataclass(eq=False)
+class PretrainedModel:
+    """A Transformers checkpoint on disk.
+
+    Args:
+        name: The value of `--model`.
+        directory: The directory of the checkpoint.
+        config: Its configuration. Changes apply to the models that are built afterward.
+
+    Attributes:
+        notes: Messages about the weights that were not in the checkpoint.
+    """
+
+    name: str
+    directory: Path
+    config: Any
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def objectives(self) -> list[str]:
+        """The objectives for which Transformers has a model class."""
+        supported = [
+            objective
+            for objective, (_, mapping) in AUTO_CLASS_NAMES.items()
+            if type(self.config) in getattr(transformers, mapping)
+        ]
+        # An encoder's causal LM class attends to future tokens unless `is_decoder` is set.
+        is_encoder = "masked-lm" in supported and not getattr(self.config, "is_decoder", False)
+        if getattr(self.config, "is_encoder_decoder", False):
+            return [name for name in supported if not name.endswith("-lm")]
+        return [name for name in supported if not (is_encoder and name == "causal-lm")]
+
+    def has_head(self, suffix: str) -> bool:
+        """Return whether the checkpoint was saved from a class whose name has this suffix."""
+        return any(name.endswith(suffix) for name in self.config.architectures or ())
+
+    def load_tokenizer(self) -> Any:
+        """Load the model's tokenizer, or raise `UserError`."""
+        tokenizer = self._load("tokenizer", transformers.AutoTokenizer)
+        if len(tokenizer) <= len(tokenizer.all_special_ids):  # built without any vocabulary file
+            raise UserError(
+                f"{self.name} has no tokenizer",
+                "save it in the model's directory with tokenizer.save_pretrained(DIR)",
+            )
+        vocab_size = getattr(self.config.get_text_config(), "vocab_size", None)
+        if vocab_size is not None and len(tokenizer) > vocab_size:
+            raise UserError(
+                f"the tokenizer of {self.name} has {len(tokenizer):,} tokens, but the model has "
+                f"only {vocab_size:,} embeddings",
+                "call model.resize_token_embeddings(len(tokenizer)) before saving the model",
+            )
+        return tokenizer
+
+    def load_image_processor(self) -> Any:
+        """Load the model's image processor, or raise `UserError`."""
+        from transformers.models.auto.image_processing_auto import AutoImageProcessor
+
+        return self._load("image processor", AutoImageProcessor)
+
+    def choose_seq_len(self, requested: int | None, objective: str) -> int:
+        """Return the sequence length, or raise `UserError` if it exceeds the model's context."""
+        with torch.device("meta"):
+            skeleton = self._get_auto_class(objective).from_config(copy.deepcopy(self.config))
+        limit = infer_context_length(skeleton, self.config.get_text_config().to_dict())
+        if requested is not None and requested > limit:
+            raise UserError(
+                f"--seq-len {requested} exceeds the context length of {self.name} ({limit})",
+                f"use --seq-len {limit} or less",
+            )
+        return requested or min(DEFAULT_SEQ_LEN, limit)
+
+    def set_classes(self, classes: Sequence[str]) -> dict[str, int]:
+        """Size the classification head, and return the index of each class.
+
+        If the checkpoint already predicts classes with these names, its indices are kept.
+        """
+        known = {str(name).casefold(): int(index) for index, name in self.config.id2label.items()}
+        if self.has_head("Classification") and all(name.casefold() in known for name in classes):
+            return {name: known[name.casefold()] for name in classes}
+        self.config.id2label = dict(enumerate(classes))
+        self.config.label2id = {name: index for index, name in enumerate(classes)}
+        return dict(self.config.label2id)
+
+    def build(self, objective: str) -> nn.Module:
+        """Load the weights in float32. Those that the checkpoint lacks are initialized randomly.
+
+        Raises:
+            UserError: The files are unreadable, or they contain almost none of the weights.
+        """
+        model, info = self._load(
+            "model",
+            self._get_auto_class(objective),
+            config=copy.deepcopy(self.config),
+            dtype=torch.float32,
+            ignore_mismatched_sizes=objective.endswith("classification"),
+            output_loading_info=True,
+        )
+        new_names = {*info["missing_keys"], *(key for key, *_ in info["mismatched_keys"])}
+        if len(new_names) > len(model.state_dict()) / 2:
+            raise UserError(
+                f"the weights in {self.name} do not match its config.json: "
+                f"{len(new_names)} tensors of {type(model).__name__} are missing"
+            )
+        modules = sorted({name.rpartition(".")[0] or name for name in new_names})
+        listed = ", ".join(modules[:MAX_LISTED_MODULES]) + ", ..." * bool(
+            modules[MAX_LISTED_MODULES:]
+        )
+        self.notes = [f"randomly initialized: {listed}"] if modules else []
+        loaded: nn.Module = model
+        return loaded
+
+    def _get_auto_class(self, objective: str) -> Any:
+        return getattr(transformers, AUTO_CLASS_NAMES[objective][0])
+
+    def _load(self, component: str, auto_class: Any, **kwargs: Any) -> Any:
+        return _load_component(self.name, self.directory, component, auto_class, **kwargs)
+
+
+def open_pretrained_model(name: str) -> PretrainedModel:
+    """Find or download a model, and read its configuration.
+
+    Args:
+        name: A model directory, a run directory that contains one, or a Hub model ID.
+
+    Raises:
+        UserError: The model does not exist, or Transformers cannot train it.
+    """
+    if Path(name).is_dir() or parse_hub_model_id(name) is not None:
+        directory = resolve_model_path(name)
+    elif re.fullmatch(r"[A-Za-z0-9][\w.-]*", name) and not Path(name).exists():
+        directory = download_hub_model(name)  # an ID without an owner, such as distilgpt2
+    else:
+        raise UserError(
+            f"--model {name} is not a directory or a Hugging Face Hub model ID",
+            "pass a directory from save_pretrained, or an ID such as distilbert/distilgpt2",
+        )
+    if (directory / PRETRAINED_DIR / "config.json").is_file():
+        directory /= PRETRAINED_DIR
+    if not (directory / "config.json").is_file():
+        raise UserError(
+            f"--model {name} has no config.json",
+            "for a model that is not from Transformers, use --task FILE.py:FUNCTION",
+        )
+    config = _load_component(name, directory, "configuration", transformers.AutoConfig)
+    if getattr(config, "quantization_config", None):
+        raise UserError(f"{name} is quantized, so it cannot be trained", "use the original model")
+    return PretrainedModel(name, directory, config)
+
+
+def _load_component(
+    name: str, directory: Path, component: str, auto_class: Any, **kwargs: Any
+) -> Any:
+    try:
+        return auto_class.from_pretrained(directory, trust_remote_code=False, **kwargs)
+    except Exception as error:  # Transformers and its backends raise many types
+        raise UserError(
+            f"cannot load the {component} of {name}: {summarize_error(error)}",
+            "for a model that needs custom code, use --task FILE.py:FUNCTION",
+        ) from error

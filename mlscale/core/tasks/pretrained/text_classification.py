@@ -1,0 +1,155 @@
+"""Sequence classification, regression and multi-label classification on labeled texts."""
+
+from __future__ import annotations
+
+import functools
+import os
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from mlscale.core.data.labeled.base import MULTILABEL_SEPARATOR, split_examples
+from mlscale.core.data.labeled.columns import ColumnSelection
+from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
+from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_task
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.definition import Task
+from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from torch import Tensor
+
+    from mlscale.core.data.labeled.base import Example
+    from mlscale.core.data.labeled.base import Task as LabeledDataset
+    from mlscale.core.tasks.options import TaskOptions
+    from mlscale.core.tasks.pretrained.models import PretrainedModel
+
+PROBLEM_TYPES = {
+    "classes": "single_label_classification",
+    "number": "regression",
+    "labels": "multi_label_classification",
+}
+"""Transformers' `problem_type` for each supported kind of label."""
+
+
+class TextCollator:
+    """Tokenizes labeled texts, and pads them to the longest of the batch.
+
+    Args:
+        tokenizer: A Transformers tokenizer.
+        seq_len: Longer texts are truncated.
+        kind: A key of `PROBLEM_TYPES`.
+        class_ids: The index of each class name.
+        num_labels: The number of model outputs.
+    """
+
+    def __init__(
+        self, tokenizer: Any, seq_len: int, kind: str, class_ids: Mapping[str, int], num_labels: int
+    ) -> None:
+        self._tokenizer, self._seq_len, self._kind = tokenizer, seq_len, kind
+        self._class_ids, self._num_labels = class_ids, num_labels
+
+    def __call__(self, examples: list[Example]) -> dict[str, Tensor]:
+        """Return the model's keyword arguments for a batch."""
+        has_pairs = any(example.pair is not None for example in examples)
+        encoded = self._tokenizer(
+            [example.text for example in examples],
+            [example.pair or "" for example in examples] if has_pairs else None,
+            padding=True,
+            padding_side="right",  # absolute position embeddings count from the left
+            truncation=True,
+            max_length=self._seq_len,
+            return_tensors="pt",
+        )
+        labels = torch.tensor([self._encode_label(example.label) for example in examples])
+        return {**encoded, "labels": labels}
+
+    def _encode_label(self, label: str) -> int | float | list[float]:
+        if self._kind == "classes":
+            return self._class_ids[label]
+        if self._kind == "number":
+            return float(label)
+        present = {self._class_ids[name] for name in label.split(MULTILABEL_SEPARATOR) if name}
+        return [float(index in present) for index in range(self._num_labels)]
+
+
+def build_text_classification_task(
+    model: PretrainedModel, objective: str, data: str, options: TaskOptions, max_train: int | None
+) -> PretrainedTask:
+    """Read labeled texts, and give the model a head for their labels.
+
+    Raises:
+        UserError: The data is unreadable, or it has one label per word.
+    """
+    text_column, _, pair_column = (options.text_column or "").partition(",")
+    columns = ColumnSelection(text_column or None, pair_column or None, options.label_column)
+    dataset = _read(data, columns, "classes" if options.objective != "auto" else None)
+    if dataset.kind not in PROBLEM_TYPES:
+        raise UserError(
+            f"{data} has one label per word, but --model supports only one per text",
+            "for token classification, use --task FILE.py:FUNCTION",
+        )
+    train, test, notes = _choose_splits(dataset, options.test_data, columns)
+
+    model.config.problem_type = PROBLEM_TYPES[dataset.kind]
+    class_ids = model.set_classes(_list_classes(dataset, test))
+    tokenizer = model.load_tokenizer()
+    _ensure_pad_token(model, tokenizer)
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # data loading workers are forked
+    seq_len = model.choose_seq_len(options.seq_len, objective)
+    definition = Task(
+        model=functools.partial(model.build, objective),
+        train=train,
+        test=test,
+        collate=TextCollator(tokenizer, seq_len, dataset.kind, class_ids, model.config.num_labels),
+    )
+    targets = "numeric labels" if dataset.kind == "number" else f"{len(class_ids):,} classes"
+    notes.append(f"{len(train):,} training and {len(test):,} test texts with {targets}")
+    lines = (
+        f"{example.label}\t{example.text}\t{example.pair or ''}" for example in (*train, *test)
+    )
+    source = describe_data(data, lines, dataset.source.hashed)
+    source = replace(source, version=dataset.source.version, licence=dataset.source.licence)
+    return PretrainedTask(definition, tokenizer, source, notes)
+
+
+def _read(data: str, columns: ColumnSelection, kind: str | None) -> LabeledDataset:
+    """Read a path or a Hub dataset. A path is never taken for the name of a built-in dataset."""
+    return load_task(f"./{data}" if data in BUILTIN_TASK_NAMES else data, None, columns, kind)
+
+
+def _choose_splits(
+    dataset: LabeledDataset, test_data: str | None, columns: ColumnSelection
+) -> tuple[Sequence[Example], Sequence[Example], list[str]]:
+    """Return the training examples, the test examples and the reader's notes."""
+    splits, notes = dataset.source_splits, [*dataset.notes]
+    if test_data is not None:
+        kind = next(name for name, kind in TASK_TYPES_BY_OPTION.items() if kind == dataset.kind)
+        test_dataset = _read(test_data, columns, kind)
+        return splits["train"], test_dataset.source_splits["train"], notes
+    if test := splits.get("test") or splits.get("dev"):
+        return splits["train"], test, notes
+    train, test, _ = split_examples(splits["train"], has_test=True)
+    return train, test, notes
+
+
+def _list_classes(dataset: LabeledDataset, test: Sequence[Example]) -> list[str]:
+    """Return the class names, including those that occur only in the test set."""
+    if dataset.kind == "number":
+        return ["value"]
+    labels = [example.label for example in (*dataset.source_splits["train"], *test)]
+    if dataset.kind == "labels":
+        labels = [name for label in labels for name in label.split(MULTILABEL_SEPARATOR) if name]
+    return [*dataset.labels, *sorted(set(labels) - set(dataset.labels))]
+
+
+def _ensure_pad_token(model: PretrainedModel, tokenizer: Any) -> None:
+    """Pad with the end-of-text token if necessary. A decoder finds the last token by the pad ID."""
+    if tokenizer.pad_token_id is None:
+        if tokenizer.eos_token_id is None:
+            raise UserError(f"the tokenizer of {model.name} has no padding or end-of-text token")
+        tokenizer.pad_token = tokenizer.eos_token
+    model.config.get_text_config().pad_token_id = tokenizer.pad_token_id
