@@ -70,6 +70,8 @@ def resolve_config(
     values |= _detect_values(config_type)
     _merge(values, file_values, source=f"{config_file}: ")
     _merge(values, _parse_strings(config_type, nested_options))
+    if values.get("use_task_lr") and not options.keys().isdisjoint(("lr", "lrs")):
+        values["use_task_lr"] = False  # An explicit learning rate also overrides a config file.
     for field in dataclasses.fields(config_type):
         if is_required(field) and field.name not in values:
             raise UserError(f"{get_display_name(field)} is required", str(field.metadata["help"]))

@@ -16,8 +16,9 @@ from mlscale.cli import execute, main
 from mlscale.cli.groups import add_command
 from mlscale.commands.base import Command
 from mlscale.commands.resolution import parse_count
-from mlscale.core.config import SeededConfig, opt, to_dict, validate_fields
+from mlscale.core.config import SeededConfig, format_flag, opt, to_dict, validate_fields
 from mlscale.core.files import to_json
+from mlscale.core.tasks.options import TaskOptions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -390,6 +391,8 @@ def test_command_has_common_flags_and_complete_help(command: Any) -> None:
     flags = {flag for item in options for flag in item.opts}
     common = {"--json", "--out", "--overwrite", "--seed", "--quiet", "--debug", "--config"}
     assert common <= flags
+    if "--loader-workers" in flags:  # These commands share one set of task options.
+        common |= flags & {format_flag(field.name) for field in dataclasses.fields(TaskOptions)}
     # New commands stay at 19. The exceptions have released flags that cannot be removed.
     assert len(options) - len(common) <= {"probe": 21, "quantize": 22}.get(command.name, 20)
     assert command.help

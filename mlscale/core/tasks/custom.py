@@ -82,7 +82,7 @@ def prepare_task(
     """
     _check_field_types(definition)
     factory = ModelFactory(definition.model)
-    with seed_global_rngs(DEFINITION_SEED), torch.enable_grad():  # type: ignore[no-untyped-call]
+    with seed_global_rngs(DEFINITION_SEED), torch.enable_grad():
         model = factory().eval()
         train, test = (_wrap_dataset(definition, split, model) for split in ("train", "test"))
         digest, is_reproducible = _hash_examples(train, test)
@@ -259,4 +259,10 @@ def _validate_on_examples(
         notes=tuple(notes),
     )
     optimizer = task.make_optimizer([param for param in model.parameters() if param.requires_grad])
-    return replace(task, lr=None if optimizer is None else optimizer.param_groups[0]["lr"])
+    if optimizer is None:
+        return task
+    lr = optimizer.param_groups[0]["lr"]
+    note = (
+        f"the task's optimizer replaces --optimizer: {type(optimizer).__name__}, default lr {lr:g}"
+    )
+    return replace(task, lr=lr, notes=(*task.notes, note))

@@ -52,6 +52,7 @@ def _convert_number_lists(example: Any) -> Any:
 
 def split_targets(collated: Any) -> tuple[Any, Any]:
     """Split a collated batch into its inputs and its targets, which may be None."""
+    inputs: Any
     if isinstance(collated, Mapping):
         label_key = next((key for key in LABEL_KEYS if key in collated), None)
         inputs = {key: value for key, value in collated.items() if key != label_key}

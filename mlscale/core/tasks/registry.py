@@ -123,7 +123,7 @@ def load_task(config: TaskOptions) -> TrainingTask:
     else:
         return make_task(name, data_dir=settings.data_dir, **subset)
     track_digest(f"the data of task {task.name}", task.source.sha256)
-    examples_per_pass = getattr(config, "micro_batch", None) or getattr(config, "batch", 1)
+    examples_per_pass = settings.micro_batch if hasattr(settings, "micro_batch") else settings.batch
     return replace(
         task,
         max_eval_batch_size=EVAL_BATCH_SIZE_MULTIPLIER * examples_per_pass,

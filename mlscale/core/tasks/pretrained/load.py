@@ -49,18 +49,18 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
     """
     assert options.model is not None  # noqa: S101 - checked by the configuration
     assert options.data is not None  # noqa: S101
-    data = _resolve_data("--data", options.data)
+    name, data = options.model, _resolve_data("--data", options.data)
     if options.test_data is not None:
         options = replace(options, test_data=_resolve_data("--test-data", options.test_data))
     with quiet_transformers():
-        model = open_pretrained_model(options.model)
+        model = open_pretrained_model(name)
         try:
             objective = choose_objective(model, data, options)
             built = TASK_BUILDERS[objective](model, objective, data, options, max_train)
         except UserError as error:
             hint = _replace_reader_flags(error.hint or "")
             raise UserError(_replace_reader_flags(error.message), hint or None) from error
-        task = prepare_task(built.definition, options.model, max_train=max_train, seed=seed)
+        task = prepare_task(built.definition, name, max_train=max_train, seed=seed)
     inferred = " (inferred; set --objective to change it)" if options.objective == "auto" else ""
     notes = [f"objective: {objective}{inferred}", *map(_replace_reader_flags, built.notes)]
     return replace(

@@ -34,8 +34,10 @@ def choose_objective(model: PretrainedModel, data: str, options: TaskOptions) ->
             f"{model.name} ({model.config.model_type}) does not support {objective}",
             f"it supports: {', '.join(supported)}" if supported else "use --task FILE.py:FUNCTION",
         )
-    inapplicable = {"--label-column": options.label_column} if objective.endswith("-lm") else {}
-    if objective == "image-classification":
+    inapplicable: dict[str, object] = {}
+    if objective.endswith("-lm"):
+        inapplicable = {"--label-column": options.label_column}
+    elif objective == "image-classification":
         inapplicable = {"--text-column": options.text_column, "--seq-len": options.seq_len}
     for flag, value in inapplicable.items():
         if value is not None:

@@ -1,0 +1,72 @@
+"""Tests for the task options that `decentral`, `batch` and `interlock` share."""
+
+import dataclasses
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from mlscale.commands.registry import iter_commands
+from mlscale.commands.resolution import resolve_config
+from mlscale.core.config import to_dict
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.options import TaskOptions
+from mlscale.core.tasks.registry import apply_task_lr
+from mlscale.core.trust import check_run_trust
+
+COMMANDS = [command for command in iter_commands() if issubclass(command.config_type, TaskOptions)]
+CUSTOM = {"task": "tasks/mine.py:make_task"}
+each_command = pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.name)
+
+
+def get_lrs(config):
+    applied = apply_task_lr(config, SimpleNamespace(lr=0.003))
+    return getattr(applied, "lrs", None) or (applied.lr,)
+
+
+def test_all_training_commands_of_the_three_studies_take_task_options():
+    assert sorted(command.name for command in COMMANDS) == [
+        *("batch.probe", "batch.study", "batch.train"),
+        *("decentral.bench", "decentral.train"),
+        *("interlock.bench", "interlock.train"),
+    ]
+
+
+@each_command
+def test_model_gets_fine_tuning_defaults_that_options_override(command):
+    options = {"model": "owner/name", "data": "text.txt"}
+    config = resolve_config(command, options)
+    assert config.optimizer == "adamw"
+    assert max(get_lrs(config)) < 1e-3
+    assert "/" not in command.label(config)
+    assert resolve_config(command, {**options, "optimizer": "sgd"}).optimizer == "sgd"
+
+
+@each_command
+def test_task_learning_rate_applies_unless_one_is_given(command, tmp_path):
+    config = resolve_config(command, CUSTOM)
+    assert 0.003 in get_lrs(config)
+    assert "/" not in command.label(config)
+    fields = {field.name for field in dataclasses.fields(config)}
+    explicit = {"lrs": "0.05"} if "lrs" in fields else {"lr": 0.05}
+    assert get_lrs(resolve_config(command, CUSTOM | explicit)) == (0.05,)
+    file = tmp_path / "settings.json"
+    file.write_text(json.dumps(to_dict(config)))
+    assert get_lrs(resolve_config(command, CUSTOM | explicit, config_file=file)) == (0.05,)
+    with pytest.raises(UserError, match="requires --trust"):
+        check_run_trust(tmp_path, to_dict(config))
+
+
+@each_command
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"model": "m"}, "--model requires --data"),
+        ({"data": "text.txt"}, "--data requires --model"),
+        ({"model": "m", "data": "text.txt", "task": "digits"}, "cannot be combined"),
+        ({**CUSTOM, "data_dir": "."}, "--data-dir applies only to built-in tasks"),
+    ],
+)
+def test_options_must_select_exactly_one_task(command, options, message):
+    with pytest.raises(UserError, match=message):
+        resolve_config(command, options)
