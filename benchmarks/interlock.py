@@ -39,9 +39,10 @@ from mlscale.interlock.config import (
     parse_strategy_reach,
 )
 from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
-from mlscale.interlock.stage import PipelineStage, accumulate_pipeline_gradients
-from mlscale.interlock.training.learner import PipelineSetup, StageTrainer
-from mlscale.interlock.training.worker import train_stage_epochs
+from mlscale.interlock.stage import PipelineStage
+from mlscale.interlock.training.learner import build_stage_trainer, build_stage_trainers
+from mlscale.interlock.training.loop import SingleProcessRunner, make_stage_runner, train_steps
+from mlscale.interlock.training.setup import PipelineSetup
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -118,11 +119,11 @@ def build_benchmark_pipeline(config: TrainConfig, *, computes: bool) -> Pipeline
     if computes:
         text = make_task("text-gpt", max_train=NUM_BATCHES * config.batch)
         return PipelineSetup(
-            config, dataclasses.replace(text, build=partial(ByteGPT, 128, num_layers=4)), (3,)
+            config, dataclasses.replace(text, build=partial(ByteGPT, 128, num_layers=4)), (3,), 6
         )
     digits = make_task("digits", max_train=NUM_BATCHES * config.batch)
     task = dataclasses.replace(digits, build=partial(build_mlp, config.stages))
-    return PipelineSetup(config, task, tuple(range(1, config.stages)))
+    return PipelineSetup(config, task, tuple(range(1, config.stages)), config.stages)
 
 
 def run_stage(
@@ -131,7 +132,7 @@ def run_stage(
     """Train one stage, and report the wall-clock and CPU time at the end of each batch."""
     torch.set_num_threads(1)
     pipeline = build_benchmark_pipeline(config, computes=not unit_s)
-    learner = StageTrainer(pipeline, stage_index, None)
+    learner = build_stage_trainer(pipeline, stage_index, "cpu")
     dist.init_process_group(
         "gloo",
         init_method=f"file://{rendezvous}",
@@ -144,8 +145,10 @@ def run_stage(
     elif unit_s:
         learner.stage.__class__ = SleepingStage
         learner.stage.unit_s = unit_s  # type: ignore[attr-defined]
-    reports = train_stage_epochs(pipeline, learner, 0)
-    results.put([(time.time(), time.process_time()) for *_, report in reports if report is None])
+    runner = make_stage_runner(pipeline, learner)
+    steps = train_steps(pipeline, [learner], runner)
+    results.put([(time.time(), time.process_time()) for _ in steps])
+    runner.barrier()
     dist.destroy_process_group()
 
 
@@ -153,16 +156,11 @@ def run_single_process(config: TrainConfig, results: Any) -> None:
     """Train all stages in one process, and report the times like `run_stage`."""
     torch.set_num_threads(1)
     pipeline = build_benchmark_pipeline(config, computes=True)
-    learners = [StageTrainer(pipeline, index, None) for index in range(config.stages)]
-    ends = []
-    for batch in range(NUM_BATCHES):
-        accumulate_pipeline_gradients(
-            [learner.stage for learner in learners], [learners[0].get_micro_batch(0, batch, 0)]
-        )
-        for learner in learners:
-            learner.step(0, batch)
-        ends.append((time.time(), time.process_time()))
-    results.put(ends)
+    learners = build_stage_trainers(pipeline, pipeline.build_network())
+    runner = SingleProcessRunner([learner.stage for learner in learners])
+    results.put(
+        [(time.time(), time.process_time()) for _ in train_steps(pipeline, learners, runner)]
+    )
 
 
 def measure_period_s(config: TrainConfig, unit_s: float) -> tuple[float, float, float]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from mlscale.commands.base import Command
+from mlscale.core.tasks.options import make_task_defaults
 from mlscale.interlock.config import (
     BENCH_PRESETS,
     TRAIN_PRESETS,
@@ -11,15 +12,22 @@ from mlscale.interlock.config import (
     TrainConfig,
 )
 
+FINETUNING_DEFAULTS = {"optimizer": "adamw", "epochs": 3, "batch": 16}
+"""The defaults of `--model` runs, apart from their learning rates."""
+
 INTERLOCK_TRAIN_COMMAND = Command(
     name="interlock.train",
     summary="Train a network that is partitioned into pipeline stages.",
-    examples=("mlscale interlock train --strategy pairwise --stages 4",),
+    examples=(
+        "mlscale interlock train --strategy pairwise --stages 4",
+        "mlscale interlock train --model distilbert/distilgpt2 --data train.txt",
+    ),
     config_type=TrainConfig,
     run="mlscale.interlock.training.run:run",
     summarize="mlscale.interlock.terminal:summarize_train",
     presets=TRAIN_PRESETS,
-    label=lambda config: f"{config.task}-{config.strategy}",
+    defaults=make_task_defaults(finetune=FINETUNING_DEFAULTS | {"lr": 5e-5}),
+    label=lambda config: f"{config.task_label}-{config.strategy}",
     distributed=True,
 )
 INTERLOCK_BENCH_COMMAND = Command(
@@ -30,7 +38,8 @@ INTERLOCK_BENCH_COMMAND = Command(
     run="mlscale.interlock.bench.run:run",
     summarize="mlscale.interlock.terminal:summarize_bench",
     presets=BENCH_PRESETS,
-    label=lambda config: f"{config.task}-{config.stages}",
+    defaults=make_task_defaults(finetune=FINETUNING_DEFAULTS | {"lrs": (2e-5, 5e-5), "seeds": 3}),
+    label=lambda config: f"{config.task_label}-{config.stages}",
 )
 INTERLOCK_PLAN_COMMAND = Command(
     name="interlock.plan",

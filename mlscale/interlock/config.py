@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import re
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.engine.config import JobSettings
+from mlscale.core.devices import check_device_name
+from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
+from mlscale.core.tasks.options import TASK_HELP, TaskOptions
 from mlscale.core.torchrun import get_torchrun_world_size
 
 if TYPE_CHECKING:
@@ -19,6 +22,11 @@ REACH_BY_STRATEGY = {"local": 1, "pairwise": 2}
 BASELINE_STRATEGIES = ("gpipe", "1f1b")
 """Strategies that train end to end with PyTorch's built-in pipeline schedules."""
 MIN_TORCH_VERSION_FOR_PIPELINING = (2, 8)
+TiedEmbeddingsMode = Literal["auto", "tie", "untie"]
+TIED_EMBEDDINGS_HELP = (
+    "Weights that several stages share: keep them tied, which synchronizes those stages, or train "
+    "separate copies. auto unties a Transformers model unless training is end to end."
+)
 
 
 def check_pipeline_support(strategy: str) -> None:
@@ -74,6 +82,37 @@ def get_strategy_name(reach: int, num_stages: int) -> str:
     return {number: name for name, number in REACH_BY_STRATEGY.items()}.get(reach, f"{reach}-wise")
 
 
+class Method(NamedTuple):
+    """An entry of `--strategies`, such as "pairwise", "local+end-to-end" or "pairwise@1".
+
+    Attributes:
+        strategies: The strategy, followed by the one for the second half of training, if any.
+        local_loss_weight: The weight after "@", or None if the name has none.
+    """
+
+    strategies: tuple[str, ...]
+    local_loss_weight: float | None
+
+
+def parse_method(name: str) -> Method:
+    """Parse an entry of `--strategies`.
+
+    Raises:
+        UserError: The name has more than two strategies, or an invalid local loss weight.
+    """
+    strategies, separator, suffix = name.partition("@")
+    try:
+        weight = float(suffix) if separator else None
+    except ValueError:
+        weight = math.nan
+    if strategies.count("+") > 1 or not 0 <= (weight or 0) < math.inf:
+        raise UserError(
+            f"invalid strategy {name!r}",
+            "use NAME or NAME+NAME, optionally with a local loss weight, e.g. pairwise@1",
+        )
+    return Method(tuple(strategies.split("+")), weight)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanConfig(SeededConfig):
     """Configuration of `mlscale interlock plan`."""
@@ -112,7 +151,7 @@ class PlanConfig(SeededConfig):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainConfig(SeededConfig):
+class TrainConfig(TaskOptions, SeededConfig):
     """Configuration of `mlscale interlock train`."""
 
     strategy: str = opt(
@@ -142,6 +181,15 @@ class TrainConfig(SeededConfig):
         cli_name="switch-at",
         section="Pipeline",
     )
+    local_loss_weight: float = opt(
+        0.0,
+        help=(
+            "Weight of a stage's own auxiliary loss, added to the downstream loss that trains it. "
+            "Try 1 if activations explode."
+        ),
+        ge=0,
+        section="Pipeline",
+    )
     cut: tuple[int, ...] = opt(
         (),
         help=(
@@ -164,9 +212,8 @@ class TrainConfig(SeededConfig):
     head_layers: int = opt(
         0, help="Number of extra blocks in each auxiliary head.", ge=0, le=8, section="Pipeline"
     )
-    task: str = opt(
-        "digits-resnet8", help="Training task, e.g. text-gpt or cifar10.", section="Data"
-    )
+    tied_embeddings: TiedEmbeddingsMode = opt("auto", help=TIED_EMBEDDINGS_HELP, section="Pipeline")
+    task: str = opt("digits-resnet8", help=TASK_HELP, section="Data")
     data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
     max_train: int | None = opt(
         None,
@@ -199,6 +246,22 @@ class TrainConfig(SeededConfig):
         help="Run one process per stage, or all stages in one process. The results are identical.",
         section="Pipeline",
     )
+    device: str = opt(
+        "auto",
+        help=(
+            "Compute device: auto, cpu, cuda, cuda:N or mps. auto uses GPUs if each process can "
+            "have one."
+        ),
+        may_change=True,
+        section="Execution",
+    )
+    checkpoint_every_s: float = opt(
+        300.0,
+        help="Seconds between checkpoints within an epoch.",
+        gt=0,
+        flag=False,
+        may_change=True,
+    )
     silence_limit_s: float = opt(
         600.0,
         help="Heartbeat timeout in seconds, after which a stage counts as failed.",
@@ -210,6 +273,8 @@ class TrainConfig(SeededConfig):
     def __post_init__(self) -> None:
         """Validate the fields, the strategies, the micro-batches and the split points."""
         validate_fields(self)
+        self.check_task_options()
+        check_device_name(self.device)
         for strategy in (self.strategy, self.finish):
             if strategy is not None:
                 parse_strategy_reach(strategy, self.stages)
@@ -238,18 +303,45 @@ class TrainConfig(SeededConfig):
                 f"{len(self.cut)}"
             )
 
+    def get_reach(self, epoch: int) -> int:
+        """Return the n of the n-wise strategy that trains a zero-based epoch."""
+        is_finishing = epoch >= self.finish_at * self.epochs
+        strategy = self.finish if is_finishing and self.finish else self.strategy
+        return parse_strategy_reach(strategy, self.stages)
+
+    @property
+    def reaches(self) -> set[int]:
+        """The n of each n-wise strategy that trains some epoch."""
+        return {self.get_reach(0), self.get_reach(self.epochs - 1)}
+
+    @property
+    def supports_local_loss(self) -> bool:
+        """Whether some stage has an auxiliary head, but is trained on a downstream loss."""
+        return any(1 < reach < self.stages for reach in self.reaches)
+
+    @property
+    def would_use_local_loss(self) -> bool:
+        """Whether the local loss is disabled, and enabling it would change training."""
+        return self.supports_local_loss and not self.local_loss_weight
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BenchConfig(JobSettings, SeededConfig):
+class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
     """Configuration of `mlscale interlock bench`."""
 
     strategies: tuple[str, ...] = opt(
-        ("local", "pairwise", "3-wise", "end-to-end", "local+end-to-end"),
+        ("local", "pairwise", "pairwise@1", "3-wise", "end-to-end", "local+end-to-end"),
         help=(
             "Comma-separated strategies to compare. A+B switches from A to B halfway through "
-            "training."
+            "training, and A@W trains with a local loss weight of W."
         ),
         metavar="NAME,NAME",
+        section="Comparison",
+    )
+    local_loss_weight: float = opt(
+        0.0,
+        help="Weight of a stage's own auxiliary loss, for the strategies without a suffix @W.",
+        ge=0,
         section="Comparison",
     )
     stages: int = opt(4, help="Number of pipeline stages.", ge=2, section="Pipeline")
@@ -268,9 +360,8 @@ class BenchConfig(JobSettings, SeededConfig):
     head_layers: int = opt(
         0, help="Number of extra blocks in each auxiliary head.", ge=0, le=8, section="Pipeline"
     )
-    task: str = opt(
-        "digits-resnet8", help="Training task, e.g. text-gpt or cifar10.", section="Data"
-    )
+    tied_embeddings: TiedEmbeddingsMode = opt("auto", help=TIED_EMBEDDINGS_HELP, section="Pipeline")
+    task: str = opt("digits-resnet8", help=TASK_HELP, section="Data")
     data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
     max_train: int | None = opt(
         None,
@@ -312,10 +403,22 @@ class BenchConfig(JobSettings, SeededConfig):
         may_change=True,
         section="Comparison",
     )
+    loss_margin: float = opt(
+        0.05,
+        help=(
+            "Non-inferiority margin for tasks without accuracy: the largest acceptable relative "
+            "increase in test loss."
+        ),
+        ge=0,
+        may_change=True,
+        section="Comparison",
+    )
 
     def __post_init__(self) -> None:
         """Validate the fields and the training configuration of each strategy."""
         validate_fields(self)
+        self.check_task_options()
+        check_device_name(self.device)
         if "end-to-end" not in self.strategies or len({*self.strategies}) < len(self.strategies):
             raise UserError("--strategies must include end-to-end and must not contain duplicates")
         for strategy in self.strategies:
@@ -323,10 +426,13 @@ class BenchConfig(JobSettings, SeededConfig):
 
     def training(self, strategy: str, lr: float, seed: int, micro_batches: int = 1) -> TrainConfig:
         """Build the configuration of one single-process run. Accuracy is engine-independent."""
-        first, _, finish = strategy.partition("+")
+        (first, *finish), weight = parse_method(strategy)
         return TrainConfig(
+            **self.get_task_options(),
             strategy=first,
-            finish=finish or None,
+            finish=finish[0] if finish else None,
+            local_loss_weight=self.local_loss_weight if weight is None else weight,
+            tied_embeddings=self.tied_embeddings,
             stages=self.stages,
             task=self.task,
             data_dir=self.data_dir,

@@ -22,16 +22,24 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
         yield metrics_table(document["metrics"], labels={"test_loss": "test loss"})
     protocol = document["protocol"]
     layers = ", ".join(map(str, protocol["layers_in_stages"]))
-    yield f"{protocol['strategy']}, layers per stage: {layers}"
+    weight = protocol.get("local_loss_weight")  # missing in older results
+    suffix = f" with local loss weight {weight:g}" if weight else ""
+    yield f"{protocol['strategy']}{suffix}, layers per stage: {layers}"
 
 
 def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize each strategy's accuracy, speed and memory, and the recommendation."""
-    from mlscale.interlock.bench.report import build_costs_table, build_strategies_table
+    """Summarize each strategy's test metrics, speed and memory, and the recommendation."""
+    from mlscale.interlock.bench.report import (
+        build_costs_table,
+        build_metrics_table,
+        build_strategies_table,
+    )
 
     tables = document["tables"]
     if tables.get("strategies"):
         yield short_table(build_strategies_table(tables["strategies"]))
+        if metrics := build_metrics_table(tables["strategies"]):
+            yield short_table(metrics)
         if tables.get("costs"):  # missing in older results
             yield short_table(build_costs_table(tables["costs"]))
         for name, sentence in tables["found"].items():

@@ -6,29 +6,33 @@ stage: the simulated schedule of `interlock plan`, or 1F1B for end-to-end traini
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import weakref
 from collections import Counter
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import torch
 from torch import nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
 
-from mlscale.interlock.config import parse_strategy_reach
+from mlscale.core.tasks.batch import list_tensors, map_tensors
+from mlscale.interlock.config import parse_method, parse_strategy_reach
 from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
 from mlscale.interlock.schedule import TASK_PRIORITIES, StageTask, make_forward_task
-from mlscale.interlock.training.learner import StageTrainer
+from mlscale.interlock.training.learner import build_stage_trainers
+from mlscale.interlock.training.loop import iter_batches
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from torch import Tensor
 
+    from mlscale.core.tasks.batch import Batch
     from mlscale.interlock.config import BenchConfig
     from mlscale.interlock.stage import PipelineStage
-    from mlscale.interlock.training.learner import PipelineSetup
+    from mlscale.interlock.training.setup import PipelineSetup
 
     Schedule = Iterable[tuple[int, StageTask]]
     """(stage index, task) pairs in execution order."""
@@ -112,12 +116,19 @@ class CheckpointedLayer(nn.Module):
         super().__init__()
         self.layer = layer
 
-    def forward(self, x: Tensor) -> Tensor:
+    def forward(self, inputs: Any) -> Any:
         """Run the wrapped layer under activation checkpointing."""
+
+        def run_layer(_: Tensor, *tensors: Tensor) -> Any:
+            remaining = iter(tensors)
+            return self.layer(map_tensors(lambda _: next(remaining), inputs))
+
         # Reentrant checkpointing computes no weight gradients unless an input requires grad.
         dummy = torch.zeros((), requires_grad=True)
-        output: Tensor = checkpoint(lambda x, _: self.layer(x), x, dummy, use_reentrant=True)
-        return output
+        outputs = checkpoint(run_layer, dummy, *list_tensors(inputs), use_reentrant=True)
+        if isinstance(outputs, tuple):  # side inputs have no gradient
+            return (outputs[0], *map_tensors(torch.detach, outputs[1:]))
+        return outputs
 
 
 def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[StrategyCostRow]:
@@ -126,7 +137,9 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[Strategy
     A strategy that switches halfway ("a+b") gets one row per half. `pipeline` may be that of any of
     the benchmark's training runs.
     """
-    names = dict.fromkeys(half for name in config.strategies for half in name.split("+"))
+    names = dict.fromkeys(
+        half for name in config.strategies for half in parse_method(name).strategies
+    )
     rows: list[StrategyCostRow] = []
     for name in [*names, CHECKPOINTED_STRATEGY]:
         strategy = "end-to-end" if name == CHECKPOINTED_STRATEGY else name
@@ -135,15 +148,18 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[Strategy
             config.micro_batches,
         )
         settings = config.training(strategy, config.lrs[0], config.seed, num_micro_batches)
-        strategy_pipeline = pipeline._replace(config=settings)
-        learners = [StageTrainer(strategy_pipeline, index, None) for index in range(config.stages)]
-        stages = [learner.stage for learner in learners]
+        strategy_pipeline = pipeline._replace(
+            config=dataclasses.replace(settings, loader_workers=0)
+        )
+        network = strategy_pipeline.build_network()
+        stages = [learner.stage for learner in build_stage_trainers(strategy_pipeline, network)]
         period = compute_1f1b_period(config.stages, num_micro_batches)
         busy = 3 / period  # forward costs 1 time unit, backward costs 2
         if name == CHECKPOINTED_STRATEGY:
             period *= RECOMPUTE_TIME_FACTOR
-            for stage in stages:
-                stage.body = nn.Sequential(*map(CheckpointedLayer, stage.body.children()))
+            for stage, indices in zip(stages, pipeline.layer_ranges, strict=True):
+                layers = (CheckpointedLayer(network.layers[index]) for index in indices)
+                stage.body = nn.Sequential(*layers).train()
         order: Schedule = make_1f1b_schedule(config.stages, num_micro_batches)
         if reach < config.stages:
             timeline = simulate_pipeline(
@@ -159,9 +175,7 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[Strategy
                 for event in timeline.tasks
                 if event.task.batch == WARMUP_BATCHES
             ]
-        micro_batches = [
-            learners[0].get_micro_batch(0, 0, part) for part in range(num_micro_batches)
-        ]
+        micro_batches = next(iter_batches(strategy_pipeline, "cpu"))
         activation_bytes, hop_bytes = measure_batch_costs(stages, order, micro_batches)
         rows.append(
             {
@@ -188,21 +202,23 @@ def make_1f1b_schedule(num_stages: int, num_parts: int) -> Schedule:
 
 
 def measure_batch_costs(
-    stages: Sequence[PipelineStage], order: Schedule, parts: Sequence[tuple[Tensor, Tensor]]
+    stages: Sequence[PipelineStage], order: Schedule, parts: Sequence[Batch]
 ) -> tuple[list[int], list[int]]:
     """Run one batch through all stages, measuring activation memory and communication.
 
     Args:
         stages: The stages of one network.
         order: The (stage index, task) pairs to execute.
-        parts: Inputs and targets of each micro-batch.
+        parts: The micro-batches.
 
     Returns:
         The peak activation bytes of each stage, and the bytes sent between adjacent stages.
     """
     trackers = [ActivationMemoryTracker(stage.body, stage.head) for stage in stages]
     hop_bytes = [0] * (len(stages) - 1)
-    inbox = {(0, part, -1): inputs for part, (inputs, _) in enumerate(parts)}
+    inbox = {(0, part, -1): batch.inputs for part, batch in enumerate(parts)}
+    for stage in stages:
+        stage.begin_batch([batch.num_targets for batch in parts])
     for index, task in order:
         stage, part, output = stages[index], task.part, None
         with trackers[index].track():
@@ -211,10 +227,10 @@ def measure_batch_costs(
             elif task.kind != "head":
                 output = stage.backward(part, task.loss, inbox.pop((index, part, task.loss), None))
             if task.kind == "head" or (task.kind == "forward" and stage.route.is_last):
-                stage.compute_loss(part, parts[part][1])
+                stage.compute_loss(part, parts[part].targets)
                 output = None
         if output is not None:
             neighbor = index + (1 if task.kind == "forward" else -1)
             inbox[neighbor, part, task.loss] = output
-            hop_bytes[min(index, neighbor)] += output.nbytes
+            hop_bytes[min(index, neighbor)] += sum(tensor.nbytes for tensor in list_tensors(output))
     return [tracker.peak_bytes for tracker in trackers], hop_bytes

@@ -7,11 +7,17 @@ from typing import TYPE_CHECKING, NamedTuple, NotRequired
 from mlscale.core.comparison import (
     INTERVAL_METHOD,
     MeanDifference,
+    SeedSummary,
     assess_noninferiority,
     summarize_values,
 )
-from mlscale.core.report.numbers import format_fixed, format_mean_with_ci, format_percentage_points
-from mlscale.core.results import Result
+from mlscale.core.report.numbers import (
+    format_fixed,
+    format_magnitude,
+    format_mean_with_ci,
+    format_percentage_points,
+)
+from mlscale.core.results import Metric, Result
 from mlscale.core.sweep import (
     LR_SELECTION_METHOD,
     LearningRateRow,
@@ -23,10 +29,12 @@ from mlscale.core.sweep import (
     make_metric,
     select_best_lr,
 )
-from mlscale.interlock.config import parse_strategy_reach
+from mlscale.interlock.config import parse_method, parse_strategy_reach
 from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
@@ -42,12 +50,17 @@ class StrategyRow(LearningRateRow):
     """A row of the `strategies` table: a training strategy at its best learning rate.
 
     `curve` is the mean test loss after each epoch. The comparison fields are present if end-to-end
-    training completed.
+    training completed. `difference` is positive if the strategy is better: it is the gain in
+    accuracy or, for a task without accuracy, the reduction in test loss. `metrics` has the task's
+    custom metrics, and `activation_rms` is the largest final RMS of a stage's output in any seed.
     """
 
     strategy: str
     missing_seeds: list[int]
     curve: list[float]
+    metrics: NotRequired[dict[str, SeedSummary]]
+    activation_rms: NotRequired[float]
+    activation_blowup: NotRequired[bool]
     speedup: NotRequired[float]
     difference: NotRequired[MeanDifference | None]
     verdict: NotRequired[str]
@@ -72,28 +85,48 @@ def make_sweep(config: BenchConfig) -> SeedSweep:
 
 
 def compare_strategies_with_1f1b(
-    config: BenchConfig, run: Run, costs: list[StrategyCostRow], *, status: RunStatus
+    config: BenchConfig,
+    run: Run,
+    costs: list[StrategyCostRow],
+    *,
+    status: RunStatus,
+    has_accuracy: bool = True,
+    metric_names: Sequence[str] = (),
+    loss_unit: str = "nats",
 ) -> Result:
-    """Compare the strategies over the completed training runs, and attach their measured costs."""
+    """Compare the strategies over the completed training runs, and attach their measured costs.
+
+    Args:
+        config: The benchmark's configuration.
+        run: Has the records of the training runs.
+        costs: The result of `measure_costs`.
+        status: The status of the sweep.
+        has_accuracy: Whether the task reports accuracy. Otherwise the test loss is compared.
+        metric_names: Names of the task's custom metrics.
+        loss_unit: The unit of the test loss.
+    """
     sweep = make_sweep(config)
     rows: dict[str, StrategyRow] = {}
     for name in config.strategies:
         best = select_best_lr(
-            _build_row(name, lr, runs, config)
+            _build_row(name, lr, runs, config, metric_names)
             for lr in config.lrs
             if (runs := sweep.group_by_seed(run.records, is_job_complete, strategy=name, lr=lr))
         )
         if best is not None:
             best["speedup"] = predict_speedup(name, config)
             rows[name] = best
+            if best.get("activation_blowup"):
+                run.note(_describe_blowup(best, config))
         num_completed = len(best["seeds"]) if best else 0
         if num_completed < config.seeds:
             run.note(f"{name}: only {num_completed} of {config.seeds} seeds completed")
+    margin = config.accuracy_margin if has_accuracy else config.loss_margin
     findings: dict[str, str] = {}
     recommendation = "unknown: end-to-end training did not complete"
     if (baseline := rows.get(BASELINE_STRATEGY)) is not None:
         for row in rows.values():
-            _add_baseline_comparison(row, baseline, config.accuracy_margin)
+            _add_baseline_comparison(row, baseline, margin)
         findings = {
             name: _describe_strategy(row) for name, row in rows.items() if row is not baseline
         }
@@ -107,15 +140,17 @@ def compare_strategies_with_1f1b(
             for name in config.strategies
             if name not in rows
         ]
-        recommendation = recommend_strategy(assessments, config.accuracy_margin)
+        recommendation = recommend_strategy(assessments, margin, has_accuracy=has_accuracy)
+    difference = "accuracy difference" if has_accuracy else "relative test loss reduction"
     return Result(
         study=run.study,
         metrics={
-            f"{name}/accuracy": make_metric(row["accuracy"], ACCURACY_UNIT)
+            f"{name}/{key}": metric
             for name, row in rows.items()
+            for key, metric in _make_metrics(row, loss_unit).items()
         },
         protocol={
-            "task": config.task,
+            "task": config.task_label,
             "stages": config.stages,
             "epochs": config.epochs,
             "learning_rates": list(config.lrs),
@@ -123,8 +158,9 @@ def compare_strategies_with_1f1b(
             "speed-up": f"predicted relative to 1F1B with {config.micro_batches} micro-batches and "
             f"one worker per stage; an auxiliary head costs {config.head:g} of a forward pass",
             "interval": INTERVAL_METHOD,
-            "accuracy_margin": config.accuracy_margin,
-            "non-inferior": "the interval of the accuracy difference from end-to-end training "
+            "local_loss_weight": config.local_loss_weight,
+            "accuracy_margin" if has_accuracy else "loss_margin": margin,
+            "non-inferior": f"the interval of the {difference} from end-to-end training "
             "lies above minus the margin, and both strategies completed every seed",
         },
         tables={
@@ -137,24 +173,61 @@ def compare_strategies_with_1f1b(
     )
 
 
-def _build_row(strategy: str, lr: float, runs: RecordsBySeed, config: BenchConfig) -> StrategyRow:
-    return {
+def _build_row(
+    strategy: str, lr: float, runs: RecordsBySeed, config: BenchConfig, metric_names: Sequence[str]
+) -> StrategyRow:
+    finals = [records[-1] for records in runs.values()]
+    row: StrategyRow = {
         "strategy": strategy,
         "lr": lr,
         "seeds": list(runs),
         "missing_seeds": [seed for seed in get_seeds(config) if seed not in runs],
-        "test_loss": summarize_values(records[-1]["test_loss"] for records in runs.values()),
-        "accuracy": summarize_values(records[-1]["accuracy"] for records in runs.values()),
+        "test_loss": summarize_values(final["test_loss"] for final in finals),
         "curve": [
             sum(records[epoch]["test_loss"] for records in runs.values()) / len(runs)
             for epoch in range(config.epochs)
         ],
     }
+    if "accuracy" in finals[0]:
+        row["accuracy"] = summarize_values(final["accuracy"] for final in finals)
+    if metric_names:
+        row["metrics"] = {
+            name: summarize_values(final[name] for final in finals)
+            for name in metric_names
+            if all(final.get(name) is not None for final in finals)  # NaN is logged as None
+        }
+    if rms := [final["activation_rms"] for final in finals if final.get("activation_rms")]:
+        row["activation_rms"] = max(rms)
+        row["activation_blowup"] = any(final.get("activation_blowup") for final in finals)
+    return row
+
+
+def _make_metrics(row: StrategyRow, loss_unit: str) -> dict[str, Metric]:
+    """Return a strategy's headline metric, followed by the task's custom metrics."""
+    headline = (
+        {"accuracy": make_metric(row["accuracy"], ACCURACY_UNIT)}
+        if "accuracy" in row
+        else {"test_loss": make_metric(row["test_loss"], loss_unit)}
+    )
+    custom = row.get("metrics", {})
+    return headline | {name: make_metric(summary, "") for name, summary in custom.items()}
+
+
+def _describe_blowup(row: StrategyRow, config: BenchConfig) -> str:
+    """Return the warning about a strategy whose activations are exploding."""
+    name, method = row["strategy"], parse_method(row["strategy"])
+    advice = "try lower --lrs"
+    if config.training(name, row["lr"], config.seed).would_use_local_loss:
+        advice = f"compare with {'+'.join(method.strategies)}@1, which adds each stage's own loss"
+    return (
+        f"{name}: the activations are exploding, with an RMS of {format_magnitude(row['activation_rms'])} "
+        f"at a stage's output; {advice}"
+    )
 
 
 def predict_speedup(strategy: str, config: BenchConfig) -> float:
     """Predict a strategy's speedup over 1F1B, averaged over all epochs."""
-    halves = strategy.split("+")
+    halves = parse_method(strategy).strategies
     periods = [
         simulate_pipeline(
             config.stages,
@@ -168,14 +241,21 @@ def predict_speedup(strategy: str, config: BenchConfig) -> float:
 
 
 def _add_baseline_comparison(row: StrategyRow, baseline: StrategyRow, margin: float) -> None:
-    """Add the paired accuracy difference from end-to-end training and its verdicts to a row."""
+    """Add the paired difference from end-to-end training and its verdicts to a row.
+
+    For a task without accuracy, `margin` is a fraction of the baseline's mean test loss.
+    """
     if row is baseline:
         row["difference"], row["verdict"], row["noninferiority"] = None, BASELINE_VERDICT, None
         return
-    paired, verdict = compare_paired(
-        SeedValues(row["seeds"], row["accuracy"]),
-        SeedValues(baseline["seeds"], baseline["accuracy"]),
+    has_accuracy = "accuracy" in row
+    candidate, reference = (
+        SeedValues(entry["seeds"], entry.get("accuracy", entry["test_loss"]))
+        for entry in (row, baseline)
     )
+    paired, verdict = compare_paired(candidate, reference, higher_is_better=has_accuracy)
+    if not has_accuracy:
+        margin *= abs(baseline["test_loss"]["mean"])
     noninferiority = assess_noninferiority(paired["ci95"] if paired else None, margin)
     # Diverged seeds are excluded from the interval, which would then favor the survivors.
     if noninferiority == "non-inferior" and (row["missing_seeds"] or baseline["missing_seeds"]):
@@ -183,10 +263,13 @@ def _add_baseline_comparison(row: StrategyRow, baseline: StrategyRow, margin: fl
     row["difference"], row["verdict"], row["noninferiority"] = paired, verdict, noninferiority
 
 
-def recommend_strategy(assessments: list[StrategyAssessment], margin: float) -> str:
+def recommend_strategy(
+    assessments: list[StrategyAssessment], margin: float, *, has_accuracy: bool = True
+) -> str:
     """Return a sentence on whether any faster strategy is non-inferior to 1F1B.
 
-    `margin` is the largest acceptable accuracy loss, as a fraction.
+    `margin` is the largest acceptable accuracy loss, as a fraction. For a task without accuracy,
+    it is the largest acceptable relative increase in test loss.
     """
     faster = sorted(
         (entry for entry in assessments if entry.speedup > 1 and entry.noninferiority),
@@ -194,20 +277,23 @@ def recommend_strategy(assessments: list[StrategyAssessment], margin: float) -> 
     )
     if not faster:
         return "no: no strategy compared is faster than 1F1B in this configuration"
-    limit = f"the {100 * margin:g}-point margin"
+    limit = f"the {100 * margin:g}{'-point' if has_accuracy else '%'} margin"
+    cost = "an accuracy loss" if has_accuracy else "a test loss increase"
     for entry in faster:
         if entry.noninferiority == "non-inferior":
             return (
                 f"yes, for {entry.strategy}: {format_fixed(entry.speedup)} times as fast "
                 "(predicted), "
-                f"and an accuracy loss beyond {limit} is ruled out"
+                f"and {cost} beyond {limit} is ruled out"
             )
     undecided = [entry.strategy for entry in faster if entry.noninferiority == "inconclusive"]
     if undecided:
         return (
-            f"inconclusive: an accuracy loss beyond {limit} is neither shown nor ruled out for "
+            f"inconclusive: {cost} beyond {limit} is neither shown nor ruled out for "
             f"{', '.join(undecided)}"
         )
+    if not has_accuracy:
+        return f"only at a higher test loss: every faster strategy exceeds {limit}"
     return f"only at a loss of accuracy: every faster strategy loses more than {limit}"
 
 
@@ -215,10 +301,18 @@ def _describe_strategy(row: StrategyRow) -> str:
     """Describe a strategy's speed and accuracy relative to 1F1B."""
     if row["difference"] is None:
         return "no completed seed in common with end-to-end training"
-    quality = (
-        f"accuracy {format_mean_with_ci(row['difference'], format_percentage_points, ' points')}, "
-        f"{row['noninferiority']}"
-    )
+    if "accuracy" in row:
+        change = format_mean_with_ci(row["difference"], format_percentage_points, " points")
+        quality = f"accuracy {change}, {row['noninferiority']}"
+    else:
+        reduction, ci95 = row["difference"]["mean"], row["difference"]["ci95"]
+        increase = {"mean": -reduction, "ci95": ci95 and (-ci95[1], -ci95[0])}
+        change = format_mean_with_ci(increase, _format_signed)
+        quality = f"test loss {change}, {row['noninferiority']}"
     if row["speedup"] <= 1:
         return f"no faster than 1F1B (speedup {format_fixed(row['speedup'])}); {quality}"
     return f"{format_fixed(row['speedup'])} times as fast as 1F1B; {quality}"
+
+
+def _format_signed(value: float) -> str:
+    return f"{'+' if value > 0 else ''}{format_magnitude(value, 2)}"

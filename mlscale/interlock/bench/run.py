@@ -9,104 +9,130 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
 
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
-from mlscale.core.engine.factory import make_engine_from_settings
-from mlscale.core.engine.jobs import Progress, Record
-from mlscale.core.errors import WorkFailed
+from mlscale.core.distributed.local import call_with_heartbeats
+from mlscale.core.engine.factory import make_job_engine
+from mlscale.core.engine.jobs import JobFiles, Progress, Record
+from mlscale.core.errors import DivergenceError
+from mlscale.core.seeding import derive_seed
 from mlscale.core.sweep import run_sweep
-from mlscale.core.tasks.base import evaluate_models
+from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.tasks.registry import apply_task_lr, load_task
+from mlscale.core.tasks.saving import serialize_model
+from mlscale.core.training.precision import check_dtype_supported
 from mlscale.interlock.bench.costs import measure_costs
 from mlscale.interlock.bench.report import write_report
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, make_sweep
 from mlscale.interlock.config import TrainConfig
-from mlscale.interlock.stage import accumulate_pipeline_gradients
-from mlscale.interlock.training.learner import StageTrainer, build_pipeline_setup
+from mlscale.interlock.training.learner import build_stage_trainers, check_stages
+from mlscale.interlock.training.loop import SingleProcessRunner, train_steps
+from mlscale.interlock.training.observer import (
+    check_test_loss,
+    copy_trained_weights,
+    evaluate_network,
+    summarize_activations,
+)
+from mlscale.interlock.training.setup import build_pipeline_setup
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from mlscale.core.engine.jobs import JobOutput
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.interlock.config import BenchConfig
+    from mlscale.interlock.training.setup import PipelineSetup
 
 WORKER_ENTRY_POINT = "mlscale.interlock.bench.run:train_job"
-PRELOADED_MODULES = ("torch._dynamo",)
-"""Modules that the FLOP counter would otherwise import in each worker."""
+PRELOADED_MODULES = ("torch.fx.experimental.symbolic_shapes",)
+"""Modules that the first backward pass with an explicit gradient would otherwise import."""
 
 
 def run(config: BenchConfig, run: Run) -> Result:
     """Run the missing training jobs, compare the strategies and measure their costs.
 
     Raises:
-        UserError: The network cannot be split into that many stages, or the task's data cannot be
-            loaded.
+        UserError: The task or the device is invalid, or the network cannot be split into that many
+            stages.
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
-    run.device = "cpu"
-    pipeline = build_pipeline_setup(config.training("end-to-end", config.lrs[0], config.seed))
-    if config.micro_batches < config.stages:
-        run.note(
-            f"1F1B needs at least {config.stages} micro-batches; with {config.micro_batches}, the "
-            "baseline schedule is GPipe, which takes the same time"
-        )
+    engine = make_job_engine(config, preload=PRELOADED_MODULES)
+    task = load_task(config)
+    config = apply_task_lr(config, task)
+    pipeline = build_pipeline_setup(
+        config.training("end-to-end", config.lrs[0], config.seed), task=task
+    )
+    _check_strategies(config, pipeline, run)
 
     def make_payload(strategy: str, lr: float, seed: int) -> dict[str, Any]:
-        return {"name": strategy, "settings": to_dict(config.training(strategy, lr, seed))}
+        settings = to_dict(config.training(strategy, lr, seed))
+        return {"name": strategy, "settings": settings, "split_points": list(pipeline.split_points)}
 
     sweep = make_sweep(config)
     grid = sweep.make_grid(WORKER_ENTRY_POINT, sweep.make_jobs(make_payload))
-    engine = make_engine_from_settings(config, ("cpu",), PRELOADED_MODULES)
-    outcome = run_sweep(run, grid, engine, unit="epochs", job_size=config.epochs)
+    models = ModelSelection(config.save_models, method_fields=("strategy",))
+    outcome = run_sweep(run, grid, engine, unit="epochs", job_size=config.epochs, models=models)
     result = compare_strategies_with_1f1b(
-        config, run, measure_costs(config, pipeline), status=outcome.status
+        config,
+        run,
+        measure_costs(config, pipeline),
+        status=outcome.status,
+        has_accuracy=task.has_accuracy,
+        metric_names=[name for name in task.metrics if name != "accuracy"],
+        loss_unit=task.loss_unit,
     )
     if run.path is not None and result.tables["strategies"]:
         write_report(run, result)
     return outcome.raise_on_failure(result)
 
 
-def train_job(
-    payload: Mapping[str, Any], finished: Sequence[Record]
-) -> Iterator[Record | Progress | None]:
+def _check_strategies(config: BenchConfig, pipeline: PipelineSetup, run: Run) -> None:
+    """Validate the stages of each strategy before any job starts, and report the notes."""
+    for note in pipeline.task.notes:
+        run.note(note)
+    for strategy in config.strategies:
+        settings = config.training(strategy, config.lrs[0], config.seed)
+        for note in check_stages(pipeline._replace(config=settings)):
+            run.note(note)
+        if "@" in strategy and not settings.supports_local_loss:
+            run.note(f"{strategy}: the local loss weight has no effect with {config.stages} stages")
+    if config.micro_batches < config.stages:
+        run.note(
+            f"1F1B needs at least {config.stages} micro-batches; with {config.micro_batches}, the "
+            "baseline schedule is GPipe, which takes the same time"
+        )
+
+
+def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Train one model and yield the per-epoch evaluations that are not yet logged; see `Work`."""
     set_torch_threads()
     config = from_dict(TrainConfig, payload["settings"], where="job settings")
+    device = payload["device"]
+    check_dtype_supported(config.dtype, device)
     job_fields: Record = {"strategy": payload["name"], "lr": config.lr, "seed": config.seed}
-    pipeline = build_pipeline_setup(config)
-    learners = [StageTrainer(pipeline, index, None) for index in range(config.stages)]
-    stages = [learner.stage for learner in learners]
-    network = nn.Sequential(*(stage.body for stage in stages))
-    for epoch in range(config.epochs):
-        network.train()
-        for learner in learners:
-            learner.begin_epoch(epoch)
-        try:
-            for batch in range(pipeline.num_batches):
-                accumulate_pipeline_gradients(
-                    stages, [learners[0].get_micro_batch(epoch, batch, 0)]
-                )
-                for learner in learners:
-                    learner.step(epoch, batch)
-                yield None
-        except WorkFailed as error:
-            yield {**job_fields, "outcome": "diverged", "why": error.message}
-            return
-        network.eval()
-        with torch.no_grad():
-            losses, accuracies = evaluate_models(
-                pipeline.task, pipeline.task.test, lambda x_B: iter([network(x_B)])
-            )
-        record = {
-            **job_fields,
-            "epoch": epoch + 1,
-            "test_loss": losses[0],
-            "accuracy": accuracies[0],
-        }
-        if epoch + 1 == config.epochs:
-            record["outcome"] = "complete"
-        if epoch >= len(finished):
-            yield record
-        yield Progress({"epochs": epoch + 1})
+    pipeline = yield from call_with_heartbeats(
+        lambda: build_pipeline_setup(config, payload["split_points"])
+    )
+    learners = build_stage_trainers(pipeline, pipeline.build_network(), device)
+    runner = SingleProcessRunner([learner.stage for learner in learners])
+    evaluated = pipeline.build_network()
+    torch.manual_seed(derive_seed(config.seed, "stages"))
+    try:
+        for event in train_steps(pipeline, learners, runner):
+            if event.reports is not None and event.epoch >= len(finished):
+                copy_trained_weights(evaluated, learners)
+                metrics = yield from evaluate_network(pipeline, evaluated, device)
+                check_test_loss(metrics)
+                record = {**job_fields, "epoch": event.epoch + 1, **metrics}
+                record |= summarize_activations(event.reports)
+                if event.num_steps == pipeline.num_steps:
+                    record["outcome"] = "complete"
+                    if payload["model_dir"]:
+                        files = serialize_model(pipeline.task, evaluated.model)
+                        yield JobFiles(files, payload["model_dir"])
+                yield record
+            yield Progress({"epochs": event.num_steps / pipeline.num_batches})
+    except DivergenceError as error:
+        yield {**job_fields, "outcome": "diverged", "why": error.message}

@@ -1,82 +1,191 @@
-"""The GPipe and 1F1B baselines from torch.distributed.pipelining (end-to-end backpropagation)."""
+"""The GPipe and 1F1B baselines from torch.distributed.pipelining (end-to-end backpropagation).
+
+PyTorch's schedules transfer only the hidden state, whose shape is fixed. Targets and side inputs
+travel in separate messages.
+"""
 
 from __future__ import annotations
 
-import time
+import itertools
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.distributed.pipelining import (
-    PipelineStage,
-    Schedule1F1B,
-    ScheduleGPipe,
-)
+from torch import Tensor, nn
+from torch.distributed import pipelining
+
+from mlscale.core.distributed.monitor import is_transport_error
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.batch import list_tensors
+from mlscale.core.training.precision import autocast
+from mlscale.interlock.partition import get_hidden_state
+from mlscale.interlock.partition.inspection import clone_tensors
+from mlscale.interlock.runtime.runner import PipelineRunner
+from mlscale.interlock.runtime.transport import CONTROL_TAG
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Sequence
 
-    from torch import Tensor
+    from mlscale.core.tasks.batch import Batch
+    from mlscale.interlock.runtime.transport import PendingSend
+    from mlscale.interlock.stage import PipelineStage
+    from mlscale.interlock.training.setup import PipelineSetup
 
-    from mlscale.interlock.training.learner import PipelineSetup, StageTrainer
+BASELINE_SCHEDULES = {"gpipe": pipelining.ScheduleGPipe, "1f1b": pipelining.Schedule1F1B}
+NUM_CHECKED_MICRO_BATCHES = 32
+"""Number of micro-batches whose shapes are compared before training starts."""
 
-BASELINE_SCHEDULES = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}
 
-
-class BaselinePipelineStage:
-    """Trains one stage with PyTorch's GPipe or 1F1B schedule.
+class BaselineRunner(PipelineRunner):
+    """Runs one stage with PyTorch's GPipe or 1F1B schedule.
 
     Args:
         pipeline: The task and the split points.
-        learner: This process's stage.
-        examples: Example input and output of the stage for one micro-batch. Without them, PyTorch
-            infers the shapes with an extra forward pass, which updates batch norm statistics.
+        stage: This process's stage.
     """
 
-    def __init__(
-        self, pipeline: PipelineSetup, learner: StageTrainer, examples: tuple[Tensor, Tensor]
-    ) -> None:
-        config, stage = pipeline.config, learner.stage
-        self._pipeline, self._learner = pipeline, learner
-        inputs, outputs = (example.detach().clone() for example in examples)
-        pipeline_stage = PipelineStage(
-            stage.body,
+    def __init__(self, pipeline: PipelineSetup, stage: PipelineStage) -> None:
+        super().__init__(stage, pipeline.get_routes(0))
+        config, self._pipeline = pipeline.config, pipeline
+        self._examples = _make_boundary_examples(pipeline)[stage.number : stage.number + 2]
+        # Without examples, PyTorch would infer the shapes with an extra forward pass, which
+        # updates batch norm statistics.
+        inputs, outputs = (example.to(stage.device, copy=True) for example in self._examples)
+        pipeline_stage = pipelining.PipelineStage(
+            _ScheduledModule(stage.body, self._run_micro_batch),
             stage.number,
             config.stages,
-            torch.device(learner.device),
+            torch.device(stage.device),
             input_args=inputs.requires_grad_(stage.number > 0),
             output_args=outputs.requires_grad_(),
         )
         self._schedule = BASELINE_SCHEDULES[config.strategy](
-            pipeline_stage, n_microbatches=config.micro_batches, loss_fn=pipeline.task.loss
+            pipeline_stage, n_microbatches=config.micro_batches, loss_fn=lambda loss, _: loss.sum()
         )
+        # The schedule splits these into micro-batches, in place of the inputs and the targets.
+        self._placeholders = torch.zeros(config.micro_batches, device=stage.device)
+        self._micro_batches: Sequence[Batch] = ()
+        self._labels: Sequence[tuple[Any, int]] = ()
+        self._indices = itertools.count()
+        self._sends: list[PendingSend] = []
 
-    def train(self, epoch: int) -> Iterator[dict[str, Any] | None]:
-        """Train one epoch, yielding None after each batch and a report at the end."""
-        start_s, batch_losses = time.perf_counter(), []
-        stage = self._learner.stage
-        for batch in range(self._pipeline.num_batches):
-            losses: list[Tensor] = []
-            inputs, targets = self._get_batch(epoch, batch)
+    def run_batch(
+        self,
+        micro_batches: Sequence[Batch] | None,
+        *,
+        seed: int | None = None,
+        has_next: bool = False,
+        signal: int = 0,
+    ) -> int:
+        """Accumulate the stage's gradients for one batch. The signal is not passed on.
+
+        Raises:
+            UserError: The shape of the activations differs from that of the first micro-batch.
+            MissingRankError: Another stage exited or timed out.
+        """
+        stage, last = self.stage, self._pipeline.config.stages - 1
+        self._micro_batches, self._indices = micro_batches or (), itertools.count()
+        if stage.number == 0:
+            labels = [(batch.targets, batch.num_targets) for batch in self._micro_batches]
+            self.transport.send(last, labels)
+        elif stage.number == last:
+            self._labels = self.transport.receive(0)
+        stage.begin_batch([num_targets for _, num_targets in self._labels], seed)
+        try:
             if stage.number == 0:
-                self._schedule.step(inputs)
-            elif stage.route.is_last:
-                self._schedule.step(target=targets, losses=losses)
+                self._schedule.step(self._placeholders)
             else:
-                self._schedule.step()
-            stage.losses = [loss.detach() for loss in losses]
-            batch_losses.append(self._learner.step(epoch, batch))
-            yield None
-        yield {
-            "loss": sum(batch_losses) / len(batch_losses) if stage.route.is_last else None,
-            "seconds": time.perf_counter() - start_s,
-            "busy": None,
-            "bytes_sent": None,
-        }
+                self._schedule.step(target=self._placeholders if stage.number == last else None)
+        except RuntimeError as error:
+            raise self._explain(error) from None
+        self.transport.wait(self._sends)
+        self._sends.clear()
+        self.finish_gradients()
+        return signal
 
-    def _get_batch(self, epoch: int, batch: int) -> tuple[Tensor, Tensor]:
-        micro_batches = [
-            self._learner.get_micro_batch(epoch, batch, index)
-            for index in range(self._pipeline.config.micro_batches)
-        ]
-        inputs, targets = zip(*micro_batches, strict=True)
-        return torch.cat(inputs), torch.cat(targets)
+    def _explain(self, error: RuntimeError) -> BaseException:
+        """Return the cause of an error that PyTorch has wrapped, or name the missing stage."""
+        if error.__cause__ is not None:
+            return error.__cause__
+        return self.transport.monitor.diagnose(error) if is_transport_error(error) else error
+
+    def _run_micro_batch(self, hidden: Tensor) -> Tensor:
+        """Return the stage's hidden state, or on the last stage the weighted loss."""
+        stage, index = self.stage, next(self._indices)
+        inputs: Any = hidden
+        if stage.number == 0:
+            inputs = self._micro_batches[index].inputs
+        elif (side_inputs := self.transport.receive(stage.number - 1)) is not None:
+            inputs = (hidden, *side_inputs)
+        with stage.seed_rng("body", index), autocast(stage.dtype, stage.device):
+            outputs = stage.body(clone_tensors(inputs))
+        if stage.route.is_last:
+            return self._compute_loss(outputs, index)
+        hidden, expected = get_hidden_state(outputs), self._examples[1]
+        if hidden.shape != expected.shape:
+            raise _make_shape_error(self._pipeline, [expected.shape], [hidden.shape])
+        stage.activations.record(hidden)
+        side_inputs = outputs[1:] if isinstance(outputs, tuple) else None
+        self._sends += self.transport.post_send(
+            stage.number + 1, CONTROL_TAG, None, side_inputs, via_cpu=True
+        )
+        hidden = hidden.to(expected.dtype).contiguous()
+        return hidden if hidden.requires_grad else hidden.detach().requires_grad_()  # frozen stage
+
+    def _compute_loss(self, logits: Tensor, index: int) -> Tensor:
+        """Return a micro-batch's loss (1,), weighted so that the schedule's mean is exact."""
+        stage, (targets, num_targets) = self.stage, self._labels[index]
+        if num_targets:
+            with stage.seed_rng("head", index), autocast(stage.dtype, stage.device):
+                loss = self._pipeline.task.loss(logits, targets)
+            total = sum(count for _, count in self._labels)
+            loss = loss.float() * (num_targets * len(self._labels) / total)
+        else:
+            loss = logits.flatten()[:0].float().sum()
+        stage.losses.append(loss.detach())
+        return (loss * stage.loss_scale).reshape(1)
+
+
+class _ScheduledModule(nn.Module):
+    """Exposes a stage's parameters to PyTorch's schedule, with a custom forward pass."""
+
+    def __init__(self, body: nn.Module, forward: Callable[[Tensor], Tensor]) -> None:
+        super().__init__()
+        self.body, self._forward = body, forward
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        return self._forward(hidden)
+
+
+def check_fixed_shapes(pipeline: PipelineSetup) -> None:
+    """Raise `UserError` if the first micro-batches differ in shape, e.g. by dynamic padding."""
+    expected = None
+    for request in itertools.islice(pipeline.iter_requests(), NUM_CHECKED_MICRO_BATCHES):
+        shapes = [tensor.shape for tensor in list_tensors(pipeline.task.get_batch(*request).inputs)]
+        expected = expected or shapes
+        if shapes != expected:
+            raise _make_shape_error(pipeline, expected, shapes)
+
+
+def _make_shape_error(
+    pipeline: PipelineSetup, expected: Sequence[torch.Size], actual: Sequence[torch.Size]
+) -> UserError:
+    pairs = itertools.zip_longest(expected, actual, fillvalue=())
+    first, second = next(pair for pair in pairs if pair[0] != pair[1])
+    return UserError(
+        f"--strategy {pipeline.config.strategy} requires micro-batches of one shape, got "
+        f"{tuple(first)} and {tuple(second)}",
+        "use --strategy end-to-end, which computes the same gradients for any shapes",
+    )
+
+
+def _make_boundary_examples(pipeline: PipelineSetup) -> list[Tensor]:
+    """Return an example of each stage's input to the schedule, and of the last stage's output."""
+    batch = pipeline.task.get_batch(*next(pipeline.iter_requests()))
+    activations = pipeline.task.augment_batch(batch, torch.Generator()).inputs
+    examples = [torch.zeros(1)]
+    with torch.no_grad():
+        for body in pipeline.build_network().bodies[:-1]:
+            activations = body.eval()(activations)
+            hidden = get_hidden_state(activations)
+            examples.append(torch.zeros(hidden.shape, dtype=hidden.dtype))
+    return [*examples, torch.zeros(1)]

@@ -2,80 +2,168 @@
 
 from __future__ import annotations
 
+import functools
+import math
 from typing import TYPE_CHECKING, Any
 
 import torch
-from safetensors.torch import save
 
 from mlscale.core.checkpoints import load_checkpoint
-from mlscale.core.tasks.base import evaluate_models
-from mlscale.core.training.optimizers import PARAMETER_KEY_PREFIX
-from mlscale.interlock.training.learner import BUFFER_KEY_PREFIX, get_stage_checkpoint_dir
+from mlscale.core.errors import DivergenceError
+from mlscale.core.tasks.evaluation import iter_evaluation
+from mlscale.interlock.runtime.activations import describe_activation_growth
+from mlscale.interlock.training.learner import get_checkpoint_weights, load_checkpoint_weights
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Generator, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from mlscale.core.runs import Run
-    from mlscale.interlock.training.learner import PipelineSetup
+    from mlscale.interlock.config import TrainConfig
+    from mlscale.interlock.training.checkpoints import StageCheckpoints
+    from mlscale.interlock.training.learner import StageTrainer
+    from mlscale.interlock.training.setup import PartitionedNetwork, PipelineSetup
+
+    Reports = Sequence[Mapping[str, Any]]
+    """One epoch report per stage, in order."""
 
 
 class PipelineEvaluator:
     """Evaluates the full network after each epoch and logs the result.
 
     Attributes:
-        checkpoints: The run's checkpoint directory.
+        checkpoints: The run's checkpoints.
         traces: The directory for the stages' timeline traces.
-        bodies: Each stage's slice of the evaluated network, which receives the trained weights.
     """
 
-    def __init__(self, pipeline: PipelineSetup, run: Run, checkpoints: Path, traces: Path) -> None:
+    def __init__(
+        self, pipeline: PipelineSetup, run: Run, checkpoints: StageCheckpoints, traces: Path
+    ) -> None:
         self._pipeline, self._run = pipeline, run
         self.checkpoints, self.traces = checkpoints, traces
-        self._model, self.bodies = pipeline.build_network()
+        self._device, self._has_warned = run.device, False
 
-    def show_progress(self, epoch: int, batch: int) -> None:
-        """Update the progress display after a batch."""
-        epochs_done = epoch + (batch + 1) / self._pipeline.num_batches
+    @functools.cached_property
+    def network(self) -> PartitionedNetwork:
+        """The evaluated network, which receives the trained weights. It is kept on the CPU."""
+        return self._pipeline.build_network()
+
+    def show_progress(self, num_steps: int, status: str = "") -> None:
+        """Update the progress display after a step."""
+        num_batches = self._pipeline.num_batches
         self._run.reporter.progress(
-            epochs_done, self._pipeline.config.epochs, f"batch {batch + 1:,}"
+            num_steps / num_batches,
+            self._pipeline.config.epochs,
+            status or f"batch {(num_steps - 1) % num_batches + 1:,}",
         )
+
+    def announce_stop(self) -> None:
+        """Tell the user that an interrupted run saves a checkpoint before it stops."""
+        self._run.reporter.note("saving a checkpoint; press Ctrl-C again to stop immediately")
 
     def load_checkpoints(self, epochs: int) -> None:
         """Load every stage's weights from its checkpoint after the given number of epochs."""
-        for stage_index, body in enumerate(self.bodies):
-            tensors, _ = load_checkpoint(
-                get_stage_checkpoint_dir(self.checkpoints, stage_index), epochs
-            )
-            with torch.no_grad():
-                for prefix, named_tensors in (
-                    (PARAMETER_KEY_PREFIX, body.named_parameters()),
-                    (BUFFER_KEY_PREFIX, body.named_buffers()),
-                ):
-                    for name, tensor in named_tensors:
-                        tensor.copy_(tensors[f"{prefix}/body.{name}"])
+        num_steps = epochs * self._pipeline.num_batches
+        for stage_index, body in enumerate(self.network.bodies):
+            tensors, _ = load_checkpoint(*self.checkpoints.locate(stage_index, num_steps))
+            load_checkpoint_weights({"body": body}, tensors)
 
-    def log_epoch(self, epoch: int, reports: Sequence[Mapping[str, Any]]) -> None:
-        """Evaluate the network on the test set and log the epoch.
+    def log_epoch(self, epoch: int, reports: Reports) -> None:
+        """Evaluate the network on the test set, and log a zero-based epoch."""
+        for _ in self.iter_log_epoch(epoch, reports):
+            pass
 
-        Args:
-            epoch: The zero-based epoch.
-            reports: One report per stage in order, or a single report if one process runs all.
+    def iter_log_epoch(self, epoch: int, reports: Reports) -> Iterator[None]:
+        """Like `log_epoch`, but yield after each test batch.
+
+        Raises:
+            DivergenceError: The final model's test loss is NaN or infinite.
         """
-        task, model, last = self._pipeline.task, self._model.eval(), reports[-1]
-        with torch.no_grad():
-            losses, accuracies = evaluate_models(task, task.test, lambda x_B: iter([model(x_B)]))
-        record = {"epoch": epoch + 1, "loss": last["loss"]}
-        if "seconds" in last:
+        pipeline = self._pipeline
+        self.show_progress((epoch + 1) * pipeline.num_batches, "evaluating")
+        metrics = yield from self._evaluate()
+        if epoch + 1 == pipeline.config.epochs:
+            check_test_loss(metrics)
+        record = {"epoch": epoch + 1, "loss": reports[-1]["loss"]}
+        if reports[-1]["seconds"] is not None:
             record["seconds"] = max(report["seconds"] for report in reports)
-        if last.get("busy") is not None:  # GPipe and 1F1B report neither utilization nor traffic
+        if reports[-1]["busy"] is not None:
             record["busy"] = sum(report["busy"] for report in reports) / len(reports)
-        if last.get("bytes_sent") is not None:
+        if reports[-1]["bytes_sent"] is not None:
             record["megabytes_sent"] = sum(report["bytes_sent"] for report in reports) / 1e6
-        metrics = {"test_loss": losses[0], "accuracy": accuracies[0], **task.derived(losses[0])}
-        self._run.log({**record, **metrics})
+        record |= metrics | pipeline.task.derived(metrics["test_loss"])
+        self._run.log(record | summarize_activations(reports))
+        if not self._has_warned and (warnings := list_activation_warnings(reports)):
+            self._has_warned = True
+            self._run.note(f"{warnings[0]} by epoch {epoch + 1}; {suggest_remedy(pipeline.config)}")
 
-    def to_safetensors(self) -> bytes:
-        """Serialize the network, without auxiliary heads, in safetensors format."""
-        state = self._model.state_dict()
-        return save({name: tensor.contiguous() for name, tensor in state.items()})
+    def repeat_warning(self) -> None:
+        """Warn about exploding activations in the epochs that an earlier process has logged."""
+        if record := next((row for row in self._run.records if row.get("activation_blowup")), None):
+            self._has_warned = True
+            self._run.note(
+                f"the activations were exploding in epoch {record['epoch']}; "
+                f"{suggest_remedy(self._pipeline.config)}"
+            )
+
+    def _evaluate(self) -> Generator[None, None, dict[str, float]]:
+        """Evaluate on the first stage's device, or on the CPU if the network does not fit there."""
+        try:
+            return (yield from evaluate_network(self._pipeline, self.network, self._device))
+        except torch.OutOfMemoryError:
+            self._run.note(f"evaluating on the CPU: the full model does not fit on {self._device}")
+        self._device = "cpu"
+        return (yield from evaluate_network(self._pipeline, self.network, "cpu"))
+
+
+def evaluate_network(
+    pipeline: PipelineSetup, network: PartitionedNetwork, device: str
+) -> Generator[None, None, dict[str, float]]:
+    """Return the test metrics of a network on the CPU, yielding after each batch on `device`."""
+    config = pipeline.config
+    try:
+        (metrics,) = yield from iter_evaluation(
+            pipeline.task,
+            [network.model.eval().to(device)],
+            device,
+            dtype=config.dtype,
+            loader_workers=config.loader_workers,
+        )
+    finally:
+        network.model.to("cpu")
+    return metrics
+
+
+def copy_trained_weights(network: PartitionedNetwork, learners: Sequence[StageTrainer]) -> None:
+    """Copy the weights of some stages into another network."""
+    for learner in learners:
+        weights = get_checkpoint_weights({"body": learner.stage.body})
+        load_checkpoint_weights({"body": network.bodies[learner.stage.number]}, weights)
+
+
+def check_test_loss(metrics: Mapping[str, float]) -> None:
+    """Raise `DivergenceError` if the test loss is NaN or infinite."""
+    if not math.isfinite(loss := metrics["test_loss"]):
+        raise DivergenceError(f"training diverged: the test loss is {loss}", "try a lower --lr")
+
+
+def list_activation_warnings(reports: Reports) -> list[str]:
+    """Return one warning for each stage whose activations are exploding."""
+    return [
+        warning
+        for index, report in enumerate(reports)
+        if (warning := describe_activation_growth(index, report["rms"], report["initial_rms"]))
+    ]
+
+
+def summarize_activations(reports: Reports) -> dict[str, Any]:
+    """Return a record's fields on the stages' outputs in the last batch of an epoch."""
+    values = [report["rms"] for report in reports if report["rms"] is not None]
+    has_blowup = bool(list_activation_warnings(reports))
+    return {"activation_rms": max(values), "activation_blowup": has_blowup} if values else {}
+
+
+def suggest_remedy(config: TrainConfig) -> str:
+    """Return advice against exploding activations or divergence."""
+    local_loss = "--local-loss-weight 1, or " if config.would_use_local_loss else ""
+    return f"try {local_loss}a lower --lr"

@@ -1,4 +1,4 @@
-"""`--engine processes`: train each pipeline stage in its own local CPU process, over gloo."""
+"""`--engine processes`: train each pipeline stage in its own local process."""
 
 from __future__ import annotations
 
@@ -10,28 +10,30 @@ import torch.distributed as dist
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import set_torch_threads
+from mlscale.core.devices import activate_device, set_torch_threads
 from mlscale.core.distributed.local import (
     EpochCollector,
     EpochCounter,
+    call_with_heartbeats,
     init_local_process_group,
     launch_local_ranks,
+    make_local_checkpoint_timer,
 )
 from mlscale.core.engine.jobs import Progress
 from mlscale.interlock.config import TrainConfig
-from mlscale.interlock.training.learner import (
-    StageTrainer,
-    build_pipeline_setup,
-    get_stage_checkpoint_dir,
-)
-from mlscale.interlock.training.worker import train_stage_epochs, write_trace
+from mlscale.interlock.training.checkpoints import StageCheckpoints
+from mlscale.interlock.training.learner import build_stage_trainer
+from mlscale.interlock.training.loop import make_stage_runner, train_steps
+from mlscale.interlock.training.setup import build_pipeline_setup
+from mlscale.interlock.training.traces import write_trace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.core.engine.jobs import Record
-    from mlscale.interlock.training.learner import PipelineSetup
+    from mlscale.core.engine.jobs import JobOutput, Record
+    from mlscale.interlock.training.devices import StagePlacement
     from mlscale.interlock.training.observer import PipelineEvaluator
+    from mlscale.interlock.training.setup import PipelineSetup
 
 WORKER_ENTRY_POINT = "mlscale.interlock.training.processes:train_stage"
 PRELOADED_MODULES = ("torch.fx.experimental.symbolic_shapes",)
@@ -39,9 +41,13 @@ PRELOADED_MODULES = ("torch.fx.experimental.symbolic_shapes",)
 
 
 def train_in_processes(
-    pipeline: PipelineSetup, start_epoch: int, observer: PipelineEvaluator
+    pipeline: PipelineSetup,
+    start_step: int,
+    observer: PipelineEvaluator,
+    *,
+    placement: StagePlacement,
 ) -> None:
-    """Train each pipeline stage in its own process.
+    """Train each pipeline stage in its own process. Ctrl-C saves a checkpoint before it stops.
 
     Raises:
         WorkFailed: A stage failed, exited or timed out.
@@ -50,17 +56,20 @@ def train_in_processes(
     payload = {
         "config": to_dict(config),
         "split_points": list(pipeline.split_points),
-        "start_epoch": start_epoch,
-        "checkpoints": str(observer.checkpoints),
+        "start_step": start_step,
+        "checkpoints": str(observer.checkpoints.directory),
         "traces": str(observer.traces),
+        "uses_nccl": placement.uses_nccl,
     }
+    start_epoch = start_step // pipeline.num_batches
     with tempfile.TemporaryDirectory(prefix="mlscale-") as directory:
         launch_local_ranks(
             WORKER_ENTRY_POINT,
-            [payload] * config.stages,
+            [{**payload, "stage_device": device} for device in placement.devices],
             StageCollector(observer, Path(directory), config.stages, start_epoch),
             timeout_s=config.silence_limit_s,
             preload=PRELOADED_MODULES,
+            on_interrupt=observer.announce_stop,
         )
 
 
@@ -78,8 +87,8 @@ class StageCollector(EpochCollector):
         return f"stage {rank + 1}"
 
     def show_progress(self, values: Mapping[str, Any]) -> None:
-        """Update the progress display with the first stage's epoch and batch."""
-        self._observer.show_progress(values["epoch"], values["batch"])
+        """Update the progress display with the first stage's step."""
+        self._observer.show_progress(values["step"])
 
     def log_epoch(self, epoch: int, reports: Mapping[int, dict[str, Any]]) -> None:
         """Load an epoch's checkpoints, then evaluate and log the epoch."""
@@ -87,35 +96,43 @@ class StageCollector(EpochCollector):
         self._observer.log_epoch(epoch, list(reports.values()))
 
 
-def train_stage(
-    payload: Mapping[str, Any], finished: Sequence[Record]
-) -> Iterator[Record | Progress]:
+def train_stage(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
     """Train one pipeline stage in a worker process, yielding epoch reports and heartbeats.
 
     Raises:
-        WorkFailed: The loss is NaN or infinite.
+        DivergenceError: The loss is NaN or infinite.
         MissingRankError: Another stage exited or timed out.
     """
-    del finished  # the payload's "start_epoch" determines where training resumes
+    del finished  # the payload's "start_step" determines where training resumes
     set_torch_threads()
     keep_freed_memory()
     config = from_dict(TrainConfig, dict(payload["config"]), where="config")
-    rank, start_epoch = int(payload["rank"]), int(payload["start_epoch"])
-    pipeline = build_pipeline_setup(config, payload["split_points"])
-    learner = StageTrainer(
-        pipeline, rank, get_stage_checkpoint_dir(Path(payload["checkpoints"]), rank)
+    rank, start_step, device = payload["rank"], payload["start_step"], payload["stage_device"]
+    pipeline = yield from call_with_heartbeats(
+        lambda: build_pipeline_setup(config, payload["split_points"])
     )
-    if start_epoch:
-        learner.load_checkpoint(start_epoch)
-    init_local_process_group(payload, "cpu", config.silence_limit_s)
+    activate_device(device)
+    learner = build_stage_trainer(pipeline, rank, device)
+    checkpoints = StageCheckpoints(pipeline, Path(payload["checkpoints"]))
+    checkpoints.restore(learner, start_step)
+    yield None
+    init_local_process_group(
+        payload, device if payload["uses_nccl"] else "cpu", config.silence_limit_s
+    )
+    runner = make_stage_runner(pipeline, learner)
+    timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.silence_limit_s)
     logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
-    for epoch, batch, report in train_stage_epochs(pipeline, learner, start_epoch):
-        if report is None:
-            yield Progress({"epoch": epoch, "batch": batch})
+    for event in train_steps(pipeline, [learner], runner, start_step, timer):
+        yield (progress := Progress({"step": event.num_steps}))
+        if not event.should_save:
             continue
-        for _ in logged_epochs.wait_for(epoch):
-            yield Progress({"epoch": epoch, "batch": batch - 1})
-        learner.save_checkpoint(epoch + 1)
-        write_trace(Path(payload["traces"]), rank, report.pop("trace"))
-        yield {"epoch": epoch, **report}
+        for _ in logged_epochs.wait_for(event.epoch):
+            yield progress
+        checkpoints.save(learner, event.num_steps)
+        if event.reports is None:
+            runner.barrier()  # no stage prunes a checkpoint before all stages have a later one
+        else:
+            write_trace(Path(payload["traces"]), rank, runner.trace)
+            yield {"epoch": event.epoch, **event.reports[0]}
+    runner.barrier()  # no rank exits while messages are in flight
     dist.destroy_process_group()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import SERIES_COLORS, add_legend, render_figure
@@ -12,6 +11,7 @@ from mlscale.core.report.curves import build_curves_block, extract_curves
 from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import Panel
 from mlscale.core.report.units import format_unit
+from mlscale.interlock.training.traces import read_traces
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.interlock.runtime.runner import TraceSpan
 
 TASK_LABELS = {
     "forward": "Forward pass",
@@ -33,13 +34,11 @@ CURVE_PANELS = (
     Panel("Loss", {"loss": "train", "test_loss": "test"}),
     Panel("Test bits per byte", {"bits_per_byte": "bits per byte"}),
     Panel("Test perplexity", {"perplexity": "perplexity"}),
+    Panel("Largest RMS of a stage's output", {"activation_rms": "RMS"}),
     Panel("Mean stage utilization", {"busy": "utilization"}),
     Panel("Time per epoch (s)", {"seconds": "seconds"}),
     Panel("Data sent per epoch (MB)", {"megabytes_sent": "all stages"}),
 )
-
-TraceSpan = tuple[str, float, float]
-"""Task kind, start time and end time in seconds."""
 
 
 def write_report(run: Run, result: Result, traces: Path) -> None:
@@ -51,6 +50,7 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
         return
     sections = []
     curves = extract_curves(run.records, "epoch", panels=CURVE_PANELS)
+    curves.pop("activation_blowup", None)
     if curves:
         sections.append(
             Section(
@@ -58,7 +58,8 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
             )
         )
     stages = read_traces(traces)
-    if any(stages):  # GPipe and 1F1B record no traces
+    # GPipe and 1F1B record no traces, and on a GPU they would show only the kernel launches.
+    if any(stages) and run.device == "cpu":
         svg = render_figure(
             run,
             "timeline",
@@ -87,12 +88,6 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
     write_html_report(
         run, build_report(run, result, title=title, cards=cards, sections=tuple(sections))
     )
-
-
-def read_traces(directory: Path) -> list[list[TraceSpan]]:
-    """Read the stages' timeline traces, in stage order."""
-    files = sorted(directory.glob("*.json"), key=lambda file: int(file.stem))
-    return [[tuple(span) for span in json.loads(file.read_text("utf-8"))] for file in files]
 
 
 def plot_timeline(figure: Figure, stages: Sequence[Sequence[TraceSpan]]) -> None:

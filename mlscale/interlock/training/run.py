@@ -10,26 +10,35 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import torch
+
 from mlscale.core.config import to_dict
-from mlscale.core.devices import describe_compute_setup, set_torch_threads
-from mlscale.core.distributed.training import find_common_checkpoint
+from mlscale.core.devices import activate_device, describe_compute_setup, set_torch_threads
+from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
+from mlscale.core.distributed.training import CHECKPOINTS_DIR
 from mlscale.core.errors import WorkFailed
+from mlscale.core.interrupts import defer_interrupts
 from mlscale.core.results import Metric, Result
+from mlscale.core.seeding import derive_seed
+from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.trust import format_resume_command
-from mlscale.interlock.partition import get_sequential_layers
-from mlscale.interlock.stage import accumulate_pipeline_gradients
-from mlscale.interlock.training.learner import (
-    STAGE_DIR_PREFIX,
-    StageTrainer,
-    build_pipeline_setup,
-    get_stage_checkpoint_dir,
+from mlscale.interlock.config import BASELINE_STRATEGIES
+from mlscale.interlock.training.checkpoints import StageCheckpoints, find_resume_step
+from mlscale.interlock.training.devices import place_stages
+from mlscale.interlock.training.learner import build_stage_trainers, check_stages
+from mlscale.interlock.training.loop import SingleProcessRunner, train_steps
+from mlscale.interlock.training.observer import (
+    PipelineEvaluator,
+    copy_trained_weights,
+    suggest_remedy,
 )
-from mlscale.interlock.training.observer import PipelineEvaluator
 from mlscale.interlock.training.processes import train_in_processes
 from mlscale.interlock.training.report import write_report
+from mlscale.interlock.training.setup import build_pipeline_setup
 from mlscale.interlock.training.torchrun import (
     broadcast_pipeline,
+    check_stage_device,
     join_stage_process_group,
     train_torchrun_stage,
 )
@@ -40,7 +49,7 @@ if TYPE_CHECKING:
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.interlock.config import TrainConfig
-    from mlscale.interlock.training.learner import PipelineSetup
+    from mlscale.interlock.training.setup import PipelineSetup
 
     Engine = Callable[[PipelineSetup, int, PipelineEvaluator], None]
 
@@ -48,10 +57,10 @@ SPLIT_POINTS_FILE = "stages.json"
 
 
 def run(config: TrainConfig, run: Run) -> Result:
-    """Train the pipeline, resuming from the last epoch for which every stage has a checkpoint.
+    """Train the pipeline, resuming from the last step for which every stage has a checkpoint.
 
     Raises:
-        UserError: The network cannot be split as requested, or the data is unavailable.
+        UserError: The task or the device is invalid, or the network cannot be split as requested.
         WorkFailed: A stage failed, exited or timed out. The checkpoints are kept.
     """
     set_torch_threads()
@@ -62,55 +71,92 @@ def run(config: TrainConfig, run: Run) -> Result:
 
         # Stages run either on this machine or in one torchrun process each.
         if world is None:
-            engine = train_in_single_process if config.engine == "one" else train_in_processes
-            pipeline, start_epoch = prepare_pipeline(config, run, directory)
+            engine, devices = _choose_local_engine(config, run)
+            pipeline, start_step = prepare_pipeline(config, run, directory)
         else:
             session = stack.enter_context(join_stage_process_group(config, world))
-            run.device = session.device
+            run.device = devices = session.device
+            check_stage_device(config, run.device)
             engine = partial(train_torchrun_stage, run=run, session=session)
-            start = prepare_pipeline(config, run, directory) if world.rank == 0 else None
-            pipeline, start_epoch = broadcast_pipeline(start, config, session)
+            with session.heartbeat():
+                start = prepare_pipeline(config, run, directory) if world.rank == 0 else None
+            pipeline, start_step = broadcast_pipeline(start, config, session)
 
         # Change the run directory only now that the settings and inputs are accepted.
         run.write(SPLIT_POINTS_FILE, json.dumps(pipeline.split_points))
-        run.rewind(start_epoch)
+        run.rewind(start_step // pipeline.num_batches)
 
         # Train, and evaluate the full network after each epoch.
-        run.reporter.note(describe_compute_setup("float32", run.device))
-        observer = PipelineEvaluator(pipeline, run, directory / "checkpoints", temporary)
+        run.reporter.note(describe_compute_setup(config.dtype, devices))
+        checkpoints = StageCheckpoints(pipeline, directory / CHECKPOINTS_DIR)
+        observer = PipelineEvaluator(pipeline, run, checkpoints, temporary)
+        observer.repeat_warning()
         try:
-            engine(pipeline, start_epoch, observer)
+            if start_step < pipeline.num_steps:
+                engine(pipeline, start_step, observer)
+            elif run.path is not None:
+                observer.load_checkpoints(config.epochs)
         except WorkFailed as error:
-            error.message = re.sub(
-                r"\brank (\d+)", lambda rank: f"stage {int(rank[1]) + 1}", error.message
-            )
-            saved_epoch = find_common_checkpoint(run, config.stages, STAGE_DIR_PREFIX)
-            if saved_epoch and run.path is not None:
-                resume = f"resume with: {format_resume_command(run.path, to_dict(config))}"
-                error.hint = error.hint or resume
+            _explain_failure(error, pipeline, run)
             error.partial = build_result(pipeline, run, "failed")
             write_report(run, error.partial, observer.traces)
             raise
-        if start_epoch == config.epochs:
-            observer.load_checkpoints(start_epoch)
-        run.write("model.safetensors", observer.to_safetensors())
+        if run.path is not None:
+            save_model(pipeline.task, observer.network.model, run)
+            checkpoints.remove_timed()
         result = build_result(pipeline, run, "complete")
         write_report(run, result, observer.traces)
     return result
 
 
+def _choose_local_engine(config: TrainConfig, run: Run) -> tuple[Engine, str]:
+    """Set the run's device, and return the engine with a list of its devices for display."""
+    placement = place_stages(config)
+    run.device, devices = placement.devices[0], ", ".join(dict.fromkeys(placement.devices))
+    activate_device(run.device)
+    if placement.note:
+        run.note(placement.note)
+    if config.engine == "one":
+        return partial(train_in_single_process, device=run.device), devices
+    return partial(train_in_processes, placement=placement), devices
+
+
+def _explain_failure(error: WorkFailed, pipeline: PipelineSetup, run: Run) -> None:
+    """Name stages instead of ranks in an error, and add a hint on how to continue."""
+    config = pipeline.config
+    error.message = re.sub(r"\brank (\d+)", lambda rank: f"stage {int(rank[1]) + 1}", error.message)
+    if error.hint == "try a lower --lr":
+        error.hint = suggest_remedy(config)
+    elif error.hint is None and run.path is not None and find_resume_step(pipeline, run):
+        error.hint = f"resume with: {format_resume_command(run.path, to_dict(run.config))}"
+
+
 def prepare_pipeline(config: TrainConfig, run: Run, directory: Path) -> tuple[PipelineSetup, int]:
-    """Build the pipeline, and return it with the number of epochs that are already finished."""
+    """Build and validate the pipeline, and return it with the number of finished steps."""
     pipeline = build_pipeline_setup(config, _read_split_points(directory))
-    start_epoch = find_common_checkpoint(run, config.stages, STAGE_DIR_PREFIX)
-    if start_epoch:
-        run.note(f"resuming from the checkpoint of epoch {start_epoch:,}")
+    if config.strategy in BASELINE_STRATEGIES:
+        from mlscale.interlock.training.baselines import check_fixed_shapes
+
+        check_fixed_shapes(pipeline)
+    for note in (*pipeline.task.notes, *check_stages(pipeline)):
+        run.note(note)
+    if config.local_loss_weight and not config.supports_local_loss:
+        run.note(
+            "--local-loss-weight has no effect: no stage with an auxiliary head is trained on a "
+            "downstream loss"
+        )
+    start_step = find_resume_step(pipeline, run)
+    epoch, batch = divmod(start_step, pipeline.num_batches)
+    if batch:
+        run.note(f"resuming from the checkpoint after batch {batch:,} of epoch {epoch + 1:,}")
+    elif epoch:
+        run.note(f"resuming from the checkpoint of epoch {epoch:,}")
     num_dropped = len(pipeline.task.train) % config.batch
     if num_dropped:
         run.note(
             f"the last {num_dropped} examples of each epoch are dropped: they do not fill a batch"
         )
-    return pipeline, start_epoch
+    return pipeline, start_step
 
 
 def _read_split_points(directory: Path) -> list[int]:
@@ -120,59 +166,43 @@ def _read_split_points(directory: Path) -> list[int]:
 
 
 def train_in_single_process(
-    pipeline: PipelineSetup, start_epoch: int, observer: PipelineEvaluator
+    pipeline: PipelineSetup, start_step: int, observer: PipelineEvaluator, *, device: str
 ) -> None:
-    """Train all stages sequentially in this process (`--engine one`)."""
-    config = pipeline.config
-    learners = [
-        StageTrainer(pipeline, index, get_stage_checkpoint_dir(observer.checkpoints, index))
-        for index in range(config.stages)
-    ]
+    """Train all stages in this process (`--engine one`). Ctrl-C saves a checkpoint first."""
+    learners = build_stage_trainers(pipeline, pipeline.build_network(), device)
+    torch.manual_seed(derive_seed(pipeline.config.seed, "stages"))
     for learner in learners:
-        if start_epoch:
-            learner.load_checkpoint(start_epoch)
-    for epoch in range(start_epoch, config.epochs):
-        losses = []
-        for learner in learners:
-            learner.begin_epoch(epoch)
-        for batch in range(pipeline.num_batches):
-            micro_batches = [
-                learners[0].get_micro_batch(epoch, batch, micro_batch)
-                for micro_batch in range(config.micro_batches)
-            ]
-            accumulate_pipeline_gradients([learner.stage for learner in learners], micro_batches)
-            losses.append([learner.step(epoch, batch) for learner in learners][-1])
-            observer.show_progress(epoch, batch)
-        for learner in learners:
-            learner.save_checkpoint(epoch + 1)
-        observer.load_checkpoints(epoch + 1)
-        observer.log_epoch(epoch, [{"loss": sum(losses) / len(losses)}])
+        observer.checkpoints.restore(learner, start_step)
+    runner = SingleProcessRunner([learner.stage for learner in learners])
+    with defer_interrupts() as interrupts:
+        every_s = pipeline.config.checkpoint_every_s
+        timer = CheckpointTimer(every_s, should_stop=lambda: interrupts.pending)
+        for event in train_steps(pipeline, learners, runner, start_step, timer):
+            observer.show_progress(event.num_steps)
+            for learner in learners if event.should_save else ():
+                observer.checkpoints.save(learner, event.num_steps)
+            if event.reports is not None:
+                copy_trained_weights(observer.network, learners)
+                observer.log_epoch(event.epoch, event.reports)
 
 
 def build_result(pipeline: PipelineSetup, run: Run, status: RunStatus) -> Result:
     """Build the result from the epochs that the run has logged."""
-    config, last = pipeline.config, run.records[-1] if run.records else {}
-    units = {"accuracy": "fraction of test targets", "test_loss": "nats"}
+    config, task, last = pipeline.config, pipeline.task, run.records[-1] if run.records else {}
+    units = {"accuracy": "fraction of test targets", "test_loss": task.loss_unit}
+    units |= {name: "" for name in task.metric_names if name not in units}
     return Result(
         study=run.study,
         metrics={name: Metric(last[name], unit, 1) for name, unit in units.items() if name in last},
         protocol={
-            "task": config.task,
-            "data": pipeline.task.source.name,
+            "task": config.task_label,
+            "data": task.source.name,
             "strategy": config.strategy,
             "finish": config.finish,
-            "layers_in_stages": [
-                end - start
-                for start, end in zip(
-                    (0, *pipeline.split_points),
-                    (
-                        *pipeline.split_points,
-                        len(get_sequential_layers(pipeline.task.make_model(0))),
-                    ),
-                    strict=True,
-                )
-            ],
+            "local_loss_weight": config.local_loss_weight,
+            "layers_in_stages": list(map(len, pipeline.layer_ranges)),
             "micro_batches": config.micro_batches,
+            "learning_rate": config.lr,
         },
         tables={"epochs": run.records},
         status=status,

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import itertools
 from typing import TYPE_CHECKING
 
-import torch
 import torch.distributed as dist
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.distributed import RankMonitor
 from mlscale.core.distributed.agreement import get_shared_settings
-from mlscale.core.distributed.collectives import gather_reports
+from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
+from mlscale.core.distributed.collectives import gather_reports, run_until_all_finish
 from mlscale.core.distributed.training import (
     check_same_data,
     check_world_size,
@@ -20,29 +19,27 @@ from mlscale.core.distributed.training import (
     join_training,
 )
 from mlscale.core.errors import UserError
-from mlscale.interlock.training.learner import (
-    STAGE_DIR_PREFIX,
-    StageTrainer,
-    build_pipeline_setup,
-    get_stage_checkpoint_dir,
-)
-from mlscale.interlock.training.worker import train_stage_epochs, write_trace
+from mlscale.core.training.precision import check_dtype_supported
+from mlscale.interlock.training.checkpoints import STAGE_DIR_PREFIX, StageCheckpoints
+from mlscale.interlock.training.learner import build_stage_trainer, get_checkpoint_weights
+from mlscale.interlock.training.loop import make_stage_runner, train_steps
+from mlscale.interlock.training.observer import copy_trained_weights
+from mlscale.interlock.training.setup import build_pipeline_setup
+from mlscale.interlock.training.traces import write_trace
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from contextlib import AbstractContextManager
-
-    from torch import Tensor, nn
 
     from mlscale.core.distributed import RankSession
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import TorchrunWorld
     from mlscale.interlock.config import TrainConfig
-    from mlscale.interlock.training.learner import PipelineSetup
+    from mlscale.interlock.training.learner import StageTrainer
     from mlscale.interlock.training.observer import PipelineEvaluator
+    from mlscale.interlock.training.setup import PipelineSetup
 
 WEIGHTS_MESSAGE_TAG = 1 << 20
-"""Message tag for gathering weights. It is larger than any activation or gradient tag."""
+"""Message tag for gathering weights. It differs from the tags of the pipeline's messages."""
 
 
 def join_stage_process_group(
@@ -54,6 +51,7 @@ def join_stage_process_group(
         "interlock.train",
         get_shared_settings(config),
         check_config=lambda: check_torchrun_config(config, world),
+        device=config.device,
         timeout_s=config.silence_limit_s,
     )
 
@@ -66,12 +64,24 @@ def check_torchrun_config(config: TrainConfig, world: TorchrunWorld) -> None:
             "--engine one runs in a single process and does not support torchrun",
             "run without torchrun, or omit --engine one",
         )
+    if config.device == "mps":
+        raise UserError("--device mps is not supported under torchrun", "run without torchrun")
+
+
+def check_stage_device(config: TrainConfig, device: str) -> None:
+    """Raise `UserError` if the ranks' agreed device conflicts with this rank's options."""
+    if config.device.startswith("cuda") and device == "cpu":
+        raise UserError(
+            "--device cuda was requested, but another rank trains on the CPU",
+            "use the same --device on every machine",
+        )
+    check_dtype_supported(config.dtype, device)
 
 
 def broadcast_pipeline(
     start: tuple[PipelineSetup, int] | None, config: TrainConfig, session: RankSession
 ) -> tuple[PipelineSetup, int]:
-    """Return the pipeline with rank 0's split points, and the number of finished epochs.
+    """Return the pipeline with rank 0's split points, and the number of finished steps.
 
     Args:
         start: The same pair on rank 0, and None on the other ranks.
@@ -81,15 +91,15 @@ def broadcast_pipeline(
     Raises:
         UserError: The ranks have different inputs.
     """
-    split_points, start_epoch = session.broadcast(start and [start[0].split_points, start[1]])
+    split_points, start_step = session.broadcast(start and [start[0].split_points, start[1]])
     pipeline = start[0] if start else build_pipeline_setup(config, split_points)
     check_same_data(session, pipeline.task.source)
-    return pipeline, start_epoch
+    return pipeline, start_step
 
 
 def train_torchrun_stage(
     pipeline: PipelineSetup,
-    start_epoch: int,
+    start_step: int,
     observer: PipelineEvaluator,
     *,
     run: Run,
@@ -99,7 +109,7 @@ def train_torchrun_stage(
 
     Args:
         pipeline: The task and the split points.
-        start_epoch: The number of finished epochs.
+        start_step: The number of finished steps.
         observer: Evaluates and logs each epoch, on rank 0.
         run: Has a directory only on rank 0.
         session: The connection to the other ranks.
@@ -108,46 +118,46 @@ def train_torchrun_stage(
         UserError: Training resumes, and not every rank sees the checkpoints.
         WorkFailed: A stage has failed, exited or timed out.
     """
-    world, trace = session.world, []
+    world, config = session.world, pipeline.config
     keep_freed_memory()
     with explain_failures(run, session, STAGE_DIR_PREFIX):
-        directory = find_shared_checkpoint_dir(run, session, resumes=start_epoch > 0)
-        stage_dir = None if directory is None else get_stage_checkpoint_dir(directory, world.rank)
-        learner = StageTrainer(pipeline, world.rank, stage_dir, run.device)
-        if start_epoch:
-            learner.load_checkpoint(start_epoch)
-        for epoch, batch, report in train_stage_epochs(pipeline, learner, start_epoch):
-            if report is None:
-                observer.show_progress(epoch, batch)
-                continue
-            learner.save_checkpoint(epoch + 1)
-            trace = report.pop("trace")
-            reports = gather_reports(report, world)
-            _gather_weights(learner.stage.body, observer.bodies, world)
-            if world.rank == 0:
-                observer.log_epoch(epoch, reports)
-        has_shared_clock = world.local_size == world.size and run.device == "cpu"
-        if has_shared_clock and start_epoch < pipeline.config.epochs:
-            for rank, rank_trace in enumerate(session.all_gather(trace)):
-                write_trace(observer.traces, rank, rank_trace)
+        directory = find_shared_checkpoint_dir(run, session, resumes=start_step > 0)
+        learner = build_stage_trainer(pipeline, world.rank, run.device)
+        checkpoints = timer = None
+        if directory is not None:
+            checkpoints = StageCheckpoints(pipeline, directory)
+            checkpoints.restore(learner, start_step)
+            timer = CheckpointTimer(config.checkpoint_every_s, session.agree)
+        runner = make_stage_runner(pipeline, learner)
+        for event in train_steps(pipeline, [learner], runner, start_step, timer):
+            observer.show_progress(event.num_steps)
+            if event.should_save and checkpoints is not None:
+                checkpoints.save(learner, event.num_steps)
+                runner.barrier()  # no stage prunes a checkpoint before all stages have a later one
+            if event.reports is not None:
+                reports = gather_reports(event.reports[0], world)
+                _gather_weights(learner, observer, world)
+                evaluation = () if world.rank else observer.iter_log_epoch(event.epoch, reports)
+                run_until_all_finish(evaluation, world, config.silence_limit_s)
+        if world.local_size == world.size:  # the stages' timestamps come from one clock
+            for rank, trace in enumerate(session.all_gather(runner.trace)):
+                write_trace(observer.traces, rank, trace)
 
 
 def _gather_weights(
-    body: nn.Module, full_model_bodies: list[nn.Module], world: TorchrunWorld
+    learner: StageTrainer, observer: PipelineEvaluator, world: TorchrunWorld
 ) -> None:
-    """Copy every stage's parameters and buffers into the full model on rank 0."""
-    with RankMonitor(world.rank, world.size).watch(), torch.no_grad():
-        if world.rank:
-            for tensor in _iter_state(body):
+    """Copy every stage's parameters and buffers into the evaluated network on rank 0."""
+    monitor = RankMonitor(world.rank, world.size)
+    if world.rank:
+        for tensor in get_checkpoint_weights({"body": learner.stage.body}).values():
+            with monitor.watch():
                 dist.send(tensor.cpu().contiguous(), 0, tag=WEIGHTS_MESSAGE_TAG)
-            return
-        first_body, *other_bodies = full_model_bodies
-        for tensor, trained in zip(_iter_state(first_body), _iter_state(body), strict=True):
-            tensor.copy_(trained)
-        for rank, target in enumerate(other_bodies, start=1):
-            for tensor in _iter_state(target):
-                dist.recv(tensor, rank, tag=WEIGHTS_MESSAGE_TAG)
-
-
-def _iter_state(module: nn.Module) -> Iterator[Tensor]:
-    return itertools.chain(module.parameters(), module.buffers())
+        return
+    copy_trained_weights(observer.network, [learner])
+    for rank, body in enumerate(observer.network.bodies[1:], start=1):
+        for tensor in get_checkpoint_weights({"body": body}).values():
+            received = tensor.contiguous()
+            with monitor.watch():
+                dist.recv(received, rank, tag=WEIGHTS_MESSAGE_TAG)
+            tensor.copy_(received)

@@ -103,3 +103,51 @@ def test_bench_config_requires_end_to_end_strategy() -> None:
 def test_bench_config_rejects_batch_not_divisible_by_micro_batches() -> None:
     with pytest.raises(UserError, match=r"--batch\S* 30"):
         BenchConfig(batch=30)
+
+
+def test_bench_config_sets_local_loss_weight_per_strategy() -> None:
+    config = BenchConfig(local_loss_weight=0.25)
+    assert config.training("pairwise", 0.1, 0).local_loss_weight == 0.25
+    settings = config.training("pairwise+end-to-end@2", 0.1, 0)
+    assert (settings.strategy, settings.finish) == ("pairwise", "end-to-end")
+    assert settings.local_loss_weight == 2
+    assert predict_speedup("pairwise@1", config) == predict_speedup("pairwise", config)
+    for name in ("pairwise@", "pairwise@-1", "pairwise@nan", "local+local+local"):
+        with pytest.raises(UserError, match="invalid strategy"):
+            BenchConfig(strategies=(name, "end-to-end"))
+
+
+@pytest.mark.parametrize(
+    ("losses", "noninferiority", "answer", "change"),
+    [
+        ((101.0, 102.1, 102.9), "non-inferior", "yes, for local", "test loss +1.0 ["),
+        ((120.0, 121.1, 121.9), "inferior", "only at a higher test loss", "test loss +20 ["),
+    ],
+)
+def test_compare_strategies_uses_relative_test_loss_without_accuracy(
+    losses: tuple[float, ...], noninferiority: str, answer: str, change: str
+) -> None:
+    config = BenchConfig(strategies=("local", "end-to-end"), epochs=1, lrs=(0.1,), seeds=3)
+    run = Run("interlock.bench", config)
+    for strategy, values in (("local", losses), ("end-to-end", (100.0, 101.0, 102.0))):
+        for record, loss in zip(make_records(strategy, 0.1, values), values, strict=True):
+            del record["accuracy"]
+            run.log(record | {"test_loss": loss})
+    result = compare_strategies_with_1f1b(config, run, [], status="complete", has_accuracy=False)
+    row, _ = result.tables["strategies"]
+    assert (row["verdict"], row["noninferiority"]) == ("worse", noninferiority)
+    assert result.tables["answer"].startswith(answer)
+    assert change in result.tables["found"]["local"]
+    assert list(result.metrics) == ["local/test_loss", "end-to-end/test_loss"]
+
+
+def test_compare_strategies_warns_about_exploding_activations() -> None:
+    config = BenchConfig(strategies=("pairwise", "end-to-end"), epochs=1, lrs=(0.1,), seeds=1)
+    run = Run("interlock.bench", config)
+    for strategy, rms in (("pairwise", 50.0), ("end-to-end", 1.0)):
+        (record,) = make_records(strategy, 0.1, (0.5,))
+        run.log(record | {"activation_rms": rms, "activation_blowup": rms > 10})
+    compare_strategies_with_1f1b(config, run, [], status="complete")
+    (note,) = run.notes
+    assert note.startswith("pairwise: ")
+    assert "pairwise@1" in note

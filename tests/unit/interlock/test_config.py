@@ -4,10 +4,12 @@ import dataclasses
 from typing import Any
 
 import pytest
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.interlock.config import TrainConfig, make_tiny_config
-from mlscale.interlock.training.learner import build_pipeline_setup
+from mlscale.interlock.training.devices import place_stages
+from mlscale.interlock.training.setup import build_pipeline_setup
 
 
 @pytest.mark.parametrize(
@@ -39,3 +41,31 @@ def test_pipeline_split_points_and_initial_weights_are_deterministic() -> None:
         next(pipeline.build_network()[0].parameters()).sum().item() for pipeline in (first, second)
     ]
     assert weights[0] == weights[1]
+
+
+@pytest.mark.parametrize(
+    ("settings", "num_gpus", "devices", "uses_nccl"),
+    [
+        ({}, 4, "cuda:0 cuda:1 cuda:2 cuda:3", True),
+        ({}, 2, "cpu cpu cpu cpu", False),
+        ({"device": "cuda"}, 2, "cuda:0 cuda:0 cuda:1 cuda:1", False),
+        ({"device": "cuda:1"}, 4, "cuda:1 cuda:1 cuda:1 cuda:1", False),
+        ({"engine": "one"}, 2, "cuda:0 cuda:0 cuda:0 cuda:0", False),
+    ],
+)
+def test_place_stages_assigns_devices(settings, num_gpus, devices, uses_nccl, monkeypatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
+    placement = place_stages(TrainConfig(**settings))
+    assert (placement.devices, placement.uses_nccl) == (tuple(devices.split()), uses_nccl)
+    assert bool(placement.note) == (not uses_nccl and "engine" not in settings)
+
+
+def test_place_stages_rejects_missing_gpus(monkeypatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    with pytest.raises(UserError, match="no CUDA device"):
+        place_stages(TrainConfig(device="cuda"))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    with pytest.raises(UserError, match="one CUDA device per stage"):
+        place_stages(TrainConfig(device="cuda", strategy="gpipe"))

@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from mlscale.core.tasks.batch import Batch
 from mlscale.interlock.bench.costs import (
     ActivationMemoryTracker,
     CheckpointedLayer,
@@ -38,7 +39,7 @@ def make_stages(reach: int, width: int = 6) -> list[PipelineStage]:
     ]
 
 
-MICRO_BATCHES = [(torch.randn(5, 6), torch.randn(5, 6)) for _ in range(4)]
+MICRO_BATCHES = [Batch(torch.randn(5, 6), torch.randn(5, 6), 5, 5) for _ in range(4)]
 MESSAGE_BYTES = 5 * 6 * FLOAT_BYTES
 
 

@@ -10,8 +10,12 @@ from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import TorchrunWorld
 from mlscale.interlock.config import TrainConfig, make_tiny_config
-from mlscale.interlock.training.learner import build_pipeline_setup
-from mlscale.interlock.training.torchrun import broadcast_pipeline, check_torchrun_config
+from mlscale.interlock.training.setup import build_pipeline_setup
+from mlscale.interlock.training.torchrun import (
+    broadcast_pipeline,
+    check_stage_device,
+    check_torchrun_config,
+)
 
 WORLD = TorchrunWorld(rank=3, size=4, local_rank=1, local_size=2)
 
@@ -22,6 +26,8 @@ def test_interlock_rejects_options_that_conflict_with_torchrun() -> None:
         check_torchrun_config(TrainConfig(stages=5), WORLD)
     with pytest.raises(UserError, match="--engine one"):
         check_torchrun_config(TrainConfig(stages=4, engine="one"), WORLD)
+    with pytest.raises(UserError, match="another rank trains on the CPU"):
+        check_stage_device(TrainConfig(device="cuda"), "cpu")
 
 
 @pytest.mark.parametrize(("num_gpus", "expected"), [(0, "cpu"), (1, "cpu"), (2, "cuda:1")])
@@ -34,12 +40,12 @@ def test_stage_uses_gpu_only_if_every_local_rank_has_one(
     assert choose_rank_device("auto", WORLD) == expected
 
 
-def test_all_stages_use_split_points_and_start_epoch_of_rank_0() -> None:
+def test_all_stages_use_split_points_and_start_step_of_rank_0() -> None:
     config = dataclasses.replace(make_tiny_config(), balance="time")
     first, sent = build_pipeline_setup(config, (1, 2, 4)), []
     session = SimpleNamespace(
         broadcast=lambda value: sent.append(value) or sent[0], check_inputs=lambda digests: None
     )
     assert broadcast_pipeline((first, 3), config, session) == (first, 3)
-    pipeline, epochs = broadcast_pipeline(None, config, session)
-    assert (pipeline.split_points, epochs) == ((1, 2, 4), 3)
+    pipeline, steps = broadcast_pipeline(None, config, session)
+    assert (pipeline.split_points, steps) == ((1, 2, 4), 3)

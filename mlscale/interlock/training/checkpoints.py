@@ -1,0 +1,70 @@
+"""The checkpoints of pipeline stages: one after each epoch, and timed ones within an epoch.
+
+`stage-K/` is numbered by finished epochs, and `stage-K-steps/` by finished optimizer steps.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.distributed.training import CHECKPOINTS_DIR, find_common_checkpoint
+from mlscale.core.files import remove_if_only_run_files
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from mlscale.core.runs import Run
+    from mlscale.interlock.training.learner import StageTrainer
+    from mlscale.interlock.training.setup import PipelineSetup
+
+STAGE_DIR_PREFIX = "stage-"
+
+
+class StageCheckpoints:
+    """The checkpoint directory of a pipeline, addressed by the number of finished steps."""
+
+    def __init__(self, pipeline: PipelineSetup, directory: Path) -> None:
+        self._pipeline, self.directory = pipeline, directory
+
+    def locate(self, stage_index: int, num_steps: int) -> tuple[Path, int]:
+        """Return the directory and the number of a stage's checkpoint."""
+        num_epochs, num_batches = divmod(num_steps, self._pipeline.num_batches)
+        if num_batches:
+            return _get_timed_dir(self.directory, stage_index), num_steps
+        return self.directory / f"{STAGE_DIR_PREFIX}{stage_index}", num_epochs
+
+    def save(self, learner: StageTrainer, num_steps: int) -> None:
+        """Save a stage's checkpoint."""
+        tensors, state = learner.state_dict()
+        state["epochs"] = num_steps // self._pipeline.num_batches
+        save_checkpoint(*self.locate(learner.stage.number, num_steps), tensors, state)
+
+    def restore(self, learner: StageTrainer, num_steps: int) -> None:
+        """Load a stage's checkpoint, unless no step has finished."""
+        if num_steps:
+            learner.load_state_dict(*load_checkpoint(*self.locate(learner.stage.number, num_steps)))
+
+    def remove_timed(self) -> None:
+        """Delete the timed checkpoints, which the last epoch's checkpoint supersedes."""
+        for stage_index in range(self._pipeline.config.stages):
+            remove_if_only_run_files(_get_timed_dir(self.directory, stage_index))
+
+
+def find_resume_step(pipeline: PipelineSetup, run: Run) -> int:
+    """Return the last step that every stage has saved and whose earlier epochs are logged, or 0."""
+    if run.path is None:
+        return 0
+    num_stages, num_batches = pipeline.config.stages, pipeline.num_batches
+    timed_steps = set.intersection(
+        *(
+            set(list_checkpoint_steps(_get_timed_dir(run.path / CHECKPOINTS_DIR, stage_index)))
+            for stage_index in range(num_stages)
+        )
+    )
+    epoch_step = num_batches * find_common_checkpoint(run, num_stages, STAGE_DIR_PREFIX)
+    return max([epoch_step, *(s for s in timed_steps if s // num_batches <= len(run.records))])
+
+
+def _get_timed_dir(checkpoints: Path, stage_index: int) -> Path:
+    return checkpoints / f"{STAGE_DIR_PREFIX}{stage_index}-steps"

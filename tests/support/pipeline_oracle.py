@@ -1,0 +1,29 @@
+"""A plain PyTorch training loop, as the reference for `interlock train --strategy end-to-end`."""
+
+import torch
+
+from mlscale.core.tasks.registry import load_task
+from mlscale.core.training.sampler import EpochSampler
+from mlscale.core.training.schedules import compute_warmup_decay_factor
+
+
+def train_plain_loop(config):
+    """Train the unsplit model on full batches with SGD, and return it."""
+    task = load_task(config)
+    model, order = task.make_model(config.seed).train(), EpochSampler(len(task.train), config.seed)
+    optimizer = torch.optim.SGD(
+        model.parameters(), config.lr, momentum=0.9, weight_decay=config.weight_decay
+    )
+    starts = [
+        epoch * len(task.train) + batch * config.batch
+        for epoch in range(config.epochs)
+        for batch in range(len(task.train) // config.batch)
+    ]
+    for step, start in enumerate(starts):
+        optimizer.param_groups[0]["lr"] = config.lr * compute_warmup_decay_factor(
+            (step + 0.5) / len(starts), warmup=config.warmup, decay=config.schedule
+        )
+        optimizer.zero_grad()
+        task.compute_loss(model, task.get_batch(order.take(start, config.batch))).backward()
+        optimizer.step()
+    return model

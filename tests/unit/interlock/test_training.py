@@ -1,0 +1,124 @@
+"""`interlock train` and `bench` on custom tasks, in this process."""
+
+import dataclasses
+import json
+
+import pytest
+import torch
+from custom_tasks import task_reference
+from inline_engine import InlineEngine
+from pipeline_oracle import train_plain_loop
+from safetensors.torch import load_file
+
+from mlscale.core.errors import DivergenceError, UserError
+from mlscale.core.runs import Run, open_run
+from mlscale.core.tasks.registry import load_task
+from mlscale.interlock.bench import run as bench
+from mlscale.interlock.config import BenchConfig, TrainConfig
+from mlscale.interlock.training import run as training
+from mlscale.interlock.training.learner import StageTrainer, check_stages
+from mlscale.interlock.training.setup import build_pipeline_setup
+
+
+@pytest.fixture(autouse=True)
+def _skip_reports(monkeypatch):
+    for module in (training, bench):
+        monkeypatch.setattr(module, "write_report", lambda *_: None)
+
+
+def make_config(task, **settings):
+    defaults = {"stages": 3, "batch": 16, "epochs": 2, "engine": "one", "device": "cpu"}
+    return TrainConfig(task=task_reference(task), **defaults | settings)
+
+
+def train(config, path):
+    run = open_run("interlock.train", config, out=path)
+    try:
+        return run.finish(training.run(config, run))
+    finally:
+        run._close_log()
+
+
+def load_weights(path):
+    return load_file(path / "model.safetensors")
+
+
+@pytest.mark.parametrize(
+    ("task", "metrics"),
+    [("regression", ["test_loss", "mae"]), ("tagging", ["accuracy", "test_loss"])],
+)
+def test_end_to_end_training_matches_plain_loop(task, metrics, tmp_path):
+    config = make_config(task, strategy="end-to-end", micro_batches=8)
+    assert list(train(config, tmp_path)["metrics"]) == metrics
+    torch.testing.assert_close(load_weights(tmp_path), train_plain_loop(config).state_dict())
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+def test_training_resumes_exactly_within_an_epoch(dtype, tmp_path, monkeypatch):
+    """The task has dropout, random transforms, a frozen first stage and its own optimizer."""
+    config = make_config("classification", dtype=dtype, use_task_lr=True, cut=(1, 2))
+    expected = train(config, tmp_path / "full")
+    assert expected["protocol"]["learning_rate"] == 0.01
+    step = StageTrainer.step
+
+    def crash_in_step_7(self, index):
+        if index == 6:
+            raise OSError("crash")
+        step(self, index)
+
+    config = dataclasses.replace(config, checkpoint_every_s=1e-9)
+    with monkeypatch.context() as patch:
+        patch.setattr(StageTrainer, "step", crash_in_step_7)
+        with pytest.raises(OSError, match="crash"):
+            train(config, tmp_path / "crashed")
+    resumed = train(config, tmp_path / "crashed")
+    assert "resuming from the checkpoint after batch 2 of epoch 2" in resumed["notes"]
+    assert resumed["tables"] == expected["tables"]
+    weights = load_weights(tmp_path / "crashed")
+    torch.testing.assert_close(weights, load_weights(tmp_path / "full"), rtol=0, atol=0)
+    assert torch.equal(weights["0.weight"], load_task(config).make_model(0)[0].weight)
+    assert not list(tmp_path.glob("crashed/checkpoints/*-steps"))
+
+
+def test_training_warns_about_exploding_activations(tmp_path):
+    config = make_config("tagging", optimizer="adamw", lr=20.0)
+    for _ in range(2):  # the second call only reads the finished run
+        result = train(config, tmp_path)
+        (note,) = (note for note in result["notes"] if "exploding" in note)
+        assert "--local-loss-weight 1" in note
+    assert result["tables"]["epochs"][-1]["activation_blowup"]
+
+
+def test_training_reports_divergence():
+    config = make_config("regression", lr=1e12)
+    with pytest.raises(DivergenceError, match="diverged"):
+        training.run(config, Run("interlock.train", config))
+
+
+def test_check_stages_rejects_invalid_head():
+    pipeline = build_pipeline_setup(make_config("regression"))
+    task = dataclasses.replace(pipeline.task, head=lambda hidden: torch.nn.Linear(3, 1))
+    with pytest.raises(UserError, match=r"Task\.head"):
+        check_stages(pipeline._replace(task=task))
+
+
+@pytest.mark.slow  # activation checkpointing triggers slow imports
+def test_bench_matches_train_and_saves_models(tmp_path, monkeypatch):
+    monkeypatch.setattr(bench, "make_job_engine", lambda *_, **__: InlineEngine())
+    config = BenchConfig(
+        task=task_reference("regression"),
+        strategies=("pairwise", "pairwise@1", "end-to-end"),
+        stages=3,
+        epochs=2,
+        batch=16,
+        lrs=(0.05,),
+        seeds=1,
+    )
+    run = open_run("interlock.bench", config, out=tmp_path / "bench")
+    result = run.finish(bench.run(config, run))
+    assert "accuracy" not in json.dumps([result[key] for key in ("metrics", "tables", "protocol")])
+    single = train(config.training("pairwise@1", 0.05, 0), tmp_path / "single")["metrics"]
+    for name in ("test_loss", "mae"):
+        assert result["metrics"][f"pairwise@1/{name}"]["value"] == single[name]["value"]
+        assert result["metrics"][f"pairwise/{name}"]["value"] != single[name]["value"]
+    assert len(list(tmp_path.glob("bench/models/**/model.safetensors"))) == 3
