@@ -135,7 +135,7 @@ class PipelineStage:
         if self.route.relayed_losses:
             self._inputs[micro_batch] = get_hidden_state(inputs).detach().requires_grad_()
             inputs = _replace_hidden(inputs, self._inputs[micro_batch])
-        with self._seed_rng("body", micro_batch), autocast(self.dtype, self.device):
+        with self.seed_rng("body", micro_batch), autocast(self.dtype, self.device):
             outputs = self.body(map_tensors(_copy_if_floating, inputs))
         self._outputs[micro_batch] = outputs
         if not self.route.is_last:
@@ -152,7 +152,7 @@ class PipelineStage:
             self.losses.append(torch.zeros((), device=hidden.device))
             return
         outputs = _replace_hidden(outputs, hidden)
-        with self._seed_rng("head", micro_batch), autocast(self.dtype, self.device):
+        with self.seed_rng("head", micro_batch), autocast(self.dtype, self.device):
             if self.head is not None:
                 outputs = self.head(_replace_hidden(outputs, hidden.clone()))
             loss = self._loss(outputs, targets)
@@ -246,14 +246,8 @@ class PipelineStage:
         losses, self.losses = self.losses, []
         return torch.stack(losses).mean() if losses else None
 
-    def step(self) -> float:
-        """Step the optimizer, and return this stage's mean loss, or NaN if it computes none."""
-        self.step_optimizer()
-        loss = self.pop_loss()
-        return float("nan") if loss is None else float(loss)
-
     @contextlib.contextmanager
-    def _seed_rng(self, *names: str | int) -> Iterator[None]:
+    def seed_rng(self, *names: str | int) -> Iterator[None]:
         """Seed the CPU and device RNGs inside the block, and restore them afterward."""
         if self._seed is None:
             yield
@@ -305,15 +299,3 @@ def _check_activations(outputs: Any, stage_index: int) -> None:
             "first item of the tuple is backpropagated",
             "detach the other items, or concatenate them with the hidden state",
         )
-
-
-def accumulate_pipeline_gradients(
-    stages: list[PipelineStage], micro_batches: list[tuple[Any, Any]]
-) -> None:
-    """Accumulate a batch's gradients through all stages in one process, with equal weights."""
-    from types import SimpleNamespace
-
-    from mlscale.interlock.runtime import reference
-
-    batches: Any = [SimpleNamespace(inputs=x, targets=y, num_targets=1) for x, y in micro_batches]
-    reference.accumulate_pipeline_gradients(stages, batches)

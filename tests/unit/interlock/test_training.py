@@ -81,7 +81,7 @@ def test_training_resumes_exactly_within_an_epoch(dtype, tmp_path, monkeypatch):
 
 
 def test_training_warns_about_exploding_activations(tmp_path):
-    config = make_config("tagging", optimizer="adamw", lr=20.0)
+    config = make_config("tagging", optimizer="adamw", lr=20.0, cut=(1, 2))
     for _ in range(2):  # the second call only reads the finished run
         result = train(config, tmp_path)
         (note,) = (note for note in result["notes"] if "exploding" in note)
