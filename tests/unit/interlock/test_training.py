@@ -98,7 +98,7 @@ def test_training_reports_divergence():
 def test_check_stages_rejects_invalid_head():
     pipeline = build_pipeline_setup(make_config("regression"))
     task = dataclasses.replace(pipeline.task, head=lambda hidden: torch.nn.Linear(3, 1))
-    with pytest.raises(UserError, match=r"Task\.head"):
+    with pytest.raises(UserError, match="auxiliary head of stage 2"):
         check_stages(pipeline._replace(task=task))
 
 
