@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mlscale.commands.registry import iter_commands
+from mlscale.commands.registry import get_all_commands
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
@@ -14,7 +14,9 @@ from mlscale.core.tasks.options import TaskOptions
 from mlscale.core.tasks.registry import apply_task_lr
 from mlscale.core.trust import check_run_trust
 
-COMMANDS = [command for command in iter_commands() if issubclass(command.config_type, TaskOptions)]
+COMMANDS = [
+    command for command in get_all_commands() if issubclass(command.config_type, TaskOptions)
+]
 CUSTOM = {"task": "tasks/mine.py:make_task"}
 each_command = pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.name)
 
