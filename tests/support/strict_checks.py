@@ -89,6 +89,15 @@ def check_mixed_precision(device: str) -> None:
     scaler.update()
     assert scaler.get_scale() == 2.0**19
     assert model.weight.isfinite().all()
+    reset_usage()
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    optimizer.zero_grad()
+    scaler.scale(model(x).sum()).backward()
+    scaler.unscale_(optimizer)
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    scaler.step(optimizer)
+    assert not usage.syncs
+    assert model.weight.isfinite().all()
 
 
 def check_mps() -> None:

@@ -145,6 +145,21 @@ def _replace_device_modules() -> None:
     )
 
 
+def _patch_device_comparisons() -> None:
+    """Adapt the parts of torch that read devices where `DeviceArguments` is not active."""
+    group_tensors = torch._C._group_tensors_by_device_and_dtype
+
+    def group_by_emulated_device(*args):
+        groups = group_tensors(*args).items()
+        return {(group[0][0][0].device, dtype): group for (_, dtype), group in groups}
+
+    torch._C._group_tensors_by_device_and_dtype = group_by_emulated_device
+    checkpoint._allowed_determinism_checks_to_fns["default"] = lambda tensor: {
+        "shape": tensor.shape,
+        "dtype": tensor.dtype,
+    }
+
+
 def _enter_modes_everywhere() -> None:
     """Activate the torch modes, which are thread-local, in all threads and in backward passes."""
     run_backward = torch.autograd._engine_run_backward
@@ -178,11 +193,7 @@ def install() -> None:
     atexit.register(flush_usage)
     os.register_at_fork(after_in_child=strict_state.handle_fork)
     torch.Generator = strict_state.Generator
-    # Activation checkpointing compares devices in hooks, where `DeviceArguments` is not active.
-    checkpoint._allowed_determinism_checks_to_fns["default"] = lambda tensor: {
-        "shape": tensor.shape,
-        "dtype": tensor.dtype,
-    }
+    _patch_device_comparisons()
     _replace_device_modules()
     strict_nccl.install()
     _enter_modes_everywhere()

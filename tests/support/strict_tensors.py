@@ -21,13 +21,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 INDEXING_OPS = {"index", "index_put", "index_put_", "_index_put_impl_"}
 SYNCHRONIZING_OPS = {
     "_local_scalar_dense", "nonzero", "masked_select", "equal", "_unique2", "unique_dim",
-    "unique_consecutive", "bincount",
+    "unique_consecutive", "bincount", "item", "is_nonzero",
 }  # fmt: skip
-MATMUL_OPS = {"mm", "addmm", "bmm", "baddbmm", "convolution"}
+MATMUL_OPS = {"mm", "addmm", "bmm", "baddbmm", "convolution", "matmul", "linear", "conv2d"}
 CROSS_DEVICE_OPS = {"_foreach_copy_", "set_", "_has_compatible_shallow_copy_type"}
 DATA_CONSTRUCTORS = {"tensor", "as_tensor", "asarray", "new_tensor"}
-PEAK_BENCHMARK_SIZE = 8192
-"""Size from which squaring a matrix is skipped: it measures peak FLOPS and would take minutes."""
+PEAK_BENCHMARK_SHAPE = (8192, 8192)
+"""Sampling and squaring such a matrix measures peak FLOP/s. It would take minutes and is skipped."""
 
 
 def list_tensors(value: object) -> list[torch.Tensor]:
@@ -113,8 +113,10 @@ def _run_on_device(func, name: str, args, kwargs, label: str):
         strict_state.synchronize()
     if name in MATMUL_OPS:
         usage.matmuls[str(args[0].dtype).removeprefix("torch.")] += 1
-        if args[0] is args[1] and len(args[0]) >= PEAK_BENCHMARK_SIZE:
+        if args[0] is args[1] and args[0].shape == PEAK_BENCHMARK_SHAPE:
             return torch.empty_like(args[0])
+    if name == "randn" and tuple(args[0]) == PEAK_BENCHMARK_SHAPE:
+        return torch.empty(args[0], dtype=kwargs.get("dtype"))
     if torch.Tag.nondeterministic_seeded in func.tags:
         with strict_state.use_device_rng(label):
             return func(*args, **kwargs)

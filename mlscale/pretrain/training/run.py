@@ -101,7 +101,7 @@ def run(config: RunConfig, run: Run) -> Result:
             "steps_per_epoch": steps.per_epoch,
         }
         if config.recompute:
-            enable_activation_checkpointing(model)
+            enable_activation_checkpointing(model, group.device)
         if config.compile:
             compile_positionwise_modules(model)
         objective = PretrainingObjective(
