@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import itertools
 import sys
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
+
+from mlscale.core.tasks.batch import call_model, map_tensors
+from mlscale.core.tasks.objective import get_logits
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -24,26 +26,13 @@ def get_hidden_state(activations: Any) -> Tensor:
     return hidden
 
 
-def call_model(model: nn.Module, inputs: Any) -> Any:
-    """Call a model on a batch's inputs, and return its logits."""
+def compute_logits(model: nn.Module, inputs: Any) -> Any:
+    """Call a model on a batch's inputs, and return its logits, or its outputs if it has none."""
     config = model.config if is_transformers_model(model) else None
     options = {name: False for name in DISABLED_OUTPUTS if getattr(config, name, False)}
-    if isinstance(inputs, Mapping):
-        outputs = model(**{**inputs, **options})
-    elif isinstance(inputs, tuple | list):
-        outputs = model(*inputs, **options)
-    else:
-        outputs = model(inputs, **options)
-    return get_logits(outputs)
-
-
-def get_logits(outputs: Any) -> Any:
-    """Return the logits among a model's outputs, or the outputs if there are none."""
-    if isinstance(outputs, Mapping):
-        return outputs.get("logits", outputs)
-    if isinstance(outputs, tuple | list) and outputs:
-        return getattr(outputs, "logits", outputs[0])
-    return getattr(outputs, "logits", outputs)
+    outputs = call_model(model, inputs, **options)
+    logits = get_logits(outputs)
+    return outputs if logits is None else logits
 
 
 def is_transformers_model(module: nn.Module) -> bool:
@@ -59,13 +48,7 @@ def has_parameters(module: nn.Module) -> bool:
 
 def clone_tensors(value: Any) -> Any:
     """Copy the tensors of a batch's inputs, to protect them from in-place operations."""
-    if isinstance(value, Tensor):
-        return value.clone()
-    if isinstance(value, Mapping):
-        return {key: clone_tensors(item) for key, item in value.items()}
-    if type(value) in (tuple, list):
-        return type(value)(clone_tensors(item) for item in value)
-    return value
+    return map_tensors(torch.clone, value)
 
 
 @contextlib.contextmanager

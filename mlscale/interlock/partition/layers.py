@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
+from mlscale.core.tasks.batch import call_model
 from mlscale.core.tasks.text_models import ByteGPT
 from mlscale.core.user_code import translate_user_errors
 from mlscale.interlock.partition.inspection import (
@@ -57,17 +58,20 @@ class TokenAndPositionEmbedding(nn.Module):
 
 
 class UnpackInputs(nn.Module):
-    """Calls a module with the only tensor of a batch's inputs, which may be in a dict or tuple."""
+    """Calls a module with the items of a tuple or dict as its arguments.
 
-    def __init__(self, module: nn.Module, key: str) -> None:
+    The only item of a dict is passed by position, so its key need not match the parameter's name.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
         super().__init__()
-        self.module, self.key = module, key
+        self.module = module
 
     def forward(self, inputs: Any) -> Any:
-        """Apply the module to the tensor."""
-        if isinstance(inputs, Tensor):
-            return self.module(inputs)
-        return self.module(inputs[0] if isinstance(inputs, tuple | list) else inputs[self.key])
+        """Return the module's output."""
+        if isinstance(inputs, Mapping):
+            inputs = tuple(inputs.values()) if len(inputs) == 1 else dict(inputs)
+        return call_model(self.module, inputs)
 
 
 def get_sequential_layers(
@@ -113,8 +117,6 @@ def _find_layers(model: Any, example: Any) -> list[nn.Module]:
         if type(model).forward is not nn.Sequential.forward:
             raise SplitError("it overrides the forward method of nn.Sequential")
         modules = list(model)
-        if modules and not isinstance(example, Tensor):
-            modules[0] = UnpackInputs(modules[0], "input")
     elif (
         is_transformers_model(model)
         and model.config.model_type in CONVOLUTIONAL_MODEL_TYPES
@@ -123,7 +125,7 @@ def _find_layers(model: Any, example: Any) -> list[nn.Module]:
         base = model.base_model
         blocks = [block for stage in base.encoder.stages for block in stage.layers]
         last = nn.Sequential(base.pooler, model.classifier)
-        modules = [UnpackInputs(base.embedder, "pixel_values"), *blocks, last]
+        modules = [base.embedder, *blocks, last]
     elif any(is_transformers_model(module) for module in model.modules()):
         return split_transformer(model, example)
     else:
@@ -163,11 +165,25 @@ def _group_layers(
                 raise SplitError(f"layer {number - 1} returns {problem}")
             can_start = can_start and not problem
             version = get_hidden_state(inputs)._version if can_start else None
-            activations = call_layer(module, number, inputs)
+            layer, activations = _bind_arguments(module, number, inputs)
             if can_start and get_hidden_state(inputs)._version == version:
                 groups.append(nn.Sequential())
-            groups[-1].append(module)
+            groups[-1].append(layer)
     return list(groups)
+
+
+def _bind_arguments(module: nn.Module, number: int, inputs: Any) -> tuple[nn.Module, Any]:
+    """Return the module, wrapped if it needs its inputs as separate arguments, and its output."""
+    try:
+        return module, call_layer(module, number, inputs)
+    except SplitError as error:
+        if not isinstance(inputs, tuple | Mapping):
+            raise
+        wrapper = UnpackInputs(module)
+        try:
+            return wrapper, call_layer(wrapper, number, inputs)
+        except SplitError:
+            raise error from None
 
 
 def split_into_stages(layers: Sequence[nn.Module], split_points: Sequence[int]) -> list[nn.Module]:

@@ -11,15 +11,16 @@ Layer 0 holds the embeddings, layers 1 to n the blocks, and layer n + 1 the fina
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
+from mlscale.core.tasks.batch import DictArgument
 from mlscale.interlock.partition.inspection import (
-    call_model,
+    compute_logits,
     dry_run,
     get_hidden_state,
     has_parameters,
@@ -28,7 +29,7 @@ from mlscale.interlock.partition.inspection import (
 from mlscale.interlock.partition.verification import SplitError, compute_reference
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
 
 @dataclass(frozen=True, eq=False)
@@ -43,7 +44,8 @@ class ModelStructure:
         head: Modules called after the last block, in order.
         num_block_outputs: Length of the tuple that a block returns, or 0 if it returns a tensor.
         input_keys: Keyword names, or positions, of the tensors among the model's inputs.
-        constants: The other inputs, which are assumed to be the same in every batch.
+        constants: The other inputs, which must be the same in every batch.
+        pack_inputs: Converts the tensors and constants, by key, to the form of a batch's inputs.
     """
 
     model: nn.Module
@@ -54,6 +56,7 @@ class ModelStructure:
     num_block_outputs: int
     input_keys: tuple[str | int, ...]
     constants: dict[str | int, Any]
+    pack_inputs: Callable[[dict[Any, Any]], Any]
 
     @property
     def num_layers(self) -> int:
@@ -90,13 +93,9 @@ class TransformerSlice(nn.Module):
         else:
             hidden, *tensors = inputs
         arguments = structure.constants | dict(zip(structure.input_keys, tensors, strict=True))
-        is_positional = 0 in arguments
-        model_inputs = (
-            tuple(arguments[i] for i in sorted(arguments)) if is_positional else arguments
-        )
         view = _copy_with(structure.model, self._make_placeholders(hidden), self.training)
         try:
-            logits = call_model(view, model_inputs)
+            logits = compute_logits(view, structure.pack_inputs(arguments))
         except _EndOfSlice as stop:
             return (stop.args[0], *map(_shrink_images, tensors))
         if self.end < structure.num_layers:
@@ -110,6 +109,13 @@ class TransformerSlice(nn.Module):
             raise UserError(
                 f"a batch has the inputs {actual}, but the model was split for {list(keys)}",
                 "return the same inputs in every batch",
+            )
+        constants = {key: value for key, value in arguments.items() if key not in keys}
+        if constants != self.structure.constants:
+            raise UserError(
+                f"a batch has the inputs {constants}, but the model was split for "
+                f"{self.structure.constants}",
+                "pass inputs that vary between batches as tensors",
             )
         return [arguments[key] for key in keys]
 
@@ -189,7 +195,11 @@ def _copy_with(module: nn.Module, substitutes: dict[str, nn.Module], training: b
 def _get_arguments(inputs: Any) -> dict[str | int, Any]:
     if isinstance(inputs, Mapping):
         return {key: value for key, value in inputs.items() if key != "labels"}
-    return dict(enumerate(inputs if isinstance(inputs, tuple | list) else [inputs]))
+    return dict(enumerate(inputs if isinstance(inputs, tuple) else [inputs]))
+
+
+def _pack_positional(arguments: dict[int, Any]) -> tuple[Any, ...]:
+    return tuple(arguments[position] for position in sorted(arguments))
 
 
 def _shrink_images(tensor: Tensor) -> Tensor:
@@ -215,6 +225,11 @@ def split_transformer(model: nn.Module, example: Any) -> list[nn.Module]:
     before = _get_outermost(calls[:first], list_name)
     embeddings = [name for name in before if _is_embedding_step(model.get_submodule(name))]
     arguments = _get_arguments(example)
+    constants = {key: value for key, value in arguments.items() if not isinstance(value, Tensor)}
+    for key, value in constants.items():
+        if not isinstance(value, int | float | str | None):
+            raise SplitError(f"its input {key!r} is a {type(value).__name__}, not a tensor")
+    mapping_type = DictArgument if isinstance(example, DictArgument) else dict
     structure = ModelStructure(
         model=model,
         embeddings=tuple(embeddings),
@@ -223,7 +238,8 @@ def split_transformer(model: nn.Module, example: Any) -> list[nn.Module]:
         head=tuple(_get_outermost(calls[last:], list_name)),
         num_block_outputs=num_outputs[blocks[0]],
         input_keys=tuple(key for key, value in arguments.items() if isinstance(value, Tensor)),
-        constants={key: value for key, value in arguments.items() if not isinstance(value, Tensor)},
+        constants=constants,
+        pack_inputs=mapping_type if isinstance(example, Mapping) else _pack_positional,
     )
     return [TransformerSlice(structure, i, i + 1) for i in range(structure.num_layers)]
 

@@ -9,8 +9,8 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import summarize_error
 from mlscale.interlock.partition.inspection import (
-    call_model,
     clone_tensors,
+    compute_logits,
     dry_run,
     find_leaf_tensors,
     get_hidden_state,
@@ -34,7 +34,7 @@ def compute_reference(model: nn.Module, example: Any) -> Tensor:
         SplitError: The model fails, or returns no logits.
     """
     try:
-        logits = call_model(model, clone_tensors(example))
+        logits = compute_logits(model, clone_tensors(example))
     except Exception as error:
         raise SplitError(f"it fails on the example batch: {summarize_error(error)}") from error
     if not isinstance(logits, Tensor):

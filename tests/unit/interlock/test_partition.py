@@ -151,6 +151,24 @@ def test_custom_layers_may_omit_unused_parameters() -> None:
     torch.testing.assert_close(nn.Sequential(*stages)(x), model(x))
 
 
+def test_custom_layers_may_take_separate_arguments() -> None:
+    class Scale(nn.Linear):
+        def forward(self, x, scale):
+            return super().forward(x) * scale, scale
+
+    class Model(nn.ModuleList):
+        def forward(self, x, scale):
+            return self[1](*self[0](x, scale))[0]
+
+    model, inputs = (
+        Model([Scale(4, 4), Scale(4, 2)]),
+        {"x": torch.randn(3, 4), "scale": torch.randn(3, 1)},
+    )
+    stages = make_stages(model, inputs, lambda m: [*m, Apply(lambda outputs: outputs[0])])
+    assert len(stages) == 2
+    torch.testing.assert_close(nn.Sequential(*stages)(inputs), model(**inputs))
+
+
 def test_sequential_is_not_split_at_nested_tuples_or_inplace_operations() -> None:
     model = nn.Sequential(
         nn.Embedding(9, 4),
