@@ -2,7 +2,7 @@
 
 After each micro-batch its gradient is moved from `.grad` into a buffer of at least float32
 precision. `.grad` therefore holds one micro-batch at a time, whose weight and norm can be
-determined after the backward pass.
+determined after the backward pass. With FSDP, the buffer holds only this rank's shards.
 """
 
 from __future__ import annotations
@@ -16,10 +16,18 @@ import torch
 from mlscale.batching.noise import (
     MicroBatchGradientSums,
     NoiseEstimate,
-    compute_squared_grad_norm,
     estimate_gradient_noise,
 )
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.sharding import get_local, is_dtensor, make_like
+from mlscale.core.tensor_ops import (
+    GRAD_CLIP_EPS,
+    add_tensors,
+    clip_to_norm,
+    compute_squared_grad_norm,
+    divide_tensors,
+    multiply_tensors,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -77,6 +85,8 @@ class GradientAccumulator:
         self._samples = 0.0
         self._weights: list[float] = []
         self._squared_norms: list[tuple[Tensor, float]] = []
+        if self._ranks is not None:
+            self._ranks.reset()
 
     @torch.no_grad()
     def add(
@@ -87,6 +97,7 @@ class GradientAccumulator:
         loss_scale: float,
         measure: bool,
         weight: float | None = None,
+        multiplier: float | None = None,
     ) -> None:
         """Move one micro-batch's gradient from `.grad` into the accumulator.
 
@@ -96,13 +107,16 @@ class GradientAccumulator:
             loss_scale: Factor by which a `GradScaler` multiplied the loss.
             measure: Whether to record the norm for the gradient noise estimate.
             weight: Number of terms that the loss is the mean of. Default: `samples`.
+            multiplier: The factor of `weight` that the loss does not include. Default: `weight`.
 
         Raises:
             UserError: A parameter became trainable after the batch had started.
         """
+        weight = samples if weight is None else weight
+        multiplier = weight if multiplier is None else multiplier
         if self._ranks is not None:
-            self._ranks.check_no_sync()
-        grads = {param: grad for param in params if (grad := param.grad) is not None}
+            self._ranks.check_micro_batch(params, multiplier)
+        grads = {param: get_local(grad) for param in params if (grad := param.grad) is not None}
         trainable = {param for param in params if param.requires_grad or param in grads}
         if any(self._weights) and not trainable <= self._trainable:
             raise UserError(
@@ -113,13 +127,20 @@ class GradientAccumulator:
             self._sums.pop(param, None)
         self._trainable = trainable
         self.num_micro_batches += 1
-        weight = samples if weight is None else weight
         self._samples += samples
         self._weights.append(weight)
-        weight /= loss_scale
+        factor = multiplier / loss_scale
         if measure and weight and grads:
-            self._squared_norms.append((compute_squared_grad_norm(list(grads.values())), weight))
-        self._accumulate(grads, weight)
+            if self._ranks is None:
+                squared_norm = compute_squared_grad_norm(list(grads.values()))
+            else:
+                squared_norm = self._ranks.measure_micro_batch(grads)
+            self._squared_norms.append((squared_norm, factor))
+        if weight:
+            self._accumulate(grads, factor)
+        else:  # shards also contain the gradients of the other ranks
+            for param, grad in grads.items():
+                self._accumulate({param: grad}, factor if is_dtensor(param) else 0.0)
         clear_gradients(grads)
 
     def _accumulate(self, grads: Mapping[Tensor, Tensor], weight: float) -> None:
@@ -138,8 +159,7 @@ class GradientAccumulator:
             else:
                 totals.append(total)
                 terms.append(grad)
-        if totals:
-            torch._foreach_add_(totals, terms, alpha=weight)
+        add_tensors(totals, terms, alpha=weight)
 
     @torch.no_grad()
     def reduce(
@@ -182,30 +202,28 @@ class GradientAccumulator:
             self.num_micro_batches,
             not is_last,
         ]
-        self.reset()
-        if self._ranks is not None:
-            totals = self._ranks.sum_scalars(totals, params, shared)
-            self._ranks.sum_gradients(params, grads)
-            self._ranks.broadcast_buffers()
+        try:
+            if self._ranks is not None:
+                totals = self._ranks.reduce(totals, params, grads, shared)
+        finally:
+            self.reset()
         squared_parts, samples, weight, squared_weights, num_micro_batches, num_active = totals
 
         if self._ranks is None:
             squared_sum = values[-1] if read_norm else math.nan
-        else:  # rounding differences would make clipping differ by rank
-            squared_sum = float(compute_squared_grad_norm(list(grads.values())))
-            squared_sum = self._ranks.broadcast_scalar(squared_sum)
+        else:
+            squared_sum = self._ranks.measure_batch(grads)
         norm = math.sqrt(squared_sum) / (weight or 1)
         fits = all(param.dtype in (torch.float32, torch.float64) for param in grads)
         clear_gradients(params)
-        if grads:
-            torch._foreach_div_(list(grads.values()), (weight or 1) * included_scale / scale)
+        divide_tensors(list(grads.values()), (weight or 1) * included_scale / scale)
         while grads:
             param, total = grads.popitem()
             dtype = getattr(param, "grad_dtype", None) or param.dtype
-            param.grad = total.to(dtype)
+            param.grad = make_like(param, total.to(dtype))
         # A small norm proves that no element overflowed in any dtype.
         limit = FLOAT32_MAX if fits else FLOAT16_MAX
-        is_finite = not read_norm or norm * scale < limit or has_finite_gradients(params)
+        is_finite = not read_norm or norm * scale < limit or self._is_finite(params)
         measured = None
         if measure and is_finite and samples:
             # The variance of the batch's gradient is trace / samples, whatever the weights count.
@@ -217,6 +235,10 @@ class GradientAccumulator:
         return BatchGradient(
             samples, int(num_micro_batches), norm, is_finite, measured, not num_active, weight
         )
+
+    def _is_finite(self, params: Sequence[Tensor]) -> bool:
+        is_finite = has_finite_gradients(params)
+        return is_finite if self._ranks is None else self._ranks.is_true_on_all_ranks(is_finite)
 
 
 class SkippedStepCounter:
@@ -250,13 +272,22 @@ def read_scalars(scalars: Sequence[Tensor]) -> list[float]:
 
 
 def has_finite_gradients(params: Iterable[Tensor]) -> bool:
-    """Return whether every element of every `.grad` is finite."""
+    """Return whether every element of every `.grad`, or of its local shard, is finite."""
     flags = [
-        (grad.coalesce().values() if grad.is_sparse else grad).isfinite().all()
+        (grad.coalesce().values() if grad.is_sparse else get_local(grad)).isfinite().all()
         for param in params
         if (grad := param.grad) is not None
     ]
     return all(read_scalars(flags))
+
+
+def clip_gradients(params: Sequence[Tensor], norm: float, max_norm: float) -> None:
+    """Clip the gradients to `max_norm`. A `norm` of NaN is computed on the device instead."""
+    grads = [get_local(param.grad) for param in params if param.grad is not None]
+    if math.isnan(norm):
+        clip_to_norm(grads, compute_squared_grad_norm(grads), max_norm)
+    elif norm + GRAD_CLIP_EPS > max_norm:
+        multiply_tensors(grads, max_norm / (norm + GRAD_CLIP_EPS))
 
 
 def clear_gradients(params: Iterable[Tensor]) -> None:

@@ -14,16 +14,21 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import unserializable_hook
 
 from mlscale.batching.accumulation import clear_gradients
+from mlscale.batching.ddp import check_no_hidden_ddp_wrapper, find_ddp_modules
 from mlscale.core.errors import UserError
+from mlscale.core.sharding import find_sharding, get_local, is_dtensor
+from mlscale.core.tensor_ops import get_version
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from torch import Tensor, nn
+    from torch.nn.parallel import DistributedDataParallel
     from torch.optim import Optimizer
     from torch.utils.hooks import RemovableHandle
 
     from mlscale.batching.ranks import GradientReducer
+    from mlscale.core.sharding import Sharding
 
 _GUARDS: weakref.WeakSet[LoopGuard] = weakref.WeakSet()
 
@@ -60,6 +65,41 @@ def check_optimizers(optimizers: Sequence[Any]) -> None:
         raise UserError("the optimizer has no trainable parameter")
 
 
+def find_parallelism(
+    model: nn.Module, params: Sequence[Tensor], *, uses_gossip: bool
+) -> tuple[list[DistributedDataParallel], Sharding | None]:
+    """Return a model's DDP wrappers and its FSDP2 sharding, of which it has at most one.
+
+    Raises:
+        UserError: The optimizers' parameters do not match the model, or the combination of
+            parallelisms is not supported.
+    """
+    sharding, wrappers = find_sharding(model), find_ddp_modules(model)
+    if sharding is None and any(map(is_dtensor, params)):
+        raise UserError(
+            "the optimizer has sharded parameters, but the model does not",
+            "pass the module to which fully_shard was applied",
+        )
+    trainable = {param for param in model.parameters() if param.requires_grad}
+    if trainable and trainable.isdisjoint(params):
+        raise UserError(
+            "the optimizer holds none of the model's trainable parameters",
+            "create it from model.parameters(), after moving, copying or sharding the model",
+        )
+    if wrappers and uses_gossip:
+        raise UserError("Gossip cannot be combined with DistributedDataParallel")
+    if wrappers and sharding is not None:
+        raise UserError(
+            "FSDP cannot be combined with DistributedDataParallel",
+            "to replicate the shards, pass a 2-D device mesh to fully_shard (HSDP)",
+        )
+    if sharding is not None:
+        sharding.check_mean_reduction()
+    elif not wrappers and not uses_gossip:
+        check_no_hidden_ddp_wrapper(params)
+    return wrappers, sharding
+
+
 class LoopGuard:
     """Detects misuse of `Batching` through hooks; replaces older guards of the same parameters.
 
@@ -91,8 +131,8 @@ class LoopGuard:
         self._ranks: GradientReducer | None = None
         self._hooks = [opt.register_step_pre_hook(self._reject_step) for opt in optimizers]
         self._watched: set[Tensor] = set()
-        self._versions: dict[Tensor, int] = {}
-        self._stale: dict[Tensor, tuple[Tensor, int]] = {}
+        self._versions: dict[Tensor, int | None] = {}
+        self._stale: dict[Tensor, tuple[Tensor, int | None]] = {}
         self._stale_hooks: list[RemovableHandle] = []
         self._num_params = 0
         clear_gradients(params)
@@ -135,10 +175,12 @@ class LoopGuard:
         self._num_params = self._count_params()
         for param in self._model.parameters():
             if param.grad is not None:
-                self._stale[param] = (param.grad, param.grad._version)
+                self._stale[param] = (param.grad, get_version(get_local(param.grad)))
                 if param.requires_grad:
                     hook = unserializable_hook(partial(self._drop_stale, param))  # type: ignore[no-untyped-call]
-                    self._stale_hooks.append(param.register_hook(hook))  # type: ignore[no-untyped-call]
+                    leaf = param if self._ranks is None else self._ranks.get_autograd_leaf(param)
+                    if leaf.requires_grad:
+                        self._stale_hooks.append(leaf.register_hook(hook))  # type: ignore[no-untyped-call]
 
     def check_micro_batch(self, params: Sequence[Tensor], samples: float) -> None:
         """Check that `.grad` holds the unmodified gradient of one micro-batch.
@@ -149,7 +191,7 @@ class LoopGuard:
         for param in params if self._stale else ():
             grad, version = self._stale.get(param, (None, 0))
             if grad is not None and param.grad is grad:
-                if grad._version != version:
+                if version is None or get_version(get_local(grad)) != version:
                     raise UserError(
                         "a parameter was added to the optimizer between backward() and "
                         "batching.step(), and its gradient includes earlier batches",
@@ -159,7 +201,7 @@ class LoopGuard:
         self._forget_stale()
         versions, self._versions = self._versions, {}
         modified = [
-            versions.get(param, grad._version) != grad._version
+            param in versions and versions[param] != get_version(grad)
             for param in params
             if (grad := param.grad) is not None
         ]
@@ -186,7 +228,7 @@ class LoopGuard:
 
     def _record_version(self, param: Tensor) -> None:
         if param.grad is not None:
-            self._versions[param] = param.grad._version
+            self._versions[param] = get_version(param.grad)
 
     def _count_params(self) -> int:
         return sum(len(group["params"]) for opt in self._optimizers for group in opt.param_groups)

@@ -34,6 +34,7 @@ from mlscale.batching.accumulation import (
     has_finite_gradients,
 )
 from mlscale.batching.controllers.registry import make_controller
+from mlscale.batching.ddp import DdpReducer, find_ddp_modules
 from mlscale.batching.guards import get_optimizer_params
 from mlscale.batching.loss_terms import (
     count_examples,
@@ -43,9 +44,9 @@ from mlscale.batching.loss_terms import (
     is_causal_lm,
 )
 from mlscale.batching.plan import BatchPlan, get_lr
-from mlscale.batching.ranks import GradientReducer, find_ddp_modules
 from mlscale.batching.validation import check_positive_int, parse_sample_count
 from mlscale.core.errors import UserError
+from mlscale.core.sharding import find_sharding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -177,10 +178,14 @@ class BatchingTrainer(Trainer):
 
     def _begin_training(self) -> None:
         """Set up accumulation, once the `Trainer` has wrapped the model."""
+        if find_sharding(self.model_wrapped) is not None:
+            raise UserError(
+                "BatchingTrainer does not support FSDP", "use Batching in a custom training loop"
+            )
         wrappers = find_ddp_modules(self.model_wrapped)
         if self.args.world_size > 1 and not wrappers:
             raise UserError("BatchingTrainer needs DistributedDataParallel for several processes")
-        ranks = GradientReducer(wrappers, self._get_params()) if wrappers else None
+        ranks = DdpReducer(wrappers, self._get_params()) if wrappers else None
         if ranks is not None:
             self._train_scope.callback(ranks.release)
         self._accumulator = GradientAccumulator(ranks)

@@ -11,21 +11,32 @@ ranks. Step a learning rate scheduler after each micro-batch, so that it advance
 
 from __future__ import annotations
 
-import math
 import warnings
 import weakref
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import torch
 from torch import nn
 
-from mlscale.batching.accumulation import GradientAccumulator, SkippedStepCounter, clear_gradients
+from mlscale.batching.accumulation import (
+    GradientAccumulator,
+    SkippedStepCounter,
+    clear_gradients,
+    clip_gradients,
+)
 from mlscale.batching.controllers.registry import make_controller
-from mlscale.batching.guards import LoopGuard, check_optimizers, get_optimizer_params
-from mlscale.batching.noise import NoiseEstimate, compute_squared_grad_norm
+from mlscale.batching.ddp import DdpReducer
+from mlscale.batching.fsdp import FsdpReducer
+from mlscale.batching.guards import (
+    LoopGuard,
+    check_optimizers,
+    find_parallelism,
+    get_optimizer_params,
+)
+from mlscale.batching.noise import NoiseEstimate
 from mlscale.batching.plan import BatchPlan, get_lr
-from mlscale.batching.ranks import GradientReducer, check_no_hidden_ddp_wrapper, find_ddp_modules
 from mlscale.batching.validation import (
     check_positive,
     check_positive_int,
@@ -43,9 +54,6 @@ if TYPE_CHECKING:
     from mlscale.batching.accumulation import BatchGradient
     from mlscale.batching.config import LrRule
     from mlscale.batching.controllers.base import Controller
-
-GRAD_CLIP_EPS = 1e-6
-"""Added to the gradient norm when clipping, as in `torch.nn.utils.clip_grad_norm_`."""
 
 
 @runtime_checkable
@@ -70,9 +78,10 @@ class Batching:
     A new `Batching` for the same parameters replaces the previous one.
 
     Args:
-        model: The model, with its DistributedDataParallel wrapper if it has one.
+        model: The model, with its DistributedDataParallel wrapper if it has one. It may be
+            sharded with `fully_shard` (FSDP2).
         optimizer: An optimizer, a list of optimizers, or a `Gossip`. Its learning rate applies to
-            the first batch size. With a `Gossip`, all batch sizes are per rank.
+            the first batch size. With a `Gossip`, all batch sizes are per replica.
         controller: A `Controller`, or a name with an optional parameter, e.g. "noise-scale:2".
         micro_batch: Nominal number of samples per micro-batch. At 1, all batch sizes count
             micro-batches.
@@ -131,20 +140,12 @@ class Batching:
         )
         check_optimizers(self._optimizers)
         params = get_optimizer_params(self._optimizers)
-        trainable = {param for param in model.parameters() if param.requires_grad}
-        if trainable and trainable.isdisjoint(params):
-            raise UserError(
-                "the optimizer holds none of the model's trainable parameters",
-                "create it from model.parameters(), after moving or copying the model",
-            )
-        wrappers = find_ddp_modules(model)
+        wrappers, sharding = find_parallelism(model, params, uses_gossip=self._gossip is not None)
         if self._gossip is not None:
             self._gossip.check_accumulation()
-            if wrappers:
-                raise UserError("Gossip cannot be combined with DistributedDataParallel")
-        elif not wrappers:
-            check_no_hidden_ddp_wrapper(params)
         self._num_ranks = wrappers[0].process_group.size() if wrappers else 1
+        if sharding is not None:
+            self._num_ranks = sharding.mesh.size()
         self.plan = BatchPlan(
             make_controller(controller) if isinstance(controller, str) else controller,
             micro_batch=micro_batch,
@@ -157,13 +158,16 @@ class Batching:
         )
         self._model, self._micro_batch, self._scaler = model, micro_batch, scaler
         self._max_grad_norm, self._measure_every, self._log = max_grad_norm, measure_every, log
-        self._avoids_sync = not check_finite and self._gossip is None and not wrappers
+        self._avoids_sync = not check_finite and self._gossip is None and not (wrappers or sharding)
         self._is_scaled = scaler is not None and scaler.is_enabled()
 
         # The hooks do not refer to this object, so that dropping it removes them.
         self._guard = LoopGuard(model, self._optimizers)
         weakref.finalize(self, self._guard.close)
-        ranks = GradientReducer(wrappers, params) if wrappers else None
+        is_measuring = partial(_is_measuring, self.plan, measure_every)
+        self._fsdp = None if sharding is None else FsdpReducer(sharding, is_measuring)
+        ranks = DdpReducer(wrappers, params) if wrappers else self._fsdp
+        self._announced: tuple[float, float] | None = None
         if ranks is not None:
             self._guard.attach_reducer(ranks)
         self._accumulator, self._skipped = GradientAccumulator(ranks), SkippedStepCounter()
@@ -171,6 +175,37 @@ class Batching:
             # A scheduler steps after every micro-batch and would warn before the first full batch.
             member._opt_called = True  # type: ignore[attr-defined]
         self._guard.begin_batch()
+
+    def backward(
+        self,
+        loss: Tensor,
+        samples: float | Tensor | None = None,
+        *,
+        weight: float | Tensor | None = None,
+    ) -> None:
+        """Backpropagate a micro-batch's mean loss, scaled by the `scaler`. Then call `step()`.
+
+        With FSDP this replaces `loss.backward()` if the ranks' micro-batches differ in size,
+        because the weights must be applied before FSDP averages the gradients.
+
+        Args:
+            loss: The mean loss of the micro-batch.
+            samples: See `step`, which then needs no arguments.
+            weight: See `step`.
+
+        Raises:
+            UserError: An earlier call for this micro-batch had other counts.
+        """
+        self._check_open()
+        _, terms = self._announced = self._parse_counts(samples, weight)
+        if self._fsdp is not None:
+            loss = loss * (terms / self._micro_batch)
+            self._fsdp.backward_weight = terms
+        try:
+            torch.autograd.backward(loss if self._scaler is None else self._scaler.scale(loss))
+        finally:
+            if self._fsdp is not None:
+                self._fsdp.backward_weight = None
 
     def step(
         self, samples: float | Tensor | None = None, *, weight: float | Tensor | None = None
@@ -191,14 +226,20 @@ class Batching:
             WorkFailed: The gradient has not been finite for many steps.
         """
         self._check_open()
-        count = float(self._micro_batch) if samples is None else parse_sample_count(samples)
-        terms = count if weight is None or not count else parse_sample_count(weight, "weight")
+        count, terms = self._parse_counts(samples, weight)
+        is_weighted = self._announced is not None and self._fsdp is not None
+        self._announced = None
         if self._gossip is not None:
             self._gossip.check_accumulation()
         params = get_optimizer_params(self._optimizers)
         self._guard.check_micro_batch(params, terms)
         self._accumulator.add(
-            params, count, loss_scale=self._loss_scale, measure=self._measures, weight=terms
+            params,
+            count,
+            loss_scale=self._loss_scale,
+            measure=self._measures,
+            weight=terms,
+            multiplier=float(self._micro_batch) if is_weighted else terms,
         )
         if self._accumulator.num_micro_batches < self.plan.parts:
             return False
@@ -209,7 +250,8 @@ class Batching:
         """Step on an incomplete batch, if there is one, e.g. at the end of training.
 
         With DistributedDataParallel every rank must call this. A rank that ran out of data early
-        takes part in the remaining steps of the other ranks.
+        takes part in the remaining steps of the other ranks. With FSDP every rank must call this
+        after the same number of micro-batches.
         """
         self._check_open()
         if self._num_ranks > 1:
@@ -225,11 +267,26 @@ class Batching:
 
     @property
     def _measures(self) -> bool:
-        return self.plan.controller.measures and self.plan.steps % self._measure_every == 0
+        return _is_measuring(self.plan, self._measure_every)
 
     @property
     def _loss_scale(self) -> float:
         return 1.0 if self._scaler is None or self._avoids_sync else self._scaler.get_scale()
+
+    def _parse_counts(
+        self, samples: float | Tensor | None, weight: float | Tensor | None
+    ) -> tuple[float, float]:
+        """Return a micro-batch's size and weight, which `backward` may have received already."""
+        if self._announced is not None and samples is None and weight is None:
+            return self._announced
+        count = float(self._micro_batch) if samples is None else parse_sample_count(samples)
+        terms = count if weight is None or not count else parse_sample_count(weight, "weight")
+        if self._announced not in (None, (count, terms)):
+            raise UserError(
+                "samples or weight differs from the value that batching.backward() received",
+                "pass them to backward() only, and call batching.step() after each micro-batch",
+            )
+        return count, terms
 
     def _check_open(self) -> None:
         if self._guard.is_closed:
@@ -284,7 +341,7 @@ class Batching:
                 self._gossip.step_accumulated(self._max_grad_norm)
             elif should_step:
                 if self._max_grad_norm is not None:
-                    _clip_gradients(params, batch.norm, self._max_grad_norm)
+                    clip_gradients(params, batch.norm, self._max_grad_norm)
                 for optimizer in self._optimizers:
                     optimizer.step()
 
@@ -321,18 +378,13 @@ class Batching:
                 stacklevel=2,
             )
         self._accumulator.reset()
+        self._announced = None
         clear_gradients(get_optimizer_params(self._optimizers))
         self._guard.begin_batch()
 
 
-def _clip_gradients(params: Sequence[Tensor], norm: float, max_norm: float) -> None:
-    """Clip the gradients to `max_norm`. A `norm` of NaN is computed on the device instead."""
-    grads = [param.grad for param in params if param.grad is not None]
-    if math.isnan(norm):
-        factor = (max_norm / (compute_squared_grad_norm(grads).sqrt() + GRAD_CLIP_EPS)).clamp(max=1)
-        torch._foreach_mul_(grads, factor)
-    elif norm + GRAD_CLIP_EPS > max_norm:
-        torch._foreach_mul_(grads, max_norm / (norm + GRAD_CLIP_EPS))
+def _is_measuring(plan: BatchPlan, measure_every: int) -> bool:
+    return plan.controller.measures and plan.steps % measure_every == 0
 
 
 def accelerated(accelerator: Any, model: nn.Module, optimizer: Any, **settings: Any) -> Batching:

@@ -40,8 +40,16 @@ def find_cross_entropy_denominators(loss: Tensor) -> list[float]:
     """Return the denominator of each mean-reduced cross-entropy term of a loss.
 
     The denominators are read from the autograd graph, so they reflect label shifting, any
-    `ignore_index` and class weights. The list is empty for other losses and for compiled graphs.
+    `ignore_index` and class weights. The list is empty for other losses, for compiled graphs, and
+    if torch does not expose the saved values.
     """
+    try:
+        return _find_cross_entropy_denominators(loss)
+    except AttributeError:
+        return []
+
+
+def _find_cross_entropy_denominators(loss: Tensor) -> list[float]:
     denominators = []
     stack: list[Any] = [loss.grad_fn]
     visited = set()
@@ -68,6 +76,13 @@ def find_mean_denominator(loss: Tensor, *, is_masked: bool) -> float | None:
     Raises:
         UserError: The loss is a sum-reduced loss function that is not normalized.
     """
+    try:
+        return _find_mean_denominator(loss, is_masked=is_masked)
+    except AttributeError:  # torch does not expose the saved values
+        return None
+
+
+def _find_mean_denominator(loss: Tensor, *, is_masked: bool) -> float | None:
     node: Any = loss.grad_fn
     is_root = True
     while node is not None:

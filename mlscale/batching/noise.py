@@ -9,19 +9,18 @@ micro-batches of any size.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
-from mlscale.batching.ranks import find_ddp_modules
+from mlscale.batching.ddp import find_ddp_modules
 from mlscale.core.errors import UserError
+from mlscale.core.sharding import find_sharding, get_local, is_dtensor
+from mlscale.core.tensor_ops import compute_squared_grad_norm
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from torch import Tensor, nn
     from torch.utils.hooks import RemovableHandle
 
@@ -99,24 +98,37 @@ class GradientNoise:
             noise.add_part(len(inputs))
         estimate = noise.measure()  # before gradients are clipped or cleared
 
-    Parameter hooks record the gradient norm of each `backward` call. With DistributedDataParallel,
-    the last backward pass must average across ranks, and every rank must call `measure`.
+    Parameter hooks record the gradient norm of each `backward` call. With DistributedDataParallel
+    or FSDP2, the last backward pass must average across ranks, and every rank must call `measure`.
 
     Args:
         model: The model whose trainable parameters are measured. Tied parameters count once.
 
     Raises:
-        UserError: The model has no trainable parameters, or its parameters are sharded.
+        UserError: The model has no trainable parameters, or FSDP shards only some of them.
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self.parameters = [param for param in model.parameters() if param.requires_grad]
+        sharding = find_sharding(model)
+        self.parameters: list[Tensor] = [
+            param for param in model.parameters() if param.requires_grad
+        ]
         if not self.parameters:
             raise UserError("the model has no trainable parameter")
         wrappers = find_ddp_modules(model)
-        group: Any = wrappers[0].process_group if wrappers else None
-        self._group = group
-        self.num_ranks = dist.get_world_size(group) if group is not None else 1
+        self._groups: list[Any] = [ddp.process_group for ddp in wrappers[:1]]
+        self._leaves, self._num_shards = self.parameters, 1
+        if sharding is not None:
+            if not all(map(is_dtensor, self.parameters)):
+                raise UserError(
+                    "FSDP does not shard all trainable parameters",
+                    "apply fully_shard to the root module too, without ignored_params",
+                )
+            sharding.check_mean_reduction()
+            leaves = sharding.find_unsharded_parameters()
+            self._leaves = [leaves[param] for param in self.parameters]
+            self._groups, self._num_shards = sharding.mesh.get_all_groups(), sharding.num_shards
+        self.num_ranks: int = math.prod(group.size() for group in self._groups)
         self._hooks: list[RemovableHandle] = []
         self._is_on = False
         self.is_on = True
@@ -136,7 +148,7 @@ class GradientNoise:
                 hook.remove()
             self._hooks = [
                 param.register_hook(partial(self._record_norm, index))  # type: ignore[no-untyped-call]
-                for index, param in enumerate(self.parameters)
+                for index, param in enumerate(self._leaves)
                 if value
             ]
 
@@ -182,7 +194,7 @@ class GradientNoise:
         parts, self._parts = self._parts, []
         if not self._is_on or not parts:
             return None
-        gradients = [param.grad for param in self.parameters if param.grad is not None]
+        gradients = [get_local(param.grad) for param in self.parameters if param.grad is not None]
         squared_total = compute_squared_grad_norm(gradients).to(self.parameters[0].device)
         norms = torch.stack([norm for norm, _, _ in parts]).sum().to(squared_total.device)
         local_sums = [
@@ -194,29 +206,14 @@ class GradientNoise:
         totals = torch.stack(
             [squared_total, norms, *torch.tensor(local_sums, device=squared_total.device)]
         )
-        if self._group is not None:
-            dist.all_reduce(totals, group=self._group)
+        for group in self._groups:
+            dist.all_reduce(totals, group=group)
         reduced_squared_total, *sums = totals.tolist()
-        # Every rank holds the mean gradient, so the all-reduce summed its squared norm.
+        # The all-reduce summed the squared norm of the mean gradient over all of its copies.
         return estimate_gradient_noise(
-            MicroBatchGradientSums(*sums), reduced_squared_total * self.num_ranks
+            MicroBatchGradientSums(*sums), reduced_squared_total * self.num_ranks * self._num_shards
         )
 
     def remove(self) -> None:
         """Remove the gradient hooks from the parameters."""
         self.is_on = False
-
-
-def compute_squared_grad_norm(gradients: Sequence[Tensor]) -> Tensor:
-    """Return the squared L2 norm of all gradients together, in at least float32 precision."""
-    if not gradients:
-        return torch.zeros(())
-    groups: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)
-    for grad in gradients:
-        groups[grad.device, grad.dtype].append(grad.coalesce().values() if grad.is_sparse else grad)
-    total = None
-    for (_, dtype), group in groups.items():
-        norms = torch._foreach_norm(group, 2, dtype=torch.promote_types(dtype, torch.float32))
-        squared = torch.stack(norms).square().sum()
-        total = squared if total is None else total + squared.to(total.device)
-    return cast("Tensor", total)

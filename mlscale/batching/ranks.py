@@ -1,192 +1,135 @@
-"""Gradient reduction across the ranks of a `DistributedDataParallel` (DDP) model.
-
-DDP's reducer averages ranks with equal weights, in the gradient's dtype, and only for parameters
-that were trainable when the model was wrapped. It is therefore kept in `no_sync` mode, and the
-accumulated gradients are summed here, once per optimizer step.
-"""
+"""Reduction of accumulated gradients and batch statistics across data-parallel ranks."""
 
 from __future__ import annotations
 
-import gc
-import warnings
-import weakref
+import math
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 
 from mlscale.core.errors import UserError
+from mlscale.core.sharding import is_dtensor
+from mlscale.core.tensor_ops import compute_squared_grad_norm
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
-    from torch import Tensor, nn
+    from torch import Tensor
 
 ALL_REDUCE_BUCKET_BYTES = 25 * 2**20
-SHARDED_PARAMETER_CLASS_NAMES = ("DTensor", "FlatParameter")
-SHARDED_MODULE_CLASS_NAMES = ("FullyShardedDataParallel", "FSDPModule")
 DENSE_LAYOUT_CODE = 255
 """Layout code of a dense gradient. A sparse one has its `sparse_dim`, a missing one has 0."""
-
-_NUM_USERS: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
-
-
-def find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
-    """Return the DDP wrappers in a model, including those inside `torch.compile`.
-
-    Raises:
-        UserError: The model is sharded, or its wrappers use different process groups.
-    """
-    classes = {cls for module in model.modules() for cls in type(module).__mro__}
-    if any(cls.__name__ in SHARDED_MODULE_CLASS_NAMES for cls in classes) or any(
-        type(param).__name__ in SHARDED_PARAMETER_CLASS_NAMES for param in model.parameters()
-    ):
-        raise UserError(
-            "sharded parameters (FSDP, DTensor) are not supported", "use DistributedDataParallel"
-        )
-    if any(cls.__module__ == "torch.distributed._composable.replicate" for cls in classes):
-        raise UserError("replicate() is not supported", "use DistributedDataParallel")
-    wrappers = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
-    if len({id(ddp.process_group) for ddp in wrappers}) > 1:
-        raise UserError(
-            "the model has DistributedDataParallel modules in different process groups",
-            "use one Batching per process group",
-        )
-    return wrappers
-
-
-def check_no_hidden_ddp_wrapper(params: Iterable[Tensor]) -> None:
-    """Reject parameters of a DDP model that was passed without its wrapper.
-
-    A module has no reference to its wrapper, so the live objects are searched.
-
-    Raises:
-        UserError: A DDP wrapper reduces the gradients of these parameters.
-    """
-    if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
-        return
-    param_set = set(params)
-
-    def is_wrapped() -> bool:
-        return any(
-            DistributedDataParallel in type(obj).__mro__
-            and "_modules" in vars(obj)
-            and not param_set.isdisjoint(obj.parameters())
-            for obj in gc.get_objects()
-        )
-
-    if is_wrapped():
-        gc.collect()  # a discarded wrapper can be part of a reference cycle
-        if is_wrapped():
-            raise UserError(
-                "the model was passed without its DistributedDataParallel wrapper",
-                "pass the wrapper, not its .module",
-            )
+PARAMETER_CHECKSUM = "checksum of newly added parameters"
 
 
 class GradientReducer:
-    """Takes over gradient reduction from DDP wrappers until `release` is called.
+    """Sums the gradients of unsharded parameters once per step. Subclasses adapt DDP and FSDP.
 
     Args:
-        wrappers: DDP modules in one process group.
-        params: Trained parameters. Those outside the wrappers are broadcast from rank 0.
+        groups: One process group per dimension of the ranks' device mesh.
+        device: The device for collectives.
 
     Attributes:
-        world_size: Number of ranks in the process group.
-        wrapped_params: Parameters of the wrappers.
+        world_size: Number of ranks.
+        wrapped_params: Parameters whose gradients only this object reduces.
     """
 
-    def __init__(
-        self, wrappers: Sequence[DistributedDataParallel], params: Sequence[Tensor]
-    ) -> None:
-        self._wrappers: list[Any] = list(wrappers)
-        self._group = wrappers[0].process_group
-        self._device = next(wrappers[0].parameters()).device
-        self.world_size: int = dist.get_world_size(self._group)
-        self.wrapped_params: set[Tensor] = {p for ddp in wrappers for p in ddp.parameters()}
-        _check_options(self._wrappers, set(params))
-        for param in params:
-            if param not in self.wrapped_params:
-                value = param.detach().to(self._device).contiguous()
-                dist.broadcast(value, dist.get_global_rank(self._group, 0), group=self._group)
-                param.detach().copy_(value)
-        self._verified = self.wrapped_params | set(params)
-        for ddp in self._wrappers:
-            _NUM_USERS[ddp] = _NUM_USERS.get(ddp, 0) + 1
-            ddp.require_backward_grad_sync = ddp.require_forward_param_sync = False
-            if ddp.static_graph:  # its first backward pass would all-reduce despite no_sync
-                ddp._static_graph_delay_allreduce_enqueued = True
+    def __init__(self, groups: Sequence[Any], device: torch.device) -> None:
+        self._groups, self._device = groups, device
+        self.world_size: int = math.prod(group.size() for group in groups)
+        self.wrapped_params: set[Tensor] = set()
+        self._verified: set[Tensor] = set()
 
     def release(self) -> None:
-        """Return gradient reduction to DDP."""
-        wrappers, self._wrappers = self._wrappers, []
-        for ddp in wrappers:
-            _NUM_USERS[ddp] = _NUM_USERS.get(ddp, 1) - 1
-            if not _NUM_USERS[ddp]:
-                ddp.require_backward_grad_sync = ddp.require_forward_param_sync = True
+        """Return the model to a plain training loop."""
 
-    def check_no_sync(self) -> None:
-        """Check that DDP did not communicate in the last backward pass.
+    def reset(self) -> None:
+        """Forget the micro-batches of the current batch."""
 
-        Raises:
-            UserError: The loop runs in `join()` or has enabled DDP's reducer.
-        """
-        for ddp in self._wrappers:
-            if ddp._join_config.enable:
-                raise UserError(
-                    "DistributedDataParallel.join() is not supported",
-                    "for uneven inputs, call batching.finish() on every rank after the loop",
-                )
-            if ddp.require_backward_grad_sync:
-                raise UserError(
-                    "require_backward_grad_sync was set on the DistributedDataParallel model",
-                    "remove the assignment: Batching decides when gradients are reduced",
-                )
+    def get_autograd_leaf(self, param: Tensor) -> Tensor:
+        """Return the tensor whose hooks run when a parameter's gradient is computed."""
+        return param
 
-    def sum_scalars(
-        self, values: Sequence[float], params: Sequence[Tensor], shared: Mapping[str, float]
+    def check_micro_batch(self, params: Sequence[Tensor], multiplier: float) -> None:
+        """Check that the gradients in `.grad` can be accumulated, times `multiplier`."""
+
+    def measure_micro_batch(self, grads: Mapping[Tensor, Tensor]) -> Tensor:
+        """Return the squared norm of this rank's gradient of the last micro-batch."""
+        return compute_squared_grad_norm(list(grads.values()))
+
+    def reduce(
+        self,
+        values: Sequence[float],
+        params: Sequence[Tensor],
+        grads: dict[Tensor, Tensor],
+        shared: Mapping[str, float],
     ) -> list[float]:
-        """Sum scalars across ranks, after checking that the ranks are about to take the same step.
+        """Sum scalars and gradients, after checking that the ranks are about to take the same step.
 
         Args:
-            values: This rank's terms.
+            values: This rank's scalar terms, whose sums are returned.
             params: Trained parameters.
+            grads: Accumulated gradients, summed in place. One missing on all ranks stays missing.
             shared: Named values that must be equal on all ranks.
 
         Raises:
             UserError: The ranks differ in `shared` or in their parameters.
         """
-        added = [param for param in params if param not in self._verified]
+        unsharded = [param for param in params if not is_dtensor(param)]
+        added = [param for param in unsharded if param not in self._verified]
         self._verified.update(added)
         shared = {
             "number of parameter tensors": len(params),
             "number of parameters": sum(param.numel() for param in params),
-            "checksum of newly added parameters": sum(map(_checksum, added)),
+            PARAMETER_CHECKSUM: sum(map(_checksum, added)),
             **shared,
         }
-        row = torch.tensor([*shared.values(), *values], dtype=torch.float64, device=self._device)
-        rows = [torch.empty_like(row) for _ in range(self.world_size)]
-        dist.all_gather(rows, row, group=self._group)
-        columns: list[list[float]] = torch.stack(rows).T.tolist()
+        layouts = [_layout_code(grads.get(param)) for param in unsharded]
+        digests, *columns = self._gather([compute_digest(layouts), *shared.values(), *values])
         for name, column in zip(shared, columns, strict=False):
-            for rank, value in enumerate(column):
-                if value != column[0]:
-                    raise UserError(
-                        f"the {name} differs between ranks: {column[0]:.10g} on rank 0, "
-                        f"{value:.10g} on rank {rank}",
-                        "all ranks need the same parameters, settings and learning rate schedule",
-                    )
+            if any(value != column[0] for value in column):
+                raise self._make_mismatch_error(name, column)
+        if len(set(digests)) > 1:
+            codes = torch.tensor(layouts, dtype=torch.int32, device=self._device)
+            for group in self._groups:
+                dist.all_reduce(codes, dist.ReduceOp.MAX, group=group)
+            layouts = codes.tolist()
+        self._sum_gradients(unsharded, layouts, grads)
         return [sum(column) for column in columns[len(shared) :]]
 
-    def sum_gradients(self, params: Sequence[Tensor], grads: dict[Tensor, Tensor]) -> None:
-        """Sum gradients across ranks in place. Gradients missing on all ranks stay missing."""
-        codes = [_layout_code(grads.get(param)) for param in params]
-        layouts = torch.tensor(codes, dtype=torch.int32, device=self._device)
-        dist.all_reduce(layouts, dist.ReduceOp.MAX, group=self._group)
+    def measure_batch(self, grads: Mapping[Tensor, Tensor]) -> float:
+        """Return the squared norm of the reduced gradient, bitwise equal on all ranks."""
+        return self._gather(compute_squared_grad_norm(list(grads.values())).reshape(1))[0][0]
+
+    def is_true_on_all_ranks(self, flag: bool) -> bool:
+        """Return whether all ranks passed True."""
+        return all(self._gather([flag])[0])
+
+    def _make_mismatch_error(self, name: str, values: Sequence[float]) -> UserError:
+        rank = next(rank for rank, value in enumerate(values) if value != values[0])
+        return UserError(
+            f"the {name} differs between ranks: {values[0]:.10g} on rank 0, "
+            f"{values[rank]:.10g} on rank {rank}",
+            "all ranks need the same parameters, settings and learning rate schedule",
+        )
+
+    def _gather(self, values: Sequence[float] | Tensor) -> list[list[float]]:
+        """Return, for each value, the list of all ranks' values."""
+        rows = torch.as_tensor(values, dtype=torch.float64, device=self._device).unsqueeze(0)
+        for group in reversed(self._groups):
+            parts = [torch.empty_like(rows) for _ in range(group.size())]
+            dist.all_gather(parts, rows, group=group)
+            rows = torch.cat(parts)
+        columns: list[list[float]] = rows.T.tolist()
+        return columns
+
+    def _sum_gradients(
+        self, params: Sequence[Tensor], layouts: Sequence[int], grads: dict[Tensor, Tensor]
+    ) -> None:
         by_dtype: dict[torch.dtype, list[Tensor]] = defaultdict(list)
-        for param, layout in zip(params, layouts.tolist(), strict=True):
+        for param, layout in zip(params, layouts, strict=True):
             if not layout:
                 continue
             local = grads.get(param)
@@ -208,7 +151,8 @@ class GradientReducer:
 
     def _sum_bucket(self, tensors: Sequence[Tensor]) -> None:
         flat = torch.cat([tensor.flatten().to(self._device) for tensor in tensors])
-        dist.all_reduce(flat, group=self._group)
+        for group in self._groups:
+            dist.all_reduce(flat, group=group)
         chunks = torch.split(flat, [tensor.numel() for tensor in tensors])
         for tensor, chunk in zip(tensors, chunks, strict=True):
             tensor.copy_(chunk.view(tensor.shape))
@@ -225,34 +169,10 @@ class GradientReducer:
             mask.nonzero().T, dense[mask], dense.shape, check_invariants=False
         ).coalesce()
 
-    def broadcast_scalar(self, value: float) -> float:
-        """Broadcast a scalar from rank 0 to all ranks."""
-        tensor = torch.tensor(value, dtype=torch.float64, device=self._device)
-        dist.broadcast(tensor, dist.get_global_rank(self._group, 0), group=self._group)
-        return float(tensor)
 
-    def broadcast_buffers(self) -> None:
-        """Broadcast rank 0's buffers, as DDP does after each synchronized backward pass."""
-        for ddp in self._wrappers:
-            ddp.require_forward_param_sync = True
-            if ddp.will_sync_module_buffers():
-                ddp._sync_buffers()
-            ddp.require_forward_param_sync = False
-
-
-def _check_options(wrappers: Sequence[Any], params: set[Tensor]) -> None:
-    for ddp in wrappers:
-        for name, param in ddp.module.named_parameters():
-            if name in ddp.parameters_to_ignore and param in params and param.requires_grad:
-                raise UserError(
-                    f"DistributedDataParallel ignores the trained parameter {name}",
-                    "rank-local parameters and delayed all-reduce are not supported",
-                )
-        if getattr(ddp, "_comm_hooks", None):
-            warnings.warn(
-                "DDP communication hooks are not called: gradients are summed uncompressed",
-                stacklevel=5,
-            )
+def compute_digest(numbers: Sequence[float]) -> int:
+    """Return a hash that is equal in all processes and exact in float64."""
+    return hash(tuple(numbers)) % 2**53
 
 
 def _layout_code(grad: Tensor | None) -> int:

@@ -140,11 +140,6 @@ def check_errors(rank: int, world_size: int) -> None:
     with pytest.raises(UserError, match="join"), model.join():  # noqa: PT012
         model(x).sum().backward()
         batching.step()
-    from torch.distributed.fsdp import fully_shard
-
-    sharded = fully_shard(make_linear())
-    with pytest.raises(UserError, match="FSDP"):
-        Batching(sharded, sgd(sharded.parameters()))
 
 
 def run_rank(entry: str, rank: int, world_size: int, store: str) -> None:
