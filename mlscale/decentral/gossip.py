@@ -1,12 +1,10 @@
 """`Gossip`: decentralized training in a custom loop, for any model and torch optimizer.
 
-    torch.distributed.init_process_group("gloo")
-    gossip = Gossip(model, optimizer, graph="exp")
-    ...
-    loss.backward()
-    gossip.step()  # replaces optimizer.step()
-
-Shape letters: P parameters.
+torch.distributed.init_process_group("gloo")
+gossip = Gossip(model, optimizer, graph="exp")
+...
+loss.backward()
+gossip.step()  # replaces optimizer.step()
 """
 
 from __future__ import annotations
@@ -21,11 +19,15 @@ from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
+from mlscale.core.sharding import find_fsdp_modules, find_sharding
 from mlscale.decentral.algorithms.base import Algorithm
+from mlscale.decentral.algorithms.choco import ChocoSGD
 from mlscale.decentral.algorithms.compatibility import check_graph_compatible
 from mlscale.decentral.algorithms.diloco import DEFAULT_OUTER_LR, DEFAULT_OUTER_MOMENTUM
-from mlscale.decentral.algorithms.registry import find_algorithm, make_algorithm
-from mlscale.decentral.exchange.flat import FlatModel, MasterWeights, upcast_half
+from mlscale.decentral.algorithms.registry import find_algorithm, find_codec, make_algorithm
+from mlscale.decentral.compression.sharded import shard_codec
+from mlscale.decentral.exchange.consensus import compute_consensus_distance, compute_mean_state
+from mlscale.decentral.exchange.flat import FlatModel, MasterWeights
 from mlscale.decentral.exchange.group import (
     all_reduce_mean,
     broadcast_from_source_rank,
@@ -33,6 +35,8 @@ from mlscale.decentral.exchange.group import (
     check_same_parameter_count,
     make_mixer,
 )
+from mlscale.decentral.exchange.replicas import resolve_gossip_group, resolve_graph
+from mlscale.decentral.exchange.sharded import ShardedFlatModel, check_sharding_supported
 from mlscale.decentral.exchange.user_loop import (
     GradientModificationTracker,
     UnevenInputsJoinable,
@@ -41,13 +45,12 @@ from mlscale.decentral.exchange.user_loop import (
     check_process_group,
     is_plain_sgd,
 )
-from mlscale.decentral.graphs.mixing import check_connected
-from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.topology import TopologySchedule
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from torch.distributed.device_mesh import DeviceMesh
     from torch.utils.hooks import RemovableHandle
 
     from mlscale.decentral.exchange.mixer import TrafficStats
@@ -55,6 +58,7 @@ if TYPE_CHECKING:
     from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
 _WRAPPED_MODULES: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+UNSHARDED = "an unsharded model"
 RANK_TIMEOUT_HINT = (
     "if ranks have uneven inputs, train inside `with gossip.join():`; for slow ranks, increase "
     "the timeout in init_process_group"
@@ -67,6 +71,9 @@ class Gossip(UnevenInputsJoinable):
     All ranks must construct it with the same arguments and call `step` together. Rank 0's
     parameters and buffers are broadcast first. The parameters become views of one flat tensor, and
     the set of trainable parameters is fixed from then on.
+
+    If FSDP2 (`fully_shard`) has sharded the model over a 1-D mesh, the ranks of that mesh form one
+    replica, and each rank exchanges only its shards.
 
     Args:
         model: The model on its device. All parameters must have the same floating-point dtype.
@@ -82,6 +89,8 @@ class Gossip(UnevenInputsJoinable):
         outer_momentum: Momentum of DiLoCo's outer optimizer.
         seed: The seed of random topologies and stochastic rounding. It must be equal on all ranks.
         broadcast: Whether to initialize all ranks with rank 0's model.
+        group: The process group or 1-D device mesh to gossip in, with one rank per replica.
+            Default: all ranks, or with FSDP all ranks that hold the same shard.
 
     Raises:
         UserError: There is no process group, the model is already wrapped, or the arguments are
@@ -103,11 +112,11 @@ class Gossip(UnevenInputsJoinable):
         outer_momentum: float = DEFAULT_OUTER_MOMENTUM,
         seed: int = 0,
         broadcast: bool = True,
+        group: dist.ProcessGroup | DeviceMesh | None = None,
     ) -> None:
         # Validate the arguments.
         check_process_group()
         super().__init__()
-        self._rank, self._num_ranks = dist.get_rank(), dist.get_world_size()
         self._name, self._algorithm_class = algorithm, find_algorithm(algorithm)
         self._settings: dict[str, Any] = {
             "codec": codec,
@@ -115,6 +124,9 @@ class Gossip(UnevenInputsJoinable):
             "outer_lr": outer_lr,
             "outer_momentum": outer_momentum,
         }
+        self._sharding = sharding = find_sharding(model)
+        if sharding is not None:
+            check_sharding_supported(model, sharding)
         check_model_supported(model)
         if any(module in _WRAPPED_MODULES for module in model.modules()):
             raise UserError(
@@ -122,24 +134,30 @@ class Gossip(UnevenInputsJoinable):
                 "reuse that instance, or call its release() first",
             )
         check_optimizer_supported(optimizer, model, algorithm, self._algorithm_class)
-        resolved_graph = _resolve_graph(graph, self._num_ranks, weights, form, seed)
-        for warning in check_graph_compatible(algorithm, resolved_graph) if self._rank == 0 else ():
+        gossip_group = resolve_gossip_group(group, model, sharding)
+        rank, num_ranks = dist.get_rank(gossip_group), dist.get_world_size(gossip_group)
+        resolved_graph = resolve_graph(graph, num_ranks, weights, form, seed)
+        graph_warnings = check_graph_compatible(algorithm, resolved_graph)
+        for warning in graph_warnings if rank == 0 else ():
             warnings.warn(warning, stacklevel=2)
 
         # Flatten the parameters, and broadcast those of rank 0.
         self.model, self.optimizer = model, optimizer
-        self._flat = FlatModel(model)
+        self._flat = FlatModel(model) if sharding is None else ShardedFlatModel(model, sharding)
+        if sharding is not None:  # stochastic rounding must be independent between shards
+            seed = derive_seed(seed, "shard", sharding.shard_index)
         get_mixing = TopologySchedule([(0, resolved_graph)], 1).prepare_mixing(
             self._algorithm_class.prepare_mixing
         )
         self._mixer = make_mixer(
-            self._flat.x.device, self._rank, self._num_ranks, get_mixing, seed=seed
+            self._flat.x.device, rank, num_ranks, get_mixing, seed=seed, group=gossip_group
         )
         self.monitor = self._mixer.monitor
         self.monitor.timeout_hint = RANK_TIMEOUT_HINT
-        check_same_parameter_count(self._flat.x)
+        check_same_parameter_count(self._flat.x, gossip_group)
         if broadcast:
-            broadcast_model(model, self._flat.x)
+            broadcast_model(model, self._flat.x, gossip_group, sharding)
+            self._flat.write_parameters()
 
         # Register forward and backward hooks if the algorithm needs them.
         self._algorithm: Algorithm | None = None
@@ -147,7 +165,7 @@ class Gossip(UnevenInputsJoinable):
         self._step_in_progress = self._is_shadow = False
         self._hooks: list[RemovableHandle] = []
         self._modification_tracker: GradientModificationTracker | None = None
-        if self._algorithm_class.averages_gradients and self._num_ranks > 1:
+        if self._algorithm_class.averages_gradients and num_ranks > 1:
             self._modification_tracker = GradientModificationTracker(self._flat.parameters)
             self._hooks += self._modification_tracker.hooks
         if self._algorithm_class.before_forward is not Algorithm.before_forward:
@@ -172,8 +190,8 @@ class Gossip(UnevenInputsJoinable):
             closure: Not supported. It exists for compatibility with `Optimizer.step`.
             scaler: The gradient scaler, if the loss was scaled. If it skips the step because of
                 infinite gradients, the model is still averaged.
-            max_grad_norm: Clipping threshold for this rank's gradient. With allreduce it applies to
-                the averaged gradient, as with DistributedDataParallel.
+            max_grad_norm: Clipping threshold for this replica's gradient. With allreduce it applies
+                to the averaged gradient, as with DistributedDataParallel.
 
         Raises:
             UserError: A closure was passed, the model was moved, or the algorithm does not support
@@ -208,7 +226,7 @@ class Gossip(UnevenInputsJoinable):
         Raises:
             UserError: This is called inside `join`.
         """
-        if self._join_config.enable:
+        if self.is_joining:
             raise UserError(
                 "Batching does not support gossip.join()",
                 "on a rank without data, call batching.step(samples=0)",
@@ -222,9 +240,9 @@ class Gossip(UnevenInputsJoinable):
         self.step(max_grad_norm=max_grad_norm)
 
     def mean_scalars(self, values: Sequence[float]) -> list[float]:
-        """Return the mean of each value across ranks. All ranks must call this together."""
+        """Return the mean of each value across replicas. All ranks must call this together."""
         local = torch.tensor(values, dtype=torch.float64, device=self._flat.x.device)
-        means: list[float] = all_reduce_mean(local, self.monitor).tolist()
+        means: list[float] = all_reduce_mean(local, self.monitor, self._mixer.group).tolist()
         return means
 
     def _step_and_mix(self, step: Callable[[], object], max_grad_norm: float | None = None) -> None:
@@ -233,7 +251,7 @@ class Gossip(UnevenInputsJoinable):
         with torch.no_grad():
             algorithm = self._begin_step()
             if max_grad_norm is not None and not algorithm_class.averages_gradients:
-                nn.utils.clip_grad_norm_(flat.parameters, max_grad_norm)
+                flat.clip_gradients(max_grad_norm)
             if algorithm_class.transform_gradient is not Algorithm.transform_gradient:
                 gradients = flat.gather_gradients()
                 algorithm.transform_gradient(
@@ -241,18 +259,27 @@ class Gossip(UnevenInputsJoinable):
                 )
                 flat.scatter_gradients()
             if max_grad_norm is not None and algorithm_class.averages_gradients:
-                nn.utils.clip_grad_norm_(flat.parameters, max_grad_norm)
-            algorithm.before_step()
+                flat.clip_gradients(max_grad_norm)
+            if algorithm_class.before_step is not Algorithm.before_step:
+                algorithm.before_step()
+                flat.write_parameters()
             step()
+            flat.read_parameters()
             self._master.sync_from_model()
             algorithm.after_step(self._get_lr())
             self._master.sync_to_model()
+            flat.write_parameters()
         self._step_in_progress = False
 
     @property
     def join_device(self) -> torch.device:
         """The device on which PyTorch's `Join` counts the active ranks."""
         return self._flat.x.device
+
+    @property
+    def join_process_group(self) -> Any:
+        """The process group that PyTorch's `Join` uses."""
+        return self._mixer.group or dist.group.WORLD
 
     def shadow(self) -> None:
         """Take part in a step after running out of data: the model is averaged but not trained.
@@ -272,41 +299,22 @@ class Gossip(UnevenInputsJoinable):
     def settle(self, *, is_last: bool) -> None:
         """Finalize a `join` block. With allreduce, broadcast the last active rank's model."""
         if self._algorithm_class.averages_gradients:  # the learning rate may have changed meanwhile
-            broadcast_from_source_rank(self._flat.x, is_source=is_last)
+            self._flat.read_parameters()
+            broadcast_from_source_rank(self._flat.x, self._mixer.group, is_source=is_last)
+            self._flat.write_parameters()
 
     def mean_state(self) -> dict[str, Any]:
-        """Return the state dict of the model averaged over all ranks. All ranks must call this.
+        """Return the state dict of the model averaged over all replicas. All ranks must call this.
 
         Parameters and floating-point buffers, such as batch norm statistics, are averaged. The
-        model itself is not modified.
+        model itself is not modified. With FSDP, the parameters are sharded like the model's.
         """
-        means = dict(
-            zip(
-                map(id, self._flat.parameters),
-                self._flat.layout.views(self._mean(self._flat.x)),
-                strict=True,
-            )
-        )
-        buffers = {id(buffer) for buffer in self.model.buffers() if buffer.is_floating_point()}
-        state: dict[str, Any] = {}
-        for name, value in self.model.state_dict(keep_vars=True).items():
-            if id(value) in means:
-                state[name] = means[id(value)]
-            elif id(value) in buffers:
-                state[name] = self._mean(value.detach())
-            else:
-                state[name] = value.detach().clone() if torch.is_tensor(value) else value
-        return state
+        num_shards = 1 if self._sharding is None else self._sharding.num_shards
+        return compute_mean_state(self.model, self._flat, self._mixer, num_shards)
 
     def disagreement(self) -> float:
         """Return the consensus distance, (1/n) sum_i ||x_i - mean||^2. All ranks must call this."""
-        x_P = self._flat.x
-        deviation_P = upcast_half(x_P) - all_reduce_mean(x_P, self.monitor)
-        distance = torch.linalg.vector_norm(deviation_P, dtype=torch.float64)
-        return float(all_reduce_mean(distance.square().reshape(1), self.monitor))
-
-    def _mean(self, x: torch.Tensor) -> torch.Tensor:
-        return all_reduce_mean(x, self.monitor).to(x.dtype)
+        return compute_consensus_distance(self._flat, self._mixer)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's gossip state, to be saved with the model and optimizer states."""
@@ -318,18 +326,25 @@ class Gossip(UnevenInputsJoinable):
         }
         if algorithm and algorithm.x is not self._flat.x:
             state["precise"] = algorithm.x
+        if self._sharding is not None:
+            state["shard"] = self._describe_shard()
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`. Load the model's state first.
 
         Raises:
-            UserError: The state belongs to another algorithm, or a step is in progress.
+            UserError: The state belongs to another algorithm or shard, or a step is in progress.
         """
         if state["algorithm"] != self._name:
             raise UserError(
                 f"cannot load a state saved with algorithm {state['algorithm']} into a Gossip "
                 f"that uses {self._name}"
+            )
+        if (shard := state.get("shard", UNSHARDED)) != self._describe_shard():
+            raise UserError(
+                f"cannot load the state of {shard} into a Gossip that has {self._describe_shard()}",
+                "save and load one state per rank, with the same device mesh",
             )
         if self._step_in_progress:
             raise UserError(
@@ -359,6 +374,11 @@ class Gossip(UnevenInputsJoinable):
         for module in self.model.modules():
             _WRAPPED_MODULES.discard(module)
 
+    def _describe_shard(self) -> str:
+        if self._sharding is None:
+            return UNSHARDED
+        return f"shard {self._sharding.shard_index} of {self._sharding.num_shards}"
+
     def _check_can_step(self, closure: Any) -> None:
         """Raise `UserError` if the model was released or moved, or if a closure was passed."""
         if self._is_released:
@@ -380,16 +400,31 @@ class Gossip(UnevenInputsJoinable):
         if not self._step_in_progress:
             if not self._is_shadow:
                 self.announce()
+            self._flat.read_parameters()
             self._master.sync_from_model()
             self._algorithm.before_forward()
             self._step_in_progress = True
         return self._algorithm
 
     def _make_algorithm(self) -> Algorithm:
+        settings = dict(self._settings)
+        if self._sharding is None and find_fsdp_modules(self.model):
+            raise UserError(
+                "the model was sharded after Gossip(...)",
+                "call fully_shard first, then create the optimizer and Gossip(...)",
+            )
+        if self._sharding is not None and self._algorithm_class is ChocoSGD:
+            settings["codec"] = shard_codec(
+                find_codec(settings["codec"]),
+                sum(param.numel() for param in self._flat.parameters),
+                self._sharding.shard_group,
+                self._mixer.group,
+            )
+        self._flat.read_parameters()
         self._master = MasterWeights(
             self._flat.x, enabled=self._algorithm_class.needs_master_weights
         )
-        return make_algorithm(self._name, self._master.x, self._mixer, **self._settings)
+        return make_algorithm(self._name, self._master.x, self._mixer, **settings)
 
     def _get_lr(self) -> float:
         if self._algorithm_class.has_builtin_momentum and not is_plain_sgd(self.optimizer):
@@ -411,23 +446,3 @@ def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
                 instance._begin_step()
 
     return gossip.model.register_forward_pre_hook(begin)
-
-
-def _resolve_graph(
-    graph: str | Graph, num_ranks: int, weights: WeightingRuleName, form: MixingFormName, seed: int
-) -> Graph:
-    """Build a graph from its name, or validate a custom one.
-
-    Raises:
-        UserError: The graph is unknown, is not strongly connected, or does not match the world
-            size.
-    """
-    if isinstance(graph, str):
-        seed = derive_seed(seed, "graph")
-        graph = make_graph(graph, num_ranks, weights=weights, form=form, seed=seed)
-    elif graph.num_ranks != num_ranks:
-        raise UserError(
-            f"graph {graph.name} has {graph.num_ranks} ranks, but the world size is {num_ranks}"
-        )
-    check_connected(graph)
-    return graph

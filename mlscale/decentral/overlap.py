@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError
+from mlscale.core.sharding import find_fsdp_modules
+from mlscale.core.tensor_ops import get_version
 from mlscale.decentral.exchange.user_loop import StaleGradientTracker
 from mlscale.decentral.gossip import Gossip
 
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from torch import nn
+    from torch.distributed import ProcessGroup
+    from torch.distributed.device_mesh import DeviceMesh
     from torch.utils.hooks import RemovableHandle
 
     from mlscale.decentral.exchange.mixer import ExchangeHandle
@@ -86,7 +90,8 @@ class OverlappedGossip(Gossip):
         bucket_bytes: Maximum size of a parameter bucket.
 
     Raises:
-        UserError: The algorithm is not "atc", or `Gossip` rejects the arguments.
+        UserError: The algorithm is not "atc", the model is sharded, or `Gossip` rejects the
+            arguments.
     """
 
     def __init__(
@@ -100,11 +105,17 @@ class OverlappedGossip(Gossip):
         form: MixingFormName = "plain",
         seed: int = 0,
         broadcast: bool = True,
+        group: ProcessGroup | DeviceMesh | None = None,
         bucket_bytes: int = DEFAULT_BUCKET_BYTES,
     ) -> None:
         if algorithm != OVERLAPPED_ALGORITHM:
             raise UserError(
                 f"OverlappedGossip supports only algorithm 'atc', got {algorithm!r}",
+                "use Gossip; its awc algorithm also overlaps communication with computation",
+            )
+        if find_fsdp_modules(model):
+            raise UserError(
+                "OverlappedGossip does not support FSDP",
                 "use Gossip; its awc algorithm also overlaps communication with computation",
             )
         super().__init__(
@@ -116,6 +127,7 @@ class OverlappedGossip(Gossip):
             form=form,
             seed=seed,
             broadcast=broadcast,
+            group=group,
         )
         # Group the parameters into buckets, starting at the last layer.
         flat = self._flat
@@ -270,7 +282,7 @@ class OverlappedGossip(Gossip):
         self._stepped[index] = True
         for tensor_index in self._buckets[index].tensors:
             gradient = self._flat.parameters[tensor_index].grad
-            self._versions[tensor_index] = None if gradient is None else gradient._version
+            self._versions[tensor_index] = None if gradient is None else get_version(gradient)
 
     def _send_ready(self) -> None:
         """Start the exchanges of stepped buckets, in the same order on all ranks."""
@@ -285,7 +297,7 @@ class OverlappedGossip(Gossip):
                 raise _make_stale_gradient_error()
             for tensor_index in bucket.tensors if self._stepped[index] else ():
                 gradient = self._flat.parameters[tensor_index].grad
-                if gradient is not None and gradient._version != self._versions[tensor_index]:
+                if gradient is not None and get_version(gradient) != self._versions[tensor_index]:
                     raise UserError(
                         "gradients were modified after backward(), e.g. by clipping, but "
                         "OverlappedGossip had already updated the parameters",

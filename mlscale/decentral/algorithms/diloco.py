@@ -49,7 +49,7 @@ class DiLoCo(Algorithm):
         """Take the outer optimizer step every `inner_steps` steps."""
         self.step += 1
         if self.step % self._inner_steps == 0:
-            pseudo_gradient = self.mixer.mean(self._old - self.x)
+            pseudo_gradient = self.mixer.mean(self._old - self.x, in_place=True)
             self._momentum.mul_(self._beta).add_(pseudo_gradient)
             self._old.sub_(pseudo_gradient.add_(self._momentum, alpha=self._beta), alpha=self._lr)
             self.x.copy_(self._old)

@@ -61,7 +61,7 @@ class AllReduce(Algorithm):
 
     def transform_gradient(self, g: Tensor) -> None:
         """Replace the gradient with its mean over all replicas."""
-        g.copy_(self.mixer.mean(g))
+        self.mixer.mean(g, in_place=True)
 
     def after_step(self, lr: float) -> None:
         """Advance the step counter. The replicas are already identical."""

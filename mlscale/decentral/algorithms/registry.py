@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.decentral.algorithms.base import Algorithm
+    from mlscale.decentral.compression.registry import CompressionCodec
     from mlscale.decentral.exchange.mixer import GossipMixer
 
 ALGORITHMS: dict[str, type[Algorithm]] = {
@@ -49,7 +50,7 @@ def make_algorithm(
     x: Tensor,
     mixer: GossipMixer,
     *,
-    codec: str = "top-k",
+    codec: str | CompressionCodec = "top-k",
     inner_steps: int | None = None,
     outer_lr: float = DEFAULT_OUTER_LR,
     outer_momentum: float = DEFAULT_OUTER_MOMENTUM,
@@ -60,7 +61,7 @@ def make_algorithm(
         name: A key of `ALGORITHMS`.
         x: (..., P) flat parameters.
         mixer: Exchanges tensors between replicas.
-        codec: The compression operator of CHOCO-SGD.
+        codec: The compression operator of CHOCO-SGD, or its name.
         inner_steps: Steps between global averages in local, pga and diloco. None selects the
             algorithm's default.
         outer_lr: Learning rate of DiLoCo's outer optimizer.
@@ -69,8 +70,6 @@ def make_algorithm(
     Raises:
         UserError: The algorithm or codec is unknown, or `inner_steps` is less than 1.
     """
-    from mlscale.decentral.compression.registry import CODECS
-
     algorithm_class = find_algorithm(name)
     if inner_steps is not None and inner_steps < 1:
         raise UserError(f"inner_steps must be at least 1, got {inner_steps}")
@@ -81,8 +80,13 @@ def make_algorithm(
         options |= {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
     if algorithm_class is not ChocoSGD:
         return algorithm_class(x, mixer, **options)
-    if codec not in CODECS:
-        raise make_unknown_name_error(
-            "codec", codec, CODECS, listing=f"codecs: {', '.join(CODECS)}"
-        )
-    return ChocoSGD(x, mixer, CODECS[codec])
+    return ChocoSGD(x, mixer, find_codec(codec) if isinstance(codec, str) else codec)
+
+
+def find_codec(name: str) -> CompressionCodec:
+    """Return the codec for a name, or raise `UserError` if it is unknown."""
+    from mlscale.decentral.compression.registry import CODECS
+
+    if name not in CODECS:
+        raise make_unknown_name_error("codec", name, CODECS, listing=f"codecs: {', '.join(CODECS)}")
+    return CODECS[name]

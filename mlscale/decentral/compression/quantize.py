@@ -38,7 +38,7 @@ class QSGDCodec:
         scaled_BV = (
             QUANTIZATION_LEVELS * x_BV.abs() / norm_B1.clamp_min(torch.finfo(torch.float32).tiny)
         )
-        noise_BV = torch.rand(x_BV.shape, generator=rng)
+        noise_BV = torch.rand(x_BV.shape, generator=rng, device=x_P.device)
         levels_BV = (scaled_BV + noise_BV).floor_().clamp_max_(QUANTIZATION_LEVELS) * x_BV.sign()
         levels_P = levels_BV.to(torch.int8).flatten()[: len(x_P)]
         return torch.cat((norm_B1.flatten().view(torch.uint8), levels_P.view(torch.uint8)))
@@ -61,5 +61,5 @@ def _split_into_blocks(x_P: Tensor) -> Tensor:
     from torch.nn import functional
 
     return functional.pad(x_P, (0, -len(x_P) % QUANTIZATION_BLOCK_SIZE)).view(
-        -1, QUANTIZATION_BLOCK_SIZE
+        -(-len(x_P) // QUANTIZATION_BLOCK_SIZE), QUANTIZATION_BLOCK_SIZE
     )

@@ -26,7 +26,7 @@ class CompressionCodec(Protocol):
         """Return the encoded size S in bytes, which depends only on P."""
 
     def encode(self, x_P: Tensor, rng: Generator) -> Tensor:
-        """Encode float32 or float64 CPU values (P,) as bytes (S,)."""
+        """Encode float32 or float64 values (P,) as bytes (S,), on the device of `rng`."""
 
     def decode(self, sent_S: Tensor, num_parameters: int) -> Tensor:
         """Decode bytes (S,) to float32 values (P,)."""

@@ -26,26 +26,32 @@ class TopKCodec:
     fraction: float = 0.1
     consensus_step: float = 0.2
 
-    def _num_values(self, num_parameters: int) -> int:
+    def count_values(self, num_parameters: int) -> int:
+        """Return the number of transmitted values, K."""
         return min(max(1, round(self.fraction * num_parameters)), num_parameters)
 
     def num_bytes(self, num_parameters: int) -> int:
         """Return the encoded size S in bytes."""
-        return 8 * self._num_values(num_parameters)
+        return 8 * self.count_values(num_parameters)
 
     def encode(self, x_P: Tensor, rng: Generator) -> Tensor:
         """Encode the indices and values of the top-k entries as bytes (S,)."""
-        import torch
-
-        indices_K = x_P.abs().topk(self._num_values(len(x_P)), sorted=False).indices
-        values_K = x_P[indices_K].float()
-        return torch.cat((indices_K.int().view(torch.uint8), values_K.view(torch.uint8)))
+        indices_K = x_P.abs().topk(self.count_values(len(x_P)), sorted=False).indices
+        return encode_entries(indices_K, x_P[indices_K])
 
     def decode(self, sent_S: Tensor, num_parameters: int) -> Tensor:
         """Decode bytes (S,) to values (P,), with zeros for the entries that were not sent."""
         import torch
 
-        indices_S, values_S = sent_S.chunk(2)
-        x_P = torch.zeros(num_parameters)
-        x_P[indices_S.view(torch.int32).long()] = values_S.view(torch.float32)
+        x_P = sent_S.new_zeros(num_parameters, dtype=torch.float32)
+        if len(sent_S):
+            indices_S, values_S = sent_S.chunk(2)
+            x_P[indices_S.view(torch.int32).long()] = values_S.view(torch.float32)
         return x_P
+
+
+def encode_entries(indices_K: Tensor, values_K: Tensor) -> Tensor:
+    """Encode int32 indices and float32 values as bytes (S,)."""
+    import torch
+
+    return torch.cat((indices_K.int(), values_K.float().view(torch.int32))).view(torch.uint8)

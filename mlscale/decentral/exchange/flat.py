@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.errors import UserError
+from mlscale.core.sharding import get_local
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -23,7 +24,7 @@ class ParameterLayout:
 
     Attributes:
         names: The K parameter names, as in the state dict.
-        shapes: The K parameter shapes.
+        shapes: The K parameter shapes. With FSDP, the shapes of this rank's shards.
     """
 
     names: tuple[str, ...]
@@ -36,7 +37,7 @@ class ParameterLayout:
         Raises:
             UserError: There are no trainable parameters, or they differ in dtype or device.
         """
-        params = dict(get_trainable_parameters(model))
+        params = {name: get_local(param) for name, param in get_trainable_parameters(model)}
         if not params:
             raise UserError("the model has no trainable parameters")
         placements = {f"{parameter.dtype} on {parameter.device}" for parameter in params.values()}
@@ -72,7 +73,8 @@ class ParameterLayout:
 
     def flatten(self, model: nn.Module) -> Tensor:
         """Copy a model's trainable parameters into a new flat tensor (P,)."""
-        return torch.cat([param.detach().flatten() for _, param in get_trainable_parameters(model)])
+        params = get_trainable_parameters(model)
+        return torch.cat([get_local(param).detach().flatten() for _, param in params])
 
     def compute_norms(self, x: Tensor) -> Tensor:
         """Compute the L2 norm (..., K) of each parameter tensor in a flat tensor (..., P)."""
@@ -117,11 +119,27 @@ class FlatModel:
         self.x = self.layout.flatten(model)
         self.parameters: list[Tensor] = [param for _, param in get_trainable_parameters(model)]
         self._frozen = [param for param in model.parameters() if not param.requires_grad]
-        for parameter, view in zip(self.parameters, self.layout.views(self.x), strict=True):
-            parameter.data = view
-        self._data_ptrs = [param.data_ptr() for param in self.parameters]
+        self._bind_parameters()
         self._grad_buffer: Tensor | None = None
         self._gradients: list[Tensor] = []
+
+    def read_parameters(self) -> None:
+        """Update `x` from the model. Views need no copy."""
+
+    def write_parameters(self) -> None:
+        """Update the model from `x`. Views need no copy."""
+
+    def get_current_parameters(self) -> Tensor:
+        """Return the model's flat parameters (P,), for reading only."""
+        return self.x
+
+    def sum_over_shards(self, values: Tensor) -> Tensor:
+        """Sum a tensor in place over the ranks of this replica, which has only this rank."""
+        return values
+
+    def clip_gradients(self, max_norm: float) -> None:
+        """Clip the norm of the parameters' gradients."""
+        torch.nn.utils.clip_grad_norm_(self.parameters, max_norm)
 
     def check_unchanged(self) -> None:
         """Check that the parameters are still views of the flat tensor.
@@ -129,8 +147,7 @@ class FlatModel:
         Raises:
             UserError: The model was moved or cast, or a frozen parameter was unfrozen.
         """
-        pointers = zip(self.parameters, self._data_ptrs, strict=True)
-        if any(param.data_ptr() != pointer for param, pointer in pointers):
+        if self._is_moved():
             raise UserError(
                 "the model's parameters were moved or cast after Gossip(...)",
                 "call model.to(...) first, then create the optimizer and Gossip(...)",
@@ -152,7 +169,9 @@ class FlatModel:
         if self._grad_buffer is None:
             self._grad_buffer = self.x.new_zeros(len(self.x) + len(self.parameters))
             self._gradients = self.layout.views(self._grad_buffer[: len(self.x)])
-        gradients = [item.grad for item in self.parameters]
+        gradients = [
+            None if item.grad is None else get_local(item.grad) for item in self.parameters
+        ]
         for name, gradient, view in zip(self.layout.names, gradients, self._gradients, strict=True):
             if gradient is None:
                 view.zero_()
@@ -163,8 +182,10 @@ class FlatModel:
                 )
             elif gradient.data_ptr() != view.data_ptr():
                 view.copy_(gradient)
-        has_gradient_K = torch.tensor([float(item is not None) for item in gradients])
-        self._grad_buffer[len(self.x) :] = has_gradient_K
+        flags_K = self._grad_buffer[len(self.x) :].fill_(1)  # a copy from the host would block
+        for index, gradient in enumerate(gradients):
+            if gradient is None:
+                flags_K[index].zero_()
         return self._grad_buffer
 
     def scatter_gradients(self) -> None:
@@ -176,10 +197,27 @@ class FlatModel:
         if self._grad_buffer is None:
             return
         flags_K = self._grad_buffer[len(self.x) :]
-        views = enumerate(zip(self.parameters, self._gradients, strict=True))
-        for index, (parameter, view) in views:
-            if parameter.grad is not None or bool(flags_K[index]) or bool(view.any()):
-                parameter.grad = view
+        missing = [index for index, param in enumerate(self.parameters) if param.grad is None]
+        unused = set()
+        if missing:  # the only case that reads from the device
+            is_used = [flags_K[index].bool() | self._gradients[index].any() for index in missing]
+            counts = self.sum_over_shards(torch.stack(is_used).int()).tolist()
+            unused = {index for index, count in zip(missing, counts, strict=True) if not count}
+        for index, view in enumerate(self._gradients):
+            if index not in unused:
+                self._set_gradient(self.parameters[index], view)
+
+    def _bind_parameters(self) -> None:
+        for parameter, view in zip(self.parameters, self.layout.views(self.x), strict=True):
+            parameter.data = view
+        self._data_ptrs = [param.data_ptr() for param in self.parameters]
+
+    def _is_moved(self) -> bool:
+        pointers = zip(self.parameters, self._data_ptrs, strict=True)
+        return any(param.data_ptr() != pointer for param, pointer in pointers)
+
+    def _set_gradient(self, parameter: Tensor, view: Tensor) -> None:
+        parameter.grad = view
 
 
 class MasterWeights:

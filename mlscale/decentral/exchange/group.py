@@ -1,4 +1,4 @@
-"""Mixer selection and collectives for the default process group (gloo or NCCL).
+"""Mixer selection and collectives for a process group (gloo or NCCL).
 
 Shape letters: P parameters.
 """
@@ -12,15 +12,17 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mlscale.core.errors import UserError
+from mlscale.core.sharding import get_local, is_dtensor
 from mlscale.decentral.exchange.flat import upcast_half
 from mlscale.decentral.exchange.processes import DoublingMixer, _Bucket, _Message
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from torch import Tensor, nn
 
     from mlscale.core.distributed import RankMonitor
+    from mlscale.core.sharding import Sharding
     from mlscale.decentral.graphs.mixing import MixingMatrix
 
 
@@ -31,35 +33,37 @@ def make_mixer(
     get_mixing: Callable[[int], MixingMatrix],
     *,
     seed: int = 0,
+    group: dist.ProcessGroup | None = None,
 ) -> DoublingMixer:
-    """Build the mixer for the default process group. All ranks must call this.
+    """Build the mixer for a process group. All of its ranks must call this.
 
     Args:
         device: The device of the parameters.
-        rank: This process's rank.
-        num_ranks: The world size.
+        rank: This process's rank in the group.
+        num_ranks: The size of the group.
         get_mixing: Returns the mixing matrix of a step.
         seed: The seed for stochastic rounding in codecs.
+        group: The process group. Default: the default group.
 
     Raises:
         UserError: The parameters are not on the CPU, and the backend is not NCCL.
     """
-    if device.type != "cpu" and (device.type != "cuda" or not _has_nccl()):
+    if device.type != "cpu" and (device.type != "cuda" or not _has_nccl(group)):
         raise UserError(
             f"the process group's backend does not support parameters on {device}",
             "call init_process_group with nccl for CUDA devices, or train on the CPU over gloo",
         )
     if device.type == "cpu":
-        mixer = DoublingMixer(rank, num_ranks, get_mixing, seed)
+        mixer = DoublingMixer(rank, num_ranks, get_mixing, seed, group=group)
     else:
-        mixer = NcclMixer(rank, num_ranks, get_mixing, seed, device=device)
-    if num_ranks > 1:
+        mixer = NcclMixer(rank, num_ranks, get_mixing, seed, device=device, group=group)
+    if num_ranks > 1 and group is None:
         mixer.monitor.renew_report_keys(device)
     return mixer
 
 
-def _has_nccl() -> bool:
-    return dist.is_nccl_available() and "nccl" in str(dist.get_backend_config())
+def _has_nccl(group: dist.ProcessGroup | None) -> bool:
+    return dist.is_nccl_available() and "nccl" in str(dist.get_backend_config(group))
 
 
 class NcclMixer(DoublingMixer):
@@ -83,15 +87,19 @@ class NcclMixer(DoublingMixer):
         seed: int = 0,
         *,
         device: torch.device,
+        group: dist.ProcessGroup | None = None,
     ) -> None:
-        super().__init__(rank, num_ranks, get_mixing, seed)
+        super().__init__(rank, num_ranks, get_mixing, seed, group=group)
         # All ranks must join a group's first call, but some may be idle in a gossip round.
-        dist.all_reduce(torch.zeros(1, device=device))
+        dist.all_reduce(torch.zeros(1, device=device), group=group)
 
     def _post(self, x_P: Tensor, part: slice, sources: list[int], targets: list[int]) -> _Bucket:
         received = {source: self._get_buffer(x_P[part]) for source in sources}
-        ops = [dist.P2POp(dist.irecv, buffer, peer) for peer, buffer in received.items()]
-        ops += [dist.P2POp(dist.isend, x_P[part], peer) for peer in targets]
+        ranks, group = self._global_ranks, self.group
+        ops = [
+            dist.P2POp(dist.irecv, buffer, ranks[peer], group) for peer, buffer in received.items()
+        ]
+        ops += [dist.P2POp(dist.isend, x_P[part], ranks[peer], group) for peer in targets]
         works = dist.batch_isend_irecv(ops)
         if len(works) == 1:  # the backend coalesced the batch
             works *= len(ops)
@@ -109,7 +117,9 @@ class NcclMixer(DoublingMixer):
         )
 
 
-def all_reduce_mean(x: Tensor, monitor: RankMonitor) -> Tensor:
+def all_reduce_mean(
+    x: Tensor, monitor: RankMonitor, group: dist.ProcessGroup | None = None
+) -> Tensor:
     """All-reduce a tensor's mean into a new tensor. All ranks must call this.
 
     The mean of half-precision tensors is returned in float32.
@@ -119,14 +129,14 @@ def all_reduce_mean(x: Tensor, monitor: RankMonitor) -> Tensor:
     """
     mean = upcast_half(x.clone(memory_format=torch.contiguous_format))
     with monitor.watch():
-        dist.all_reduce(mean)
-    return mean.div_(dist.get_world_size())
+        dist.all_reduce(mean, group=group)
+    return mean.div_(dist.get_world_size(group))
 
 
-def check_same_parameter_count(x_P: Tensor) -> None:
+def check_same_parameter_count(x_P: Tensor, group: dist.ProcessGroup | None) -> None:
     """Raise `UserError` if the ranks' parameter counts differ, which would break gossip."""
     extremes = torch.tensor([len(x_P), -len(x_P)], device=x_P.device)
-    dist.all_reduce(extremes, op=dist.ReduceOp.MAX)
+    dist.all_reduce(extremes, op=dist.ReduceOp.MAX, group=group)
     largest, smallest = int(extremes[0]), -int(extremes[1])
     if largest != smallest:
         raise UserError(
@@ -136,20 +146,31 @@ def check_same_parameter_count(x_P: Tensor) -> None:
         )
 
 
-def broadcast_from_source_rank(x_P: Tensor, *, is_source: bool) -> None:
+def broadcast_from_source_rank(
+    x_P: Tensor, group: dist.ProcessGroup | None, *, is_source: bool
+) -> None:
     """Broadcast a tensor from the highest rank that sets `is_source`. All ranks must call this."""
     rank = dist.get_rank() if is_source else -1
     source = torch.tensor([rank], device=x_P.device)
-    dist.all_reduce(source, op=dist.ReduceOp.MAX)
-    dist.broadcast(x_P, int(source))
+    dist.all_reduce(source, op=dist.ReduceOp.MAX, group=group)
+    dist.broadcast(x_P, int(source), group=group)
 
 
-def broadcast_model(model: nn.Module, x_P: Tensor) -> None:
-    """Broadcast rank 0's flat trainable parameters, frozen parameters and buffers in place."""
-    dist.broadcast(x_P, 0)
+def broadcast_model(
+    model: nn.Module, x_P: Tensor, group: dist.ProcessGroup | None, sharding: Sharding | None
+) -> None:
+    """Broadcast the first replica's flat parameters, frozen parameters and buffers in place."""
     frozen = [param.detach() for param in model.parameters() if not param.requires_grad]
-    for tensor in (*frozen, *model.buffers()):
+    others = [*frozen, *model.buffers()]
+    if sharding is not None:
+        _broadcast((tensor for tensor in others if not is_dtensor(tensor)), sharding.shard_group)
+    _broadcast((x_P, *map(get_local, others)), group)
+
+
+def _broadcast(tensors: Iterable[Tensor], group: dist.ProcessGroup | None) -> None:
+    source = 0 if group is None else dist.get_global_rank(group, 0)
+    for tensor in tensors:
         if tensor.numel():  # send bytes, since backends support different dtypes
             values = tensor.contiguous().flatten().view(torch.uint8)
-            dist.broadcast(values, 0)
+            dist.broadcast(values, source, group=group)
             tensor.copy_(values.view(tensor.dtype).view(tensor.shape))

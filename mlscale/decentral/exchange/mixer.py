@@ -70,5 +70,8 @@ class GossipMixer(Protocol):
             The local values as the neighbors decode them, and a handle for the weighted sum.
         """
 
-    def mean(self, x: Tensor) -> Tensor:
-        """Return the mean over all replicas in the shape of `x`, or `x` itself for one replica."""
+    def mean(self, x: Tensor, *, in_place: bool = False) -> Tensor:
+        """Return the mean over all replicas in the shape of `x`, or `x` itself for one replica.
+
+        With `in_place`, the mean overwrites `x`, which saves a copy.
+        """

@@ -26,6 +26,7 @@ from mlscale.decentral.exchange.costs import count_all_reduce_bytes
 from mlscale.decentral.exchange.doubling import DoublingPlan, find_doubling_plan
 from mlscale.decentral.exchange.flat import upcast_half
 from mlscale.decentral.exchange.mixer import TrafficStats
+from mlscale.decentral.exchange.monitor import SubgroupMonitor
 from mlscale.decentral.exchange.simulated import make_codec_rng
 
 if TYPE_CHECKING:
@@ -72,11 +73,12 @@ class ProcessMixer:
     """A mixer that exchanges tensors directly with each neighbor of a gossip round.
 
     Args:
-        rank: This process's rank.
-        num_ranks: The world size.
+        rank: This process's rank in the group.
+        num_ranks: The size of the group.
         get_mixing: Returns the mixing matrix of a step, with the algorithm's weights.
         seed: The seed for stochastic rounding in codecs.
         tolerate_failures: Whether to continue after losing a rank.
+        group: The process group. Default: the default group.
 
     Attributes:
         traffic: Cumulative bytes sent and wait time.
@@ -97,11 +99,16 @@ class ProcessMixer:
         seed: int = 0,
         *,
         tolerate_failures: bool = False,
+        group: dist.ProcessGroup | None = None,
     ) -> None:
         self._rank, self._num_ranks = rank, num_ranks
         self._get_mixing, self._seed, self._tolerate_failures = get_mixing, seed, tolerate_failures
         self.traffic = TrafficStats()
-        self.monitor = RankMonitor(rank, num_ranks)
+        self.group = group
+        self._global_ranks = (
+            range(num_ranks) if group is None else dist.get_process_group_ranks(group)
+        )
+        self.monitor = (RankMonitor if group is None else SubgroupMonitor)(rank, num_ranks)
         self.lost: set[int] = set()
         self._get_neighbors = functools.lru_cache(maxsize=64)(
             lambda mixing: (
@@ -163,10 +170,8 @@ class ProcessMixer:
             LostRankError: From the returned handle, if a neighbor exited.
         """
         mixing, num_parameters = self._get_mixing(step), len(x_P)
-        # Codecs always run on the CPU.
-        encoded_S = codec.encode(x_P.cpu(), make_codec_rng(self._seed, self._rank, step))
-        local_P = codec.decode(encoded_S, num_parameters).to(x_P)
-        sent_S = encoded_S.to(x_P.device)
+        sent_S = codec.encode(x_P, make_codec_rng(self._seed, self._rank, step, x_P.device))
+        local_P = codec.decode(sent_S, num_parameters).to(x_P)
         buckets = self._post_round(sent_S, mixing)
 
         def wait(into: Tensor | None = None) -> Tensor:
@@ -180,7 +185,7 @@ class ProcessMixer:
                 for message in bucket.received:
                     chunks_by_peer.setdefault(message.peer, []).append(message.values)
             for peer, chunks in chunks_by_peer.items():
-                received_P = codec.decode(torch.cat(chunks).cpu(), num_parameters).to(total_P)
+                received_P = codec.decode(torch.cat(chunks), num_parameters).to(total_P)
                 total_P.add_(received_P, alpha=weights[peer])
             for bucket in buckets:
                 self._release_buffers(bucket)
@@ -188,7 +193,7 @@ class ProcessMixer:
 
         return local_P, wait
 
-    def mean(self, x_P: Tensor) -> Tensor:
+    def mean(self, x_P: Tensor, *, in_place: bool = False) -> Tensor:
         """All-reduce the mean over all ranks. See `Mixer.mean`.
 
         Raises:
@@ -196,14 +201,15 @@ class ProcessMixer:
         """
         if self._num_ranks == 1:
             return x_P
-        mean_P = upcast_half(x_P.clone())
+        mean_P = upcast_half(x_P if in_place else x_P.clone())
         start_s = time.monotonic()
         self.monitor.num_exchanges += 1
         with self.monitor.watch():
-            dist.all_reduce(mean_P)
+            dist.all_reduce(mean_P, group=self.group)
         self.traffic.waited_s += time.monotonic() - start_s
         self.traffic.sent_bytes += count_all_reduce_bytes(mean_P.nbytes, self._num_ranks)
-        return mean_P.div_(self._num_ranks).to(x_P.dtype)
+        mean_P.div_(self._num_ranks)
+        return x_P.copy_(mean_P) if in_place else mean_P.to(x_P.dtype)
 
     def _post_round(self, x_P: Tensor, mixing: MixingMatrix) -> list[_Bucket]:
         self.monitor.num_exchanges += 1
@@ -242,7 +248,7 @@ class ProcessMixer:
             return None
         self.traffic.sent_bytes += values.nbytes
         try:
-            return dist.isend(values, peer)
+            return dist.isend(values, self._global_ranks[peer], self.group)
         except RuntimeError as error:
             self._handle_lost_peer(peer, error)
             return None
@@ -251,7 +257,7 @@ class ProcessMixer:
         if peer in self.lost:
             return None
         try:
-            return dist.irecv(buffer, peer)
+            return dist.irecv(buffer, self._global_ranks[peer], self.group)
         except RuntimeError as error:
             self._handle_lost_peer(peer, error)
             return None
@@ -290,7 +296,7 @@ class ProcessMixer:
 
     def _handle_lost_peer(self, peer: int, error: RuntimeError) -> None:
         if not self._tolerate_failures:
-            raise self.monitor.diagnose(error, peer) from None
+            raise self.monitor.diagnose(error, self._global_ranks[peer]) from None
         self.lost.add(peer)
 
 

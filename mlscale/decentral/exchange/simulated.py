@@ -62,19 +62,21 @@ class SimulatedMixer:
         q_NP = torch.stack(
             [
                 codec.decode(
-                    codec.encode(x_P, make_codec_rng(self._seed, rank, step)), num_parameters
+                    codec.encode(x_P, make_codec_rng(self._seed, rank, step, x_P.device)),
+                    num_parameters,
                 )
-                for rank, x_P in enumerate(x_NP.cpu())
+                for rank, x_P in enumerate(x_NP)
             ]
         ).to(x_NP)
         sends = float(self._get_mixing(step).degrees.mean())
         self.traffic.sent_bytes += sends * codec.num_bytes(num_parameters)
         return q_NP, self._defer_matmul(q_NP, step)
 
-    def mean(self, x_NP: Tensor) -> Tensor:
-        """Return the mean over replicas, repeated in every row."""
+    def mean(self, x_NP: Tensor, *, in_place: bool = False) -> Tensor:
+        """Return the mean over replicas, repeated in every row. See `Mixer.mean`."""
         self.traffic.sent_bytes += count_all_reduce_bytes(x_NP[0].nbytes, len(x_NP))
-        return upcast_half(x_NP).mean(dim=0, keepdim=True).to(x_NP.dtype).expand_as(x_NP).clone()
+        mean_NP = upcast_half(x_NP).mean(dim=0, keepdim=True).to(x_NP.dtype).expand_as(x_NP)
+        return x_NP.copy_(mean_NP) if in_place else mean_NP.clone()
 
     def _defer_matmul(self, x_NP: Tensor, step: int) -> ExchangeHandle:
         def wait(into: Tensor | None = None) -> Tensor:
@@ -92,9 +94,9 @@ class SimulatedMixer:
         return self._last[1]
 
 
-def make_codec_rng(seed: int, rank: int, step: int) -> torch.Generator:
+def make_codec_rng(seed: int, rank: int, step: int, device: torch.device) -> torch.Generator:
     """Create the RNG for a replica's stochastic rounding in a step, identical in all engines."""
-    rng = torch.Generator()
+    rng = torch.Generator(device)
     rng.manual_seed(derive_seed(seed, "codec", rank, step))
     return rng
 

@@ -11,6 +11,8 @@ from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 from torch.utils.weak import TensorWeakRef
 
 from mlscale.core.errors import UserError
+from mlscale.core.sharding import is_dtensor
+from mlscale.core.tensor_ops import get_version
 from mlscale.core.training import eager
 
 if TYPE_CHECKING:
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from mlscale.decentral.algorithms.base import Algorithm
 
 
-DATA_PARALLEL_WRAPPERS = ("DistributedDataParallel", "FullyShardedDataParallel", "DataParallel")
+DATA_PARALLEL_WRAPPERS = ("DistributedDataParallel", "DataParallel")
 
 
 def check_process_group() -> None:
@@ -40,8 +42,7 @@ def check_model_supported(model: nn.Module) -> None:
     """Check that gossip supports a model.
 
     Raises:
-        UserError: The model is wrapped in DDP, FSDP or DataParallel, or has sharded, sparse or
-            complex parameters.
+        UserError: The model is wrapped in DDP or DataParallel, or has sparse or complex parameters.
     """
     wrapper = type(model).__name__
     if wrapper in DATA_PARALLEL_WRAPPERS:
@@ -49,12 +50,6 @@ def check_model_supported(model: nn.Module) -> None:
             f"Gossip replaces {wrapper} and cannot wrap it", "pass the unwrapped model to Gossip"
         )
     for name, parameter in model.named_parameters():
-        if hasattr(parameter, "placements"):  # a DTensor, whose module takes a second to import
-            raise UserError(
-                f"parameter {name} is sharded across ranks (DTensor), but Gossip requires a full "
-                "replica on each rank",
-                "use either fully_shard or Gossip, not both",
-            )
         if parameter.layout != torch.strided:
             raise UserError(
                 f"parameter {name} is sparse, but Gossip supports only dense parameters",
@@ -90,7 +85,7 @@ def check_optimizer_supported(
     if num_foreign:
         raise UserError(
             f"the optimizer has {num_foreign} tensors that are not parameters of the model",
-            "create the optimizer from model.parameters(), after model.to(...)",
+            "create the optimizer from model.parameters(), after model.to(...) and fully_shard",
         )
     if algorithm_class.has_builtin_momentum and not is_plain_sgd(optimizer):
         raise UserError(
@@ -113,13 +108,13 @@ class _GradientSnapshot(NamedTuple):
     """A gradient tensor's identity and version counter at some point in time."""
 
     gradient: TensorWeakRef
-    version: int
+    version: int | None
 
     def matches(self, gradient: Tensor | None, *, num_changes: int = 0) -> bool:
         """Return whether `gradient` is the same tensor after `num_changes` in-place updates."""
-        if gradient is None or self.gradient() is not gradient:
+        if gradient is None or self.version is None or self.gradient() is not gradient:
             return False
-        return gradient._version == self.version + num_changes
+        return get_version(gradient) == self.version + num_changes
 
 
 class StaleGradientTracker:
@@ -138,7 +133,7 @@ class StaleGradientTracker:
     def mark_used(self) -> None:
         """Mark all current gradients as used, and therefore stale."""
         self._stale = {
-            index: _GradientSnapshot(TensorWeakRef(param.grad), param.grad._version)
+            index: _GradientSnapshot(TensorWeakRef(param.grad), get_version(param.grad))
             for index, param in enumerate(self._parameters)
             if param.grad is not None
         }
@@ -146,8 +141,8 @@ class StaleGradientTracker:
     def mark_accumulated(self, index: int) -> None:
         """Record that a backward pass has accumulated a parameter's gradient."""
         old, gradient = self._stale.pop(index, None), self._parameters[index].grad
-        if old is not None and old.matches(gradient, num_changes=1):
-            self._stale[index] = _GradientSnapshot(old.gradient, old.version + 1)
+        if old is not None and gradient is not None and old.matches(gradient, num_changes=1):
+            self._stale[index] = _GradientSnapshot(old.gradient, get_version(gradient))
 
     def is_stale(self, index: int) -> bool:
         """Return whether a parameter's gradient still contains one that was already used."""
@@ -164,7 +159,7 @@ class GradientModificationTracker:
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
-        self._versions: dict[int, int] = {}
+        self._versions: dict[int, int | None] = {}
         self.hooks: list[RemovableHandle] = [
             param.register_post_accumulate_grad_hook(self._record_version)  # type: ignore[no-untyped-call]
             for param in parameters
@@ -172,21 +167,23 @@ class GradientModificationTracker:
 
     def _record_version(self, parameter: Tensor) -> None:
         if parameter.grad is not None:
-            self._versions[_get_version_counter_id(parameter.grad)] = parameter.grad._version
+            self._versions[_get_version_counter_id(parameter.grad)] = get_version(parameter.grad)
 
     def check_and_reset(self) -> bool:
         """Return whether any gradient was modified since its backward pass, and reset."""
         versions, self._versions = self._versions, {}
         gradients = [item.grad for item in self._parameters if item.grad is not None]
         return any(
-            versions.get(_get_version_counter_id(item), item._version) != item._version
+            versions.get(_get_version_counter_id(item), get_version(item)) != get_version(item)
             for item in gradients
         )
 
 
 def _get_version_counter_id(gradient: Tensor) -> int:
     """Return an ID of a gradient's version counter, which views share with their base tensor."""
-    return id(gradient if gradient._base is None else gradient._base)
+    if is_dtensor(gradient) or gradient.layout != torch.strided:
+        return id(gradient)
+    return gradient.untyped_storage().data_ptr() or id(gradient)
 
 
 class UnevenInputsJoinable(Joinable):
@@ -197,6 +194,14 @@ class UnevenInputsJoinable(Joinable):
     """
 
     monitor: RankMonitor
+    _is_in_join_block = False
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this is inside `join`, or inside PyTorch's `Join` if torch exposes that."""
+        return self._is_in_join_block or getattr(
+            getattr(self, "_join_config", None), "enable", False
+        )
 
     def shadow(self) -> None:
         """Take part in the other ranks' step after this rank has run out of data."""
@@ -220,12 +225,13 @@ class UnevenInputsJoinable(Joinable):
         Raises:
             MissingRankError: A rank exited or timed out.
         """
-        joined = Join([self])
+        joined, self._is_in_join_block = Join([self]), True
         try:
             yield
             with self.monitor.watch():
                 joined.__exit__(None, None, None)
         finally:
+            self._is_in_join_block = False
             Joinable.__init__(self)  # disable join notifications after the block
 
     def announce(self) -> None:
@@ -244,7 +250,7 @@ class UnevenInputsJoinable(Joinable):
     @property
     def join_process_group(self) -> Any:
         """The process group that PyTorch's `Join` uses."""
-        return dist.group.WORLD
+        raise NotImplementedError
 
 
 class _ShadowJoinHook(JoinHook):

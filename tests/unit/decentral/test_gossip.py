@@ -261,9 +261,6 @@ def test_gossip_rejects_unsupported_models() -> None:
         "0.weight is complex"
         in catch_user_error(lambda: Gossip(complex_model, make_sgd(complex_model)))[0]
     )
-    sharded = nn.Linear(2, 2)
-    sharded.weight.placements = ()  # type: ignore[assignment] # mimics a DTensor
-    assert "weight is sharded" in catch_user_error(lambda: Gossip(sharded, make_sgd(sharded)))[0]
     mixed = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())
     assert "torch.float64 on cpu" in catch_user_error(lambda: Gossip(mixed, make_sgd(mixed)))[0]
     assert gossip.model is model

@@ -60,7 +60,7 @@ class FakeNetwork(threading.local):
         self._boxes, self._reading = boxes, reading
         self.dead, self.sizes = set(), []
 
-    def isend(self, values: torch.Tensor, peer: int) -> FakeWork:
+    def isend(self, values: torch.Tensor, peer: int, group: None = None) -> FakeWork:
         self.sizes.append(len(values))
         message = [values]  # copied when it is received or when the sender waits
         self._boxes[self.rank, peer].put(message)
@@ -72,7 +72,7 @@ class FakeNetwork(threading.local):
 
         return FakeWork(wait)
 
-    def irecv(self, buffer: torch.Tensor, peer: int) -> FakeWork:
+    def irecv(self, buffer: torch.Tensor, peer: int, group: None = None) -> FakeWork:
         box = self._boxes[peer, self.rank]
 
         def wait() -> None:
@@ -84,7 +84,7 @@ class FakeNetwork(threading.local):
 
         return FakeWork(wait)
 
-    def all_reduce(self, x: torch.Tensor) -> None:
+    def all_reduce(self, x: torch.Tensor, group: None = None) -> None:
         for peer in self.dead:
             self._check(peer)
 
