@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.engine.job_files import CHUNK_BYTES, list_files, split_into_chunks
 from mlscale.core.engine.jobs import JobFiles
@@ -80,7 +80,7 @@ def run_in_copied_workspace(
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             with (root / name).open("wb") as file:
                 for chunk in chunks:
-                    file.write(ray.get(chunk))
+                    file.write(cast("bytes", ray.get(chunk)))
                     yield None
         output = _OutputTracker(workspace, root)
         for message in run(_redirect_paths(payload, workspace.run_dir, root)):
