@@ -55,12 +55,11 @@ def check_runtime(rank: int, directory: Path) -> None:
     device, transport = get_device(rank), None
     if device != "cpu":
         torch.cuda.set_device(device)
+    variants = [ALL_FEATURES]
+    if device == "cpu":  # emulation is slow
+        variants += [{"local_loss_weight": 0.3}, {"frozen": (0, 2)[: NUM_RANKS // 2]}]
     for reach in range(1, NUM_RANKS + 1):
-        for options in (
-            {"local_loss_weight": 0.3},
-            {"frozen": (0, 2)[: NUM_RANKS // 2]},
-            ALL_FEATURES,
-        ):
+        for options in variants:
             case = PipelineCase(NUM_RANKS, reach, **options)
             stage = case.make_stage(rank, device)
             runner = PipelineRunner(stage, case.routes, transport)
@@ -70,8 +69,7 @@ def check_runtime(rank: int, directory: Path) -> None:
             for step, count in enumerate((3, 1, 2)):
                 batches = case.make_micro_batches()[:count]
                 own_batches = None if rank else [batch.to(device) for batch in batches]
-                signal = runner.run_batch(own_batches, has_next=step < 2, signal=step + rank)
-                assert signal == step
+                runner.run_batch(own_batches, has_next=step < 2)
                 accumulate_pipeline_gradients(references, batches)
                 if not step:
                     tolerance = 5e-3 if case.dtype == "float16" else 1e-6
@@ -214,7 +212,8 @@ def check_no_sync(rank: int, directory: Path) -> None:
         pipeline.clip_grad_norm_(1.0)
         optimizer.step()
     assert strict_device.usage.ops.keys() == {get_device(rank)}
-    assert not strict_device.usage.syncs + strict_device.usage.blocking_copies
+    stalls = strict_device.usage.syncs + strict_device.usage.blocking_copies
+    assert not stalls, stalls
 
 
 def check_gpt2(rank: int, directory: Path) -> None:
@@ -376,7 +375,8 @@ def check_stalled_rank(rank: int, directory: Path) -> None:
     """The last rank stalls in its forward pass, and every other rank names it."""
     batch, model = next(iter(make_loader())), make_mlp()
     pipeline = Interlock(model, batch, strategy="end-to-end")
-    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=STALL_TIMEOUT_S))
+    dist.barrier()  # the short timeout must not apply to the setup
+    pipeline._transport._cpu_group = dist.new_group(timeout=timedelta(seconds=STALL_TIMEOUT_S))
 
     def stall(*_: object) -> None:
         for other in range(rank):

@@ -93,9 +93,9 @@ class StageLinks:
             yield arrival.result
             block = False
 
-    def send_activations(self, micro_batch: int, info: dict[str, Any], payload: Any) -> None:
-        """Send activations downstream. `info["num_targets"]` has one entry per micro-batch."""
-        meta = {"micro_batch": micro_batch, "loss": ACTIVATIONS, "info": info}
+    def send_activations(self, micro_batch: int, num_targets: list[int], payload: Any) -> None:
+        """Send activations downstream. `num_targets` has one entry per micro-batch of the batch."""
+        meta = {"micro_batch": micro_batch, "loss": ACTIVATIONS, "num_targets": num_targets}
         self._sends += self._transport.post_send(self._rank + 1, STREAM_TAG, meta, payload)
 
     def send_gradient(self, micro_batch: int, loss: int, gradient: Tensor) -> None:
@@ -164,4 +164,4 @@ def _serve_requests(
 def _is_last_activation(message: Message) -> bool:
     meta = message.meta
     is_activation: bool = meta["loss"] == ACTIVATIONS
-    return is_activation and meta["micro_batch"] == len(meta["info"]["num_targets"]) - 1
+    return is_activation and meta["micro_batch"] == len(meta["num_targets"]) - 1

@@ -62,7 +62,7 @@ class PipelineRunner:
         self.set_routes(routes)
         # The state of the current batch.
         self._queue = StageQueue(stage.route)
-        self._info: dict[str, Any] = {}
+        self._num_targets: list[int] = []
         self._received: dict[StageTask, Message | Batch] = {}
         self._targets: dict[int, Any] = {}
         self._deferred: dict[int, StageTask] = {}
@@ -92,8 +92,7 @@ class PipelineRunner:
         *,
         seed: int | None = None,
         has_next: bool = False,
-        signal: int = 0,
-    ) -> int:
+    ) -> None:
         """Accumulate the stage's gradients for one batch, without waiting for other losses.
 
         Args:
@@ -101,10 +100,6 @@ class PipelineRunner:
             seed: The batch's dropout seed. See `PipelineStage.begin_batch`.
             has_next: Whether another batch follows at once. Its activations are then prefetched.
                 Otherwise no message is in flight on return.
-            signal: A value that the first stage passes to all stages with the activations.
-
-        Returns:
-            The first stage's `signal`.
 
         Raises:
             MissingRankError: Another stage exited or timed out.
@@ -116,21 +111,18 @@ class PipelineRunner:
         if stage.number:
             self._enqueue_received()
         elif micro_batches:
-            num_targets = [int(batch.num_targets) for batch in micro_batches]
-            self._info = {"num_targets": num_targets, "signal": signal}
+            self._num_targets = [int(batch.num_targets) for batch in micro_batches]
             for index, batch in enumerate(micro_batches):
                 self._enqueue(make_forward_task(0, index), batch)
         else:
             raise ValueError("the first stage requires at least one micro-batch")
-        num_targets = self._info["num_targets"]
-        stage.begin_batch(num_targets, seed)
-        self._links.expect_gradients(len(num_targets) * len(stage.route.received_losses))
+        stage.begin_batch(self._num_targets, seed)
+        self._links.expect_gradients(len(self._num_targets) * len(stage.route.received_losses))
         while not self._queue.batch:
             self._enqueue_received()
             self._execute(heapq.heappop(self._queue.ready))
         self.finish_gradients()
         self._links.finish_batch(has_next=has_next)
-        return int(self._info["signal"])
 
     def finish_gradients(self) -> None:
         """Unscale the batch's gradients, and sum those of tied weights between their stages.
@@ -165,7 +157,7 @@ class PipelineRunner:
         for message in self._links.receive(block=not self._queue.ready):
             micro_batch, loss = message.meta["micro_batch"], message.meta["loss"]
             if loss == ACTIVATIONS:
-                self._info = message.meta["info"]
+                self._num_targets = message.meta["num_targets"]
             self._enqueue(make_task_for_message(0, micro_batch, loss, self.stage.route), message)
 
     def _execute(self, task: StageTask) -> None:
@@ -202,7 +194,7 @@ class PipelineRunner:
             self._targets[task.part] = targets
         items = activations if isinstance(activations, tuple) else (activations,)
         self.bytes_sent += sum(item.nbytes for item in items if isinstance(item, Tensor))
-        self._links.send_activations(task.part, self._info, (activations, targets))
+        self._links.send_activations(task.part, self._num_targets, (activations, targets))
 
     def _backward(self, task: StageTask) -> None:
         input_grad = self.stage.backward(task.part, task.loss, self._pop_payload(task))
@@ -210,7 +202,7 @@ class PipelineRunner:
             self.bytes_sent += input_grad.nbytes
             self._links.send_gradient(task.part, task.loss, input_grad)
         if task.kind == "weights":
-            self._queue.finish_micro_batch(len(self._info["num_targets"]))
+            self._queue.finish_micro_batch(len(self._num_targets))
         else:
             self._queue.record_relayed(task)
         if self._queue.num_finished in self._deferred:

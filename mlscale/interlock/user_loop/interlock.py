@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
 from mlscale.interlock.runtime.activations import describe_activation_growth
+from mlscale.interlock.runtime.gradients import clip_gradients
 from mlscale.interlock.runtime.runner import PipelineRunner
 from mlscale.interlock.runtime.transport import DEFAULT_TIMEOUT_S, Transport
 from mlscale.interlock.user_loop.building import split_model
@@ -218,19 +219,10 @@ class Interlock:
         With end-to-end training or tied weights, the norm is that of the whole model. Otherwise
         each stage clips its own gradients, so that it need not wait for the others.
         """
-        stage, transport = self._stage, self._transport
-        duplicates = {id(tie.parameter) for tie in stage.ties if tie.stages[0] != stage.number}
-        norms = [
-            torch.linalg.vector_norm(param.grad.to_dense()).float()
-            for param in self.parameters()
-            if param.grad is not None and id(param) not in duplicates
-        ]
-        norm = _combine_norms([torch.zeros((), device=self.device), *norms])
-        if self._runner.is_synchronized:
-            with self._calls.enter("clip_grad_norm_", self.num_steps):
-                norm = transport.reduce(norm, range(transport.world_size), _combine_norms)
-        nn.utils.clip_grads_with_norm_(self.parameters(), max_norm, norm)
-        return norm
+        if not self._runner.is_synchronized:
+            return clip_gradients(self._stage, max_norm)
+        with self._calls.enter("clip_grad_norm_", self.num_steps):
+            return clip_gradients(self._stage, max_norm, self._transport)
 
     def set_strategy(self, strategy: str) -> None:
         """Switch to a strategy whose auxiliary heads exist, such as "end-to-end", on all ranks."""
@@ -355,8 +347,3 @@ class Interlock:
                 "try local_loss_weight=1 with pairwise or n-wise training, or a lower learning rate"
             )
             warnings.warn(f"{message}; {hint}", stacklevel=3)
-
-
-def _combine_norms(norms: list[Tensor]) -> Tensor:
-    total: Tensor = torch.linalg.vector_norm(torch.stack(norms))
-    return total
