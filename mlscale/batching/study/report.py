@@ -108,6 +108,7 @@ def build_methods_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
     """Build the table with one row per fixed batch size or controller."""
     loss = make_study_loss_column(rows)
     accuracy = [Column("accuracy (%)", "percent", 1, short="acc. %")] * ("accuracy" in rows[0])
+    is_wide = bool(accuracy) and loss.kind == "magnitude"
     return SortableTable(
         caption="Each method at its best learning rate. The target is the final loss of the best "
         "fixed batch size plus the tolerance; cells are empty if it was never reached. Times are "
@@ -119,7 +120,7 @@ def build_methods_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
             loss,
             Column("95% CI", short="95% CI"),
             *accuracy,
-            Column("mean batch size", "number", 0, short="batch"),
+            Column("mean batch size", "number", 0, short="" if is_wide else "batch"),
             Column("steps", "number", 0, short="steps"),
             Column("steps to target", "number", 0, short="to target"),
             Column("samples to target", "number", 0),

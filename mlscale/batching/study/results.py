@@ -230,7 +230,8 @@ def _add_baseline_comparison(
 
 def make_study_loss_column(rows: Sequence[MethodSummaryRow]) -> Column:
     """Create the column that formats the test losses of all methods alike."""
-    return make_loss_column((row["test_loss"]["mean"] for row in rows), 3, short="loss")
+    digits = 3 if "accuracy" in rows[0] else 4  # as many as fit in a terminal of 80 columns
+    return make_loss_column((row["test_loss"]["mean"] for row in rows), digits, short="loss")
 
 
 def describe_controller_findings(

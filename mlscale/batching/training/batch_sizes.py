@@ -90,6 +90,11 @@ def fit_batch_sizes(
             f"the maximum batch size is {max_batch // micro_batch * micro_batch:,}, to suit "
             f"{num_examples:,} training examples"
         )
+    if config.lr_rule == "adascale" and config.controller != "fixed" and not controller.measures:
+        run.note(
+            f"{config.controller} does not measure gradient noise, so --lr-rule adascale leaves "
+            "its learning rate unscaled"
+        )
     return replace(config, max_batch=max(batch, max_batch))
 
 

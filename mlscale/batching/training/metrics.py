@@ -47,9 +47,9 @@ class TaskMetrics:
         return {key: Metric(evaluations[-1].get(key), unit, 1) for key, unit in units.items()}
 
 
-def make_loss_column(losses: Iterable[float], decimals: int, short: str) -> Column:
+def make_loss_column(losses: Iterable[float], digits: int, short: str) -> Column:
     """Create a test loss column, with significant digits if a loss is very small or very large."""
     low, high = FIXED_POINT_LOSS_RANGE
     is_fixed = all(low <= abs(loss) < high for loss in losses)
     kind: Literal["number", "magnitude"] = "number" if is_fixed else "magnitude"
-    return Column("test loss", kind, decimals, short=short)
+    return Column("test loss", kind, digits, short=short)

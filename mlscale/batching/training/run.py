@@ -56,8 +56,6 @@ def prepare_task(config: RecipeT, run: Run) -> tuple[RecipeT, TrainingTask]:
     task = load_task(config)
     for note in task.notes:
         run.note(note)
-    if task.optimizer is not None and config.optimizer != TrainingRecipe.optimizer:
-        run.note("--optimizer is ignored because the task defines its own optimizer")
     return apply_task_lr(config, task), task
 
 
@@ -91,6 +89,13 @@ def build_train_result(
     """Collect the final test metrics, step count and projected times of a training run."""
     steps = trainer.batching.plan.steps
     metrics = TaskMetrics.from_task(task).collect_final(run.records)
+    if (
+        task.is_custom
+        and "test_loss" in metrics
+        and (loss := metrics["test_loss"].value) is not None
+    ):
+        for name, value in task.derived(loss).items():
+            metrics.setdefault(name, Metric(value, "on the test set", 1))
     if steps:
         metrics["steps"] = Metric(steps, "of the optimizer", 1)
         metrics["mean_batch"] = Metric(trainer.batching.plan.samples / steps, "samples", steps)
