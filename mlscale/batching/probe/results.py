@@ -106,6 +106,7 @@ def build_probe_result(
         protocol={
             "batch": config.batch,
             "data": data_name,
+            "learning_rate": config.lr,
             "noise_scale": (
                 "mean covariance trace divided by mean squared gradient norm over steps; "
                 "computed from raw gradients, even with AdamW"

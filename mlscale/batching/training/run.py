@@ -46,9 +46,9 @@ def run(config: TrainConfig, run: Run) -> Result:
         try:
             train_and_save(trainer, config, task, run)
         except WorkFailed as error:
-            error.partial = build_train_result(run, trainer, task, "failed")
+            error.partial = build_train_result(config, run, trainer, task, "failed")
             raise
-    return build_train_result(run, trainer, task, "complete")
+    return build_train_result(config, run, trainer, task, "complete")
 
 
 def prepare_task(config: RecipeT, run: Run) -> tuple[RecipeT, TrainingTask]:
@@ -84,7 +84,11 @@ def train_and_save(
 
 
 def build_train_result(
-    run: Run, trainer: AdaptiveBatchTrainer, task: TrainingTask, status: RunStatus
+    config: TrainConfig,
+    run: Run,
+    trainer: AdaptiveBatchTrainer,
+    task: TrainingTask,
+    status: RunStatus,
 ) -> Result:
     """Collect the final test metrics, step count and projected times of a training run."""
     steps = trainer.batching.plan.steps
@@ -105,6 +109,7 @@ def build_train_result(
     protocol = {
         "samples": trainer.step,
         "data": task.source.name,
+        "learning_rate": config.lr,
         "projected_time": (
             "sequential micro-batches per worker times the measured mean time per micro-batch, "
             "ignoring communication; larger batches save no time on one worker"
