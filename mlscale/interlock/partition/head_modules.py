@@ -106,6 +106,20 @@ class MaskedTransformerBlock(TransformerBlock):
         return x_BTD + mlp_BTD
 
 
+class ScaleLogits(nn.Module):
+    """Multiplies logits by a fixed inverse temperature, which checkpoints store as a buffer."""
+
+    scale: Tensor
+
+    def __init__(self, scale: float) -> None:
+        super().__init__()
+        self.register_buffer("scale", torch.tensor(scale))
+
+    def forward(self, logits: Tensor) -> Tensor:
+        """Return the scaled logits."""
+        return logits * self.scale
+
+
 class MoveDim(nn.Module):
     """Moves a dimension, to convert between channels-first and channels-last layouts."""
 

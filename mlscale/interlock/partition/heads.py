@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.image_models import BasicBlock
@@ -24,6 +25,7 @@ from mlscale.interlock.partition.head_modules import (
     MoveDim,
     ReshapeFeatures,
     Resize,
+    ScaleLogits,
     SequenceHead,
 )
 from mlscale.interlock.partition.inspection import clone_tensors, dry_run, get_hidden_state
@@ -36,6 +38,11 @@ HEAD_HINT = (
     "pass head=, a function from an example hidden state to a module that maps hidden states to "
     "the model's output, e.g. Task(..., head=lambda hidden: nn.Linear(hidden.shape[-1], 10))"
 )
+LOGIT_SCALES = tuple(2 ** (-step / 2) for step in range(11))
+"""Candidate inverse temperatures for a copy of the model's head, from 1 to 1/32."""
+MAX_EXCESS_LOSS = 1.0
+"""A copied head is rescaled if its loss exceeds that of uniform predictions by this many nats."""
+MAX_CALIBRATION_TOKENS = 256
 CONVOLUTIONS = (
     nn.Conv1d,
     nn.Conv2d,
@@ -82,7 +89,7 @@ def build_stage_head(
     stage = stages[stage_index]
     default: nn.Module | None = None
     if hidden.ndim >= 2 and hidden.shape[0] == (len(logits) if logits.ndim else 1):
-        is_channels_first = _is_channels_first(stage, hidden)
+        is_channels_first = _is_channels_first(stage, hidden, logits)
         if hidden.ndim == 3 and not is_channels_first:
             default = _build_sequence_head(
                 stage, remainder, example, activations, logits, num_layers
@@ -151,22 +158,22 @@ def _build_custom_head(
     return head
 
 
-def _is_channels_first(stage: nn.Module, hidden: Tensor) -> bool:
+def _is_channels_first(stage: nn.Module, hidden: Tensor, logits: Tensor) -> bool:
     """Infer the layout of a hidden state from the stage's last convolution or linear layer."""
-    if hidden.ndim == 2 or (hidden.ndim == 3 and isinstance(stage, TransformerSlice)):
+    is_sequence = hidden.ndim == 3
+    if hidden.ndim == 2 or (is_sequence and isinstance(stage, TransformerSlice)):
         return False
+    first, last = hidden.shape[1], hidden.shape[-1]
     for module in reversed(list(stage.modules())):
-        if isinstance(module, CONVOLUTIONS):
-            return module.out_channels == hidden.shape[1] or module.out_channels != hidden.shape[-1]
-        if isinstance(module, nn.BatchNorm1d) and module.num_features == hidden.shape[1]:
-            return True
         if isinstance(module, nn.Linear | nn.Embedding):
             width = module.out_features if isinstance(module, nn.Linear) else module.embedding_dim
-            if (width == hidden.shape[1]) != (width == hidden.shape[-1]):
-                return width == hidden.shape[1]
-            if hidden.ndim == 3:
+            if is_sequence or width == last != first:
                 return False
-    return hidden.ndim > 3
+        elif isinstance(module, CONVOLUTIONS) and module.out_channels in (first, last):
+            if is_sequence and first == last and logits.ndim == 3:
+                return logits.shape[1] != first
+            return module.out_channels == first
+    return not is_sequence
 
 
 def _build_feature_head(
@@ -215,13 +222,14 @@ def _build_sequence_head(
         return build_auxiliary_head(hidden, logits.shape[-1], num_layers)
     is_causal = token_dim is not None and not _is_bidirectional(stage)
     blocks = [MaskedTransformerBlock(width, is_causal=is_causal) for _ in range(num_layers)]
-    output = _copy_model_head(stage, hidden, logits) if token_dim == 1 else None
+    mask = _find_padding_mask(stage, example, activations)
+    is_token_BT = None if mask is None else activations[mask.position].bool() ^ mask.is_inverted
+    output = _copy_model_head(stage, hidden, logits, is_token_BT) if token_dim == 1 else None
     if output is None:
         shape = [size for dim, size in enumerate(logits.shape) if dim not in (0, token_dim)]
         output = nn.Sequential(nn.LayerNorm(width), *_make_projection(width, shape))
         if token_dim not in (None, 1):
             output.append(MoveDim(1, -1))
-    mask = _find_padding_mask(stage, example, activations)
     return SequenceHead(blocks, output, mask, is_pooled=token_dim is None)
 
 
@@ -258,7 +266,9 @@ def _is_bidirectional(stage: nn.Module) -> bool:
     return {module.is_causal for module in modules if hasattr(module, "is_causal")} == {False}
 
 
-def _copy_model_head(stage: nn.Module, hidden: Tensor, logits: Tensor) -> nn.Module | None:
+def _copy_model_head(
+    stage: nn.Module, hidden: Tensor, logits: Tensor, is_token_BT: Tensor | None
+) -> nn.Module | None:
     """Copy the final norm and output layer of a Transformers model, if they apply in sequence."""
     if not isinstance(stage, TransformerSlice):
         return None
@@ -266,11 +276,34 @@ def _copy_model_head(stage: nn.Module, hidden: Tensor, logits: Tensor) -> nn.Mod
     head = nn.Sequential(*map(structure.model.get_submodule, structure.head))
     try:
         with dry_run([head]), torch.no_grad():
-            if head(hidden).shape != logits.shape:
-                return None
+            predictions = head(hidden)
     except Exception:  # noqa: BLE001 - e.g. a pooler whose output the model discards
         return None
-    return copy.deepcopy(head).requires_grad_().train()
+    if predictions.shape != logits.shape:
+        return None
+    head = copy.deepcopy(head).requires_grad_().train()
+    if logits.ndim == 3:
+        if is_token_BT is not None:
+            predictions, logits = predictions[is_token_BT], logits[is_token_BT]
+        scale = _choose_logit_scale(predictions.flatten(0, -2), logits.flatten(0, -2))
+        head.append(ScaleLogits(scale))
+    return head
+
+
+def _choose_logit_scale(predictions_NK: Tensor, logits_NK: Tensor) -> float:
+    """Calibrate a copied head against the model's own predictions, if it is overconfident.
+
+    On an early hidden state, a pretrained head can have twice the loss of uniform predictions.
+    """
+    predictions_NK = predictions_NK[:MAX_CALIBRATION_TOKENS].float()
+    targets_NK = logits_NK[:MAX_CALIBRATION_TOKENS].float().softmax(-1)
+    uniform_loss = math.log(targets_NK.shape[-1])
+
+    def compute_loss(scale: float) -> float:
+        return float(F.cross_entropy(scale * predictions_NK, targets_NK))
+
+    is_overconfident = compute_loss(1.0) > uniform_loss + MAX_EXCESS_LOSS
+    return min(LOGIT_SCALES, key=compute_loss) if is_overconfident else 1.0
 
 
 def _find_padding_mask(stage: nn.Module, example: Any, activations: Any) -> MaskLocation | None:

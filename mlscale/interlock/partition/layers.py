@@ -76,7 +76,7 @@ class UnpackInputs(nn.Module):
 
 def get_sequential_layers(
     model: nn.Module,
-    example: Any = None,
+    example: Any,
     layers: Callable[[Any], Iterable[nn.Module]] | None = None,
 ) -> list[nn.Module]:
     """Return layers that share the model's modules and, applied in order, compute its logits.
@@ -91,8 +91,6 @@ def get_sequential_layers(
     Raises:
         UserError: The model is not supported, or the layers do not reproduce it.
     """
-    if example is None:
-        return _get_unverified_layers(model)
     try:
         if layers is None:
             modules = _find_layers(model, example)
@@ -207,16 +205,3 @@ def get_stage_state_dict(model: nn.Module, stage: nn.Module) -> dict[str, Tensor
         for name, tensor in model.state_dict(keep_vars=True).items()
         if id(tensor) in owned
     }
-
-
-def _get_unverified_layers(model: Any) -> list[nn.Module]:
-    if isinstance(model, ByteGPT):
-        return get_sequential_layers(model, torch.zeros(1, 1, dtype=torch.long))
-    if not isinstance(model, nn.Sequential):
-        raise UserError(f"cannot split {type(model).__name__} into pipeline stages", LAYERS_HINT)
-    groups = [nn.Sequential()]
-    for module in model:
-        if has_parameters(module) and has_parameters(groups[-1]):
-            groups.append(nn.Sequential())
-        groups[-1].append(module)
-    return list(groups)

@@ -169,6 +169,19 @@ def test_language_model_head_starts_as_a_copy_and_never_sees_future_tokens() -> 
     torch.testing.assert_close(head((changed, *rest))[:, :4], head((hidden, *rest))[:, :4])
 
 
+def test_overconfident_copy_of_the_language_model_head_is_rescaled() -> None:
+    model = make_model("llama", "CausalLM", tie_word_embeddings=False).eval()
+    model.lm_head.weight.detach().mul_(10)
+    inputs = make_inputs("llama", 16, None)
+    stages = make_stages(model, inputs, (1,))
+    activations, targets = stages[0](inputs), model(**inputs).logits.softmax(-1)
+    copied = model.lm_head(model.model.norm(activations[0]))
+    actual = build_stage_head(model, stages, 0, inputs)(activations)
+    losses = [nn.functional.cross_entropy(x.mT, targets.mT) for x in (actual, 0 * actual, copied)]
+    assert losses[0] < losses[1] + 0.1 < losses[2] - 1
+    assert torch.equal(actual.argmax(-1), copied.argmax(-1))
+
+
 @pytest.mark.parametrize("padding", ["left", "right"])
 @pytest.mark.parametrize("head", ["MaskedLM", "SequenceClassification"])
 def test_default_head_ignores_padding(head, padding) -> None:
