@@ -20,14 +20,8 @@ from mlscale.batching.noise import (
 )
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.sharding import get_local, is_dtensor, make_like
-from mlscale.core.tensor_ops import (
-    GRAD_CLIP_EPS,
-    add_tensors,
-    clip_to_norm,
-    compute_squared_grad_norm,
-    divide_tensors,
-    multiply_tensors,
-)
+from mlscale.core.tensor_ops import GRAD_CLIP_EPS, clip_to_norm, compute_squared_grad_norm
+from mlscale.core.training.foreach import foreach_add_, foreach_div_, foreach_mul_
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -159,7 +153,7 @@ class GradientAccumulator:
             else:
                 totals.append(total)
                 terms.append(grad)
-        add_tensors(totals, terms, alpha=weight)
+        foreach_add_(totals, terms, alpha=weight)
 
     @torch.no_grad()
     def reduce(
@@ -216,7 +210,7 @@ class GradientAccumulator:
         norm = math.sqrt(squared_sum) / (weight or 1)
         fits = all(param.dtype in (torch.float32, torch.float64) for param in grads)
         clear_gradients(params)
-        divide_tensors(list(grads.values()), (weight or 1) * included_scale / scale)
+        foreach_div_(list(grads.values()), (weight or 1) * included_scale / scale)
         while grads:
             param, total = grads.popitem()
             dtype = getattr(param, "grad_dtype", None) or param.dtype
@@ -287,7 +281,7 @@ def clip_gradients(params: Sequence[Tensor], norm: float, max_norm: float) -> No
     if math.isnan(norm):
         clip_to_norm(grads, compute_squared_grad_norm(grads), max_norm)
     elif norm + GRAD_CLIP_EPS > max_norm:
-        multiply_tensors(grads, max_norm / (norm + GRAD_CLIP_EPS))
+        foreach_mul_(grads, max_norm / (norm + GRAD_CLIP_EPS))
 
 
 def clear_gradients(params: Iterable[Tensor]) -> None:

@@ -15,7 +15,8 @@ import torch
 from mlscale.batching.ranks import PARAMETER_CHECKSUM, GradientReducer, compute_digest
 from mlscale.core.errors import UserError
 from mlscale.core.sharding import get_local, is_dtensor
-from mlscale.core.tensor_ops import compute_squared_grad_norm, multiply_tensors
+from mlscale.core.tensor_ops import compute_squared_grad_norm
+from mlscale.core.training.foreach import foreach_mul_
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -134,7 +135,7 @@ class FsdpReducer(GradientReducer):
         self._sharding.reshard()
         self._sharding.check_mean_reduction()
         shards = [grad for param, grad in grads.items() if is_dtensor(param)]
-        multiply_tensors(shards, self.world_size)
+        foreach_mul_(shards, self.world_size)
         values = [self._probe.read(), *values]
         num_modified, *totals = super().reduce(values, params, grads, shared)
         if num_modified:

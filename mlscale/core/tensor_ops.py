@@ -1,4 +1,4 @@
-"""Operations on lists of tensors, and version counters, with public fallbacks for private APIs."""
+"""Gradient norms, clipping and version counters, without host synchronizations."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, cast
 
 import torch
 
+from mlscale.core.training.foreach import foreach_mul_, foreach_norm
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -14,42 +16,6 @@ if TYPE_CHECKING:
 
 GRAD_CLIP_EPS = 1e-6
 """Added to the gradient norm when clipping, as in `torch.nn.utils.clip_grad_norm_`."""
-
-
-def add_tensors(totals: list[Tensor], terms: list[Tensor], *, alpha: float) -> None:
-    """Add `alpha` times each term to its total in place."""
-    if totals and hasattr(torch, "_foreach_add_"):
-        torch._foreach_add_(totals, terms, alpha=alpha)
-    else:
-        for total, term in zip(totals, terms, strict=True):
-            total.add_(term, alpha=alpha)
-
-
-def copy_tensors(targets: list[Tensor], sources: list[Tensor]) -> None:
-    """Copy each source into its target."""
-    if targets and hasattr(torch, "_foreach_copy_"):
-        torch._foreach_copy_(targets, sources)
-    else:
-        for target, source in zip(targets, sources, strict=True):
-            target.copy_(source)
-
-
-def multiply_tensors(tensors: list[Tensor], factor: float | Tensor) -> None:
-    """Multiply each tensor by a scalar in place."""
-    if tensors and hasattr(torch, "_foreach_mul_"):
-        torch._foreach_mul_(tensors, factor)
-    else:
-        for tensor in tensors:
-            tensor.mul_(factor)
-
-
-def divide_tensors(tensors: list[Tensor], divisor: float) -> None:
-    """Divide each tensor by a scalar in place."""
-    if tensors and hasattr(torch, "_foreach_div_"):
-        torch._foreach_div_(tensors, divisor)
-    else:
-        for tensor in tensors:
-            tensor.div_(divisor)
 
 
 def compute_squared_grad_norm(gradients: Sequence[Tensor]) -> Tensor:
@@ -61,11 +27,7 @@ def compute_squared_grad_norm(gradients: Sequence[Tensor]) -> Tensor:
         groups[grad.device, grad.dtype].append(grad.coalesce().values() if grad.is_sparse else grad)
     total = None
     for (_, dtype), group in groups.items():
-        wide = torch.promote_types(dtype, torch.float32)
-        if hasattr(torch, "_foreach_norm"):
-            norms = list(torch._foreach_norm(group, 2, dtype=wide))
-        else:
-            norms = [torch.linalg.vector_norm(grad, dtype=wide) for grad in group]
+        norms = foreach_norm(group, torch.promote_types(dtype, torch.float32))
         squared = torch.stack(norms).square().sum()
         total = squared if total is None else total + squared.to(total.device)
     return cast("Tensor", total)
@@ -73,7 +35,7 @@ def compute_squared_grad_norm(gradients: Sequence[Tensor]) -> Tensor:
 
 def clip_to_norm(gradients: list[Tensor], squared_norm: Tensor, max_norm: float) -> None:
     """Clip gradients in place, given their squared global norm, without a host synchronization."""
-    multiply_tensors(gradients, (max_norm / (squared_norm.sqrt() + GRAD_CLIP_EPS)).clamp(max=1))
+    foreach_mul_(gradients, (max_norm / (squared_norm.sqrt() + GRAD_CLIP_EPS)).clamp(max=1))
 
 
 def get_version(tensor: Tensor) -> int | None:

@@ -435,7 +435,8 @@ class Gossip(UnevenInputsJoinable):
 def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
     """Begin each step in a forward pre-hook, so that early sends overlap with the computation.
 
-    The hook uses weak references, so the model can still be copied and garbage-collected.
+    The hook uses weak references, so the model can still be copied and garbage-collected. It
+    communicates, so `torch.compile` must not trace it.
     """
     gossip_ref, model = weakref.ref(gossip), weakref.ref(gossip.model)
 
@@ -445,4 +446,4 @@ def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
             with torch.no_grad():
                 instance._begin_step()
 
-    return gossip.model.register_forward_pre_hook(begin)
+    return gossip.model.register_forward_pre_hook(torch.compiler.disable(begin))

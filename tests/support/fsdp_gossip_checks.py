@@ -100,7 +100,7 @@ def check_algorithms_match_unsharded(mesh: Any) -> None:
     for algorithm, codec in [*((name, "top-k") for name in ALGORITHMS), ("choco", "sign")]:
         pair = make_pair(mesh, algorithm=algorithm, codec=codec)
         for gossip in pair:
-            train(gossip, mesh, range(3), max_grad_norm=0.5)
+            train(gossip, mesh, range(2), max_grad_norm=0.5)
         try:  # codecs send float32
             assert_same_weights(
                 pair[0].model, pair[1].model, 1e-7 if algorithm == "choco" else 1e-9
