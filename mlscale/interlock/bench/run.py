@@ -34,6 +34,7 @@ from mlscale.interlock.training.observer import (
     evaluate_network,
     summarize_activations,
 )
+from mlscale.interlock.training.processes import list_preloaded_modules
 from mlscale.interlock.training.setup import build_pipeline_setup
 
 if TYPE_CHECKING:
@@ -46,8 +47,6 @@ if TYPE_CHECKING:
     from mlscale.interlock.training.setup import PipelineSetup
 
 WORKER_ENTRY_POINT = "mlscale.interlock.bench.run:train_job"
-PRELOADED_MODULES = ("torch.fx.experimental.symbolic_shapes",)
-"""Modules that the first backward pass with an explicit gradient would otherwise import."""
 
 
 def run(config: BenchConfig, run: Run) -> Result:
@@ -58,12 +57,12 @@ def run(config: BenchConfig, run: Run) -> Result:
             stages.
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
-    engine = make_job_engine(config, preload=PRELOADED_MODULES)
     task = load_task(config)
     config = apply_task_lr(config, task)
     pipeline = build_pipeline_setup(
         config.training("end-to-end", config.lrs[0], config.seed), task=task
     )
+    engine = make_job_engine(config, preload=list_preloaded_modules())
     _check_strategies(config, pipeline, run)
 
     def make_payload(strategy: str, lr: float, seed: int) -> dict[str, Any]:

@@ -66,5 +66,13 @@ def find_resume_step(pipeline: PipelineSetup, run: Run) -> int:
     return max([epoch_step, *(s for s in timed_steps if s // num_batches <= len(run.records))])
 
 
+def describe_checkpoint(pipeline: PipelineSetup, num_steps: int) -> str:
+    """Return a checkpoint's name for messages, e.g. "batch 7 of epoch 2", or "" for step 0."""
+    epoch, batch = divmod(num_steps, pipeline.num_batches)
+    if batch:
+        return f"batch {batch:,} of epoch {epoch + 1:,}"
+    return f"epoch {epoch:,}" if epoch else ""
+
+
 def _get_timed_dir(checkpoints: Path, stage_index: int) -> Path:
     return checkpoints / f"{STAGE_DIR_PREFIX}{stage_index}-steps"

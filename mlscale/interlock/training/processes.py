@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import sys
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -36,8 +38,14 @@ if TYPE_CHECKING:
     from mlscale.interlock.training.setup import PipelineSetup
 
 WORKER_ENTRY_POINT = "mlscale.interlock.training.processes:train_stage"
-PRELOADED_MODULES = ("torch.fx.experimental.symbolic_shapes",)
-"""Modules that the first backward pass with an explicit gradient would otherwise import."""
+TRANSFORMERS_MODULE_PATTERN = re.compile(r"transformers\.models\.\w+\.modeling_\w+")
+
+
+def list_preloaded_modules() -> tuple[str, ...]:
+    """Return the slow imports that workers share. Call it once the task's model has been built."""
+    # The first backward pass with an explicit gradient imports `symbolic_shapes`.
+    imported = filter(TRANSFORMERS_MODULE_PATTERN.fullmatch, tuple(sys.modules))
+    return ("torch.fx.experimental.symbolic_shapes", *imported)
 
 
 def train_in_processes(
@@ -68,7 +76,7 @@ def train_in_processes(
             [{**payload, "stage_device": device} for device in placement.devices],
             StageCollector(observer, Path(directory), config.stages, start_epoch),
             timeout_s=config.silence_limit_s,
-            preload=PRELOADED_MODULES,
+            preload=list_preloaded_modules(),
             on_interrupt=observer.announce_stop,
         )
 
@@ -123,16 +131,18 @@ def train_stage(payload: Mapping[str, Any], finished: Sequence[Record]) -> Itera
     timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.silence_limit_s)
     logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
     for event in train_steps(pipeline, [learner], runner, start_step, timer):
-        yield (progress := Progress({"step": event.num_steps}))
+        yield Progress({"step": event.num_steps})
         if not event.should_save:
             continue
-        for _ in logged_epochs.wait_for(event.epoch):
-            yield progress
         checkpoints.save(learner, event.num_steps)
         if event.reports is None:
             runner.barrier()  # no stage prunes a checkpoint before all stages have a later one
-        else:
-            write_trace(Path(payload["traces"]), rank, runner.trace)
-            yield {"epoch": event.epoch, **event.reports[0]}
+            continue
+        write_trace(Path(payload["traces"]), rank, runner.trace)
+        yield {"epoch": event.epoch, **event.reports[0]}
+        # The parent reads no messages while it evaluates. A stage that kept training would block
+        # on its full pipe, and its neighbors would time out.
+        for _ in logged_epochs.wait_for(event.epoch + 1):
+            yield None
     runner.barrier()  # no rank exits while messages are in flight
     dist.destroy_process_group()

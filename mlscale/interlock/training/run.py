@@ -24,7 +24,11 @@ from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.trust import format_resume_command
 from mlscale.interlock.config import BASELINE_STRATEGIES
-from mlscale.interlock.training.checkpoints import StageCheckpoints, find_resume_step
+from mlscale.interlock.training.checkpoints import (
+    StageCheckpoints,
+    describe_checkpoint,
+    find_resume_step,
+)
 from mlscale.interlock.training.devices import place_stages
 from mlscale.interlock.training.learner import build_stage_trainers, check_stages
 from mlscale.interlock.training.loop import SingleProcessRunner, train_steps
@@ -146,11 +150,8 @@ def prepare_pipeline(config: TrainConfig, run: Run, directory: Path) -> tuple[Pi
             "downstream loss"
         )
     start_step = find_resume_step(pipeline, run)
-    epoch, batch = divmod(start_step, pipeline.num_batches)
-    if batch:
-        run.note(f"resuming from the checkpoint after batch {batch:,} of epoch {epoch + 1:,}")
-    elif epoch:
-        run.note(f"resuming from the checkpoint of epoch {epoch:,}")
+    if start_step:
+        run.note(f"resuming from the checkpoint of {describe_checkpoint(pipeline, start_step)}")
     num_dropped = len(pipeline.task.train) % config.batch
     if num_dropped:
         run.note(

@@ -161,9 +161,11 @@ def build_pipeline_setup(
             "pass Task(loss=...) with a function of the logits and the targets",
         )
     _, layers = _build_layers(task, config.seed)
-    example = load_example_inputs(task, config.batch // config.micro_batches)
+    split_points = split_points or config.cut
+    size = NUM_INSPECTED_EXAMPLES if split_points else config.batch // config.micro_batches
+    example = load_example_inputs(task, size)
     chosen_points = choose_split_points(
-        layers, config.stages, example, split_points or config.cut, config.balance
+        layers, config.stages, example, split_points, config.balance
     )
     return PipelineSetup(config, task, chosen_points, len(layers))
 

@@ -20,7 +20,12 @@ from mlscale.core.distributed.training import (
 )
 from mlscale.core.errors import UserError
 from mlscale.core.training.precision import check_dtype_supported
-from mlscale.interlock.training.checkpoints import STAGE_DIR_PREFIX, StageCheckpoints
+from mlscale.interlock.training.checkpoints import (
+    STAGE_DIR_PREFIX,
+    StageCheckpoints,
+    describe_checkpoint,
+    find_resume_step,
+)
 from mlscale.interlock.training.learner import build_stage_trainer, get_checkpoint_weights
 from mlscale.interlock.training.loop import make_stage_runner, train_steps
 from mlscale.interlock.training.observer import copy_trained_weights
@@ -120,7 +125,12 @@ def train_torchrun_stage(
     """
     world, config = session.world, pipeline.config
     keep_freed_memory()
-    with explain_failures(run, session, STAGE_DIR_PREFIX):
+    with explain_failures(
+        run,
+        session,
+        STAGE_DIR_PREFIX,
+        lambda: describe_checkpoint(pipeline, find_resume_step(pipeline, run)),
+    ):
         directory = find_shared_checkpoint_dir(run, session, resumes=start_step > 0)
         learner = build_stage_trainer(pipeline, world.rank, run.device)
         checkpoints = timer = None

@@ -72,7 +72,7 @@ def test_training_resumes_exactly_within_an_epoch(dtype, tmp_path, monkeypatch):
         with pytest.raises(OSError, match="crash"):
             train(config, tmp_path / "crashed")
     resumed = train(config, tmp_path / "crashed")
-    assert "resuming from the checkpoint after batch 2 of epoch 2" in resumed["notes"]
+    assert "resuming from the checkpoint of batch 2 of epoch 2" in resumed["notes"]
     assert resumed["tables"] == expected["tables"]
     weights = load_weights(tmp_path / "crashed")
     torch.testing.assert_close(weights, load_weights(tmp_path / "full"), rtol=0, atol=0)
