@@ -14,7 +14,7 @@ sys.path.append(str(Path(__file__).parent))
 
 def run_in_process(engine, work, jobs, finished):
     for attempts in create_job_attempts(jobs, finished, engine.max_attempts):
-        attempts.start_attempt()
+        attempts.start_attempt(("cpu",) if engine.device else ())
         payload, records = attempts.job.payload, list(attempts.records)
         for message in run_job(work, payload, records, engine.threads_per_worker):
             if (event := attempts.handle_message(message)) is not None:

@@ -74,9 +74,8 @@ class BaselineRunner(PipelineRunner):
         *,
         seed: int | None = None,
         has_next: bool = False,
-        signal: int = 0,
-    ) -> int:
-        """Accumulate the stage's gradients for one batch. The signal is not passed on.
+    ) -> None:
+        """Accumulate the stage's gradients for one batch.
 
         Raises:
             UserError: The shape of the activations differs from that of the first micro-batch.
@@ -100,7 +99,6 @@ class BaselineRunner(PipelineRunner):
         self.transport.wait(self._sends)
         self._sends.clear()
         self.finish_gradients()
-        return signal
 
     def _explain(self, error: RuntimeError) -> BaseException:
         """Return the cause of an error that PyTorch has wrapped, or name the missing stage."""

@@ -44,7 +44,7 @@ class BatchRunner(Protocol):
 
     def run_batch(
         self, micro_batches: Sequence[Batch] | None, *, seed: int, has_next: bool
-    ) -> object:
+    ) -> None:
         """Run the forward and backward passes. Only the first stage has the micro-batches."""
 
 
