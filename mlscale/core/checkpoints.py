@@ -8,6 +8,7 @@ complete. Only the two most recent checkpoints are kept.
 from __future__ import annotations
 
 import errno
+import json
 import os
 import re
 import shutil
@@ -34,6 +35,16 @@ if TYPE_CHECKING:
 NUM_KEPT_CHECKPOINTS = 2
 CHECKPOINT_TENSORS_FILE, CHECKPOINT_STATE_FILE = "tensors.safetensors", "state.json"
 TEMPORARY_CHECKPOINT_PATTERN = re.compile(r"\.\d+\.(tmp|old)")
+SAFETENSORS_DTYPES = {
+    "bool": "BOOL",
+    "bfloat16": "BF16",
+    "complex64": "C64",
+    "float8_e4m3fn": "F8_E4M3",
+    "float8_e5m2": "F8_E5M2",
+    **{f"float{bits}": f"F{bits}" for bits in (16, 32, 64)},
+    **{f"int{bits}": f"I{bits}" for bits in (8, 16, 32, 64)},
+    **{f"uint{bits}": f"U{bits}" for bits in (8, 16, 32, 64)},
+}
 
 
 def save_checkpoint(
@@ -53,14 +64,12 @@ def save_checkpoint(
         WorkFailed: The disk is full. Earlier checkpoints are unaffected.
         UserError: The checkpoint cannot be written, e.g. because another file has its name.
     """
-    from safetensors.torch import save
-
     target, temporary = directory / str(step), directory / f".{step}.tmp"
     with translate_write_errors(target):
         _remove_leftovers(directory)
         temporary.mkdir(parents=True)
         try:
-            write_atomic(temporary / CHECKPOINT_TENSORS_FILE, save(_clone_shared_tensors(tensors)))
+            _write_tensors(temporary / CHECKPOINT_TENSORS_FILE, tensors)
             write_atomic(temporary / CHECKPOINT_STATE_FILE, to_json(dict(state)))
             _hide_checkpoint(target)
             temporary.replace(target)
@@ -76,16 +85,34 @@ def save_checkpoint(
     return target
 
 
-def _clone_shared_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return contiguous tensors, cloning any tensor that shares storage with an earlier one."""
-    seen: set[int] = set()
-    unshared = {}
-    for name, tensor in tensors.items():
-        memory = tensor.untyped_storage().data_ptr()
-        unshared[name] = tensor.clone() if memory in seen else tensor
-        unshared[name] = unshared[name].contiguous()
-        seen.add(memory)
-    return unshared
+def _write_tensors(path: Path, tensors: Mapping[str, Tensor]) -> None:
+    """Write a safetensors file one tensor at a time, without a copy of the whole state.
+
+    The library's writers first move all tensors to the CPU, and reject tensors that share storage.
+    """
+    import torch
+
+    names = sorted(tensors, key=lambda name: -tensors[name].element_size())  # keeps them aligned
+    entries, end = {}, 0
+    for name in names:
+        tensor = tensors[name]
+        dtype = SAFETENSORS_DTYPES.get(str(tensor.dtype).removeprefix("torch."))
+        if dtype is None or tensor.layout != torch.strided:
+            raise UserError(f"cannot checkpoint {name}: {tensor.type()} is not supported")
+        start, end = end, end + tensor.numel() * tensor.element_size()
+        entries[name] = {"dtype": dtype, "shape": list(tensor.shape), "data_offsets": [start, end]}
+    header = json.dumps(entries, separators=(",", ":")).encode()
+    header += b" " * (-len(header) % 8)
+    with path.open("wb") as file:
+        file.write(len(header).to_bytes(8, "little") + header)
+        for name in names:
+            if tensors[name].numel():
+                values = tensors[name].detach().cpu().contiguous()
+                # A contiguous tensor with one element can have any stride.
+                flat = values.as_strided((values.numel(),), (1,))
+                file.write(flat.view(torch.uint8).numpy().data)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def _hide_checkpoint(checkpoint: Path) -> None:
@@ -142,11 +169,13 @@ def load_checkpoint(directory: Path, step: int) -> tuple[dict[str, Tensor], dict
         UserError: The checkpoint is missing or corrupt.
     """
     from safetensors import SafetensorError
-    from safetensors.torch import load
+    from safetensors.torch import load_file
 
     target = directory / str(step)
     try:
-        tensors = load((target / CHECKPOINT_TENSORS_FILE).read_bytes())
+        # Copies do not keep the memory-mapped file open, so it can be pruned or replaced.
+        mapped = load_file(target / CHECKPOINT_TENSORS_FILE)
+        tensors = {name: tensor.clone() for name, tensor in mapped.items()}
         state = from_json((target / CHECKPOINT_STATE_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError, SafetensorError) as error:
         raise UserError(

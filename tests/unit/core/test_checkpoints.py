@@ -166,7 +166,7 @@ def make_failing_replace(number: int, error: BaseException) -> Callable[..., Any
     return replace
 
 
-@pytest.mark.parametrize("number", [1, 2, 3, 4])
+@pytest.mark.parametrize("number", [1, 2, 3])
 @pytest.mark.parametrize(
     ("error", "expected_type"),
     [
@@ -187,8 +187,8 @@ def test_failed_save_keeps_previous_checkpoints(
     save(tmp_path, 1)
     save(tmp_path, 2)
     step = 2 if again else 3
-    if number == 4 and not again:
-        number = 3  # A new step has three renames. Replacing a step also hides the old one.
+    if number == 3 and not again:
+        number = 2  # A new step has two renames. Replacing a step also hides the old one.
     with monkeypatch.context() as patch:
         patch.setattr(Path, "replace", make_failing_replace(number, error))
         with pytest.raises(expected_type):
