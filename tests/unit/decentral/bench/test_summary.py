@@ -67,6 +67,20 @@ def make_training_runs(accuracies: dict[str | None, tuple[float, ...]]) -> list[
     )
 
 
+def test_findings_without_accuracy_prefer_lower_test_loss() -> None:
+    losses = {None: (1.0, 1.1, 1.2), "ring": (2.0, 2.2, 2.2), "torus": (0.5, 0.61, 0.7)}
+    records = [
+        {k: v for k, v in record.items() if "accuracy" not in k} | {"test_loss": loss}
+        for graph, values in losses.items()
+        for seed, loss in enumerate(values)
+        for record in make_records(graph, seed, 0.0, gini=0.1)
+    ]
+    result = compare_training_runs("decentral.bench", collect_training_runs(records), protocol={})
+    sentence = result.tables["verdict"][0]["sentences"]["all-reduce"]
+    assert sentence.startswith("Worse than all-reduce: ring 1.03 in test loss [")
+    assert "Better than all-reduce: torus" in sentence
+
+
 def get_findings(accuracies: dict[str | None, tuple[float, ...]]) -> dict[str, str]:
     rows = build_bench_cell_rows(make_training_runs(accuracies))
     (entry,) = build_findings(rows, compute_correlations(rows))
