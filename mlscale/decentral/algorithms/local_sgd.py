@@ -38,7 +38,7 @@ class LocalSGD(Algorithm):
         """Average the parameters of all replicas every `inner_steps` steps."""
         self.step += 1
         if self.step % self._inner_steps == 0:
-            self.mixer.mean(self.x, in_place=True)
+            self.x.copy_(self.mixer.mean(self.x))
 
 
 class GossipPGA(LocalSGD):
