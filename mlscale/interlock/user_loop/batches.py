@@ -62,7 +62,7 @@ class BatchFormat:
         """
         inputs, targets, size = _unpack(batch, needs_targets=needs_targets)
         inputs, targets = self.input_format.apply(inputs), targets if needs_targets else None
-        if self.num_classes is not None and is_integer_tensor(targets) and targets.is_cpu:
+        if self.num_classes is not None and isinstance(targets, Tensor) and targets.is_cpu:
             check_label_range(targets, self.num_classes, "the batch")
         count = min(num_micro_batches, size)
         micro_batches = []
@@ -103,7 +103,7 @@ def detect_batch_format(
         UserError: The model, the example and the loss do not fit together.
     """
     size = len(list_tensors(targets)[0])
-    with evaluation_mode([model]), torch.enable_grad():  # type: ignore[no-untyped-call]
+    with evaluation_mode([model]), torch.enable_grad():
         copied_inputs = map_tensors(Tensor.clone, inputs)
         call = find_model_call(model, copied_inputs, targets, has_loss=loss is not None)
         objective = detect_objective(call, targets, loss)

@@ -137,7 +137,7 @@ def split_model(
 def _as_function(layers: Any) -> Callable[[Any], Iterable[nn.Module]] | None:
     """Accept the layers themselves, as well as a function from the model to them."""
     is_function = callable(layers) and not isinstance(layers, nn.Module)
-    return layers if layers is None or is_function else lambda _: layers  # type: ignore[no-any-return]
+    return layers if layers is None or is_function else lambda _: layers
 
 
 def _list_warnings(

@@ -91,7 +91,7 @@ class Interlock:
         micro_batches: int = 4,
         loss: Callable[[Any, Any], Tensor] | None = None,
         layers: Callable[[Any], Iterable[nn.Module]] | Iterable[nn.Module] | None = None,
-        split_points: Sequence[int] = (),
+        split_points: Sequence[int] | None = None,
         head: Callable[[Tensor], nn.Module] | None = None,
         head_layers: int = 0,
         local_loss_weight: float = 0.0,
@@ -109,7 +109,7 @@ class Interlock:
         settings = {
             "strategy": strategy,
             "micro_batches": micro_batches,
-            "split_points": list(split_points),
+            "split_points": list(split_points or ()),
             "head_layers": head_layers,
             "local_loss_weight": local_loss_weight,
             "tied_embeddings": tied_embeddings,
@@ -343,7 +343,5 @@ class Interlock:
         index, monitor = self._stage.number, self._stage.activations
         if message := describe_activation_growth(index, monitor.rms, monitor.initial_rms):
             self._has_warned_of_growth = True
-            hint = (
-                "try local_loss_weight=1 with pairwise or n-wise training, or a lower learning rate"
-            )
+            hint = "lower the learning rate, or increase local_loss_weight for n-wise training"
             warnings.warn(f"{message}; {hint}", stacklevel=3)
