@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 REACH_BY_STRATEGY = {"local": 1, "pairwise": 2}
 BASELINE_STRATEGIES = ("gpipe", "1f1b")
 """Strategies that train end to end with PyTorch's built-in pipeline schedules."""
+DEFAULT_STRATEGIES = ("local", "pairwise", "pairwise@1", "3-wise", "end-to-end", "local+end-to-end")
+TWO_STAGE_STRATEGIES = ("local", "end-to-end", "local+end-to-end")
+"""The default for two stages, where pairwise training is end to end."""
 MIN_TORCH_VERSION_FOR_PIPELINING = (2, 8)
 TiedEmbeddingsMode = Literal["auto", "tie", "untie"]
 TIED_EMBEDDINGS_HELP = (
@@ -330,7 +333,7 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
     """Configuration of `mlscale interlock bench`."""
 
     strategies: tuple[str, ...] = opt(
-        ("local", "pairwise", "pairwise@1", "3-wise", "end-to-end", "local+end-to-end"),
+        DEFAULT_STRATEGIES,
         help=(
             "Comma-separated strategies to compare. A+B switches from A to B halfway through "
             "training, and A@W trains with a local loss weight of W."
@@ -419,6 +422,8 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
         validate_fields(self)
         self.check_task_options()
         check_device_name(self.device)
+        if self.stages == 2 and self.strategies == DEFAULT_STRATEGIES:
+            object.__setattr__(self, "strategies", TWO_STAGE_STRATEGIES)
         if "end-to-end" not in self.strategies or len({*self.strategies}) < len(self.strategies):
             raise UserError("--strategies must include end-to-end and must not contain duplicates")
         for strategy in self.strategies:

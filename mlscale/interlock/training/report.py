@@ -76,7 +76,7 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
     sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
     cards = tuple(
         MetricCard(
-            name=name.replace("_", " ").capitalize(),
+            name={"accuracy": "Accuracy", "test_loss": "Test loss"}.get(name, name),
             value=format_headline(metric.value),
             unit=format_unit(metric.unit),
         )

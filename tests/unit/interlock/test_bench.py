@@ -95,6 +95,10 @@ def test_predict_speedup_averages_both_halves_of_switching_strategy() -> None:
     assert predict_speedup("local+end-to-end", config) == pytest.approx(expected, rel=1e-3)
 
 
+def test_bench_config_defaults_to_strategies_that_fit_two_stages() -> None:
+    assert BenchConfig(stages=2).strategies == ("local", "end-to-end", "local+end-to-end")
+
+
 def test_bench_config_requires_end_to_end_strategy() -> None:
     with pytest.raises(UserError, match="end-to-end"):
         BenchConfig(strategies=("local",))
