@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import format_headline
+from mlscale.core.report.numbers import format_count, format_headline
 from mlscale.core.summary import (
     Document,
     SummaryBlock,
@@ -49,8 +49,9 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     epochs = len(document["tables"]["epochs"])
     yield (
         f"{protocol['task']}, {protocol['algorithm']} on {graphs}, "
-        f"{protocol['replicas']} replicas; {epochs} epochs of {protocol['steps_per_epoch']} "
-        f"steps, batch size {protocol['batch_per_replica']} per replica"
+        f"{protocol['replicas']} replicas; {format_count(epochs, 'epoch')} of "
+        f"{protocol['steps_per_epoch']} steps, "
+        f"batch size {protocol['batch_per_replica']} per replica"
     )
 
 

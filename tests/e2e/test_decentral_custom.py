@@ -17,7 +17,7 @@ from decentral_cases import (
     train,
     train_plain_loop,
 )
-from runner import TIMEOUT_S, start_mlscale, wait_until
+from runner import TIMEOUT_S, run_python, start_mlscale, wait_until
 from safetensors.torch import load_file
 
 from mlscale.core.checkpoints import list_checkpoint_steps
@@ -85,3 +85,19 @@ def test_kill_and_ctrl_c_within_an_epoch_resume_exactly(tmp_path: Path, run_cli)
         *(load_file(run / "model.safetensors") for run in runs), rtol=0, atol=0
     )
     assert not any(directory.exists() for directory in step_dirs)
+
+
+def test_torchrun_failure_keeps_a_checkpoint_within_the_epoch(tmp_path: Path) -> None:
+    config = TrainConfig(task=case_reference("crashing"), gpus=2, batch=4, epochs=2, lr=0.01)
+    (tmp_path / "often.json").write_text('{"checkpoint_every_s": 0, "batch": 4, "epochs": 2}')
+    launch = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+    launch += ["--nproc-per-node", "2", "-m", "mlscale", "decentral", "train", "--lr", "0.01"]
+    launch += ["--task", config.task, "--config", "often.json", "--out", "run"]
+    failed = run_python(*launch, cwd=tmp_path, fresh=True)
+    assert "the checkpoint of step 11 in epoch 2 is kept" in failed.stderr, failed.stderr
+    records, weights = train(config, tmp_path / "run")
+    simulated = train(replace(config, engine="simulate"), tmp_path / "simulate")
+    torch.testing.assert_close(weights, simulated[1])
+    for key in ("train_loss", "test_loss", "local_test_loss", "mae"):
+        expected = [record[key] for record in simulated[0]]
+        assert [record[key] for record in records] == pytest.approx(expected, rel=1e-4)

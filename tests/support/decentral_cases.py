@@ -1,6 +1,8 @@
 """Custom tasks, a plain PyTorch oracle and helpers for the tests of `decentral train`."""
 
 import dataclasses
+import itertools
+import os
 
 import custom_tasks
 import torch
@@ -97,9 +99,26 @@ def stateful():
     return dataclasses.replace(custom_tasks.regression(), model=StatefulModel)
 
 
+def crashing():
+    """`stateful`, but torchrun's rank 1 raises in its 12th step in a process."""
+    steps = itertools.count(1)
+
+    def crash(model, inputs):
+        is_rank_1 = os.environ.get("RANK") == "1"
+        if is_rank_1 and model.training and len(inputs[0]) == 4 and next(steps) == 12:
+            raise OSError("the disk is unreadable")
+
+    def build_model():
+        model = StatefulModel()
+        model.register_forward_pre_hook(crash)
+        return model
+
+    return dataclasses.replace(stateful(), model=build_model)
+
+
 def long_epoch():
     """Dropout, random transforms and enough examples to interrupt the first epoch."""
-    return dataclasses.replace(custom_tasks.classification(), train=custom_tasks.NoisyPoints(1_600))
+    return dataclasses.replace(custom_tasks.classification(), train=custom_tasks.NoisyPoints(1_200))
 
 
 def drifting():

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 MIN_DECISION_INTERVAL_S, MAX_DECISION_INTERVAL_S = 0.1, 2.0
 DECISION_INTERVAL_FRACTION = 0.02
-"""Time between decisions as a fraction of the elapsed time. Each decision adds a store key."""
+"""Time between decisions as a fraction of the elapsed time or of the checkpoint interval."""
 
 
 class CheckpointDecision(NamedTuple):
@@ -43,7 +43,7 @@ class CheckpointTimer:
         self,
         every_s: float,
         agree: Callable[[str, str], str] | None = None,
-        should_stop: Callable[[], bool] = lambda: False,
+        should_stop: Callable[[], bool] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._every_s, self._agree, self._should_stop = every_s, agree, should_stop
@@ -55,7 +55,7 @@ class CheckpointTimer:
         """Return the decision for a global step, which is the same on all ranks."""
         if step < self._next_step:
             return CheckpointDecision()
-        now_s, stop = self._clock(), self._should_stop()
+        now_s, stop = self._clock(), self._should_stop is not None and self._should_stop()
         save = stop or now_s - self._saved_s >= self._every_s
         if self._agree is not None:
             proposal = json.dumps([save, stop, self._choose_stride(now_s)])
@@ -71,6 +71,8 @@ class CheckpointTimer:
         """Choose the number of steps until the next decision from the recent step rate."""
         interval_s = DECISION_INTERVAL_FRACTION * (now_s - self._started_s)
         interval_s = min(max(interval_s, MIN_DECISION_INTERVAL_S), MAX_DECISION_INTERVAL_S)
+        if self._should_stop is None:  # no request is waiting for a prompt decision
+            interval_s = DECISION_INTERVAL_FRACTION * self._every_s
         speedup = min(interval_s, self._every_s) / max(now_s - self._decided_s, 1e-9)
         # Grow slowly: the first steps on a GPU return early, because kernels are only queued.
         return max(1, int(self._stride * min(speedup, 2.0)))

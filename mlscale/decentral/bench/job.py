@@ -5,11 +5,10 @@ Shape letters: N replicas; K parameter tensors.
 
 from __future__ import annotations
 
-import functools
 import threading
 import time
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -17,7 +16,6 @@ import torch
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.devices import set_torch_threads
-from mlscale.core.distributed.local import call_with_heartbeats
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import WorkFailed
 from mlscale.core.files import remove_if_only_run_files
@@ -39,7 +37,6 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.core.engine.jobs import JobOutput
-    from mlscale.decentral.training.setup import TrainingSetup
 
 HEARTBEAT_INTERVAL_S = 0.5
 """Minimum time between heartbeats, because small models take many steps per second."""
@@ -62,28 +59,20 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
     """
     cell_keys: Record = dict(payload["cell"])
     config = from_dict(TrainConfig, dict(payload["training"]), where="job configuration")
-    set_torch_threads()
-    keep_freed_memory()
-    setup = yield from call_with_heartbeats(functools.partial(build_training_setup, config))
     logged_epochs = {record["epoch"] for record in finished if "epoch" in record}
     stream = _RecordStream(logged_epochs)
     run = _open_job_run(config, payload["folder"], stream)
     run.listeners.append(stream)
     run.device = payload["device"]
-    observer = PerTensorEvaluator(setup, run, build_checked_model(setup, run.device, config.gpus))
-    train = functools.partial(_train, setup, run, observer, payload.get("devices", ()))
     try:
-        for message in stream.stream(train, run):
-            yield message if isinstance(message, Progress) else {**cell_keys, **message}
+        for message in stream.run_in_thread(lambda: _train(config, run, payload, stream)):
+            yield {**cell_keys, **message} if isinstance(message, dict) else message
     except WorkFailed as error:
         if DIVERGENCE_MESSAGE not in error.message:
             raise
         run.finish(Result(study=run.study, status="failed"))
         yield {**cell_keys, "outcome": "diverged", "why": error.message}
         return
-    if payload.get("model_dir"):
-        files = serialize_model(setup.task, observer.get_final_model())
-        yield JobFiles(files, payload["model_dir"])
     run.finish(Result(study=run.study))
     yield {**cell_keys, "outcome": "trained"}
 
@@ -111,14 +100,25 @@ class PerTensorEvaluator(EpochEvaluator):
         }
 
 
-def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator, gpus: Sequence[str]) -> None:
-    """Train from the last checkpoint, logging each epoch."""
-    if setup.config.engine == "processes":
-        train_in_processes(setup, run, observer, gpus)
-        return
+def _train(
+    config: TrainConfig, run: Run, payload: Mapping[str, Any], stream: _RecordStream
+) -> JobFiles | None:
+    """Train from the last checkpoint, logging each epoch. Return the model if it is to be saved."""
+    set_torch_threads()
+    keep_freed_memory()
     if run.device.startswith("cuda"):  # the current device is a setting of each thread
         torch.cuda.set_device(run.device)
-    train_simulated(setup, run, observer)
+    setup = build_training_setup(config)
+    observer = PerTensorEvaluator(setup, run, build_checked_model(setup, run.device, config.gpus))
+    stream.is_loading = False
+    if config.engine == "processes":
+        train_in_processes(setup, run, observer, payload.get("devices", ()))
+    else:
+        train_simulated(setup, run, observer)
+    stream.logged(run.records)
+    if not payload.get("model_dir"):
+        return None
+    return JobFiles(serialize_model(setup.task, observer.get_final_model()), payload["model_dir"])
 
 
 class _RecordStream:
@@ -126,11 +126,17 @@ class _RecordStream:
 
     Args:
         logged_epochs: The epochs whose records the caller already has.
+
+    Attributes:
+        is_loading: Whether the task is still loading, during which heartbeats need no progress.
     """
 
     def __init__(self, logged_epochs: set[Any]) -> None:
         self._logged_epochs = set(logged_epochs)
-        self._queue: SimpleQueue[Record | Progress | BaseException | None] = SimpleQueue()
+        self._queue: SimpleQueue[Record | Progress | JobFiles | BaseException | None] = (
+            SimpleQueue()
+        )
+        self.is_loading = True
         self._last_s = 0.0
 
     def note(self, text: str) -> None:
@@ -153,20 +159,25 @@ class _RecordStream:
     def close(self) -> None:
         """Do nothing, because a restarted run repeats the same epochs."""
 
-    def stream(self, train: Callable[[], None], run: Run) -> Iterator[Record | Progress]:
-        """Train in a thread, yielding its events and re-raising its exception."""
+    def run_in_thread(self, train: Callable[[], JobFiles | None]) -> Iterator[JobOutput]:
+        """Train in a thread, yielding its events and its files, and re-raising its exception."""
 
         def work() -> None:
             try:
-                train()
-                self.logged(run.records)
+                self._queue.put(train())
             except BaseException as error:  # noqa: BLE001 - re-raised below
                 self._queue.put(error)
-            else:
-                self._queue.put(None)
+            self._queue.put(None)
 
         threading.Thread(target=work, daemon=True).start()
-        while (message := self._queue.get()) is not None:
+        while True:
+            try:
+                message = self._queue.get(timeout=HEARTBEAT_INTERVAL_S if self.is_loading else None)
+            except Empty:
+                yield None
+                continue
+            if message is None:
+                return
             if isinstance(message, BaseException):
                 raise message
             yield message

@@ -29,6 +29,7 @@ BENCH_STUDY, TRAIN_STUDY = "decentral.bench", "decentral.train"
 IGNORED_OPTIONS = {"seed", "data_dir", "device", "silence_limit_s"} | {
     "checkpoint_every_s",
     "loader_workers",
+    "use_task_lr",
 }
 """Options in which two runs may differ and still count as seeds of one configuration."""
 
@@ -94,14 +95,16 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
     if not any("epoch" in record for record in records):
         resume = format_resume_command(path, stored.config)
         raise UserError(f"{path} has no finished epoch", f"resume with: {resume}")
-    where = str(path / "config.json")
+    where, settings = str(path / "config.json"), dict(stored.config)
+    if settings.get("use_task_lr") and (lr := stored.result.get("protocol", {}).get("lr")):
+        settings["lr"] = lr  # the task's optimizer replaced the default
     if stored.study == BENCH_STUDY:
-        bench = from_dict(BenchConfig, stored.config, where=where)
+        bench = from_dict(BenchConfig, settings, where=where)
         training_runs = collect_training_runs(records, bench)
         return LoadedRun(
             path, _get_compared_options(bench), training_runs, bench.drawn(bench.epochs)
         )
-    config = from_dict(TrainConfig, stored.config, where=where)
+    config = from_dict(TrainConfig, settings, where=where)
     graph = None if config.algorithm in GRAPHLESS_ALGORITHMS else config.graph
     cell = BenchCell(config.algorithm, graph, config.gpus)
     # An unfinished run is compared at its last epoch, as the note above says.

@@ -159,8 +159,15 @@ class ModuleReplicas:
         return self.members[index].model.eval()
 
     def buffers(self) -> dict[str, Tensor]:
-        """Return the model buffers, such as batch norm statistics."""
-        buffers = [dict(replica.model.named_buffers()) for replica in self.members]
+        """Return the dense model buffers, such as batch norm statistics."""
+        buffers = [
+            {
+                name: item
+                for name, item in replica.model.named_buffers()
+                if item.layout == torch.strided
+            }
+            for replica in self.members
+        ]
         if not self._stacked:
             return buffers[0]
         return {
@@ -191,5 +198,9 @@ def set_buffer(model: nn.Module, name: str, values: Tensor) -> None:
     # An expanded buffer, such as `position_ids`, cannot be written in place.
     if buffer is not None and buffer.shape == values.shape and 0 not in buffer.stride():
         buffer.detach().copy_(values)
-    else:
-        setattr(module, attribute, values.to(next(model.parameters()).device, copy=True))
+        return
+    values = values.to(next(model.parameters()).device, copy=True)
+    if hasattr(module, attribute):
+        setattr(module, attribute, values)
+    else:  # the first forward pass registers it
+        module.register_buffer(attribute, values, persistent=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -59,6 +60,7 @@ class TrainingSetup:
         steps_per_epoch: Steps per epoch, equal on all replicas.
         topology: The schedule of communication graphs.
         warnings: Warnings about the configuration.
+        load_s: The time that loading the task took.
     """
 
     config: TrainConfig
@@ -68,6 +70,7 @@ class TrainingSetup:
     steps_per_epoch: int
     topology: TopologySchedule
     warnings: tuple[str, ...]
+    load_s: float = 0.0
 
     @property
     def get_mixing(self) -> Callable[[int], MixingMatrix]:
@@ -145,7 +148,9 @@ def build_training_setup(config: TrainConfig, task: TrainingTask | None = None) 
     Raises:
         UserError: The task or topology is invalid, or incompatible with the algorithm.
     """
+    start_s = time.monotonic()
     task = task or load_task(config)
+    load_s = time.monotonic() - start_s
     config = apply_task_lr(config, task)
     for name in task.metrics:
         if name != "accuracy" and not is_task_metric(name):
@@ -158,9 +163,11 @@ def build_training_setup(config: TrainConfig, task: TrainingTask | None = None) 
     topology = build_topology_schedule(config, steps)
     warnings = check_schedule_compatible(config.algorithm, [graph for _, graph in topology.stages])
     warnings += _warn_about_unused_options(config, config.epochs * steps)
+    if task.optimizer is not None and config.optimizer != "sgd":
+        warnings.append("--optimizer has no effect: the task defines its own optimizer")
     if config.on_failure == "continue":
         check_fault_tolerant(config.algorithm)
-    return TrainingSetup(config, task, parts, batch, steps, topology, tuple(warnings))
+    return TrainingSetup(config, task, parts, batch, steps, topology, tuple(warnings), load_s)
 
 
 def _warn_about_unused_options(config: TrainConfig, num_steps: int) -> list[str]:

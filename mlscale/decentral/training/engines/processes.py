@@ -56,6 +56,9 @@ if TYPE_CHECKING:
     from mlscale.decentral.training.setup import TrainingSetup
 
 WORKER_ENTRY_POINT = "mlscale.decentral.training.engines.processes:train_rank"
+SLOW_LOADING_FRACTION = 0.05
+"""If the parent needs this fraction of the heartbeat timeout to load the task, all ranks together
+might exceed the timeout."""
 
 
 def train_in_processes(
@@ -82,6 +85,7 @@ def train_in_processes(
             {
                 "config": to_dict(config),
                 "device": "cpu" if run.device == "cpu" else gpus[rank],
+                "loads_slowly": setup.load_s > SLOW_LOADING_FRACTION * config.silence_limit_s,
                 "resume_point": point._asdict(),
                 "checkpoints": str(root.absolute()),
             }
@@ -174,7 +178,10 @@ def train_rank(
         MissingRankError: Another replica exited or timed out.
     """
     config = from_dict(TrainConfig, dict(payload["config"]), where="config")
-    setup = yield from call_with_heartbeats(functools.partial(build_training_setup, config))
+    if payload["loads_slowly"]:
+        setup = yield from call_with_heartbeats(functools.partial(build_training_setup, config))
+    else:  # a dataset may hold resources that belong to one thread, such as SQLite connections
+        setup = build_training_setup(config)
     loop = _start_replica(setup, payload)
     logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
     num_reported, last_heartbeat_s = logged_epochs.count, -config.silence_limit_s
