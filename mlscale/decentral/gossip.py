@@ -446,4 +446,5 @@ def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
             with torch.no_grad():
                 instance._begin_step()
 
-    return gossip.model.register_forward_pre_hook(torch.compiler.disable(begin))
+    hook = torch.compiler.disable(begin)  # type: ignore[no-untyped-call]
+    return gossip.model.register_forward_pre_hook(hook)
