@@ -11,7 +11,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, Protocol, TypedDict, TypeVar
 
 from mlscale.core.comparison import (
     VERDICT_BY_SIGN,
@@ -81,21 +81,17 @@ class SeedSweep:
         """Return the key of the job that logged a record; raise KeyError if a field is missing."""
         return self.format_key(**{name: record[name] for name in ("seed", *self.axes)})
 
-    def make_jobs(
-        self, make_payload: Callable[..., Mapping[str, Any]], devices: Sequence[str] = ()
-    ) -> list[Job]:
+    def make_jobs(self, make_payload: Callable[..., Mapping[str, Any]]) -> list[Job]:
         """Create one job per seed and combination of settings.
 
         Args:
             make_payload: Builds a job's payload from the axis values and `seed`, passed as
-                keywords. It also receives `device` if there are devices.
-            devices: Devices to assign to the jobs round-robin.
+                keywords.
         """
         jobs = []
-        for index, values in enumerate(itertools.product(self.seeds, *self.axes.values())):
+        for values in itertools.product(self.seeds, *self.axes.values()):
             point = dict(zip(("seed", *self.axes), values, strict=True))
-            placement = {"device": devices[index % len(devices)]} if devices else {}
-            jobs.append(Job(self.get_key(point), make_payload(**point, **placement)))
+            jobs.append(Job(self.get_key(point), make_payload(**point)))
         return jobs
 
     def make_grid(self, work: str, jobs: Sequence[Job]) -> JobGrid:
@@ -183,7 +179,7 @@ class LearningRateRow(TypedDict):
     lr: float
     seeds: list[int]
     test_loss: SeedSummary
-    accuracy: SeedSummary
+    accuracy: NotRequired[SeedSummary]
 
 
 LearningRateRowT = TypeVar("LearningRateRowT", bound=LearningRateRow)

@@ -9,24 +9,10 @@ from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError, make_unknown_name_error
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from mlscale.core.engine.config import JobSettings
     from mlscale.core.engine.jobs import JobEngine
 
 ENGINE_NAMES = ("local", "ray")
-
-
-def make_engine_from_settings(
-    settings: JobSettings, devices: Sequence[str], preload: tuple[str, ...] = ()
-) -> JobEngine:
-    """Create an engine for jobs whose payloads name their devices."""
-    return make_engine(
-        settings.engine,
-        num_workers=settings.workers or (None if devices[0] == "cpu" else len(devices)),
-        silence_limit_s=settings.silence_limit_s,
-        preload=preload,
-    )
 
 
 def make_job_engine(

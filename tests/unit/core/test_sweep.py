@@ -1,6 +1,5 @@
 """Tests for the shared seed sweep, with SciPy and brute-force loops as oracles."""
 
-import itertools
 from typing import Any
 
 import numpy as np
@@ -35,14 +34,10 @@ def make_seed_values(values: dict[int, float]) -> SeedValues:
     return SeedValues(list(values), summarize_values(values.values()))
 
 
-def test_make_jobs_matches_nested_loops_with_round_robin_devices() -> None:
-    jobs = SWEEP.make_jobs(dict, ["cuda:0", "cuda:1", "cuda:2"])
-    devices = itertools.cycle(["cuda:0", "cuda:1", "cuda:2"])
+def test_make_jobs_matches_nested_loops() -> None:
+    jobs = SWEEP.make_jobs(dict)
     expected = [
-        (
-            f"{method}, lr {lr}/{seed}",
-            {"seed": seed, "lr": lr, "method": method, "device": next(devices)},
-        )
+        (f"{method}, lr {lr}/{seed}", {"seed": seed, "lr": lr, "method": method})
         for seed in (3, 4)
         for lr in (0.1, 0.25)
         for method in "ab"
