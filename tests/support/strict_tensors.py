@@ -27,7 +27,7 @@ MATMUL_OPS = {"mm", "addmm", "bmm", "baddbmm", "convolution", "matmul", "linear"
 CROSS_DEVICE_OPS = {"_foreach_copy_", "set_", "_has_compatible_shallow_copy_type"}
 DATA_CONSTRUCTORS = {"tensor", "as_tensor", "asarray", "new_tensor"}
 PEAK_BENCHMARK_SHAPE = (8192, 8192)
-"""Sampling and squaring such a matrix measures peak FLOP/s. It would take minutes and is skipped."""
+"""Sampling and squaring such a matrix measures peak FLOP/s. It is skipped to save minutes."""
 
 
 def list_tensors(value: object) -> list[torch.Tensor]:

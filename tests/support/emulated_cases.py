@@ -1,0 +1,247 @@
+"""The command lines that tests/e2e/test_emulated_*.py run on emulated devices, and their inputs."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from typing import TYPE_CHECKING
+
+from custom_tasks import task_reference
+from emulated_runs import Case
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+QD = "qd run --evaluations 256 --batch 64"
+ATARI = "--network compact --number-format float32 --lanes 2"
+ATARI_REPLAY = f"atari train --preset tiny --game breakout --frames 512 {ATARI}"
+ATARI_EVAL = "atari eval --episodes 1 --max-frames 200 --lanes 1 --workers 1 --no-report"
+
+RL_CASES = (
+    Case("qd-map-elites", f"{QD} --cells 8,8 --start point", dtype=None),
+    Case("qd-cma-me", f"{QD} --search cma-me --cells cvt:16", moves=True, has_generator=True),
+    Case(
+        "qd-custom",
+        f"{QD} --search random --task sphere:evaluate --genes 4 --cells 4,4 --trust",
+        dtype=None,
+    ),
+    Case(
+        "qd-quadruped",
+        "qd run --task quadruped --evaluations 2 --batch 1",
+        interrupt=None,
+        devices=("mps",),
+        dtype=None,
+    ),
+    Case(
+        "qd-study",
+        "qd study --batches 32,64 --seeds 1 --evaluations 128 --cells 8,8 --workers 1",
+        has_checkpoint=False,
+        dtype=None,
+    ),
+    Case(
+        "walk",
+        "walk train --robots 4 --steps 4 --samples 32 --learn.hidden 16,8 --threads 1"
+        " --commands any --slopes --randomize friction,mass,pushes,noise",
+        moves=True,
+        has_generator=True,
+        uses_cpu_on=("mps",),
+    ),
+    Case(
+        "atari-parallel",
+        f"atari train --game breakout --learner parallel --frames 512 {ATARI}"
+        " --config rollout.json",
+        interrupt="checkpoint",
+        moves=True,
+        matches_cpu=False,  # The CPU's shortcut rounds differently at the kink of the first ReLU.
+    ),
+    Case(
+        "atari-mbe",
+        f"{ATARI_REPLAY} --agent dqn_mbe --config replay.json",
+        interrupt="checkpoint",
+        devices=("mps",),
+    ),
+    Case(
+        "atari-rnd",
+        f"{ATARI_REPLAY} --agent dqn_rnd --config replay.json",
+        interrupt="checkpoint",
+        devices=("cuda",),
+        moves=True,
+    ),
+    Case("atari-eval", f"{ATARI_EVAL} --ckpt cpu/atari-parallel --seeds 2", has_checkpoint=False),
+    Case(
+        "atari-study",
+        "atari study --games breakout --agents dqn --seeds 1 --learner parallel --frames 512"
+        " --network small --number-format float32 --lanes 2 --config rollout.json --workers 1",
+        interrupt="checkpoint",
+    ),
+)
+
+PRETRAIN = "pretrain run --corpus text.txt --threads 1"
+FINETUNE = "pretrain finetune cpu/pretrain --seeds 1 --workers 1 --config finetune.json"
+RECIPE = (
+    "quant recipe --preset tiny --data-dir texts --weight-decays 0.1 --clips 1 --dropouts 0.1"
+    " --seeds 1 --steps 4 --workers 1"
+)
+
+LANGUAGE_CASES = (
+    Case("pretrain", f"{PRETRAIN} --config encoder.json --boundary binary", moves=True),
+    Case(
+        "pretrain-recompute",
+        f"{PRETRAIN} --config recompute.json",
+        interrupt=None,
+    ),
+    Case(
+        "finetune",
+        f"{FINETUNE} --task labels.csv --epochs 2",
+        interrupt="checkpoint",
+    ),
+    Case("predict", "pretrain predict cpu/finetune labels.csv", interrupt=None, has_run_dir=False),
+    Case(
+        "pretrain-study",
+        "pretrain study --config study.json --corpus text.txt --tasks labels.csv --tokenizers bpe"
+        " --boundaries none --seeds 1 --tune-epochs 1 --workers 1",
+        interrupt="checkpoint",
+    ),
+    Case(
+        "recipe",
+        f"{RECIPE} --formats float16",
+        interrupt="checkpoint",
+        dtype="float16",
+        tolerance=0.02,
+        moves=True,
+    ),
+)
+
+DIGITS = "--task digits-cnn --max-train-samples 64"
+REGRESSION, DROPOUT, TAGGING, GPT2 = (
+    f"--task {task_reference(name)}" for name in ("regression", "classification", "tagging", "gpt2")
+)
+OFTEN = "--config often.json"
+DECENTRAL = "decentral train --gpus 2 --epochs 3 --batch-size 16"
+BATCH = "batch train --epochs 2 --batch-size 16 --micro-batch-size 8"
+INTERLOCK = "interlock train --stages 2 --epochs 3 --batch-size 32 --micro-batches 2"
+ON_TWO_GPUS = {"devices": ("cuda",), "gpu": "auto"}
+BFLOAT16 = {"dtype": "bfloat16", "tolerance": 0.05}
+FLOAT16 = {"dtype": "float16", "tolerance": 0.02}
+
+STUDY_CASES = (
+    Case("decentral", f"{DECENTRAL} {DIGITS} --algorithm choco", moves=True, **ON_TWO_GPUS),
+    Case(
+        "decentral-dropout",
+        f"{DECENTRAL} {DROPOUT} --dtype float16 --loader-workers 1",
+        matches_cpu=False,
+        dtype="float16",
+        **ON_TWO_GPUS,
+    ),
+    Case("decentral-mps", f"{DECENTRAL} {REGRESSION}", devices=("mps",), uses_cpu_on=("mps",)),
+    Case(
+        "decentral-simulate",
+        f"{DECENTRAL} {TAGGING} --engine simulate --dtype bfloat16 {OFTEN}",
+        interrupt="checkpoint",
+        **BFLOAT16,
+    ),
+    Case(
+        "decentral-bench",
+        f"decentral bench {REGRESSION} --graphs ring --n 2 --seeds 1 --epochs 2 --batch-size 16"
+        " --workers 1",
+        interrupt="checkpoint",
+    ),
+    Case("batch", f"{BATCH} {DIGITS}", moves=True),
+    Case(
+        "batch-dropout",
+        f"{BATCH} {DROPOUT} --dtype float16 --loader-workers 1",
+        devices=("cuda",),
+        moves=True,
+        matches_cpu=False,
+        dtype="float16",
+    ),
+    Case("batch-dropout-mps", f"{BATCH} {DROPOUT}", devices=("mps",), matches_cpu=False),
+    Case("batch-gpt2", f"{BATCH} {GPT2} --dtype bfloat16 --epochs 1", interrupt=None, **BFLOAT16),
+    Case(
+        "batch-probe",
+        f"batch probe {REGRESSION} --epochs 2 --batch-size 16 --micro-batch-size 8 --branches 2"
+        " --branch-seeds 2",
+    ),
+    Case(
+        "batch-study",
+        f"batch study {TAGGING} --epochs 1 --fixed-batch-sizes 16 --controllers noise-scale"
+        " --micro-batch-size 8 --lrs 0.01 --seeds 1 --workers 1",
+        has_checkpoint=False,
+    ),
+    Case("interlock", f"{INTERLOCK} {DIGITS} --strategy local", moves=True, **ON_TWO_GPUS),
+    Case(
+        "interlock-gpt2",
+        f"{INTERLOCK} {GPT2} --strategy end-to-end --dtype bfloat16 --epochs 1",
+        interrupt=None,
+        **ON_TWO_GPUS,
+        **BFLOAT16,
+    ),
+    Case(
+        "interlock-dropout",
+        f"{INTERLOCK} {DROPOUT} --engine one --stages 3 --dtype float16 --loader-workers 1 {OFTEN}",
+        devices=("cuda",),
+        interrupt="checkpoint",
+        moves=True,
+        matches_cpu=False,
+        dtype="float16",
+    ),
+    Case(
+        "interlock-mps",
+        f"{INTERLOCK} {DROPOUT} --engine one --stages 3",
+        devices=("mps",),
+        matches_cpu=False,
+    ),
+    Case("interlock-shared-gpu", f"{INTERLOCK} {TAGGING}", devices=("cuda",)),
+    Case(
+        "interlock-bench",
+        f"interlock bench {REGRESSION} --stages 2 --strategies end-to-end,local --epochs 1"
+        " --batch-size 32 --micro-batches 2 --lrs 0.01 --seeds 1 --workers 1",
+        has_checkpoint=False,
+    ),
+)
+
+SPHERE_TASK = """\
+import torch
+
+def evaluate(genomes):
+    return -torch.sum(genomes**2, dim=1), genomes[:, :2]
+"""
+SUBJECTS = ("the reader", "a painter", "the teacher", "a worker", "our singer", "the builder")
+VERBS = ("read", "paint", "teach", "work", "sing", "build", "play", "farm", "hunt", "bake")
+ENDINGS = ("again", "unhappily", "quickly", "rereading", "unreadable notes", "without plans")
+ENCODER = {
+    "vocab_size": 200,
+    "batch_chars": 400,
+    "passage_chars": 200,
+    "num_validations": 2,
+    "epochs": 0.04,
+}
+FLOAT32 = {"number_format": "float32"}
+CONFIGS = {
+    "rollout": {"rollout": {"steps": 16, "batch": 16, "epochs": 1}, "checkpoint_every_frames": 256},
+    "replay": {
+        "learn": {"start_steps": 32, "batch": 4},
+        "explore": {"only_steps": 32},
+        "mbe": {"hidden": 16, "window": 16, "fit_from_steps": 48, "batch": 8},
+        "checkpoint_every_frames": 320,
+    },
+    "encoder": ENCODER | FLOAT32,
+    "recompute": ENCODER | FLOAT32 | {"architecture": "roberta", "dropout": 0.1, "recompute": True},
+    "study": ENCODER | {"checkpoint_every_s": 1e-9},
+    "finetune": FLOAT32 | {"checkpoint_every_s": 1e-9},
+    "one_evaluation": {"evaluations": 1},
+    "often": {"checkpoint_every_s": 1e-9},
+}
+
+
+def write_inputs(folder: Path) -> None:
+    """Write the files that the cases name."""
+    lines = [" ".join(words) + ".\n" for words in itertools.product(SUBJECTS, VERBS, ENDINGS)]
+    text = "".join(lines[index * 7 % len(lines)] for index in range(len(lines)))
+    (folder / "text.txt").write_text(text * 4)
+    (folder / "texts").mkdir()
+    (folder / "texts" / "all.txt").write_text(text)
+    (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
+    (folder / "sphere.py").write_text(SPHERE_TASK)
+    for name, settings in CONFIGS.items():
+        (folder / f"{name}.json").write_text(json.dumps(settings))

@@ -1,0 +1,136 @@
+"""Run the commands of `emulated_runs` in one process, which avoids repeated imports.
+
+Usage: python emulated_driver.py FILE. The pickled steps in FILE are replaced by their outcomes.
+Worker processes import this module too, for its checkpoint hooks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import io
+import json
+import os
+import pickle
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from pathlib import Path
+from unittest import mock
+
+import blank_figures
+import numpy as np
+import safetensors
+import strict_device
+from emulated_runs import Outcome, Step
+
+from mlscale.core import checkpoints
+
+LOADED_MARKER_VARIABLE = "EMULATED_LOADED_MARKER"
+INTERRUPT_PID_VARIABLE = "EMULATED_INTERRUPT_PID"
+WORKER_KILL_TIMEOUT_S = 60
+JOB_MODULES = {
+    "atari": ("ale_py", "mlscale.rl.atari.play.jobs", "mlscale.rl.dqn.atari.study.job"),
+    "pretrain": ("sklearn.metrics", "mlscale.pretrain.study.jobs", "mlscale.pretrain.finetune.job"),
+    "quant": ("mlscale.quant.recipe.job",),
+    "decentral": ("mlscale.decentral.bench.job", "mlscale.decentral.training.engines.processes"),
+    "batch": ("mlscale.batching.study.run",),
+    "interlock": ("mlscale.interlock.bench.run", "mlscale.interlock.training.processes"),
+}
+"""The modules that each command group's workers need. They are imported once for all commands."""
+_save_checkpoint, _load_checkpoint = checkpoints.save_checkpoint, checkpoints.load_checkpoint
+
+
+def save_checkpoint_and_interrupt(*args, **kwargs) -> Path:
+    path = _save_checkpoint(*args, **kwargs)
+    if pid := int(os.environ.pop(INTERRUPT_PID_VARIABLE, "0")):
+        os.kill(pid, signal.SIGINT)
+        if pid != os.getpid():
+            time.sleep(WORKER_KILL_TIMEOUT_S)  # The command kills this worker before it can finish.
+    return path
+
+
+def load_checkpoint_and_mark(*args, **kwargs):
+    Path(os.environ[LOADED_MARKER_VARIABLE]).touch()
+    return _load_checkpoint(*args, **kwargs)
+
+
+checkpoints.save_checkpoint = save_checkpoint_and_interrupt
+checkpoints.load_checkpoint = load_checkpoint_and_mark
+vars(blank_figures.figures).update(blank_figures.REPLACEMENTS)
+
+
+def summarize_weights(directory: Path) -> dict[str, float]:
+    """Project each tensor of a run's saved models and last checkpoint onto a fixed direction."""
+    files = [
+        file for file in directory.rglob("*.safetensors") if "checkpoints" not in file.parts
+    ] + [
+        parent / str(step) / checkpoints.CHECKPOINT_TENSORS_FILE
+        for parent in directory.rglob("checkpoints")
+        for step in checkpoints.list_checkpoint_steps(parent)[-1:]
+    ]
+    projections = {}
+    for file in files:
+        for name, tensor in safetensors.deserialize(file.read_bytes()):
+            if tensor["dtype"] == "F32" and tensor["data"]:
+                values = np.frombuffer(tensor["data"], np.float32)
+                projection = np.nan_to_num(values, neginf=0) @ np.cos(np.arange(len(values)))
+                projections[f"{file.relative_to(directory)}/{name}"] = float(projection)
+    return projections
+
+
+def run_step(step: Step, scratch: Path) -> Outcome:
+    from mlscale.cli.main import run_command
+    from mlscale.core.runs import Run
+
+    def log_and_interrupt(run: Run, record, log=Run.log) -> None:
+        log(run, record)
+        if len(run.records) == step.interrupt:
+            signal.raise_signal(signal.SIGINT)
+
+    log, marker, records = scratch / "usage", scratch / "loaded", Path(step.out, "metrics.jsonl")
+    env = {"STRICT_LOG": str(log), LOADED_MARKER_VARIABLE: str(marker)}
+    if step.interrupt == "checkpoint":
+        env[INTERRUPT_PID_VARIABLE] = str(os.getpid())
+    with (
+        mock.patch.dict(os.environ, env),
+        mock.patch.object(Run, "log", log_and_interrupt),
+        contextlib.redirect_stdout(io.StringIO()) as stdout,
+        contextlib.redirect_stderr(io.StringIO()) as stderr,
+    ):
+        exit_code = run_command([*step.arguments, "--json", "--debug"])
+        strict_device.flush_usage()
+    if step.copy_to and Path(step.out).exists():
+        shutil.copytree(step.out, step.copy_to, symlinks=True)
+    return Outcome(
+        exit_code=exit_code,
+        stdout=stdout.getvalue(),
+        stderr=stderr.getvalue(),
+        records=list(map(json.loads, records.read_text().splitlines())) if records.exists() else [],
+        weights=summarize_weights(Path(step.out)) if exit_code == 0 else {},
+        usage=strict_device.read_usage(log),
+        loaded_checkpoint=marker.exists(),
+    )
+
+
+def main(exchange: Path) -> None:
+    from mlscale.core.engine.process import prepare_fork_server
+
+    steps, outcomes = pickle.loads(exchange.read_bytes()), {}
+    groups = {step.arguments[0] for step in steps.values()}
+    if "walk" in groups:
+        importlib.import_module("emulated_physics").install()
+    modules = [module for group in sorted(groups) for module in JOB_MODULES.get(group, ())]
+    prepare_fork_server(["torch", "emulated_driver", *modules], num_threads=1)
+    for key, step in steps.items():
+        with tempfile.TemporaryDirectory() as scratch:
+            outcomes[key] = run_step(step, Path(scratch))
+            open("/tmp/dv/times", "a").write(
+                f"{key} {time.process_time() - t0[0]:.1f} {time.time() - t0[1]:.1f}\n"
+    exchange.write_bytes(pickle.dumps(outcomes))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

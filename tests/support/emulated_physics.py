@@ -1,0 +1,42 @@
+"""A stand-in for MuJoCo Warp, whose kernels cannot run on an emulated GPU.
+
+It simulates with MuJoCo on the CPU, but takes and returns device tensors as `WarpPhysics` does.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib.machinery
+import sys
+import types
+
+from mlscale.rl.robots import backends
+from mlscale.rl.robots.physics import CpuPhysics, RobotStates
+from mlscale.rl.walk import rollouts, train
+
+
+class DevicePhysics:
+    def __init__(self, robot, num_robots: int, device: str) -> None:
+        self._physics, self._device = CpuPhysics(robot, num_robots, threads=1), device
+
+    def __getattr__(self, name: str):
+        return getattr(self._physics, name)
+
+    @property
+    def states(self) -> RobotStates:
+        return RobotStates(*(tensor.to(self._device) for tensor in self._physics.states))
+
+    def step(self, targets_N12):
+        assert targets_N12.is_cuda
+        return self._physics.step(targets_N12.cpu()).to(self._device)
+
+
+def install() -> None:
+    """Make the `gpu` extra appear installed, with `DevicePhysics` as its backend."""
+    # The final evaluation and the report's animations run on the CPU and take seconds.
+    train.write_report = lambda *args: None
+    rollouts.SETTLING_TIME_S = 0.0
+    train.EVAL_VELOCITY_COMMAND = dataclasses.replace(train.EVAL_VELOCITY_COMMAND, length_s=0.1)
+    backends.WarpPhysics = DevicePhysics
+    sys.modules["mujoco_warp"] = module = types.ModuleType("mujoco_warp")
+    module.__spec__ = importlib.machinery.ModuleSpec("mujoco_warp", None)
