@@ -127,8 +127,6 @@ def main(exchange: Path) -> None:
     for key, step in steps.items():
         with tempfile.TemporaryDirectory() as scratch:
             outcomes[key] = run_step(step, Path(scratch))
-            open("/tmp/dv/times", "a").write(
-                f"{key} {time.process_time() - t0[0]:.1f} {time.time() - t0[1]:.1f}\n"
     exchange.write_bytes(pickle.dumps(outcomes))
 
 
