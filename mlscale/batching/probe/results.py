@@ -222,8 +222,8 @@ def describe_probe_findings(
     if noise is None:
         return {
             "noise": (
-                "Noise dominates the gradient estimate. Increase --batch-size to measure the "
-                "noise scale."
+                "Noise dominates the gradient estimate. Increase --batch-size, or use more data, "
+                "to measure the noise scale."
             )
         }
     findings = {
