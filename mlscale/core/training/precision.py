@@ -28,6 +28,6 @@ def check_dtype_supported(dtype: str, device: str) -> None:
         raise UserError(f"{device} does not support bfloat16", "use --dtype float16")
     if dtype == "float16" and device == "mps":
         raise UserError(
-            "--dtype float16 is not supported on MPS: loss scaling needs float64",
+            "--dtype float16 is not supported on MPS",
             "use --dtype bfloat16",
         )
