@@ -144,7 +144,8 @@ class InputRecorder:
                 raise UserError(
                     f"the worker on {report.host} read different input than the driver: "
                     f"{describe_change(local, remote)}",
-                    "every host needs the same files, and they must not change during the run",
+                    "every host needs the same files, they must not change during the run, and "
+                    "generated data needs a fixed seed",
                 )
             self.add(local)
         self.flush()

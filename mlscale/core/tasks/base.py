@@ -1,7 +1,6 @@
-"""The task interface, used both by one process per rank and by simulated replicas.
+"""The task interface that `decentral`, `batch` and `interlock` train on.
 
-Shape letters: N examples; B batch size; C classes or vocabulary size. `...` is the shape of one
-example. Its target is a single class, or one token per position.
+Shape letters: N examples; B batch size; C classes or vocabulary size.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from mlscale.core.training.optimizers import LR_RATIO_KEY, set_learning_rate
 from mlscale.core.user_code import translate_user_errors
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from numpy.typing import NDArray
 
@@ -39,8 +38,6 @@ if TYPE_CHECKING:
 Split = Literal["train", "test"]
 
 MAX_EVAL_BATCH_SIZE = 500
-MAX_EVAL_LOGITS = 1 << 25
-"""Maximum number of logits per evaluation batch, which bounds memory for large vocabularies."""
 
 
 class IndexedDataset(Protocol):
@@ -218,18 +215,6 @@ class TrainingTask:
             )
         return self.objective.logits_loss(upcast(logits), targets)
 
-    def correct(self, outputs_BC: Tensor, y_B: Tensor) -> Tensor:
-        """Count the correct top-1 predictions among the `y_B.numel()` targets, as a scalar tensor.
-
-        Args:
-            outputs_BC: (B, C) or (B, positions, C) logits.
-            y_B: (B,) or (B, positions) targets.
-        """
-        return (outputs_BC.argmax(-1) == y_B).sum()
-
-
-Task = TrainingTask
-
 
 def _check_optimizer(optimizer: object) -> None:
     if not isinstance(optimizer, torch.optim.Optimizer):
@@ -237,8 +222,11 @@ def _check_optimizer(optimizer: object) -> None:
             f"Task.optimizer must return a torch optimizer, got {type(optimizer).__name__}",
             "e.g. optimizer=lambda params: torch.optim.AdamW(params, lr=3e-4)",
         )
-    if isinstance(optimizer, torch.optim.LBFGS):
-        raise UserError("Task.optimizer returned LBFGS, but closures are not supported")
+    if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
+        raise UserError(
+            f"Task.optimizer returned {type(optimizer).__name__}, which is not supported",
+            "use an optimizer for dense gradients that needs no closure, such as AdamW",
+        )
     if not optimizer.param_groups[0].get("lr"):
         raise UserError("Task.optimizer must set a positive learning rate for its first group")
 
@@ -251,38 +239,3 @@ def sample_subset_indices(
         return np.arange(num_examples)
     sampled = make_rng(seed, "max_train").choice(num_examples, max_examples, replace=False)
     return np.sort(sampled)
-
-
-def evaluate_models(
-    task: Task,
-    examples: IndexedDataset,
-    outputs: Callable[[Tensor], Iterator[Tensor]],
-    num_models: int = 1,
-    device: str = "cpu",
-) -> tuple[list[float], list[float]]:
-    """Compute the mean loss and the accuracy of several models on the same examples.
-
-    Args:
-        task: The task that defines the loss.
-        examples: Evaluation data.
-        outputs: Maps a batch of inputs (B, ...) to the logits of each model.
-        num_models: Number of models. With 0, nothing is computed.
-        device: Device to evaluate on.
-    """
-    losses, num_correct, num_targets = [0.0] * num_models, [0.0] * num_models, 0
-    if not num_models:
-        return losses, num_correct
-    targets_per_example = examples.take(np.zeros(1, np.int64))[1].numel()
-    batch_size = max(
-        1, min(MAX_EVAL_BATCH_SIZE, MAX_EVAL_LOGITS // (task.num_classes * targets_per_example))
-    )
-    for start in range(0, len(examples), batch_size):
-        x_B, y_B = examples.take(np.arange(start, min(start + batch_size, len(examples))))
-        x_B, y_B = x_B.to(device), y_B.to(device)
-        num_targets += y_B.numel()
-        for model, output in enumerate(outputs(x_B)):
-            losses[model] += float(task.loss(output, y_B)) * y_B.numel()
-            num_correct[model] += float(task.correct(output, y_B))
-    return [loss / num_targets for loss in losses], [
-        correct / num_targets for correct in num_correct
-    ]

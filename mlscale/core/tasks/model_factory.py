@@ -46,6 +46,9 @@ class ModelFactory:
                 model = copy.deepcopy(model)
             if any(param.dtype in HALF_DTYPES for param in model.parameters()):
                 model, self.has_half_weights = model.float(), True
+            for module in model.modules():
+                if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+                    module.sparse = False  # the studies accumulate and exchange dense gradients
             model = model.to("cpu")
             model.train()
         return model

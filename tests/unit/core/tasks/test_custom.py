@@ -189,6 +189,13 @@ def test_models_do_not_share_a_module_that_the_factory_captured():
     assert backbone.weight.any()
 
 
+def test_sparse_embeddings_get_dense_gradients():
+    task = prepare(TensorDataset(TOKENS, CLASSES), model=lambda: nn.EmbeddingBag(7, 3, sparse=True))
+    model = task.make_model(0)
+    task.compute_loss(model, task.get_batch(np.arange(4))).backward()
+    assert not model.weight.grad.is_sparse
+
+
 def test_learning_rate_changes_keep_the_ratio_between_groups():
     def build_optimizer(params):
         return torch.optim.SGD([{"params": params[:1]}, {"params": params[1:], "lr": 0.3}], lr=0.1)

@@ -15,18 +15,18 @@ from torch.func import functional_call, grad, stack_module_state, vmap
 from mlscale.core.data import hub_images
 from mlscale.core.data.cifar10 import TEST_BATCH_FILE, TRAIN_BATCH_FILES
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.base import Task
+from mlscale.core.tasks.base import TrainingTask
 from mlscale.core.tasks.image_examples import RandomCropAndFlip
 from mlscale.core.tasks.imagenet import IMAGENET_MEAN, IMAGENET_STD
 from mlscale.core.tasks.registry import TASKS, make_task
 
 
 @pytest.fixture(scope="module")
-def task() -> Task:
+def task() -> TrainingTask:
     return make_task("digits")
 
 
-def test_digits_splits_partition_the_scaled_dataset(task: Task) -> None:
+def test_digits_splits_partition_the_scaled_dataset(task: TrainingTask) -> None:
     from sklearn.datasets import load_digits
 
     assert (len(task.train), len(task.test)) == (1442, 355)
@@ -42,7 +42,7 @@ def test_digits_splits_partition_the_scaled_dataset(task: Task) -> None:
     assert (abs(test_fractions - 0.2) < 0.01).all()
 
 
-def test_dataset_take_with_2d_index_returns_batch_per_rank(task: Task) -> None:
+def test_dataset_take_with_2d_index_returns_batch_per_rank(task: TrainingTask) -> None:
     index = np.arange(12).reshape(3, 4)
     x, y = task.train.take(index)
     assert (x.shape, y.shape) == ((3, 4, 1, 8, 8), (3, 4))
@@ -64,18 +64,20 @@ def test_make_model_is_seeded_and_preserves_global_rng(name: str) -> None:
     assert not any(torch.equal(a, c) for a, _, c in pairs)
 
 
-def test_digits_mlp_has_64_64_10_units(task: Task) -> None:
+def test_digits_mlp_has_64_64_10_units(task: TrainingTask) -> None:
     num_parameters = sum(p.numel() for p in task.make_model(0).parameters())
     assert num_parameters == 64 * 64 + 64 + 64 * 10 + 10
 
 
-def test_task_loss_and_correct_match_expected_values(task: Task) -> None:
+def test_task_loss_and_correct_match_expected_values(task: TrainingTask) -> None:
     outputs, y = torch.tensor([[0.0, math.log(3)], [0.0, 0.0]]), torch.tensor([1, 1])
     assert task.loss(outputs, y).item() == pytest.approx((math.log(4 / 3) + math.log(2)) / 2)
-    assert task.correct(outputs, torch.tensor([1, 1])).item() == 1  # a tie goes to the first
+    assert (
+        task.objective.labels.count_correct(outputs, torch.tensor([1, 1])).item() == 1
+    )  # a tie goes to the first
 
 
-def test_task_loss_averages_over_all_tokens(task: Task) -> None:
+def test_task_loss_averages_over_all_tokens(task: TrainingTask) -> None:
     outputs, y = torch.randn(3, 5, 7), torch.randint(0, 7, (3, 5))
     slow = [-outputs[b, t].log_softmax(0)[y[b, t]] for b in range(3) for t in range(5)]
     assert task.loss(outputs, y).item() == pytest.approx(float(sum(slow)) / 15, rel=1e-5)
@@ -100,7 +102,7 @@ def test_vmap_gradients_match_per_replica_gradients(name: str) -> None:
             torch.testing.assert_close(stacked[key][rank], parameter.grad, rtol=1e-4, atol=1e-6)
 
 
-def test_mlp_reaches_90_percent_accuracy_on_digits(task: Task) -> None:
+def test_mlp_reaches_90_percent_accuracy_on_digits(task: TrainingTask) -> None:
     model = task.make_model(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     x, y = task.train.take(np.arange(len(task.train)))
@@ -109,7 +111,7 @@ def test_mlp_reaches_90_percent_accuracy_on_digits(task: Task) -> None:
         task.loss(model(x), y).backward()
         optimizer.step()
     x_test, y_test = task.test.take(np.arange(len(task.test)))
-    assert task.correct(model(x_test), y_test).item() / len(task.test) > 0.9
+    assert task.objective.labels.count_correct(model(x_test), y_test).item() / len(task.test) > 0.9
 
 
 def test_max_train_subset_is_determined_by_seed() -> None:
@@ -121,7 +123,7 @@ def test_max_train_subset_is_determined_by_seed() -> None:
     assert not torch.equal(first.train.take(index)[0], other.train.take(index)[0])
 
 
-def test_digits_source_records_origin_and_version(task: Task) -> None:
+def test_digits_source_records_origin_and_version(task: TrainingTask) -> None:
     source = task.source.to_json()
     assert source["origin"] == "package scikit-learn"
     assert len(source["sha256"]) == 64
@@ -177,7 +179,7 @@ def image_dir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def assert_step_lowers_loss(task: Task) -> None:
+def assert_step_lowers_loss(task: TrainingTask) -> None:
     """Check that one gradient step on a batch lowers its loss."""
     model = task.make_model(0)
     index = np.arange(min(4, len(task.train)))

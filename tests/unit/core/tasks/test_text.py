@@ -1,7 +1,6 @@
 """Byte-level and word-level language modeling tasks and their models."""
 
 import math
-from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +10,7 @@ from torch import nn
 
 from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.base import evaluate_models
+from mlscale.core.tasks.evaluation import evaluate
 from mlscale.core.tasks.registry import make_task
 from mlscale.core.tasks.text import (
     BYTE_SEQ_LEN,
@@ -154,7 +153,7 @@ def test_byte_language_model_overfits_one_batch(
         optimizer.step()
         losses.append(loss.item())
     assert losses[-1] < 0.7 * losses[0]
-    assert 0 <= task.correct(model(x), y) <= y.numel()
+    assert 0 <= task.objective.labels.count_correct(model(x), y) <= y.numel()
     assert task.derived(1.0) == {"bits_per_byte": pytest.approx(1.4427, abs=1e-4)}
     assert task.num_classes == 256
 
@@ -223,7 +222,7 @@ def test_word_lstm_overfits_one_batch(wikitext_dir: Path) -> None:
         losses.append(loss.item())
     assert losses[0] == pytest.approx(math.log(8), rel=0.1)
     assert losses[-1] < 0.5 * losses[0]
-    assert 0 < task.correct(model(x), y) <= y.numel()
+    assert 0 < task.objective.labels.count_correct(model(x), y) <= y.numel()
 
 
 def test_word_lstm_is_causal() -> None:
@@ -253,7 +252,7 @@ def test_word_lstm_ties_output_weights_to_embedding() -> None:
     assert WordLSTM(11).embed.weight.shape == (11, 200)
 
 
-def test_evaluate_models_limits_logits_per_batch_for_sequences(
+def test_evaluate_limits_logits_per_batch_for_sequences(
     wikitext_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task, sizes = make_task(WORD_TASK, data_dir=wikitext_dir), []
@@ -261,15 +260,14 @@ def test_evaluate_models_limits_logits_per_batch_for_sequences(
     expected_accuracy = float((y == 0).float().mean())  # equal logits choose the first word
     assert 0 < expected_accuracy < 1
 
-    def outputs(x_BT: torch.Tensor) -> Iterator[torch.Tensor]:
+    def model(x_BT: torch.Tensor) -> torch.Tensor:
         sizes.append(len(x_BT))
-        yield torch.zeros(*x_BT.shape, task.num_classes)
+        return torch.zeros(*x_BT.shape, task.num_classes)
 
     for max_logits, size in ((2 * 35 * 8, 2), (2 * 35 * 8 - 1, 1)):
-        monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_LOGITS", max_logits)
-        losses, accuracies = evaluate_models(task, task.test, outputs, 1)
-        assert losses == pytest.approx([math.log(8)])
-        assert accuracies == pytest.approx([expected_accuracy])
+        monkeypatch.setattr("mlscale.core.tasks.evaluation.MAX_EVAL_LOGITS", max_logits)
+        expected = {"test_loss": math.log(8), "accuracy": expected_accuracy}
+        assert evaluate(task, [model])[0] == pytest.approx(expected)
         assert (max(sizes), sum(sizes)) == (size, 2)
         sizes.clear()
 
