@@ -96,7 +96,10 @@ class InputRecorder:
     def observe_read(self, path: Path) -> None:
         """Record a file that the user's code reads, unless the run itself produced it."""
         name = get_input_name(path)
-        if name in self.fingerprints or name in self._written or self._is_produced(path):
+        if name in self.fingerprints:  # e.g. stored by the process that this one resumes
+            self.tracked.setdefault(name, self.fingerprints[name])
+            return
+        if name in self._written or self._is_produced(path):
             return
         if path.is_file() and (fingerprint := compute_fingerprint(path)):
             self.add(dataclasses.replace(fingerprint, is_observed=True))

@@ -62,3 +62,13 @@ def test_track_model_compares_hub_revisions_not_cache_paths():
         track_model(Path("other_cache/models--org--net/snapshots/abc"))
         with pytest.raises(UserError, match="org/net"):
             track_model(Path("cache/models--org--net/snapshots/def"))
+
+
+def test_resumed_recorder_tracks_observed_file_like_a_new_one(tmp_path: Path) -> None:
+    """Under torchrun only rank 0 has the stored fingerprints, and all ranks must agree."""
+    (file := tmp_path / "task.py").write_text("")
+    first = InputRecorder()
+    first.observe_read(file)
+    resumed = InputRecorder(stored=first.fingerprints.values())
+    resumed.observe_read(file)
+    assert resumed.tracked == first.tracked != {}
