@@ -128,7 +128,7 @@ def _connect(world: TorchrunWorld, timeout_s: float) -> Store:
     def connect() -> Store:
         socket.getaddrinfo(host, port)  # torch would retry an unknown name until the timeout
         timeout = timedelta(seconds=timeout_s)
-        return dist.TCPStore(
+        return dist.TCPStore(  # type: ignore[attr-defined]
             host, port, None, is_server, timeout, wait_for_workers=False, multi_tenant=True
         )
 
@@ -155,7 +155,7 @@ def _init_process_group(session: RankSession) -> None:
         if interface:
             os.environ[GLOO_INTERFACE_ENV_VAR] = interface
     # A separate connection, which gloo's blocking calls do not share with the session.
-    store = dist.PrefixStore(f"{session.prefix}/group", _connect(world, session.timeout_s))
+    store = dist.PrefixStore(f"{session.prefix}/group", _connect(world, session.timeout_s))  # type: ignore[attr-defined]
     initialize = functools.partial(
         dist.init_process_group,
         get_backend(session.device),

@@ -123,7 +123,7 @@ def make_local_checkpoint_timer(
 ) -> CheckpointTimer:
     """Build the checkpoint timer of a worker of `launch_local_ranks`."""
     rendezvous = Path(payload["rendezvous"])
-    store = dist.FileStore(str(rendezvous.with_name("checkpoint-decisions")), payload["world_size"])
+    store = dist.FileStore(str(rendezvous.with_name("checkpoint-decisions")), payload["world_size"])  # type: ignore[attr-defined]
     stop_request = rendezvous.with_name(STOP_REQUEST_FILE)
     return CheckpointTimer(every_s, TimeoutStore(store, timeout_s).set_default, stop_request.exists)
 
