@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.data.labeled.base import Example, Task
+    from mlscale.core.data.labeled.base import Example, LabeledDataset
 
 WORD_PATTERN = r"(?u)\w+|[^\w\s]"
 INVERSE_REGULARIZATION, MAX_SOLVER_ITERATIONS = 10.0, 1_000
@@ -16,7 +16,7 @@ INVERSE_REGULARIZATION, MAX_SOLVER_ITERATIONS = 10.0, 1_000
 
 
 def predict_bag_of_words(
-    task: Task, train: Sequence[Example], test: Sequence[Example]
+    task: LabeledDataset, train: Sequence[Example], test: Sequence[Example]
 ) -> list[Any]:
     """Fit the bag-of-words baseline and return its predictions in the format of `Task.targets`.
 
@@ -83,7 +83,7 @@ def _compute_tfidf_features(train: Sequence[Example], test: Sequence[Example]) -
 
 
 def _predict_most_frequent_tags(
-    task: Task, train: Sequence[Example], test: Sequence[Example]
+    task: LabeledDataset, train: Sequence[Example], test: Sequence[Example]
 ) -> list[list[int]]:
     tag_counts: defaultdict[str, Counter[int]] = defaultdict(Counter)
     overall_counts: Counter[int] = Counter()

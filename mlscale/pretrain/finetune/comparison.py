@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.data.labeled.base import Example, Task
+    from mlscale.core.data.labeled.base import Example, LabeledDataset
 
     FloatArray = NDArray[np.float64]
     IntArray = NDArray[np.int64]
@@ -75,7 +75,7 @@ class TaskScores:
     """
 
     def __init__(
-        self, task: Task, records: Sequence[Mapping[str, Any]], names: Sequence[str] = ()
+        self, task: LabeledDataset, records: Sequence[Mapping[str, Any]], names: Sequence[str] = ()
     ) -> None:
         self._task, self._names = task, names
         self._scores: dict[tuple[object, ...], ScoresBySeed] = {}
@@ -203,7 +203,7 @@ class PairedPredictions(Protocol):
 
 
 def compute_example_statistics(
-    task: Task, examples: Sequence[Example], predicted: Sequence[Any]
+    task: LabeledDataset, examples: Sequence[Example], predicted: Sequence[Any]
 ) -> ExampleStatistics:
     """Reduce one run's predictions to the compact statistics that resampling needs.
 
@@ -229,7 +229,7 @@ def compute_example_statistics(
 
 
 def resample_difference(
-    task: Task,
+    task: LabeledDataset,
     examples: Sequence[Example],
     first: Sequence[ExampleStatistics],
     second: Sequence[ExampleStatistics],
@@ -297,7 +297,10 @@ class _PairedCounts:
     max_draws = 8_000_000
 
     def __init__(
-        self, task: Task, first: Sequence[ExampleStatistics], second: Sequence[ExampleStatistics]
+        self,
+        task: LabeledDataset,
+        first: Sequence[ExampleStatistics],
+        second: Sequence[ExampleStatistics],
     ) -> None:
         self.num_units = len(first[0])
         self._task = task

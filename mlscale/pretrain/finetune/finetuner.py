@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.data.labeled.base import Example, Task
+    from mlscale.core.data.labeled.base import Example, LabeledDataset
     from mlscale.pretrain.finetune.config import FinetuneConfig
     from mlscale.pretrain.trained import LoadedEncoder
 
@@ -66,7 +66,7 @@ class TokenizedExamples:
 
 
 def tokenize_examples(
-    trained: LoadedEncoder, task: Task, examples: Sequence[Example], length: int
+    trained: LoadedEncoder, task: LabeledDataset, examples: Sequence[Example], length: int
 ) -> TokenizedExamples:
     """Tokenize examples, truncating them to `length` tokens."""
     inputs = [
@@ -117,7 +117,7 @@ class Finetuner:
         self,
         config: FinetuneConfig,
         trained: LoadedEncoder,
-        task: Task,
+        task: LabeledDataset,
         examples: Sequence[Example],
         *,
         seed: int,

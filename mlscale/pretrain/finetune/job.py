@@ -14,7 +14,7 @@ from mlscale.core.config import from_dict
 from mlscale.core.data.hub import HUB_PREFIX as HUB
 from mlscale.core.data.hub_models import parse_hub_model_id
 from mlscale.core.data.labeled.columns import ColumnSelection
-from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_task
+from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.job_files import read_directory
 from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
@@ -29,7 +29,7 @@ from mlscale.pretrain.trained import load_trained
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
 
-    from mlscale.core.data.labeled.base import Example, Task
+    from mlscale.core.data.labeled.base import Example, LabeledDataset
     from mlscale.pretrain.finetune.finetuner import TokenizedExamples
 
 HEARTBEAT_INTERVAL_S = 0.5
@@ -97,7 +97,9 @@ def run_finetune_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
             yield {**names, **item}
 
 
-def _serialize_best_model(tuner: Finetuner, task: Task, outcome: Record) -> dict[str, bytes]:
+def _serialize_best_model(
+    tuner: Finetuner, task: LabeledDataset, outcome: Record
+) -> dict[str, bytes]:
     """Return the files of the best epoch's model."""
     tuner.restore_best_weights()
     metadata = {"task": task.name, "kind": task.kind, "score": task.primary_metric}
@@ -108,10 +110,10 @@ def _serialize_best_model(tuner: Finetuner, task: Task, outcome: Record) -> dict
         return read_directory(directory)
 
 
-def load_configured_task(config: FinetuneConfig) -> Task:
+def load_configured_task(config: FinetuneConfig) -> LabeledDataset:
     """Load the task that a fine-tuning config specifies."""
     columns = ColumnSelection(config.text, config.pair, config.label)
-    return load_task(config.task, config.data, columns, kind=config.kind)
+    return load_labeled_dataset(config.task, config.data, columns, kind=config.kind)
 
 
 def make_paths_absolute(config: FinetuneConfig) -> FinetuneConfig:
@@ -125,7 +127,7 @@ def make_paths_absolute(config: FinetuneConfig) -> FinetuneConfig:
     )
 
 
-def check_dataset_unchanged(task: Task, records: Sequence[Record]) -> None:
+def check_dataset_unchanged(task: LabeledDataset, records: Sequence[Record]) -> None:
     """Raise a `UserError` if the task's earlier records were trained on a different dataset."""
     if any(record.get("data", task.source.sha256) != task.source.sha256 for record in records):
         raise UserError(
@@ -134,7 +136,7 @@ def check_dataset_unchanged(task: Task, records: Sequence[Record]) -> None:
         )
 
 
-def select_train_examples(task: Task, config: FinetuneConfig) -> Sequence[Example]:
+def select_train_examples(task: LabeledDataset, config: FinetuneConfig) -> Sequence[Example]:
     """Return the training examples, subsampled to `train_texts` independently of the seed."""
     if config.train_texts is None or config.train_texts >= len(task.train):
         return task.train
@@ -143,7 +145,7 @@ def select_train_examples(task: Task, config: FinetuneConfig) -> Sequence[Exampl
 
 
 def _run_finetune_loop(
-    tuner: Finetuner, task: Task, config: FinetuneConfig, checkpoint_dir: Path | None
+    tuner: Finetuner, task: LabeledDataset, config: FinetuneConfig, checkpoint_dir: Path | None
 ) -> Iterator[Record | Progress | None]:
     """Run the fine-tuning loop and yield a record per epoch, including epochs from a checkpoint."""
     # Resume from the last checkpoint, whose records may not have been logged.
@@ -178,7 +180,7 @@ def _run_finetune_loop(
 
 
 def _end_epoch(
-    tuner: Finetuner, task: Task, dev: TokenizedExamples, state: dict[str, Any]
+    tuner: Finetuner, task: LabeledDataset, dev: TokenizedExamples, state: dict[str, Any]
 ) -> Generator[None, None, Record]:
     """Evaluate on the validation split, snapshot the best weights and return the epoch's record."""
     metrics = compute_metrics(task, dev.targets, (yield from tuner.predict(dev)))

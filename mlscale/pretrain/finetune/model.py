@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from torch import Tensor
     from transformers import PreTrainedConfig, PreTrainedModel
 
-    from mlscale.core.data.labeled.base import Task, TaskType
+    from mlscale.core.data.labeled.base import LabeledDataset, TaskType
     from mlscale.core.runs import Run
     from mlscale.pretrain.model.build import ModelHead
     from mlscale.pretrain.trained import LoadedEncoder
@@ -75,13 +75,13 @@ from transformers import AutoModelFor{head}
 model = AutoModelFor{head}.from_pretrained(MODEL_DIR, trust_remote_code=True)"""
 
 
-def get_task_head(task: Task) -> ModelHead:
+def get_task_head(task: LabeledDataset) -> ModelHead:
     """Return the name of the Transformers head that a task requires."""
     return "TokenClassification" if task.kind == "tags" else "SequenceClassification"
 
 
 def make_task_model(
-    trained: LoadedEncoder, task: Task, *, dropout: float, seed: int, use_pretrained: bool
+    trained: LoadedEncoder, task: LabeledDataset, *, dropout: float, seed: int, use_pretrained: bool
 ) -> PreTrainedModel:
     """Create an encoder with a task head, in float32 on the CPU.
 
@@ -106,7 +106,7 @@ def make_task_model(
     return task_model
 
 
-def _make_task_config(base_config: Any, task: Task, dropout: float) -> PreTrainedConfig:
+def _make_task_config(base_config: Any, task: LabeledDataset, dropout: float) -> PreTrainedConfig:
     """Return a copy of the model config with the task's labels and the given dropout."""
     config = copy.deepcopy(base_config)
     for name, value in config.to_dict().items():

@@ -26,7 +26,7 @@ from mlscale.pretrain.finetune.scores import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.data.labeled.base import Task
+    from mlscale.core.data.labeled.base import LabeledDataset
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.pretrain.finetune.config import FinetuneConfig
@@ -74,7 +74,12 @@ class PerClassTables(TypedDict):
 
 
 def build_finetune_result(
-    run: Run, config: FinetuneConfig, task: Task, trained: LoadedEncoder, *, status: RunStatus
+    run: Run,
+    config: FinetuneConfig,
+    task: LabeledDataset,
+    trained: LoadedEncoder,
+    *,
+    status: RunStatus,
 ) -> Result:
     """Summarize the fine-tuning log records as scores, baseline comparisons and class tables."""
     rows = build_model_rows(run.records, (PRETRAINED_MODEL, *config.floors))
@@ -175,7 +180,7 @@ def build_model_rows(
 
 
 def compare_with_baselines(
-    task: Task, records: Sequence[Mapping[str, Any]], baselines: Sequence[str]
+    task: LabeledDataset, records: Sequence[Mapping[str, Any]], baselines: Sequence[str]
 ) -> list[BaselineComparisonRow]:
     """Return the pretrained model's improvement over each baseline."""
     task_scores = TaskScores(task, records)
@@ -205,7 +210,7 @@ def make_baseline_row(
     return row
 
 
-def build_class_tables(task: Task, predicted: Predictions) -> PerClassTables:
+def build_class_tables(task: LabeledDataset, predicted: Predictions) -> PerClassTables:
     """Return the per-class metrics and the confusion matrices.
 
     There are confusion matrices only for single-label classification with at most

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.data.labeled.base import Task, TaskType
+    from mlscale.core.data.labeled.base import LabeledDataset, TaskType
 
     FloatArray = NDArray[np.float64]
     IntArray = NDArray[np.int64]
@@ -55,14 +55,16 @@ class ClassMetrics(TypedDict):
     support: int
 
 
-def get_class_names(task: Task) -> tuple[str, ...]:
+def get_class_names(task: LabeledDataset) -> tuple[str, ...]:
     """Return the names of the counted classes: the labels, or the entity types for span tagging."""
     if task.kind == "tags" and are_span_tags(task.labels):
         return tuple(dict.fromkeys(tag[2:] for tag in sorted(task.labels) if tag != "O"))
     return task.labels
 
 
-def count_outcomes(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -> FloatArray:
+def count_outcomes(
+    task: LabeledDataset, true: Sequence[Any], predicted: Sequence[Any]
+) -> FloatArray:
     """Return (T, C, 3) per-example counts of true positives, true instances and predictions.
 
     `true` and `predicted` are in the format of `Task.targets`. Regression is not supported.
@@ -94,7 +96,7 @@ def count_outcomes(task: Task, true: Sequence[Any], predicted: Sequence[Any]) ->
 
 
 def _count_span_outcomes(
-    task: Task, true: Sequence[Any], predicted: Sequence[Any], counts_TC3: FloatArray
+    task: LabeledDataset, true: Sequence[Any], predicted: Sequence[Any], counts_TC3: FloatArray
 ) -> FloatArray:
     names = dict(enumerate(task.labels)) | {-1: "?-?"}
     class_indices = {name: index for index, name in enumerate(get_class_names(task))}
@@ -112,7 +114,7 @@ def _count_span_outcomes(
     return counts_TC3
 
 
-def compute_primary_metric(task: Task, sums_xC3: FloatArray) -> FloatArray:
+def compute_primary_metric(task: LabeledDataset, sums_xC3: FloatArray) -> FloatArray:
     """Compute the task's primary metric, of shape (...), from summed counts of shape (..., C, 3).
 
     Raises:
@@ -154,7 +156,7 @@ POOLED_METRICS = ("accuracy", "span_f1")
 """Metrics that depend only on the counts pooled over all classes."""
 
 
-def compute_class_metrics(task: Task, sums_KC3: FloatArray) -> list[ClassMetrics]:
+def compute_class_metrics(task: LabeledDataset, sums_KC3: FloatArray) -> list[ClassMetrics]:
     """Return each class's support and its precision, recall and F1 averaged over K runs.
 
     `sums_KC3` holds each run's counts, summed over examples.
@@ -176,7 +178,7 @@ def compute_class_metrics(task: Task, sums_KC3: FloatArray) -> list[ClassMetrics
 
 
 def compute_confusion_matrix(
-    task: Task, true: Sequence[int], predicted: Sequence[Sequence[int]]
+    task: LabeledDataset, true: Sequence[int], predicted: Sequence[Sequence[int]]
 ) -> list[list[float]]:
     """Return the confusion matrix (true class by predicted class), averaged over runs.
 
@@ -195,7 +197,9 @@ def compute_confusion_matrix(
     return matrix
 
 
-def compute_metrics(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -> dict[str, Any]:
+def compute_metrics(
+    task: LabeledDataset, true: Sequence[Any], predicted: Sequence[Any]
+) -> dict[str, Any]:
     """Compute all metrics for the task's type, and include the packed predictions.
 
     The predictions allow resampled and per-class metrics to be computed later.
@@ -207,7 +211,7 @@ def compute_metrics(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -
 
 
 def _classification_metrics(
-    task: Task, true: Sequence[int], predicted: Sequence[int]
+    task: LabeledDataset, true: Sequence[int], predicted: Sequence[int]
 ) -> dict[str, float]:
     from sklearn.metrics import accuracy_score, f1_score, matthews_corrcoef
 
@@ -224,7 +228,7 @@ def _classification_metrics(
 
 
 def _multilabel_metrics(
-    _: Task, true: Sequence[Sequence[int]], predicted: Sequence[Sequence[int]]
+    _: LabeledDataset, true: Sequence[Sequence[int]], predicted: Sequence[Sequence[int]]
 ) -> dict[str, float]:
     from sklearn.metrics import accuracy_score, f1_score
 
@@ -237,7 +241,7 @@ def _multilabel_metrics(
 
 
 def _regression_metrics(
-    _: Task, true: Sequence[float], predicted: Sequence[float]
+    _: LabeledDataset, true: Sequence[float], predicted: Sequence[float]
 ) -> dict[str, float]:
     from scipy.stats import pearsonr, spearmanr
 
@@ -249,7 +253,7 @@ def _regression_metrics(
 
 
 def _tagging_metrics(
-    task: Task, true: Sequence[Sequence[int]], predicted: Sequence[Sequence[int]]
+    task: LabeledDataset, true: Sequence[Sequence[int]], predicted: Sequence[Sequence[int]]
 ) -> dict[str, float]:
     names = dict(enumerate(task.labels)) | {-1: "?-?"}
     tags = [[[names[tag] for tag in sentence] for sentence in part] for part in (true, predicted)]
@@ -260,7 +264,7 @@ def _tagging_metrics(
 
 
 _METRIC_FUNCTIONS: dict[
-    TaskType, Callable[[Task, Sequence[Any], Sequence[Any]], dict[str, float]]
+    TaskType, Callable[[LabeledDataset, Sequence[Any], Sequence[Any]], dict[str, float]]
 ] = {
     "classes": _classification_metrics,
     "number": _regression_metrics,

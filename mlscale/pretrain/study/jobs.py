@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.data.labeled.base import Task
+from mlscale.core.data.labeled.base import LabeledDataset
 from mlscale.core.engine.jobs import Job, JobOutput, JobWorkspace, Progress, Record
 from mlscale.core.errors import DivergenceError, UserError, WorkFailed
 from mlscale.core.reporter import SilentReporter
@@ -184,7 +184,7 @@ class StudySetup:
     config: StudyConfig
     cells: Sequence[GridCell]
     texts: Mapping[str, TokenizedCorpus]
-    tasks: Mapping[str, Task]
+    tasks: Mapping[str, LabeledDataset]
     number_format: str
     run_dir: Path
 
@@ -261,7 +261,7 @@ class StudySetup:
         }
 
 
-def count_finetune_chars(task: Task, config: FinetuneConfig) -> int:
+def count_finetune_chars(task: LabeledDataset, config: FinetuneConfig) -> int:
     """Return the number of characters that a fine-tuning run processes over all epochs."""
     return config.epochs * sum(len(example.text) for example in select_train_examples(task, config))
 

@@ -36,7 +36,7 @@ from mlscale.pretrain.study.jobs import (
 from mlscale.pretrain.study.results import build_study_result
 
 if TYPE_CHECKING:
-    from mlscale.core.data.labeled.base import Task
+    from mlscale.core.data.labeled.base import LabeledDataset
     from mlscale.core.engine.jobs import Job
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
@@ -99,13 +99,13 @@ def run(config: StudyConfig, run: Run) -> Result:
     return ended.raise_on_failure(build_study_result(run, setup, status=ended.status))
 
 
-def load_study_tasks(config: StudyConfig, run: Run) -> dict[str, Task]:
+def load_study_tasks(config: StudyConfig, run: Run) -> dict[str, LabeledDataset]:
     """Load the study's tasks, keyed by their `--tasks` entry, and report their notes.
 
     Raises:
         UserError: A task cannot be read, two tasks share a name, or a task's data has changed.
     """
-    tasks: dict[str, Task] = {}
+    tasks: dict[str, LabeledDataset] = {}
     for spec in config.tasks:
         try:
             task = load_configured_task(config.tuning(spec, seed=config.seed, ckpt=Path()))

@@ -1,4 +1,4 @@
-"""The `Task` type: labeled examples divided into training, validation and test splits."""
+"""The `LabeledDataset` type: labeled examples divided into training, validation and test splits."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Example:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Task:
+class LabeledDataset:
     """A fine-tuning dataset with its splits and primary metric.
 
     Attributes:
@@ -99,7 +99,7 @@ class Task:
         ]
 
 
-def make_task(
+def make_labeled_dataset(
     name: str,
     splits: dict[SplitName, Sequence[Example]],
     *,
@@ -110,7 +110,7 @@ def make_task(
     version: str = "",
     licence: str = "",
     notes: tuple[str, ...] = (),
-) -> Task:
+) -> LabeledDataset:
     """Build a task, splitting off validation and test data if there is no validation split.
 
     Args:
@@ -160,7 +160,7 @@ def make_task(
         ),
         hashed="one line per example: label, text and second text, separated by tabs",
     )
-    return Task(
+    return LabeledDataset(
         name=name,
         kind=kind,
         primary_metric=primary_metric or _default_primary_metric(kind, labels),

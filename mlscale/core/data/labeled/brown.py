@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.labeled.base import Example, Task, make_task
+from mlscale.core.data.labeled.base import Example, LabeledDataset, make_labeled_dataset
 from mlscale.core.data.labeled.files import read_archive_members
 from mlscale.core.errors import UserError
 
@@ -49,7 +49,7 @@ NER_PROXY_NOTE = (
 )
 
 
-def load_brown_genre(data: Path | None) -> Task:
+def load_brown_genre(data: Path | None) -> LabeledDataset:
     """Load `brown-genre`: classify five-sentence passages into 15 genres.
 
     Args:
@@ -68,15 +68,17 @@ def load_brown_genre(data: Path | None) -> Task:
                 for word, _ in sentence
             ]
             examples.append(Example(" ".join(words), BROWN_GENRES[name[1]], group=name))
-    return make_task("brown-genre", {"train": examples}, origin=str(data or BROWN_INSTALL_DIR))
+    return make_labeled_dataset(
+        "brown-genre", {"train": examples}, origin=str(data or BROWN_INSTALL_DIR)
+    )
 
 
-def load_brown_names(data: Path | None) -> Task:
+def load_brown_names(data: Path | None) -> LabeledDataset:
     """Load `brown-names`: tag proper nouns and titles, as a proxy for named entities."""
     return _load_tagging_task("brown-names", data, convert_to_name_tags, notes=(NER_PROXY_NOTE,))
 
 
-def load_brown_pos_tags(data: Path | None) -> Task:
+def load_brown_pos_tags(data: Path | None) -> LabeledDataset:
     """Load `brown-tags`: part-of-speech tagging with the Brown tag set."""
     return _load_tagging_task("brown-tags", data, strip_tag_suffixes)
 
@@ -104,7 +106,7 @@ def _load_tagging_task(
     data: Path | None,
     convert_tags: Callable[[list[str]], list[str]],
     notes: tuple[str, ...] = (),
-) -> Task:
+) -> LabeledDataset:
     examples = [
         Example(
             " ".join(word for word, _ in sentence),
@@ -114,7 +116,7 @@ def _load_tagging_task(
         for text_name, sentences in _iter_documents(data)
         for sentence in sentences
     ]
-    return make_task(
+    return make_labeled_dataset(
         name, {"train": examples}, origin=str(data or BROWN_INSTALL_DIR), kind="tags", notes=notes
     )
 

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.core.data.labeled.base import Example, make_task, normalize_split_tags
+from mlscale.core.data.labeled.base import Example, make_labeled_dataset, normalize_split_tags
 from mlscale.core.data.labeled.files import find_split_files
 from mlscale.core.data.labeled.tags import SPAN_TAG_PATTERN, join_words
 from mlscale.core.data.text_files import read_text_file
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from mlscale.core.data.labeled.base import SplitName, Task
+    from mlscale.core.data.labeled.base import LabeledDataset, SplitName
 
 CONLL_2003_DOCUMENT_MARKER, CONLL_2012_DOCUMENT_MARKER, CONLLU_DOCUMENT_MARKER = (
     "-DOCSTART-",
@@ -62,7 +62,7 @@ class ConllSentence(NamedTuple):
     lines: list[ConllLine]
 
 
-def load_conll(path: Path, name: str | None = None, label: str | None = None) -> Task:
+def load_conll(path: Path, name: str | None = None, label: str | None = None) -> LabeledDataset:
     """Load a token tagging task from CoNLL-style files.
 
     Args:
@@ -79,7 +79,7 @@ def load_conll(path: Path, name: str | None = None, label: str | None = None) ->
     for split_name, file in files.items():
         splits[split_name], file_notes = read_conll(file, label)
         notes |= dict.fromkeys(file_notes)
-    return make_task(
+    return make_labeled_dataset(
         name or files["train"].stem,
         normalize_split_tags(splits),
         origin=str(path),

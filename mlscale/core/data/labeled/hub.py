@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub import HubDatasetSpec, get_split_version, load_hub_split
 from mlscale.core.data.labeled.columns import ColumnSelection
-from mlscale.core.data.labeled.records import SplitTable, TaskOptions, build_task_from_tables
+from mlscale.core.data.labeled.records import DatasetOptions, SplitTable, build_task_from_tables
 from mlscale.core.data.labeled.tables import load_table_task
 from mlscale.core.errors import UserError
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from mlscale.core.data.labeled.base import SplitName, Task, TaskType
+    from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
 
 HUB_SPLIT_NAMES: dict[SplitName, tuple[str, ...]] = {
     "train": ("train",),
@@ -54,7 +54,7 @@ def load_hub_task(
     name: str | None = None,
     primary_metric: str | None = None,
     kind: TaskType | None = None,
-) -> Task:
+) -> LabeledDataset:
     """Load a Hugging Face Hub dataset as a task.
 
     Args:
@@ -83,7 +83,7 @@ def load_hub_task(
     if dataset.column is not None:
         columns = dataclasses.replace(columns, text=dataset.column)
     where = [dataset.repository, *filter(None, (dataset.config, dataset.split))]
-    options = TaskOptions(
+    options = DatasetOptions(
         name or dataset.repository,
         " ".join(("hub", *where)),
         primary_metric=primary_metric,
@@ -113,7 +113,7 @@ def _wrap_hub_split(split: Any, name: str) -> SplitTable:
     return SplitTable(name=name, names=names, rows=rows, classes=classes)
 
 
-def load_glue(name: str, directory: Path | None) -> Task:
+def load_glue(name: str, directory: Path | None) -> LabeledDataset:
     """Load a GLUE task from a directory with train.tsv and dev.tsv, or from the Hub if it is None.
 
     Raises:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.labeled.base import make_task
+from mlscale.core.data.labeled.base import make_labeled_dataset
 from mlscale.core.data.labeled.files import find_split_files
 from mlscale.core.data.labeled.labels import RawExample, resolve_labels
 from mlscale.core.data.text_files import read_text_file
@@ -14,14 +14,16 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.data.labeled.base import SplitName, Task, TaskType
+    from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
 
 FASTTEXT_LABEL_PREFIX = "__label__"
 UNLABELED_DIR_NAMES = ("unsup", "unsupervised", "unlabeled", "unlabelled")
 """Names of directories with unlabeled texts, as in IMDB."""
 
 
-def load_labeled_lines(path: Path, kind: TaskType | None = None, *, is_fasttext: bool) -> Task:
+def load_labeled_lines(
+    path: Path, kind: TaskType | None = None, *, is_fasttext: bool
+) -> LabeledDataset:
     """Load a task from files with one example and its labels per line.
 
     Args:
@@ -72,7 +74,7 @@ def _parse_fasttext_line(words: Sequence[str]) -> RawExample:
 
 def load_class_directories(
     path: Path, split_dirs: Mapping[SplitName, Path], kind: TaskType | None = None
-) -> Task:
+) -> LabeledDataset:
     """Load a classification task with one directory per class, like IMDB or 20 Newsgroups.
 
     Args:
@@ -111,9 +113,9 @@ def _build_task(
     rows: Mapping[SplitName, Sequence[RawExample]],
     kind: TaskType | None,
     notes: Sequence[str],
-) -> Task:
+) -> LabeledDataset:
     resolved = resolve_labels(rows, kind, names=dict.fromkeys(rows, str(path)))
-    return make_task(
+    return make_labeled_dataset(
         name,
         dict(resolved.parts),
         origin=str(path),

@@ -14,7 +14,7 @@ import io
 import re
 from pathlib import Path
 
-from mlscale.core.data.labeled.base import Example, Task, make_task
+from mlscale.core.data.labeled.base import Example, LabeledDataset, make_labeled_dataset
 from mlscale.core.data.labeled.files import read_archive_members, read_tar_members
 from mlscale.core.environment import get_package_version
 from mlscale.core.errors import UserError
@@ -27,7 +27,7 @@ NEUTRAL_RATING_THRESHOLD = 0.5
 """Snippets whose mean rating (-4 to 4) is closer to zero than this are neutral and skipped."""
 
 
-def load_movie_sentiment(data: Path | None) -> Task:
+def load_movie_sentiment(data: Path | None) -> LabeledDataset:
     """Load `movies`: binary sentiment classification of movie review snippets.
 
     Args:
@@ -55,7 +55,7 @@ def load_movie_sentiment(data: Path | None) -> Task:
         if abs(float(score)) >= NEUTRAL_RATING_THRESHOLD
     ]
     note = f"skipped {len(rows) - len(examples):,} of {len(rows):,} snippets with a neutral rating"
-    return make_task(
+    return make_labeled_dataset(
         "movies",
         {"train": examples},
         origin=str(data),
@@ -64,7 +64,7 @@ def load_movie_sentiment(data: Path | None) -> Task:
     )
 
 
-def load_rotten_tomatoes(data: Path | None) -> Task:
+def load_rotten_tomatoes(data: Path | None) -> LabeledDataset:
     """Load `rotten`: classify Rotten Tomatoes review snippets as fresh or rotten.
 
     All snippets about one movie go to the same split.
@@ -96,6 +96,6 @@ def load_rotten_tomatoes(data: Path | None) -> Task:
         for row in csv.DictReader(io.StringIO(content, newline=""))
         if row["category"] in ("fresh", "rotten")
     ]
-    return make_task(
+    return make_labeled_dataset(
         "rotten", {"train": examples}, origin=str(data), version=version, licence="Apache-2.0"
     )

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.header import is_blank_cell
-from mlscale.core.data.labeled.base import make_task, normalize_split_tags
+from mlscale.core.data.labeled.base import make_labeled_dataset, normalize_split_tags
 from mlscale.core.data.labeled.labels import RawExample, resolve_labels
 from mlscale.core.data.labeled.tags import are_span_tags, join_words
 from mlscale.core.data.numbers import DecimalSeparator, parse_number
@@ -17,7 +17,7 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from mlscale.core.data.labeled.base import Example, SplitName, Task, TaskType
+    from mlscale.core.data.labeled.base import Example, LabeledDataset, SplitName, TaskType
     from mlscale.core.data.labeled.columns import ColumnSelection, ResolvedColumns
 
 NUM_TYPE_DETECTION_ROWS = 1_000
@@ -51,7 +51,7 @@ class SplitTable:
         return [cells for _, cells in itertools.islice(self.rows(), NUM_TYPE_DETECTION_ROWS)]
 
 
-class TaskOptions(NamedTuple):
+class DatasetOptions(NamedTuple):
     """Task settings that do not come from the table contents.
 
     Attributes:
@@ -72,8 +72,8 @@ class TaskOptions(NamedTuple):
 
 
 def build_task_from_tables(
-    tables: Mapping[SplitName, SplitTable], columns: ColumnSelection, options: TaskOptions
-) -> Task:
+    tables: Mapping[SplitName, SplitTable], columns: ColumnSelection, options: DatasetOptions
+) -> LabeledDataset:
     """Build a task from one table per split. "train" is required; unlabeled splits are skipped.
 
     Raises:
@@ -117,7 +117,7 @@ def build_task_from_tables(
         _check_sentence_boundaries(first.name, parts["train"])
     if resolved.kind == "tags":
         parts = normalize_split_tags(parts)
-    return make_task(
+    return make_labeled_dataset(
         options.name,
         parts,
         origin=options.origin,

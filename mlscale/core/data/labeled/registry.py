@@ -37,7 +37,7 @@ from mlscale.core.inputs import track_input, track_inputs
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.data.labeled.base import Task
+    from mlscale.core.data.labeled.base import LabeledDataset
 
 DatasetFileFormat = Literal["table", "words", "fasttext", "label first"]
 
@@ -135,12 +135,12 @@ def _may_be_conll(lines: Sequence[str], *, is_named_table: bool) -> bool:
     return num_texts < len(with_tabs) / 2 and longest <= MAX_WORDS_PER_SENTENCE
 
 
-def load_task(
+def load_labeled_dataset(
     name: str,
     data: Path | None = None,
     columns: ColumnSelection | None = None,
     kind: str | None = None,
-) -> Task:
+) -> LabeledDataset:
     """Load a fine-tuning task from a built-in name, a path or the Hugging Face Hub.
 
     Args:

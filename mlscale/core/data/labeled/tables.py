@@ -18,8 +18,8 @@ from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelectio
 from mlscale.core.data.labeled.files import find_split_files
 from mlscale.core.data.labeled.records import (
     NUM_TYPE_DETECTION_ROWS,
+    DatasetOptions,
     SplitTable,
-    TaskOptions,
     build_task_from_tables,
 )
 from mlscale.core.data.tables import open_table
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.data.labeled.base import SplitName, Task, TaskType
+    from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
     from mlscale.core.data.tables import InputTable
 
 NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
@@ -44,7 +44,7 @@ def load_table_task(
     header: Sequence[str] | None = None,
     labeled_splits: Collection[SplitName] = ("train", "dev", "test"),
     quotes: bool = True,
-) -> Task:
+) -> LabeledDataset:
     """Load a task from one table, or from sibling tables with one split each.
 
     Args:
@@ -81,7 +81,7 @@ def load_table_task(
                 f"from column {columns.label}; override this with --text and --label",
             )
         tables = {part: _wrap_table(open_split(file, header), file) for part, file in files.items()}
-        options = TaskOptions(
+        options = DatasetOptions(
             name or first.stem, str(path), primary_metric=primary_metric, kind=kind, notes=notes
         )
         return build_task_from_tables(tables, columns, options)

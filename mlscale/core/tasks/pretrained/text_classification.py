@@ -12,7 +12,7 @@ import torch
 from mlscale.core.data.labeled.base import MULTILABEL_SEPARATOR, split_examples
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
-from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_task
+from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data
@@ -22,8 +22,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.data.labeled.base import Example
-    from mlscale.core.data.labeled.base import Task as LabeledDataset
+    from mlscale.core.data.labeled.base import Example, LabeledDataset
     from mlscale.core.tasks.options import TaskOptions
     from mlscale.core.tasks.pretrained.models import PretrainedModel
 
@@ -118,7 +117,9 @@ def build_text_classification_task(
 
 def _read(data: str, columns: ColumnSelection, kind: str | None) -> LabeledDataset:
     """Read a path or a Hub dataset. A path is never taken for the name of a built-in dataset."""
-    return load_task(f"./{data}" if data in BUILTIN_TASK_NAMES else data, None, columns, kind)
+    return load_labeled_dataset(
+        f"./{data}" if data in BUILTIN_TASK_NAMES else data, None, columns, kind
+    )
 
 
 def _choose_splits(

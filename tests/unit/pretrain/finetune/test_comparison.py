@@ -5,7 +5,7 @@ import pytest
 from scipy.stats import binomtest, spearmanr
 from sklearn.metrics import precision_recall_fscore_support
 
-from mlscale.core.data.labeled.base import Example, Task, TaskType, make_task
+from mlscale.core.data.labeled.base import Example, LabeledDataset, TaskType, make_labeled_dataset
 from mlscale.pretrain.finetune.comparison import (
     ResamplingResult,
     _PairedRanks,
@@ -21,14 +21,16 @@ from mlscale.pretrain.finetune.scores import (
 )
 
 
-def make_labeled_task(kind: TaskType, labels: list[str], metric: str | None = None) -> Task:
+def make_labeled_task(
+    kind: TaskType, labels: list[str], metric: str | None = None
+) -> LabeledDataset:
     examples = [Example(str(index), label) for index, label in enumerate(labels)]
-    return make_task(
+    return make_labeled_dataset(
         "x", {"train": examples, "dev": examples}, origin="x", kind=kind, primary_metric=metric
     )
 
 
-def sample_predictions(task: Task, num: int, rng: np.random.Generator) -> list[object]:
+def sample_predictions(task: LabeledDataset, num: int, rng: np.random.Generator) -> list[object]:
     """Sample random predictions for texts of three words."""
     if task.kind == "labels":
         return rng.integers(0, 2, (num, len(task.labels))).tolist()
@@ -36,7 +38,9 @@ def sample_predictions(task: Task, num: int, rng: np.random.Generator) -> list[o
     return rng.integers(0, len(task.labels), shape).tolist()
 
 
-def compare_runs(task: Task, first: list[object], second: list[object]) -> ResamplingResult:
+def compare_runs(
+    task: LabeledDataset, first: list[object], second: list[object]
+) -> ResamplingResult:
     """Resample the difference between two runs' predictions."""
     return resample_difference(
         task,

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from mlscale.core.data.labeled.base import Example, make_task
+from mlscale.core.data.labeled.base import Example, make_labeled_dataset
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
 from mlscale.pretrain.finetune.config import FinetuneConfig
@@ -18,7 +18,7 @@ from mlscale.pretrain.finetune.scores import compute_metrics
 
 def test_finetune_report_shows_verdict_and_escaped_confusion_matrix(tmp_path: Path) -> None:
     texts = [Example(str(index), ("<calm>", "wild")[index % 2]) for index in range(40)]
-    task = make_task("moods", {"train": texts, "dev": texts}, origin="x")
+    task = make_labeled_dataset("moods", {"train": texts, "dev": texts}, origin="x")
     true = task.targets(texts)
     records = [
         {

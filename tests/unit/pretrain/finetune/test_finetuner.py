@@ -10,7 +10,7 @@ import torch
 from transformers import pipeline
 
 from mlscale.core.config import to_dict
-from mlscale.core.data.labeled.base import Example, Task, make_task
+from mlscale.core.data.labeled.base import Example, LabeledDataset, make_labeled_dataset
 from mlscale.core.engine.jobs import Progress
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
@@ -42,9 +42,9 @@ def make_examples(kind: str) -> list[Example]:
     return rows
 
 
-def make_synthetic_task(kind: str) -> Task:
+def make_synthetic_task(kind: str) -> LabeledDataset:
     parts: Any = {"train": make_examples(kind), "dev": make_examples(kind)}
-    return make_task("made up", parts, origin="here", kind=kind)  # type: ignore[arg-type]
+    return make_labeled_dataset("made up", parts, origin="here", kind=kind)  # type: ignore[arg-type]
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ CONFIG = FinetuneConfig(ckpt=Path("x"), task="x", lr=0.01, batch=8, epochs=4, dr
 
 
 def make_finetuner(
-    trained: LoadedEncoder, task: Task, config: FinetuneConfig = CONFIG, **more: Any
+    trained: LoadedEncoder, task: LabeledDataset, config: FinetuneConfig = CONFIG, **more: Any
 ) -> Finetuner:
     options: Any = {"seed": 0, "use_pretrained": True, "device": "cpu", **more}
     return Finetuner(config, trained, task, task.train, **options)

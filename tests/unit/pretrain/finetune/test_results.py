@@ -1,6 +1,6 @@
 import pytest
 
-from mlscale.core.data.labeled.base import Example, make_task
+from mlscale.core.data.labeled.base import Example, make_labeled_dataset
 from mlscale.pretrain.finetune.predictions import collect_predictions
 from mlscale.pretrain.finetune.results import (
     build_class_tables,
@@ -11,7 +11,7 @@ from mlscale.pretrain.finetune.results import (
 from mlscale.pretrain.finetune.scores import compute_metrics
 
 TEXTS = [Example(str(index), "ab"[index % 2]) for index in range(80)]
-TASK = make_task("x", {"train": TEXTS, "dev": TEXTS}, origin="x")
+TASK = make_labeled_dataset("x", {"train": TEXTS, "dev": TEXTS}, origin="x")
 MODELS = ("trained", "random-start", "bag-of-words")
 
 

@@ -5,15 +5,17 @@ import pytest
 from scipy.stats import pearsonr, spearmanr
 from sklearn import metrics
 
-from mlscale.core.data.labeled.base import Example, Task, make_task
+from mlscale.core.data.labeled.base import Example, LabeledDataset, make_labeled_dataset
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.predictions import unpack
 from mlscale.pretrain.finetune.scores import compute_metrics
 
 
-def make_labeled_task(labels: list[str], texts: list[str] | None = None, **options: str) -> Task:
+def make_labeled_task(
+    labels: list[str], texts: list[str] | None = None, **options: str
+) -> LabeledDataset:
     examples = [Example(*fields) for fields in zip(texts or labels, labels, strict=True)]
-    return make_task("x", {"train": examples, "dev": examples}, origin="x", **options)  # type: ignore[arg-type]
+    return make_labeled_dataset("x", {"train": examples, "dev": examples}, origin="x", **options)  # type: ignore[arg-type]
 
 
 def compute_scores(*arguments: Any) -> dict[str, float]:
@@ -90,7 +92,7 @@ def test_bag_of_words_predicts_every_task_type() -> None:
         Example("c d", "same", "c d"),
         Example("c d", "other", "a b"),
     ]
-    both = make_task("x", {"train": pairs, "dev": pairs}, origin="x")
+    both = make_labeled_dataset("x", {"train": pairs, "dev": pairs}, origin="x")
     assert predict(both, pairs, pairs) == both.targets(pairs)
     multilabel = make_labeled_task(
         ["fun\nlong", "sad\nlong"] * 5, ["a fine film", "a dull film"] * 5, kind="labels"

@@ -7,7 +7,7 @@ import pytest
 from mlscale.core.data.labeled.base import Example
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.conll import read_conll
-from mlscale.core.data.labeled.registry import load_task
+from mlscale.core.data.labeled.registry import load_labeled_dataset
 from mlscale.core.data.labeled.tags import (
     TaggedSpan,
     are_span_tags,
@@ -119,7 +119,7 @@ def test_read_conll_parses_each_supported_variant(
 def test_unknown_conllu_column_suggests_closest_name(tmp_path: Path) -> None:
     write_files(tmp_path, {"a.conllu": CONLLU_SAMPLE})
     with pytest.raises(UserError, match="has no column 'xpas'") as caught:
-        load_task(str(tmp_path / "a.conllu"), columns=ColumnSelection(label="xpas"))
+        load_labeled_dataset(str(tmp_path / "a.conllu"), columns=ColumnSelection(label="xpas"))
     assert caught.value.hint == "did you mean --label xpos?"
 
 
@@ -129,7 +129,7 @@ def test_load_task_reads_conll_2003_splits(tmp_path: Path) -> None:
         tmp_path,
         {"eng.train": train, "eng.testa": "Oslo NNP O B-LOC\n", "eng.testb": "it PRP O O\n"},
     )
-    task = load_task(str(directory))
+    task = load_labeled_dataset(str(directory))
     assert task.train == (
         Example("U.N. heads", "B-ORG O", group="document at line 1"),
         Example("to", "O", group="document at line 1"),
@@ -142,7 +142,7 @@ def test_load_task_reads_conll_2003_splits(tmp_path: Path) -> None:
 def test_conll_split_keeps_documents_together(tmp_path: Path) -> None:
     documents = (f"-DOCSTART- O\n\nword{n} O\nhere B-X\n\nthe O\nend O\n" for n in range(10))
     write_files(tmp_path, {"all.txt": "\n".join(documents)})
-    task = load_task(str(tmp_path / "all.txt"))
+    task = load_labeled_dataset(str(tmp_path / "all.txt"))
     groups = [{ex.group for ex in split} for split in (task.train, task.dev, task.test)]
     assert [len(split_groups) for split_groups in groups] == [7, 1, 2]
     assert len(set.union(*groups)) == 10

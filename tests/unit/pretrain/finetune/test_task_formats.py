@@ -8,9 +8,9 @@ import pyarrow as pa  # type: ignore[import-untyped]
 import pyarrow.parquet as pq  # type: ignore[import-untyped]
 import pytest
 
-from mlscale.core.data.labeled.base import Task
+from mlscale.core.data.labeled.base import LabeledDataset
 from mlscale.core.data.labeled.columns import ColumnSelection
-from mlscale.core.data.labeled.registry import load_task
+from mlscale.core.data.labeled.registry import load_labeled_dataset
 from mlscale.core.errors import UserError
 
 EXAMPLES = [
@@ -24,7 +24,7 @@ def format_lines(template: str) -> str:
     return "".join(template.format(*example) + "\n" for example in EXAMPLES)
 
 
-def get_text_label_pairs(task: Task) -> set[tuple[str, str]]:
+def get_text_label_pairs(task: LabeledDataset) -> set[tuple[str, str]]:
     return {(example.text, example.label) for example in (*task.train, *task.dev, *task.test)}
 
 
@@ -59,7 +59,7 @@ def test_load_task_reads_classification_data_in_all_formats(
         (tmp_path / name).write_text(write)
     else:
         write(tmp_path / name)
-    task = load_task(str(tmp_path / name))
+    task = load_labeled_dataset(str(tmp_path / name))
     assert (task.kind, task.labels) == ("classes", ("bad", "good"))
     assert get_text_label_pairs(task) == set(EXAMPLES)
 
@@ -85,7 +85,7 @@ def test_task_type_is_inferred_from_labels(
 ) -> None:
     rows = "".join(f'text {index},"{label}"\n' for index, label in enumerate(labels))
     (tmp_path / "a.csv").write_text(f"text,label\n{rows}")
-    task = load_task(str(tmp_path / "a.csv"))
+    task = load_labeled_dataset(str(tmp_path / "a.csv"))
     assert (task.kind, task.labels) == (kind, names)
     assert "--kind" in task.notes[-1]
     if "" in labels:
@@ -94,28 +94,28 @@ def test_task_type_is_inferred_from_labels(
 
 def test_explicit_task_type_overrides_inference(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("text,label\n" + "a,1.5\nb,2.5\n" * 20)
-    assert load_task(str(tmp_path / "a.csv"), kind="classes").labels == ("1.5", "2.5")
+    assert load_labeled_dataset(str(tmp_path / "a.csv"), kind="classes").labels == ("1.5", "2.5")
     (tmp_path / "a.csv").write_text("text,label\n" + "a,good\nb,bad\n" * 20)
     with pytest.raises(UserError, match=r"a\.csv, line 2: the label 'good' is not a number"):
-        load_task(str(tmp_path / "a.csv"), kind="regression")
+        load_labeled_dataset(str(tmp_path / "a.csv"), kind="regression")
 
 
 def test_word_per_row_table_requires_sentence_column(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("Word,Tag\n" + "in,O\nOslo,B-LOC\n" * 10)
     with pytest.raises(UserError, match="no column that identifies sentences"):
-        load_task(str(tmp_path / "a.csv"))
+        load_labeled_dataset(str(tmp_path / "a.csv"))
 
 
 def test_indicator_columns_load_as_multilabel_task(tmp_path: Path) -> None:
     head = "id,comment_text,toxic,threat,insult\n"
     (tmp_path / "train.csv").write_text(head + "1,you,0,0,0\n2,fool,1,0,1\n3,beware,1,1,0\n" * 5)
-    task = load_task(str(tmp_path))
+    task = load_labeled_dataset(str(tmp_path))
     assert (task.kind, task.labels) == ("labels", ("insult", "threat", "toxic"))
     targets = dict(
         zip([example.text for example in task.train], task.targets(task.train), strict=True)
     )
     assert targets == {"you": [0, 0, 0], "fool": [1, 0, 1], "beware": [0, 1, 1]}
-    subset = load_task(str(tmp_path), columns=ColumnSelection(label="toxic,insult"))
+    subset = load_labeled_dataset(str(tmp_path), columns=ColumnSelection(label="toxic,insult"))
     assert subset.labels == ("insult", "toxic")
 
 
@@ -133,6 +133,6 @@ def test_load_task_reads_tagging_data_from_tables(tmp_path: Path) -> None:
     by_row = "Sentence #,Word,Tag\n" + "".join(words.format(n) for n in range(10))
     (tmp_path / "a.csv").write_text(by_row)
     for name in ("a.jsonl", "a.parquet", "a.csv"):
-        task = load_task(str(tmp_path / name))
+        task = load_labeled_dataset(str(tmp_path / name))
         assert (task.kind, task.primary_metric) == ("tags", "span_f1")
         assert get_text_label_pairs(task) == {("in New York", "O B-LOC I-LOC")}

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from mlscale.core.data.labeled.base import Example, make_task
+from mlscale.core.data.labeled.base import Example, make_labeled_dataset
 from mlscale.pretrain.finetune.comparison import TaskScores
 from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.study.cells import GRID_CELL_KEYS, GridCell
@@ -19,7 +19,7 @@ CELLS = [
 ]
 NONE, BINARY, UNIGRAM_NONE, UNIGRAM_BINARY = CELLS
 TEXTS = [Example(str(index), "ab"[index % 2]) for index in range(80)]
-TASK = make_task("t", {"train": TEXTS, "dev": TEXTS}, origin="t")
+TASK = make_labeled_dataset("t", {"train": TEXTS, "dev": TEXTS}, origin="t")
 
 
 def make_task_rows(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[dict[str, Any]]:
