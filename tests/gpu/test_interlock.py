@@ -18,12 +18,13 @@ def test_two_gpu_pipeline_matches_single_process_loss(tmp_path: Path, strategy: 
     plain = "end-to-end" if strategy == "gpipe" else strategy
     losses = []
     for command in (
-        (*launched, *TRAIN_ARGS, "--strategy", strategy),
-        (*TRAIN_ARGS, "--strategy", plain, "--stages", "2", "--engine", "one"),
+        (*launched, *TRAIN_ARGS, "--strategy", strategy, "--device", "cuda"),
+        (*TRAIN_ARGS, "--strategy", strategy, "--stages", "2", "--device", "cuda"),
+        (*TRAIN_ARGS, "--strategy", plain, "--stages", "2", "--engine", "one", "--device", "cpu"),
     ):
         completed = subprocess.run(
             [sys.executable, *command], cwd=tmp_path, capture_output=True, text=True, timeout=600
         )
         assert completed.returncode == 0, completed.stderr
         losses.append(json.loads(completed.stdout)["metrics"]["test_loss"]["value"])
-    assert losses[0] == pytest.approx(losses[1], rel=0.02)
+    assert losses[:2] == pytest.approx([losses[2]] * 2, rel=0.02)
