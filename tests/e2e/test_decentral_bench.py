@@ -52,6 +52,7 @@ def test_tiny_bench_completes_and_report_reproduces_it(
         "result.json",
         "report.html",
         "figures",
+        "models",
         "tables",
     }
     again = run_json_command("decentral", "report", "run", "--out", "again")

@@ -22,9 +22,10 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from mlscale.core.tasks.batch import Batch
-    from mlscale.decentral.training.trainer import BackwardPass
 
     ComputeLoss = Callable[[nn.Module, Batch], Tensor]
+    BackwardPass = Callable[[int, Tensor], Tensor]
+    """Backpropagates a replica's loss, given its index in this process. Returns the loss to log."""
 
 
 class Replica:

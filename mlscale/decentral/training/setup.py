@@ -163,8 +163,6 @@ def build_training_setup(config: TrainConfig, task: TrainingTask | None = None) 
     topology = build_topology_schedule(config, steps)
     warnings = check_schedule_compatible(config.algorithm, [graph for _, graph in topology.stages])
     warnings += _warn_about_unused_options(config, config.epochs * steps)
-    if task.optimizer is not None and config.optimizer != "sgd":
-        warnings.append("--optimizer has no effect: the task defines its own optimizer")
     if config.on_failure == "continue":
         check_fault_tolerant(config.algorithm)
     return TrainingSetup(config, task, parts, batch, steps, topology, tuple(warnings), load_s)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.tasks.batch import Batch
-    from mlscale.decentral.training.trainer import BackwardPass
+    from mlscale.decentral.training.replica import BackwardPass
 
     Loss = Callable[[Tensor, Tensor], Tensor]
 

@@ -5,11 +5,9 @@ Shape letters: N replicas in this process; P parameters; K parameter tensors.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
-from torch import Tensor
 
 from mlscale.core.errors import DivergenceError
 from mlscale.core.seeding import derive_seed
@@ -20,14 +18,14 @@ from mlscale.decentral.training.all_reduce import GlobalBatchAllReduce
 from mlscale.decentral.training.randomness import seed_model_rngs
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
+
+    from torch import Tensor
 
     from mlscale.core.tasks.batch import Batch
     from mlscale.decentral.exchange.flat import ParameterLayout
     from mlscale.decentral.training.optimizer import ReplicaOptimizer
-
-BackwardPass = Callable[[int, Tensor], Tensor]
-"""Backpropagates a replica's loss, given its index in this process. Returns the loss to log."""
+    from mlscale.decentral.training.replica import BackwardPass
 
 
 class Replicas(Protocol):
