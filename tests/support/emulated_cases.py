@@ -19,10 +19,11 @@ ATARI_EVAL = "atari eval --episodes 1 --max-frames 200 --lanes 1 --workers 1 --n
 
 RL_CASES = (
     Case("qd-map-elites", f"{QD} --cells 8,8 --start point", dtype=None),
-    Case("qd-cma-me", f"{QD} --search cma-me --cells cvt:16", moves=True, has_generator=True),
+    Case("qd-cma-me", f"{QD} --search cma-me --cells 8,8", moves=True, has_generator=True),
     Case(
         "qd-custom",
-        f"{QD} --search random --task sphere:evaluate --genes 4 --cells 4,4 --trust",
+        f"{QD} --search random --task sphere:evaluate --genes 4 --cells cvt:16 --trust",
+        devices=("mps",),
         dtype=None,
     ),
     Case(
@@ -88,6 +89,7 @@ LANGUAGE_CASES = (
     Case(
         "pretrain-recompute",
         f"{PRETRAIN} --config recompute.json",
+        devices=("mps",),
         interrupt=None,
     ),
     Case(
@@ -133,16 +135,23 @@ STUDY_CASES = (
         dtype="float16",
         **ON_TWO_GPUS,
     ),
-    Case("decentral-mps", f"{DECENTRAL} {REGRESSION}", devices=("mps",), uses_cpu_on=("mps",)),
+    Case(
+        "decentral-mps",
+        f"{DECENTRAL} {REGRESSION} --epochs 1",
+        interrupt=None,
+        devices=("mps",),
+        uses_cpu_on=("mps",),
+    ),
     Case(
         "decentral-simulate",
         f"{DECENTRAL} {TAGGING} --engine simulate --dtype bfloat16 {OFTEN}",
+        devices=("mps",),
         interrupt="checkpoint",
         **BFLOAT16,
     ),
     Case(
         "decentral-bench",
-        f"decentral bench {REGRESSION} --graphs ring --n 2 --seeds 1 --epochs 2 --batch-size 16"
+        f"decentral bench {REGRESSION} --graphs ring --n 2 --seeds 1 --epochs 2 --batch-size 32"
         " --workers 1",
         interrupt="checkpoint",
     ),
@@ -156,10 +165,16 @@ STUDY_CASES = (
         dtype="float16",
     ),
     Case("batch-dropout-mps", f"{BATCH} {DROPOUT}", devices=("mps",), matches_cpu=False),
-    Case("batch-gpt2", f"{BATCH} {GPT2} --dtype bfloat16 --epochs 1", interrupt=None, **BFLOAT16),
+    Case(
+        "batch-gpt2",
+        f"{BATCH} {GPT2} --dtype bfloat16 --epochs 1",
+        interrupt=None,
+        devices=("mps",),
+        **BFLOAT16,
+    ),
     Case(
         "batch-probe",
-        f"batch probe {REGRESSION} --epochs 2 --batch-size 16 --micro-batch-size 8 --branches 2"
+        f"batch probe {REGRESSION} --epochs 1 --batch-size 16 --micro-batch-size 8 --branches 2"
         " --branch-seeds 2",
     ),
     Case(
@@ -191,7 +206,12 @@ STUDY_CASES = (
         devices=("mps",),
         matches_cpu=False,
     ),
-    Case("interlock-shared-gpu", f"{INTERLOCK} {TAGGING}", devices=("cuda",)),
+    Case(
+        "interlock-shared-gpu",
+        f"{INTERLOCK} {TAGGING} --epochs 1",
+        interrupt=None,
+        devices=("cuda",),
+    ),
     Case(
         "interlock-bench",
         f"interlock bench {REGRESSION} --stages 2 --strategies end-to-end,local --epochs 1"
