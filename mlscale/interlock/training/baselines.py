@@ -46,7 +46,9 @@ class BaselineRunner(PipelineRunner):
     def __init__(self, pipeline: PipelineSetup, stage: PipelineStage) -> None:
         super().__init__(stage, pipeline.get_routes(0))
         config, self._pipeline = pipeline.config, pipeline
-        self._examples = _make_boundary_examples(pipeline)[stage.number : stage.number + 2]
+        boundaries = _make_boundary_examples(pipeline)[stage.number : stage.number + 2]
+        self._examples = [get_hidden_state(boundary) for boundary in boundaries]
+        self._has_side_inputs = isinstance(boundaries[0], tuple)
         # Without examples, PyTorch would infer the shapes with an extra forward pass, which
         # updates batch norm statistics.
         inputs, outputs = (example.to(stage.device, copy=True) for example in self._examples)
@@ -112,8 +114,8 @@ class BaselineRunner(PipelineRunner):
         inputs: Any = hidden
         if stage.number == 0:
             inputs = self._micro_batches[index].inputs
-        elif (side_inputs := self.transport.receive(stage.number - 1)) is not None:
-            inputs = (hidden, *side_inputs)
+        elif self._has_side_inputs:
+            inputs = (hidden, *self.transport.receive(stage.number - 1))
         with stage.seed_rng("body", index), autocast(stage.dtype, stage.device):
             outputs = stage.body(clone_tensors(inputs))
         if stage.route.is_last:
@@ -122,10 +124,10 @@ class BaselineRunner(PipelineRunner):
         if hidden.shape != expected.shape:
             raise _make_shape_error(self._pipeline, [expected.shape], [hidden.shape])
         stage.activations.record(hidden)
-        side_inputs = outputs[1:] if isinstance(outputs, tuple) else None
-        self._sends += self.transport.post_send(
-            stage.number + 1, CONTROL_TAG, None, side_inputs, via_cpu=True
-        )
+        if isinstance(outputs, tuple):
+            self._sends += self.transport.post_send(
+                stage.number + 1, CONTROL_TAG, None, outputs[1:], via_cpu=True
+            )
         hidden = hidden.to(expected.dtype).contiguous()
         return hidden if hidden.requires_grad else hidden.detach().requires_grad_()  # frozen stage
 
@@ -176,14 +178,15 @@ def _make_shape_error(
     )
 
 
-def _make_boundary_examples(pipeline: PipelineSetup) -> list[Tensor]:
-    """Return an example of each stage's input to the schedule, and of the last stage's output."""
+def _make_boundary_examples(pipeline: PipelineSetup) -> list[Any]:
+    """Return the activations before and after each stage, with placeholders at both ends."""
     batch = pipeline.task.get_batch(*next(pipeline.iter_requests()))
     activations = pipeline.task.augment_batch(batch, torch.Generator()).inputs
-    examples = [torch.zeros(1)]
+    examples: list[Any] = [torch.zeros(1)]
     with torch.no_grad():
         for body in pipeline.build_network().bodies[:-1]:
             activations = body.eval()(activations)
             hidden = get_hidden_state(activations)
-            examples.append(torch.zeros(hidden.shape, dtype=hidden.dtype))
+            zeros = torch.zeros(hidden.shape, dtype=hidden.dtype)
+            examples.append((zeros, *activations[1:]) if isinstance(activations, tuple) else zeros)
     return [*examples, torch.zeros(1)]
