@@ -220,6 +220,13 @@ def run_branches(records=(), **settings):
     return run.records
 
 
+def test_probe_branches_scale_the_learning_rate_with_adascale() -> None:
+    unscaled, scaled = (run_branches(branches=(4,), lr_rule=rule) for rule in ("none", "adascale"))
+    assert unscaled[1]["branch"] == 32
+    assert scaled[0]["test_loss"] == pytest.approx(unscaled[0]["test_loss"])
+    assert scaled[1]["test_loss"] != pytest.approx(unscaled[1]["test_loss"])
+
+
 def test_probe_branches_are_independent_and_resume() -> None:
     records = run_branches(branches=(2, 4))
     assert run_branches(branches=(4,)) == [record for record in records if record["branch"] != 16]

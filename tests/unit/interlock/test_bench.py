@@ -2,8 +2,11 @@
 
 import pytest
 
+from mlscale.commands.base import Invocation
+from mlscale.commands.interlock import INTERLOCK_BENCH_COMMAND
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.results import Result
+from mlscale.core.runs import Run, open_run
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
 from mlscale.interlock.config import BenchConfig
 
@@ -155,3 +158,20 @@ def test_compare_strategies_warns_about_exploding_activations() -> None:
     (note,) = run.notes
     assert note.startswith("pairwise: ")
     assert "pairwise@1" in note
+
+
+def test_default_command_resumes_a_run_with_the_released_default_strategies(tmp_path) -> None:
+    released = BenchConfig(
+        strategies=("local", "pairwise", "3-wise", "end-to-end", "local+end-to-end")
+    )
+    run = open_run("interlock.bench", released, out=tmp_path / "old")
+    run.finish(Result(study=run.study))
+
+    def resolve(name, **options):
+        invocation = Invocation(
+            command=INTERLOCK_BENCH_COMMAND, config=BenchConfig(), out=tmp_path / name, **options
+        )
+        return INTERLOCK_BENCH_COMMAND.rewrite(invocation).config
+
+    assert resolve("old") == released
+    assert resolve("new") == resolve("old", overwrite=True) == BenchConfig()
