@@ -22,7 +22,8 @@ RL_CASES = (
     Case("qd-cma-me", f"{QD} --search cma-me --cells 8,8", moves=True, has_generator=True),
     Case(
         "qd-custom",
-        f"{QD} --search random --task sphere:evaluate --genes 4 --cells cvt:16 --trust",
+        f"{QD} --search random --task sphere:evaluate --genes 4 --cells cvt:16"
+        " --bounds 0,1,0,1 --trust",
         devices=("mps",),
         dtype=None,
     ),
