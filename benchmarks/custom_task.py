@@ -1,12 +1,13 @@
 """Benchmark a custom task in `decentral train` against a hand-written DDP and DataLoader loop.
 
-Run: python benchmarks/custom_task.py [--rounds 3] [--memory-rounds 2] [--epochs 2]
+Run: python benchmarks/custom_task.py [--rounds 3] [--memory-rounds 1] [--epochs 2]
 
 Both are whole commands with two single-threaded CPU ranks over gloo, from the start of Python until
 it exits: `mlscale decentral train --task FILE.py:make_task --algorithm allreduce --gpus 2`, and the
 same file under torchrun. They train the same model on the same data for the same number of steps,
 evaluate after each epoch and save the final model (see custom_task_workload.py). Only mlscale also
-validates the task, writes a checkpoint after each epoch and plots an HTML report.
+validates the task, writes a checkpoint after each epoch and plots an HTML report. Its ranks keep
+freed memory for reuse (see core/allocator.py), while the baseline uses glibc's defaults.
 
 throughput: training examples per second of wall time. Target: at least 0.95 times the baseline.
 
@@ -124,7 +125,7 @@ def main() -> None:
     """Run the benchmark and print its tables."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--memory-rounds", type=int, default=2)
+    parser.add_argument("--memory-rounds", type=int, default=1)
     parser.add_argument("--epochs", type=int, default=2)
     args = parser.parse_args()
     print(f"Python {platform.python_version()}, torch {version('torch')}, {platform.machine()}")
