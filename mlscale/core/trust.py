@@ -77,7 +77,8 @@ def check_config_file_trust(
             "if you trust the files that it references, pass --trust",
         )
     for name, value in _iter_code_references(settings):
-        if name not in typed and is_untrusted_reference(value, file):
+        is_authorized = name in typed or (name == "task" and TRUST_FIELD in typed)
+        if not is_authorized and is_untrusted_reference(value, file):
             flag = format_shell_command([format_flag(name), value])
             raise UserError(
                 f"{file} references code in an untrusted directory: {value}",

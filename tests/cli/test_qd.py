@@ -42,7 +42,7 @@ def test_qd_resume_does_not_import_untrusted_task(capsys: pytest.CaptureFixture[
     Path("other_qd_task.py").write_text("raise SystemExit('imported')\n")
     capsys.readouterr()
     assert run_command(["runs", "resume", "run"]) == 2
-    assert "names custom code" in capsys.readouterr().err
+    assert "requires --trust" in capsys.readouterr().err
 
 
 def test_qd_run_directory_may_share_name_with_task_module(
