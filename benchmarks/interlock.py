@@ -32,14 +32,14 @@ from torch import nn
 
 from mlscale.core.tasks.registry import make_task
 from mlscale.core.tasks.text_models import ByteGPT
-from mlscale.interlock.config import (
+from mlscale.interlock.config import TrainConfig
+from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
+from mlscale.interlock.stage import PipelineStage
+from mlscale.interlock.strategies import (
     BASELINE_STRATEGIES,
-    TrainConfig,
     get_strategy_name,
     parse_strategy_reach,
 )
-from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
-from mlscale.interlock.stage import PipelineStage
 from mlscale.interlock.training.learner import build_stage_trainer, build_stage_trainers
 from mlscale.interlock.training.loop import SingleProcessRunner, make_stage_runner, train_steps
 from mlscale.interlock.training.setup import PipelineSetup

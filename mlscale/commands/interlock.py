@@ -11,12 +11,12 @@ from mlscale.core.stored_runs import read_run
 from mlscale.core.tasks.options import make_task_defaults
 from mlscale.interlock.config import (
     BENCH_PRESETS,
-    DEFAULT_STRATEGIES,
     TRAIN_PRESETS,
     BenchConfig,
     PlanConfig,
     TrainConfig,
 )
+from mlscale.interlock.strategies import DEFAULT_STRATEGIES
 
 FINETUNING_DEFAULTS = {"optimizer": "adamw", "epochs": 3, "batch": 16}
 """The defaults of `--model` runs, apart from their learning rates."""

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from mlscale.decentral.training.setup import TrainingSetup
     from mlscale.decentral.training.trainer import Replicas
 
+BATCH_NORM_TYPES = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 BATCH_NORM_CALIBRATION_EXAMPLES = 2_000
 BATCH_NORM_CALIBRATION_BATCH_SIZE = 200
 """For built-in tasks. Other models use the training batch size, which is known to fit in memory."""
@@ -191,7 +192,7 @@ class MeanModel:
         norms = [
             module
             for module in model.train().modules()
-            if isinstance(module, nn.modules.batchnorm._BatchNorm)
+            if isinstance(module, BATCH_NORM_TYPES)
             and module.training
             and module.track_running_stats
             and module.momentum != 0

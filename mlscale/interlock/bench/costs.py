@@ -18,9 +18,9 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.checkpoint import checkpoint
 
 from mlscale.core.tasks.batch import list_tensors, map_tensors
-from mlscale.interlock.config import parse_method, parse_strategy_reach
 from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
 from mlscale.interlock.schedule import TASK_PRIORITIES, StageTask, make_forward_task
+from mlscale.interlock.strategies import parse_method, parse_strategy_reach
 from mlscale.interlock.training.learner import build_stage_trainers
 from mlscale.interlock.training.loop import iter_batches
 

@@ -29,8 +29,8 @@ from mlscale.core.sweep import (
     make_metric,
     select_best_lr,
 )
-from mlscale.interlock.config import parse_method, parse_strategy_reach
 from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
+from mlscale.interlock.strategies import parse_method, parse_strategy_reach
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

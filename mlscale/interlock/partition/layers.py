@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.batch import call_model
 from mlscale.core.tasks.text_models import ByteGPT
+from mlscale.core.tensor_ops import get_version
 from mlscale.core.user_code import translate_user_errors
 from mlscale.interlock.partition.inspection import (
     clone_tensors,
@@ -162,12 +163,21 @@ def _group_layers(
             if problem and is_strict:
                 raise SplitError(f"layer {number - 1} returns {problem}")
             can_start = can_start and not problem
-            version = get_hidden_state(inputs)._version if can_start else None
+            is_modified = _watch_modification(get_hidden_state(inputs)) if can_start else None
             layer, activations = _bind_arguments(module, number, inputs)
-            if can_start and get_hidden_state(inputs)._version == version:
+            if is_modified is not None and not is_modified():
                 groups.append(nn.Sequential())
             groups[-1].append(layer)
     return list(groups)
+
+
+def _watch_modification(tensor: Tensor) -> Callable[[], bool]:
+    """Return a function that reports whether a tensor has since been modified in place."""
+    version = get_version(tensor)
+    if version is not None:
+        return lambda: get_version(tensor) != version
+    original = tensor.clone()
+    return lambda: not torch.equal(tensor, original)
 
 
 def _bind_arguments(module: nn.Module, number: int, inputs: Any) -> tuple[nn.Module, Any]:

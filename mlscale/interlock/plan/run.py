@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, TypedDict
 from mlscale.core.report.blocks import Column, KeyValueList, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.results import Result
-from mlscale.interlock.config import get_strategy_name
 from mlscale.interlock.plan.simulation import compute_1f1b_break_even, simulate_pipeline
+from mlscale.interlock.strategies import get_strategy_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -9,7 +9,7 @@ import torch
 from mlscale.core.devices import resolve_device
 from mlscale.core.errors import UserError
 from mlscale.core.training.precision import check_dtype_supported
-from mlscale.interlock.config import BASELINE_STRATEGIES
+from mlscale.interlock.strategies import BASELINE_STRATEGIES
 
 if TYPE_CHECKING:
     from mlscale.interlock.config import TrainConfig

@@ -23,7 +23,7 @@ from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.trust import format_resume_command
-from mlscale.interlock.config import BASELINE_STRATEGIES
+from mlscale.interlock.strategies import BASELINE_STRATEGIES
 from mlscale.interlock.training.checkpoints import (
     StageCheckpoints,
     describe_checkpoint,

@@ -14,8 +14,9 @@ from torch import nn
 
 from mlscale.core.devices import resolve_device
 from mlscale.core.errors import UserError
-from mlscale.interlock.config import BASELINE_STRATEGIES, parse_strategy_reach
+from mlscale.core.tensor_ops import get_version
 from mlscale.interlock.routing import compute_gradient_routes
+from mlscale.interlock.strategies import BASELINE_STRATEGIES, parse_strategy_reach
 from mlscale.interlock.user_loop.calls import reword
 
 if TYPE_CHECKING:
@@ -156,6 +157,6 @@ class HeadUpdateCheck:
         if self._is_done:
             return False
         previous = self._versions
-        self._versions = [sum(param._version for param in group) for group in self._groups]
+        self._versions = [sum(get_version(param) or 0 for param in group) for group in self._groups]
         self._is_done = previous is not None and previous[0] != self._versions[0]
         return self._is_done and previous is not None and previous[1] == self._versions[1]
