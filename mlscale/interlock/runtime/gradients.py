@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
     from mlscale.interlock.partition import TiedWeight
     from mlscale.interlock.routing import GradientRoute
-    from mlscale.interlock.runtime.transport import Transport
-    from mlscale.interlock.stage import PipelineStage
 
 
 def are_stages_synchronized(first_route: GradientRoute, num_stages: int, has_ties: bool) -> bool:
@@ -33,34 +31,6 @@ def get_tied_gradient(tie: TiedWeight) -> Tensor:
     """Return this stage's dense gradient of a tied weight, which is zero if it has none."""
     gradient = tie.parameter.grad
     return torch.zeros_like(tie.parameter) if gradient is None else gradient.to_dense()
-
-
-def clip_gradients(
-    stage: PipelineStage, max_norm: float, transport: Transport | None = None
-) -> Tensor:
-    """Clip a stage's gradients, and return their L2 norm before clipping.
-
-    With a transport, the norm is that of all stages, in which each tied weight counts once.
-    """
-    copies = {tie.parameter for tie in stage.ties if tie.stages[0] != stage.number}
-    gradients = {param: param.grad for param in stage.parameters() if param.grad is not None}
-    norms = [
-        torch.linalg.vector_norm(gradient.to_dense()).float()
-        for param, gradient in gradients.items()
-        if param not in copies
-    ]
-    norm = _combine_norms([torch.zeros((), device=stage.device), *norms])
-    if transport is not None:
-        norm = transport.reduce(norm, range(transport.world_size), _combine_norms)
-    factor = (max_norm / (norm + 1e-6)).clamp(max=1.0)  # as in torch.nn.utils.clip_grad_norm_
-    for gradient in gradients.values():
-        gradient.mul_(factor)
-    return norm
-
-
-def _combine_norms(norms: list[Tensor]) -> Tensor:
-    total: Tensor = torch.linalg.vector_norm(torch.stack(norms))
-    return total
 
 
 class GradientStash:

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
 from mlscale.interlock.runtime.activations import describe_activation_growth
-from mlscale.interlock.runtime.gradients import clip_gradients
+from mlscale.interlock.runtime.clipping import clip_gradients
 from mlscale.interlock.runtime.runner import PipelineRunner
 from mlscale.interlock.runtime.transport import DEFAULT_TIMEOUT_S, Transport
 from mlscale.interlock.user_loop.building import split_model

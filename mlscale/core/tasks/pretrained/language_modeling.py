@@ -130,7 +130,7 @@ def build_language_modeling_task(
         split = (num_sequences - num_test) * stride
         train_P, test_P = train_P[:split], train_P[split:]
 
-    train: Any = pack(train_P)
+    train: Any = pack(train_P if max_train is None else train_P[: max_train * stride])
     test: Any = pack(test_P)
     notes.append(f"{len(train):,} training and {len(test):,} test sequences of {seq_len} tokens")
     if is_masked:
