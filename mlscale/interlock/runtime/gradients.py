@@ -1,4 +1,4 @@
-"""The gradient bookkeeping of a batch: float16 loss scaling, tied weights and clipping.
+"""The gradient bookkeeping of a batch: float16 loss scaling and tied weights.
 
 Each stage has its own loss scale, and gradients travel between stages unscaled in float32. Stages
 that do not wait for each other therefore need not agree on a scale.
