@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -54,15 +55,17 @@ def run_and_print(invocation: Invocation[Any], *, as_json: bool, quiet: bool) ->
         MlscaleError: If the command fails. A partial result is printed first.
         SystemExit: If the result is incomplete, or another rank has already reported the error.
     """
-    reporter = TerminalReporter(quiet=quiet, plain=as_json)
+    reporter, stdout = TerminalReporter(quiet=quiet, plain=as_json), sys.stdout
 
     def print_partial_result(finished: FinishedRun) -> None:
         reporter.close()
         if as_json or finished.document["tables"]:
-            _print_result(finished, as_json=as_json, quiet=quiet)
+            with contextlib.redirect_stdout(stdout):
+                _print_result(finished, as_json=as_json, quiet=quiet)
 
     try:
-        with reporter:
+        # Stdout is reserved for the result, so what a user's model or agent prints goes to stderr.
+        with contextlib.redirect_stdout(sys.stderr), reporter:
             finished = execute(invocation, reporter, print_partial_result)
     except AlreadyReportedError as error:
         if get_torchrun_rank():

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from mlscale.cli.main import run_command
 from mlscale.commands.registry import get_all_commands
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.config import to_dict
@@ -72,3 +73,26 @@ def test_task_learning_rate_applies_unless_one_is_given(command, tmp_path):
 def test_options_must_select_exactly_one_task(command, options, message):
     with pytest.raises(UserError, match=message):
         resolve_config(command, options)
+
+
+PRINTING_TASK = """
+import torch, mlscale
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        print("debug output")
+        return super().forward(x)
+def make_task():
+    data = [(torch.ones(2), 0)] * 16
+    return mlscale.Task(model=lambda: Model(2, 2), train=data, test=data)
+"""
+
+
+@pytest.mark.usefixtures("blank_figures")
+def test_model_output_does_not_corrupt_json(tmp_path, capsys):
+    (tmp_path / "noisy.py").write_text(PRINTING_TASK)
+    task = f"{tmp_path / 'noisy.py'}:make_task"
+    flags = ["--task", task, "--epochs", "1", "--json", "--out", str(tmp_path / "run")]
+    assert run_command(["batch", "train", *flags]) == 0
+    captured = capsys.readouterr()
+    assert json.loads(captured.out)["status"] == "complete"
+    assert "debug output" in captured.err
