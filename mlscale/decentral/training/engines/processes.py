@@ -17,6 +17,7 @@ import torch
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict, to_dict
+from mlscale.core.devices import set_torch_threads
 from mlscale.core.distributed.local import (
     HEARTBEAT_INTERVAL_S,
     EpochCollector,
@@ -28,6 +29,7 @@ from mlscale.core.distributed.local import (
     wait_until_all_stop,
 )
 from mlscale.core.engine.jobs import Progress
+from mlscale.core.environment import count_usable_cpus
 from mlscale.core.errors import DivergenceError
 from mlscale.core.trust import format_resume_command
 from mlscale.decentral.exchange.group import make_mixer
@@ -133,8 +135,19 @@ class ReplicaCollector(EpochCollector):
         ]
         states = CheckpointStates(directories, len(directories))
         rank_reports = [ReplicaEpochReport(**report) for report in reports.values()]
-        self._observer.log_epoch(
-            epoch, rank_reports, states, torch.stack(states.read("norms")).numpy()
+        norms_NK = torch.stack(states.read("norms")).numpy()
+        set_torch_threads(self._count_evaluation_threads(epoch))
+        try:
+            self._observer.log_epoch(epoch, rank_reports, states, norms_NK)
+        finally:
+            set_torch_threads()
+
+    def _count_evaluation_threads(self, epoch: int) -> int:
+        """After the last epoch, a custom model is evaluated on the idle replicas' cores."""
+        config = self._setup.config
+        is_last = epoch + 1 == config.epochs
+        return (
+            min(config.gpus, count_usable_cpus()) if is_last and self._setup.task.is_custom else 1
         )
 
     def continue_without(self, rank: int, event: JobFailed) -> bool:
