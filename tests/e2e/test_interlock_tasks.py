@@ -10,6 +10,7 @@ from pipeline_oracle import train_plain_loop
 from runner import TIMEOUT_S, start_mlscale, wait_until
 from safetensors.torch import load_file
 
+from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.config import from_dict
 from mlscale.interlock.config import TrainConfig
 
@@ -59,7 +60,12 @@ def test_interrupted_processes_resume_exactly_within_an_epoch(run_cli, tmp_path)
     arguments = make_arguments("classification", *options)
     stopped = (*arguments, "--loader-workers", "1", "--config", "often.json", "--out", "stopped")
     running = start_mlscale(*stopped, cwd=tmp_path)
-    wait_until(lambda: any(tmp_path.glob("stopped/checkpoints/stage-2-steps/[0-9]*")), running)
+    # Ctrl-C saves a checkpoint only after every stage has reported a step.
+    directories = [tmp_path / f"stopped/checkpoints/stage-{index}-steps" for index in range(3)]
+    wait_until(
+        lambda: all(max(list_checkpoint_steps(path), default=0) >= 4 for path in directories),
+        running,
+    )
     running.send_signal(signal.SIGINT)
     _, errors = running.communicate(timeout=TIMEOUT_S)
     assert running.returncode == 130, errors
