@@ -10,7 +10,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mlscale.core.errors import UserError
 from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
 from mlscale.tokenize.tokenizer.saving import is_saved_completely, serialize_tokenizer
-from mlscale.tokenize.train.run import TOKENIZER_FILES, get_variant_name, make_variants
+from mlscale.tokenize.train.run import (
+    TOKENIZER_FILES,
+    get_pre_tokenization_version,
+    get_variant_name,
+    make_variants,
+)
 from mlscale.tokenize.train.training import (
     VocabularyTrainingJob,
     plan_training_jobs,
@@ -108,7 +113,12 @@ class TokenizerPairTrainer:
             WorkFailed: A trainer failed.
         """
         config, sizes = self._config, self._config.sizes
-        variants = make_variants(config, config.models, COMPARED_SPACE_TREATMENTS)
+        variants = make_variants(
+            config,
+            config.models,
+            COMPARED_SPACE_TREATMENTS,
+            pre_tokenization=get_pre_tokenization_version(self._run),
+        )
         jobs = plan_multi_size_jobs(variants, sizes)
         for source in dict.fromkeys(job.training.source for job in jobs):
             counts, initial_alphabet = (
@@ -167,6 +177,7 @@ class TokenizerPairTrainer:
                 "sha256": vocabulary.sha256(),
                 "training_s": round(elapsed_s, 3),
                 "corpus_sha256": self._corpus["sha256"],
+                "pre_tokenization": variant.pre_tokenization,
             }
         )
 

@@ -117,6 +117,8 @@ def iter_probe_texts(tokenizer: Tokenizer) -> Iterator[str]:
     yield from CHUNKING_PROBE_TEXTS
     for token in tokenizer.backend.get_added_tokens_decoder().values():
         yield f"some {token.content} text,{token.content} or{token.content} ."
+        if token.content != token.content.strip():  # its own space may be the only one
+            yield f"some {token.content.strip()} text"
     to_text = from_byte_level if tokenizer.byte_level else str
     spaced = (to_text(piece).replace(WORD_START_MARKER, " ") for piece in tokenizer.vocabulary)
     for piece in itertools.islice(filter(INNER_SPACE_PATTERN.search, spaced), MAX_PROBED_TOKENS):

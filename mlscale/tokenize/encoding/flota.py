@@ -5,28 +5,37 @@ Pretrained Language Model Tokenizers" (ACL 2022, short papers), and its released
 the longest vocabulary token anywhere in the word (the leftmost on ties), then the longest in the
 remainder, until it has k tokens. The rest of the word is dropped. Deviation: a word without any
 known subword becomes one unknown token instead of no token.
+
+The released code supports BERT, GPT-2 and XLNet. For these and other third-party vocabularies with
+the same word-boundary markers, text is split as it is there: into words and single punctuation
+characters, each treated as if it followed a space. The tokenizer's normalizer is applied first.
 """
 
 from __future__ import annotations
 
 import itertools
 from dataclasses import fields
-from functools import cache
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+from tokenizers import Tokenizer as Backend
+from tokenizers.models import Unigram
 
 from mlscale.tokenize.encoding.token_codes import TOKEN_ID_SHIFT, WORD_START_BIT
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import (
     UNIT_SEPARATOR,
     WordEncoder,
-    get_unicode_normalizer,
     has_known_pre_tokenization,
+    is_plain_variant,
 )
 from mlscale.tokenize.tokenizer.splitting import (
+    BYTE_LEVEL_SPACE,
     CONTINUATION_PREFIX,
     WORD_START_MARKER,
+    make_marker_prefix_pre_tokenizer,
+    make_single_punctuation_pre_tokenizer,
     make_space_prefix_pre_tokenizer,
 )
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
@@ -36,8 +45,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from numpy.typing import NDArray
+    from tokenizers import Encoding
 
     from mlscale.tokenize.tokenizer.tokenizer import TokenStream
+
+FLOTA_MARKERS = (CONTINUATION_PREFIX, BYTE_LEVEL_SPACE, WORD_START_MARKER)
+"""Word-boundary markers of BERT, GPT-2 and XLNet, for which the paper defines FLOTA."""
+MAX_CACHED_WORDS = 1_000_000
 
 
 class FlotaPiece(NamedTuple):
@@ -57,12 +71,12 @@ class Flota:
     """
 
     def __init__(self, tokenizer: Tokenizer, max_pieces: int) -> None:
-        self._max_pieces = max_pieces
+        self._max_pieces, self._unk_id = max_pieces, tokenizer.unk_id
         self._to_piece = to_byte_level if tokenizer.byte_level else str
         excluded_ids = tokenizer.special_ids | tokenizer.space_ids
         self._ids = {
             piece: token_id
-            for piece, token_id in tokenizer.vocabulary.items()
+            for piece, token_id in tokenizer.backend.get_vocab(with_added_tokens=False).items()
             if token_id not in excluded_ids
         }
         self._longest = max(map(len, self._ids), default=0)
@@ -89,6 +103,13 @@ class Flota:
                     if len(selected) == self._max_pieces:
                         return sorted(selected)
         return sorted(selected)
+
+    def encode_word(self, word: str, *, marked: bool = True) -> list[FlotaPiece]:
+        """Return `pieces`, or the unknown token if the word has no known subword."""
+        pieces = self.pieces(word, marked=marked)
+        return (
+            pieces if pieces or self._unk_id is None else [FlotaPiece(0, len(word), self._unk_id)]
+        )
 
     def _find_token_id(self, part: str, *, starts: bool) -> int | None:
         """Look up a substring, preferring the form (marked or not) that suits its position."""
@@ -121,7 +142,6 @@ class FlotaEncoder(WordEncoder):
     def __init__(self, tokenizer: Tokenizer, stream: TokenStream, max_pieces: int) -> None:
         super().__init__(tokenizer, stream)
         self._flota = Flota(tokenizer, max_pieces)
-        self._unk_id = tokenizer.unk_id
 
     def pieces(self, unit: str, *, is_first: bool = False) -> list[FlotaPiece]:
         """Return the subwords of a unit, including the tokens of its leading space.
@@ -134,9 +154,7 @@ class FlotaEncoder(WordEncoder):
             ]
         has_space = unit.startswith(" ")
         word = unit[has_space:]
-        word_pieces = self._flota.pieces(word, marked=is_first or has_space)
-        if not word_pieces and self._unk_id is not None:
-            word_pieces = [FlotaPiece(0, len(word), self._unk_id)]
+        word_pieces = self._flota.encode_word(word, marked=is_first or has_space)
         if not has_space:
             return word_pieces
         lead = [FlotaPiece(0, 1, code >> TOKEN_ID_SHIFT) for code in self._lead]
@@ -172,70 +190,107 @@ class FlotaEncoding(NamedTuple):
 
 
 class FlotaBackend:
-    """Drop-in replacement for the backend of an mlscale tokenizer that encodes with FLOTA.
+    """Drop-in replacement for a tokenizer's backend that encodes with FLOTA.
 
     All other attributes are delegated to the original backend.
     """
 
     def __init__(self, tokenizer: Tokenizer, max_pieces: int) -> None:
         self._backend = tokenizer.backend
-        encoder = FlotaEncoder(tokenizer, "kept", max_pieces)
-        self._pieces = cache(encoder.pieces)
-        self._normalizer = get_unicode_normalizer(tokenizer.backend)
-        self._pre_tokenizer = make_space_prefix_pre_tokenizer()
+        # A Unigram model without a vocabulary returns each normalized word as one unknown token.
+        self._splitter = Backend(Unigram([("", 0.0)], unk_id=0, byte_fallback=False))
+        self._splitter.normalizer = tokenizer.backend.normalizer
         self._is_marked = tokenizer.marker == WORD_START_MARKER
-        self._lead = " " if encoder.marks_words else ""
+        get_pieces: Callable[[str], list[FlotaPiece]]
+        if tokenizer.variant is not None and has_known_pre_tokenization(tokenizer):
+            make = (
+                make_marker_prefix_pre_tokenizer
+                if self._is_marked
+                else make_space_prefix_pre_tokenizer
+            )
+            self._splitter.pre_tokenizer = make(tokenizer.variant.pre_tokenization)
+            get_pieces = FlotaEncoder(tokenizer, "kept", max_pieces).pieces
+        else:
+            self._splitter.pre_tokenizer = make_single_punctuation_pre_tokenizer()
+            get_pieces = Flota(tokenizer, max_pieces).encode_word
+        self._pieces = lru_cache(MAX_CACHED_WORDS)(get_pieces)
+        tokens = tokenizer.backend.get_added_tokens_decoder()
+        added = {token_id: tokens[token_id] for token_id in sorted(tokenizer.added_ids)}
+        self._splitter.add_tokens(list(added.values()))
+        self._added_ids = {
+            self._splitter.token_to_id(token.content): token_id for token_id, token in added.items()
+        }
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._backend, name)
 
     def encode_batch(
-        self, texts: Iterable[str], *, add_special_tokens: bool = False
+        self, texts: Sequence[str], *, add_special_tokens: bool = False
     ) -> list[FlotaEncoding]:
         """Encode a batch of texts; special tokens are never added."""
-        return [self._encode(text) for text in texts]
+        return list(map(self._encode, texts, self._splitter.encode_batch(texts)))
 
-    def _encode(self, text: str) -> FlotaEncoding:
+    def _encode(self, text: str, words: Encoding) -> FlotaEncoding:
         encoding = FlotaEncoding([], [], [])
-        prefixed = self._lead + (text.replace(WORD_START_MARKER, " ") if self._is_marked else text)
-        for word_id, (unit, (begin, end)) in enumerate(
-            self._pre_tokenizer.pre_tokenize_str(prefixed)
-        ):
-            normalized = self._normalizer.normalize_str(unit) if self._normalizer else unit
-            for piece in self._pieces(normalized):
-                first = begin + piece.begin
-                last = end if piece.end == len(normalized) else begin + piece.end
+        units = zip(words.ids, words.tokens, words.offsets, strict=True)
+        for word_id, (splitter_id, token, (begin, end)) in enumerate(units):
+            unit = token.replace(WORD_START_MARKER, " ") if self._is_marked else token
+            if splitter_id in self._added_ids:
+                pieces, origin = [FlotaPiece(0, len(unit), self._added_ids[splitter_id])], begin
+            else:
+                # A space that the normalizer inserted takes up no room in the text.
+                is_inserted = unit[0] == " " and not _is_space(text[begin : begin + 1])
+                pieces, origin = self._pieces(unit), begin - is_inserted
+            for piece in pieces:
+                # Normalization may have changed the length, so keep the offsets within the word.
+                first = max(begin, min(origin + piece.begin, end - 1))
+                last = end if piece.end == len(unit) else min(origin + piece.end, end)
                 encoding.ids.append(piece.number)
-                encoding.offsets.append(
-                    (self._to_text_offset(first, end), self._to_text_offset(last, end))
-                )
+                encoding.offsets.append((first, last))
                 encoding.word_ids.append(word_id)
         return encoding
 
-    def _to_text_offset(self, offset: int, end: int) -> int:
-        """Map an offset to the original text, clamping it if normalization added characters."""
-        return max(0, min(offset, end) - len(self._lead))
+
+def _is_space(char: str) -> bool:
+    return char.isspace() or char == WORD_START_MARKER
 
 
 class FlotaTokenizer(Tokenizer):
-    """Tokenizer that segments words with FLOTA; create it with `make_flota_tokenizer`."""
+    """Tokenizer that segments words with FLOTA; create it with `make_flota_tokenizer`.
 
-    flota: Flota
+    Attributes:
+        flota: Segments words directly; None if they must pass through the backend first.
+    """
+
+    flota: Flota | None
 
     def _segment_uncached(self, words: Sequence[str]) -> None:
-        self._segments.update(zip(words, self.flota.segment_all(words), strict=True))
+        if self.flota is not None:
+            self._segments.update(zip(words, self.flota.segment_all(words), strict=True))
+            return
+        for word, encoding in zip(words, self.backend.encode_batch(list(words)), strict=True):
+            edges = sorted({0, len(word), *itertools.chain(*encoding.offsets)})
+            self._segments[word] = [word[begin:end] for begin, end in itertools.pairwise(edges)]
+
+
+def supports_flota(tokenizer: Tokenizer) -> bool:
+    """Return whether FLOTA is defined for a tokenizer's vocabulary."""
+    has_flota_marker = tokenizer.marker in FLOTA_MARKERS and not tokenizer.end_marker
+    return has_flota_marker or has_known_pre_tokenization(tokenizer)
 
 
 def make_flota_tokenizer(tokenizer: Tokenizer, max_pieces: int) -> Tokenizer:
-    """Wrap an mlscale tokenizer so that it keeps only each word's `max_pieces` longest subwords."""
+    """Wrap a tokenizer so that it keeps only each word's `max_pieces` longest subwords."""
     settings = {field.name: getattr(tokenizer, field.name) for field in fields(Tokenizer)}
     settings |= {
         "name": f"{tokenizer.name}+flota{max_pieces}",
         "kind": "flota",
         "backend": FlotaBackend(tokenizer, max_pieces),
+        "punctuation_is_word": True,
+        "variant": None,
     }
     wrapped = FlotaTokenizer(**settings)
-    wrapped.flota = Flota(tokenizer, max_pieces)
+    wrapped.flota = Flota(tokenizer, max_pieces) if is_plain_variant(tokenizer) else None
     return wrapped
 
 
@@ -250,11 +305,11 @@ def make_flota_tokenizers(
         return []
     wrapped = []
     for tokenizer in tokenizers:
-        if has_known_pre_tokenization(tokenizer):
+        if supports_flota(tokenizer):
             wrapped.append(make_flota_tokenizer(tokenizer, max_pieces))
         else:
             note(
-                f"skipping FLOTA for {tokenizer.name}, whose pre-tokenization may differ from "
-                "mlscale's"
+                f"skipping FLOTA for {tokenizer.name}, whose vocabulary does not mark word "
+                "boundaries as BERT, GPT-2 or SentencePiece does"
             )
     return wrapped

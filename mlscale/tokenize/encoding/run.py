@@ -148,6 +148,8 @@ class CorpusEncodingRun:
             if self._has_records_of(plan):
                 self._run.rewind(0)
             plan = f"{plan}-together"
+        if self._tokenizer.is_edited:
+            return self._get_edited_tokenizer_plan(plan)
         if not self._reads_tokenizer_json():
             return plan
         if self._has_records_of(plan):
@@ -159,6 +161,22 @@ class CorpusEncodingRun:
             )
             self._run.rewind(0)
         return f"{plan}-as-written"
+
+    def _get_edited_tokenizer_plan(self, plan: str) -> str:
+        """Return the fingerprint for an edited mlscale tokenizer, discarding incompatible shards.
+
+        Earlier versions ignored the edits, or the variant. The variant matters only for whitespace
+        tokens, so a run without it is continued if they were neither restored nor removed.
+        """
+        keeps_file_ids = self.stream == "kept" and self._tokenizer.spaces != "removed"
+        current = f"{plan}-as-written" if keeps_file_ids else f"{plan}-edited"
+        if any(map(self._has_records_of, {plan, f"{plan}-as-written"} - {current})):
+            self._run.note(
+                "an earlier version, whose token IDs for an edited tokenizer may differ, encoded "
+                "this output: encoding again from the start"
+            )
+            self._run.rewind(0)
+        return current
 
     def _has_records_of(self, plan: str) -> bool:
         records = self._run.records

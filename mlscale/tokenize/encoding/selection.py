@@ -6,19 +6,28 @@ Shape suffixes: T tokens; S texts.
 from __future__ import annotations
 
 from dataclasses import astuple
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from mlscale.core.errors import UserError
+from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
 from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
 from mlscale.tokenize.encoding.chunk_encoder import ChunkEncoder, iter_probe_texts
-from mlscale.tokenize.encoding.flota import FlotaEncoder
+from mlscale.tokenize.encoding.flota import FlotaEncoder, make_flota_tokenizer, supports_flota
 from mlscale.tokenize.encoding.token_codes import TokenCodes, to_token_codes
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
-from mlscale.tokenize.encoding.word_encoder import WordEncoder, has_known_pre_tokenization
+from mlscale.tokenize.encoding.word_encoder import (
+    WordEncoder,
+    has_known_pre_tokenization,
+    has_variant_normalizer,
+    is_plain_variant,
+)
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
     from mlscale.tokenize.encoding.token_codes import BulkEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
@@ -46,29 +55,44 @@ def make_bulk_encoder(
     `max_pieces` enables FLOTA with that many tokens per word.
 
     Raises:
-        UserError: FLOTA is requested for a tokenizer whose word boundaries are unknown.
+        UserError: FLOTA is requested for a vocabulary for which it is not defined.
     """
-    if not has_known_pre_tokenization(tokenizer):
-        if max_pieces is not None:
-            raise UserError(
-                f"FLOTA does not support {tokenizer.name}, whose pre-tokenization may differ from "
-                "mlscale's",
-                "use --flota with a tokenizer trained by `mlscale tokenize train`",
-            )
-        return _make_third_party_encoder(tokenizer, stream)
-    if max_pieces is None:
-        return CachedBulkEncoder(WordEncoder(tokenizer, stream))
-    return CachedBulkEncoder(FlotaEncoder(tokenizer, stream, max_pieces))
+    if max_pieces is not None and not supports_flota(tokenizer):
+        raise UserError(
+            f"FLOTA does not support {tokenizer.name}, whose vocabulary does not mark word "
+            "boundaries as BERT, GPT-2 or SentencePiece does",
+            "use --flota with such a tokenizer, or with one trained by `mlscale tokenize train`",
+        )
+    candidates: list[Callable[[], BulkEncoder]] = []
+    if has_known_pre_tokenization(tokenizer):
+        words = (
+            WordEncoder(tokenizer, stream)
+            if max_pieces is None
+            else FlotaEncoder(tokenizer, stream, max_pieces)
+        )
+        if is_plain_variant(tokenizer):
+            return CachedBulkEncoder(words)
+        if has_variant_normalizer(tokenizer):
+            return AddedTokenEncoder(tokenizer, words)
+        candidates.append(partial(AddedTokenEncoder, tokenizer, words))
+    if max_pieces is not None:
+        tokenizer = make_flota_tokenizer(tokenizer, max_pieces)
+    candidates += [
+        partial(CachedBulkEncoder, ChunkEncoder(tokenizer, stream, marks_starts=marks_starts))
+        for marks_starts in (False, True)
+    ]
+    return _select_exact_encoder(candidates, tokenizer, stream)
 
 
-def _make_third_party_encoder(tokenizer: Tokenizer, stream: TokenStream) -> BulkEncoder:
-    """Build a chunk-caching encoder if it is exact on probe texts, or a whole-text encoder."""
+def _select_exact_encoder(
+    candidates: Iterable[Callable[[], BulkEncoder]], tokenizer: Tokenizer, stream: TokenStream
+) -> BulkEncoder:
+    """Build the first candidate that is exact on probe texts, or else a whole-text encoder."""
     data = b"".join(TEXT_START_BYTE + text.encode() for text in iter_probe_texts(tokenizer))
     whole_text_encoder = WholeTextEncoder(tokenizer, stream)
     expected = whole_text_encoder.encode_bytes(data)
-    for marks_starts in (False, True):
-        encoder = ChunkEncoder(tokenizer, stream, marks_starts=marks_starts)
-        actual = CachedBulkEncoder(encoder).encode_bytes(data)
+    for make_encoder in candidates:
+        actual = make_encoder().encode_bytes(data)
         if all(map(np.array_equal, astuple(actual), astuple(expected))):
-            return CachedBulkEncoder(encoder)
+            return make_encoder()
     return whole_text_encoder

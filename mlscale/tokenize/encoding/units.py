@@ -4,7 +4,7 @@ A unit is a word or a punctuation run, together with its leading space. Any othe
 character is a unit by itself. Every tokenizer variant splits text at least at these boundaries, so
 a text's tokens are the concatenation of its units' tokens.
 
-Shape suffixes: N bytes; U units; M multibyte characters.
+Shape suffixes: N bytes; U units; M multibyte characters; E those that extend a run.
 """
 
 from __future__ import annotations
@@ -16,7 +16,12 @@ import numpy as np
 from tokenizers import Regex
 from tokenizers.pre_tokenizers import Split
 
-from mlscale.tokenize.tokenizer.splitting import WHITESPACE, WORD_PATTERN
+from mlscale.tokenize.tokenizer.splitting import (
+    FORMAT_CHARS,
+    MARK_PATTERN,
+    WHITESPACE,
+    WORD_CHAR_PATTERN,
+)
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -26,6 +31,8 @@ TEXT_START_BYTE = b"\xff"
 
 WORD_CLASS, PUNCTUATION_CLASS, WHITESPACE_CLASS, LEADING_SPACE_CLASS = 1, 2, 3, 4
 """Character classes; a leading space is attached to the word that follows it."""
+EXTENDS_RUN_BIT = 8
+"""Added to the class of a character that continues any word or punctuation run before it."""
 
 
 @cache
@@ -45,22 +52,26 @@ def _get_byte_classes() -> bytes:
 class CharClassifier:
     """Lazy classification of non-ASCII characters with the tokenizers' own regex engine.
 
-    Python's `re` cannot be used, because it defines word characters differently.
+    Python's `re` cannot be used, because it defines word characters differently. `version` is
+    that of the pre-tokenization patterns.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, version: int = 1) -> None:
         self._kind_of_code = np.zeros(0x110000, np.uint8)
+        self._kind_of_code[list(map(ord, WHITESPACE))] = WHITESPACE_CLASS
+        self._marks_extend_runs = version > 1
+        if version > 1:
+            self._kind_of_code[list(map(ord, FORMAT_CHARS))] = PUNCTUATION_CLASS | EXTENDS_RUN_BIT
 
     def classify(self, codes_M: NDArray[np.uint32]) -> NDArray[np.uint8]:
-        """Return the character classes of (M,) code points."""
+        """Return the character classes of (M,) code points, which may have `EXTENDS_RUN_BIT`."""
         kinds_M = self._kind_of_code[codes_M]
         if not kinds_M.all():
             new = np.unique(codes_M[kinds_M == 0])
-            in_word, in_punctuation = (
-                _match_chars(pattern, new) for pattern in WORD_PATTERN.split("|")
-            )
-            kinds = np.where(in_punctuation, PUNCTUATION_CLASS, WHITESPACE_CLASS)
-            self._kind_of_code[new] = np.where(in_word, WORD_CLASS, kinds)
+            in_word = _match_chars(WORD_CHAR_PATTERN, new)
+            self._kind_of_code[new] = np.where(in_word, WORD_CLASS, PUNCTUATION_CLASS)
+            if self._marks_extend_runs:
+                self._kind_of_code[new[_match_chars(MARK_PATTERN, new)]] |= EXTENDS_RUN_BIT
             kinds_M = self._kind_of_code[codes_M]
         return kinds_M
 
@@ -120,7 +131,30 @@ def _classify_multibyte_chars(
         more = length_M > offset
         codes_M[more] = codes_M[more] << 6 | text_N[at_M[more] + offset] & 0x3F
     kind_M = classifier.classify(codes_M.astype(np.uint32))
+    _extend_runs(kind_M, at_M, length_M, kind_N)
     for offset in range(4):
         more = length_M > offset
         kind_N[at_M[more] + offset] = kind_M[more]
     return kind_N, inside_N
+
+
+def _extend_runs(
+    kind_M: NDArray[np.uint8],
+    at_M: NDArray[np.intp],
+    length_M: NDArray[np.int64],
+    kind_N: NDArray[np.uint8],
+) -> None:
+    """Give each sequence of marks and format characters the class of its run, in place.
+
+    After whitespace, the first character of the sequence determines the class.
+    """
+    index_E = np.flatnonzero(kind_M >= EXTENDS_RUN_BIT)
+    if not len(index_E):
+        return
+    at_E, previous_E = at_M[index_E], index_E - 1
+    follows_multibyte_E = at_M[previous_E] + length_M[previous_E] == at_E
+    before_E = np.where(follows_multibyte_E, kind_M[previous_E], kind_N[at_E - 1])
+    before_E[at_E == 0] = WHITESPACE_CLASS
+    kind_E = np.where(before_E < WHITESPACE_CLASS, before_E, kind_M[index_E] - EXTENDS_RUN_BIT)
+    is_first_E = before_E < EXTENDS_RUN_BIT
+    kind_M[index_E] = kind_E[is_first_E][np.cumsum(is_first_E) - 1]

@@ -15,13 +15,11 @@ from mlscale.tokenize.encoding.token_codes import NON_WORD_BIT, TOKEN_ID_SHIFT, 
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE, CharClassifier, find_unit_boundaries
 from mlscale.tokenize.encoding.viterbi import ViterbiSegmenter
 from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WHITESPACE, WORD_START_MARKER
-from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
+from mlscale.tokenize.tokenizer.variants import build_normalizer, make_unicode_normalizer
 from mlscale.tokenize.tokenizer.vocabulary import to_byte_level
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
-    from tokenizers import Tokenizer as Backend
-    from tokenizers.normalizers import Normalizer
 
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
@@ -36,6 +34,8 @@ MIN_UNITS_FOR_VITERBI = 1_000
 class WordEncoder:
     """Unit encoder for mlscale tokenizers; its output matches encoding the whole text.
 
+    Added tokens and custom normalizers are left to `AddedTokenEncoder`.
+
     Attributes:
         marks_words: Whether word-initial tokens include the preceding space as a marker.
     """
@@ -45,6 +45,8 @@ class WordEncoder:
         from tokenizers import Tokenizer as Backend
         from tokenizers.models import Unigram
 
+        if tokenizer.variant is None:
+            raise ValueError(f"{tokenizer.name} does not have mlscale's pre-tokenization")
         self._byte_level = tokenizer.byte_level
         self._model = tokenizer.backend.model
         self._is_unigram = isinstance(self._model, Unigram)
@@ -58,8 +60,9 @@ class WordEncoder:
         self._has_spaces = tokenizer.marker != CONTINUATION_PREFIX
         self.marks_words = tokenizer.marker not in ("", CONTINUATION_PREFIX)
         self._lead = [] if self.marks_words else self.encode_space(" ")
-        self._classifier = CharClassifier()
-        self._normalizer = get_unicode_normalizer(tokenizer.backend)
+        self._classifier = CharClassifier(tokenizer.variant.pre_tokenization)
+        form = tokenizer.variant.normalise if has_variant_normalizer(tokenizer) else "none"
+        self._normalizer = make_unicode_normalizer(form)
         self._marker = WORD_START_MARKER.encode() if tokenizer.marker == WORD_START_MARKER else None
 
     def normalize(self, data: bytes) -> bytes:
@@ -174,17 +177,28 @@ class WordEncoder:
 
 def has_known_pre_tokenization(tokenizer: Tokenizer) -> bool:
     """Return whether a tokenizer is known to split text at mlscale's unit boundaries."""
-    return tokenizer.spaces != "unknown" and tokenizer.punctuation_is_word
+    return (
+        tokenizer.variant is not None
+        and tokenizer.spaces != "unknown"
+        and tokenizer.punctuation_is_word
+    )
 
 
-def get_unicode_normalizer(backend: Backend) -> Normalizer | None:
-    """Return the Unicode normalizer (NFC or NFKC) of an mlscale tokenizer, or None."""
-    settings = backend.normalizer.__getstate__().decode() if backend.normalizer else ""
-    return next(
-        (
-            make_unicode_normalizer(form)
-            for form in ("nfkc", "nfc")
-            if f'"{form.upper()}"' in settings
-        ),
-        None,
+def has_variant_normalizer(tokenizer: Tokenizer) -> bool:
+    """Return whether a tokenizer has exactly the normalizer of its mlscale variant."""
+    if tokenizer.variant is None:
+        return False
+    actual, expected = (
+        None if normalizer is None else normalizer.__getstate__()
+        for normalizer in (tokenizer.backend.normalizer, build_normalizer(tokenizer.variant))
+    )
+    return actual == expected
+
+
+def is_plain_variant(tokenizer: Tokenizer) -> bool:
+    """Return whether a tokenizer is an mlscale variant without added tokens or other changes."""
+    return (
+        has_known_pre_tokenization(tokenizer)
+        and has_variant_normalizer(tokenizer)
+        and not tokenizer.added_ids
     )

@@ -23,10 +23,11 @@ from mlscale.core.data.corpus.records import (
 from mlscale.core.data.text_files import TextFile
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import UserError
+from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
 from mlscale.tokenize.encoding.config import EncodeConfig
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
-from mlscale.tokenize.encoding.word_encoder import has_known_pre_tokenization
+from mlscale.tokenize.encoding.word_encoder import is_plain_variant
 from mlscale.tokenize.encoding.writing import ShardWriter
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
@@ -65,7 +66,7 @@ def encode_shards(
         if index in finished_shards:
             continue
         texts = _ShardReader(config, index, shard)
-        parts = texts if has_known_pre_tokenization(tokenizer) else _align_to_documents(texts)
+        parts = texts if is_plain_variant(tokenizer) else _align_blocks(texts, bulk_encoder)
         writer = ShardWriter(Path(payload["folder"]), index)
         yield from _encode_shard(bulk_encoder, parts, writer, texts, tokenizer.unk_id)
 
@@ -104,17 +105,20 @@ class _ShardReader:
         self.num_read = num_read
 
 
-def _align_to_documents(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Regroup blocks of text so that no document spans two blocks."""
-    buffer = b""
+def _align_blocks(parts: Iterable[bytes], bulk_encoder: BulkEncoder) -> Iterator[bytes]:
+    """Regroup blocks of text so that a document is split only where the encoder can continue it."""
+    pending: list[bytes] = []
     for part in parts:
-        buffer += part
-        split = buffer.rfind(TEXT_START_BYTE)
-        if split > 0:
-            yield buffer[:split]
-            buffer = buffer[split:]
-    if buffer:
-        yield buffer
+        split = part.rfind(TEXT_START_BYTE)
+        if split < 0 and isinstance(bulk_encoder, AddedTokenEncoder):
+            split = bulk_encoder.find_split_point(part)
+        if split >= 0 and (block := b"".join([*pending, part[:split]])):
+            yield block
+            pending = [part[split:]]
+        else:
+            pending.append(part)
+    if block := b"".join(pending):
+        yield block
 
 
 def _encode_shard(

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.tokenizer_files import is_legacy_model
+from mlscale.core.tokenizer_files import is_legacy_model, read_tokenizer_json
 from mlscale.tokenize.tokenizer.saving import METADATA_FILE, TOKENIZER_JSON, parse_metadata
 from mlscale.tokenize.tokenizer.sentencepiece_import import load_sentencepiece_model
 from mlscale.tokenize.tokenizer.third_party import (
@@ -18,9 +17,10 @@ from mlscale.tokenize.tokenizer.third_party import (
     load_from_directory,
     load_from_json,
     load_from_legacy_directory,
+    wrap_third_party_backend,
 )
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.variants import TokenizerVariant, build_backend
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant, build_backend, build_pre_tokenizer
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
@@ -53,10 +53,10 @@ def load_tokenizer(
         raise UserError(f"tokenizer not found: {path}", TOKENIZER_FORMATS_HINT)
     directory = path.parent if path.name in FILES_LOADED_WITH_DIRECTORY else path
     if (directory / METADATA_FILE).is_file():
-        tokenizer = _load_mlscale_tokenizer(directory)
-        if legacy or not _was_edited(tokenizer, directory / TOKENIZER_JSON):
+        tokenizer = _load_mlscale_tokenizer(directory, ignore_edits=legacy)
+        if not tokenizer.is_edited:
             return tokenizer
-    if not directory.is_dir():
+    elif not directory.is_dir():
         tokenizer = (
             load_sentencepiece_model(path) if path.suffix == ".model" else load_from_json(path)
         )
@@ -73,19 +73,6 @@ def load_tokenizer(
     return tokenizer
 
 
-def _was_edited(tokenizer: Tokenizer, file: Path) -> bool:
-    """Return whether an mlscale `tokenizer.json` was modified, e.g. by adding tokens."""
-    document = json.loads(file.read_text(encoding="utf-8"))
-    # The model is not compared, so any vocabulary will do.
-    placeholder = Vocabulary(model="wordpiece", pieces=SPECIAL_TOKENS)
-    expected = json.loads(build_backend(parse_variant(tokenizer.facts), placeholder).to_str())
-    added = [token["content"] for token in document.get("added_tokens") or ()]
-    steps = ("normalizer", "pre_tokenizer")
-    return added != list(SPECIAL_TOKENS) or any(
-        document.get(step) != expected[step] for step in steps
-    )
-
-
 def _derive_name(path: Path) -> str:
     """Name a tokenizer after its file, or after its directory if the file name is generic."""
     is_generic_name = path.name in (*FILES_LOADED_WITH_DIRECTORY, *SENTENCEPIECE_FILES)
@@ -95,8 +82,11 @@ def _derive_name(path: Path) -> str:
     return directory.name if path.is_dir() or is_generic_name else path.stem
 
 
-def _load_mlscale_tokenizer(directory: Path) -> Tokenizer:
-    """Load a tokenizer from an output directory of `mlscale tokenize train`."""
+def _load_mlscale_tokenizer(directory: Path, *, ignore_edits: bool) -> Tokenizer:
+    """Load a tokenizer from an output directory of `mlscale tokenize train`.
+
+    With `ignore_edits`, only the vocabulary is taken from `tokenizer.json`.
+    """
     try:
         metadata = parse_metadata((directory / METADATA_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
@@ -106,9 +96,14 @@ def _load_mlscale_tokenizer(directory: Path) -> Tokenizer:
         ) from error
     variant = parse_variant(metadata)
     try:
-        model = json.loads((directory / TOKENIZER_JSON).read_text(encoding="utf-8"))["model"]
-        vocabulary, name = parse_vocabulary(model, variant), directory.absolute().name
+        document = json.loads((directory / TOKENIZER_JSON).read_text(encoding="utf-8-sig"))
+        edits = set() if ignore_edits else _find_edited_components(document, variant)
+        if edits:
+            return _load_edited_tokenizer(directory, metadata, edits)
+        vocabulary, name = parse_vocabulary(document["model"], variant), directory.absolute().name
         return build_tokenizer(variant, vocabulary, name=name, path=directory, facts=metadata)
+    except UserError:
+        raise
     except OSError as error:
         raise UserError(f"cannot read {directory / TOKENIZER_JSON}: {error.strerror}") from error
     except Exception as error:  # truncated or edited
@@ -118,6 +113,39 @@ def _load_mlscale_tokenizer(directory: Path) -> Tokenizer:
         ) from error
 
 
+def _find_edited_components(document: Mapping[str, Any], variant: TokenizerVariant) -> set[str]:
+    """Return the keys of a `tokenizer.json` whose settings are not those of the variant."""
+    pieces = (*SPECIAL_TOKENS, *variant.special_tokens)
+    placeholder = Vocabulary(model=variant.model, pieces=pieces, scores=(0.0,) * len(pieces))
+    expected = json.loads(build_backend(variant, placeholder).to_str())
+    keys = ("added_tokens", "normalizer", "pre_tokenizer", "decoder")
+    edits = {key for key in keys if document.get(key) != expected[key]}
+    if _get_model_options(document["model"]) != _get_model_options(expected["model"]):
+        edits.add("model")
+    return edits
+
+
+def _get_model_options(model: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in model.items() if value and key not in ("vocab", "merges")}
+
+
+def _load_edited_tokenizer(directory: Path, metadata: dict[str, Any], edits: set[str]) -> Tokenizer:
+    """Load an edited `tokenizer.json` as written, with what still holds of its variant."""
+    variant = parse_variant(metadata)
+    tokenizer = wrap_third_party_backend(
+        read_tokenizer_json(directory / TOKENIZER_JSON), path=directory
+    )
+    tokenizer.facts, tokenizer.is_edited = metadata, True
+    if not edits & {"pre_tokenizer", "model"}:
+        tokenizer.variant, tokenizer.marker = variant, variant.marker
+    if "pre_tokenizer" not in edits:
+        tokenizer.spaces = variant.spaces
+        tokenizer.punctuation_is_word = bool(metadata.get("punctuation_is_word", True))
+        # As in `build_tokenizer`, spaces are removed from the output instead of the input.
+        tokenizer.backend.pre_tokenizer = build_pre_tokenizer(variant.with_spaces())
+    return tokenizer
+
+
 def parse_variant(metadata: Mapping[str, Any]) -> TokenizerVariant:
     """Build the tokenizer variant described by the contents of `mlscale_tokenizer.json`."""
     return TokenizerVariant(
@@ -125,6 +153,8 @@ def parse_variant(metadata: Mapping[str, Any]) -> TokenizerVariant:
         spaces=metadata["spaces"],
         byte_level=metadata["byte_level"],
         normalise=metadata["normalise"],
+        special_tokens=tuple(metadata.get("special_tokens", ())),
+        pre_tokenization=metadata.get("pre_tokenization", 1),
     )
 
 
@@ -147,15 +177,15 @@ def build_tokenizer(
     facts: dict[str, Any] | None = None,
 ) -> Tokenizer:
     """Build a `Tokenizer` from a trained vocabulary; the backend keeps spaces if it can."""
-    with_spaces = replace(variant, spaces="prime") if variant.spaces == "removed" else variant
     return Tokenizer(
         name=name or f"{variant.model}-{variant.spaces}",
         kind=variant.model,
         spaces=variant.spaces,
         path=path,
-        backend=build_backend(with_spaces, vocabulary),
+        backend=build_backend(variant.with_spaces(), vocabulary),
         marker=variant.marker,
         byte_level=variant.byte_level,
         punctuation_is_word=bool((facts or {}).get("punctuation_is_word", True)),
         facts=facts or {},
+        variant=variant,
     )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from tokenizers.processors import TemplateProcessing
+
 from mlscale.core.files import to_json
 from mlscale.tokenize.tokenizer.variants import build_backend
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
@@ -29,13 +31,21 @@ def serialize_tokenizer(
     corpus: dict[str, Any] | None = None,
 ) -> dict[str, str]:
     """Return the contents of a tokenizer directory's files, keyed by file name."""
-    settings = {
+    backend = build_backend(variant, vocabulary)
+    backend.post_processor = TemplateProcessing(
+        single="[CLS] $A [SEP]",
+        pair="[CLS] $A [SEP] $B:1 [SEP]:1",
+        special_tokens=[(token, backend.token_to_id(token)) for token in ("[CLS]", "[SEP]")],
+    )
+    settings: dict[str, Any] = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "clean_up_tokenization_spaces": False,
         **dict(zip(SPECIAL_TOKEN_KEYS, SPECIAL_TOKENS, strict=True)),
     }
+    if variant.special_tokens:
+        settings["additional_special_tokens"] = list(variant.special_tokens)
     return {
-        TOKENIZER_JSON: build_backend(variant, vocabulary).to_str(pretty=True),
+        TOKENIZER_JSON: backend.to_str(pretty=True),
         "tokenizer_config.json": to_json(settings) + "\n",
         METADATA_FILE: to_json(
             {
@@ -44,6 +54,8 @@ def serialize_tokenizer(
                 "spaces": variant.spaces,
                 "byte_level": variant.byte_level,
                 "normalise": variant.normalise,
+                "special_tokens": list(variant.special_tokens),
+                "pre_tokenization": variant.pre_tokenization,
                 "punctuation_is_word": True,
                 "vocabulary_size": len(vocabulary.pieces),
                 "vocabulary_sha256": vocabulary.sha256(),

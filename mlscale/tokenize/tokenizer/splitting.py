@@ -4,6 +4,10 @@ A chunk is a whitespace-delimited string. It consists of words (runs of letters,
 digits and connectors such as the underscore) and punctuation (runs of anything else). Whitespace is
 the explicit set of characters at which `str.split` splits, so that word counting in Python and
 pre-tokenization in `tokenizers` agree.
+
+Combining marks and format characters, such as the zero-width joiner, continue the word or
+punctuation run before them (rule WB4 of Unicode Standard Annex 29). In version 1 of the patterns,
+which stored tokenizers may have, a mark is always part of a word and a format character never is.
 """
 
 from __future__ import annotations
@@ -33,56 +37,96 @@ BYTE_LEVEL_SPACE = "\u0120"
 WHITESPACE = "".join(chr(code) for code in range(0x110000) if chr(code).isspace())
 _WHITE = "".join(f"\\x{{{ord(char):x}}}" for char in WHITESPACE)
 
-# Use [\w]: a bare \w also matches Latin-1 superscripts and fractions, which [^\w] matches too.
-WORD_PATTERN = rf"[\w]+|[^\w{_WHITE}]+"
-KEEP_SPACES_PATTERN = rf"{WORD_PATTERN}|[{_WHITE}]"
-MARKER_PREFIX_PATTERN = (
-    rf"{WORD_START_MARKER}?[\w]+|{WORD_START_MARKER}?[^\w{_WHITE}{WORD_START_MARKER}]+"
-    rf"|{WORD_START_MARKER}|[{_WHITE}]"
+PRE_TOKENIZATION_VERSION = 2
+"""Version of the patterns that new tokenizers get."""
+
+_FORMAT_RANGES = (
+    (0xAD, 0xAD), (0x61C, 0x61C), (0x70F, 0x70F), (0x180E, 0x180E), (0x200C, 0x200F),
+    (0x202A, 0x202E), (0x2060, 0x2064), (0x2066, 0x206F), (0xFEFF, 0xFEFF), (0x13430, 0x1343F),
+    (0x1BCA0, 0x1BCA3),
+)  # fmt: skip
+FORMAT_CHARS = "".join(
+    chr(code) for first, last in _FORMAT_RANGES for code in range(first, last + 1)
 )
-SPACE_PREFIX_PATTERN = rf" ?[\w]+| ?[^\w{_WHITE}]+|[{_WHITE}]"
+"""Invisible characters that do not end a word: joiners, the soft hyphen, directional marks etc.
+
+The zero-width space is not one of them, since it separates words.
+"""
+_FORMAT = "".join(f"\\x{{{first:x}}}-\\x{{{last:x}}}" for first, last in _FORMAT_RANGES)
+
+# Use [\w]: a bare \w also matches Latin-1 superscripts and fractions, which [^\w] matches too.
+WORD_CHAR_PATTERN = r"[\w]"
+MARK_PATTERN = r"\p{M}"
 
 _ASCII_WORDS = re.compile(r"\w+|[^\w\s]+", re.ASCII)
 _ASCII_SPACED = re.compile(r" ?\w+| ?[^\w\s]+", re.ASCII)
 CHUNKS_PER_BATCH = 1_000
 
 
-def make_keep_spaces_pre_tokenizer() -> PreTokenizer:
+def _get_run_patterns(version: int, separators: str = _WHITE) -> tuple[str, str]:
+    """Return the patterns of a word and of a punctuation run, which ends at `separators`."""
+    punctuation = rf"[^\w{separators}]"
+    if version == 1:
+        return r"[\w]+", f"{punctuation}+"
+    return rf"[\w][\w{_FORMAT}]*", f"{punctuation}[{punctuation}{MARK_PATTERN}]*"
+
+
+def _isolate(*alternatives: str) -> PreTokenizer:
+    return pre_tokenizers.Split(Regex("|".join(alternatives)), "isolated")
+
+
+def make_keep_spaces_pre_tokenizer(version: int = PRE_TOKENIZATION_VERSION) -> PreTokenizer:
     """Build a pre-tokenizer that yields words, punctuation runs and whitespace characters."""
-    return pre_tokenizers.Split(Regex(KEEP_SPACES_PATTERN), "isolated")
+    return _isolate(*_get_run_patterns(version), f"[{_WHITE}]")
 
 
-def make_remove_spaces_pre_tokenizer() -> PreTokenizer:
+def make_remove_spaces_pre_tokenizer(version: int = PRE_TOKENIZATION_VERSION) -> PreTokenizer:
     """Build a pre-tokenizer that yields words and punctuation runs, and drops whitespace."""
     return pre_tokenizers.Sequence(
         [
             pre_tokenizers.Split(Regex(rf"[{_WHITE}]+"), "removed"),
-            pre_tokenizers.Split(Regex(WORD_PATTERN), "isolated"),
+            _isolate(*_get_run_patterns(version)),
         ]
     )
 
 
-def make_marker_prefix_pre_tokenizer() -> PreTokenizer:
+def make_marker_prefix_pre_tokenizer(version: int = PRE_TOKENIZATION_VERSION) -> PreTokenizer:
     """Build a pre-tokenizer that attaches each word-start marker to the word that follows it."""
-    return pre_tokenizers.Split(Regex(MARKER_PREFIX_PATTERN), "isolated")
+    runs = _get_run_patterns(version, _WHITE + WORD_START_MARKER)
+    marked_runs = (f"{WORD_START_MARKER}?{run}" for run in runs)
+    return _isolate(*marked_runs, WORD_START_MARKER, f"[{_WHITE}]")
 
 
-def make_space_prefix_pre_tokenizer() -> PreTokenizer:
+def make_space_prefix_pre_tokenizer(version: int = PRE_TOKENIZATION_VERSION) -> PreTokenizer:
     """Build a pre-tokenizer that attaches each space to the word that follows it."""
-    return pre_tokenizers.Split(Regex(SPACE_PREFIX_PATTERN), "isolated")
+    return _isolate(*(f" ?{run}" for run in _get_run_patterns(version)), f"[{_WHITE}]")
+
+
+def make_single_punctuation_pre_tokenizer() -> PreTokenizer:
+    """Build a pre-tokenizer that yields words and single punctuation characters.
+
+    Whitespace and word-start markers are dropped.
+    """
+    word, _ = _get_run_patterns(PRE_TOKENIZATION_VERSION)
+    separators = Regex(f"[{_WHITE}{WORD_START_MARKER}]+")
+    return pre_tokenizers.Sequence(
+        [pre_tokenizers.Split(separators, "removed"), _isolate(word, r"[^\w]")]
+    )
 
 
 @cache
-def _get_chunk_pre_tokenizers() -> tuple[PreTokenizer, PreTokenizer]:
-    return make_keep_spaces_pre_tokenizer(), make_space_prefix_pre_tokenizer()
+def _get_chunk_pre_tokenizers(version: int) -> tuple[PreTokenizer, PreTokenizer]:
+    return make_keep_spaces_pre_tokenizer(version), make_space_prefix_pre_tokenizer(version)
 
 
-def split_chunk(chunk: str) -> list[str]:
+def split_chunk(chunk: str, version: int = PRE_TOKENIZATION_VERSION) -> list[str]:
     """Split a whitespace-free chunk into words and punctuation runs, as the tokenizers do."""
-    return list(split_chunks([chunk], keep_space=False))
+    return list(split_chunks([chunk], keep_space=False, version=version))
 
 
-def split_chunks(chunks: Iterable[str], *, keep_space: bool) -> Iterator[str]:
+def split_chunks(
+    chunks: Iterable[str], *, keep_space: bool, version: int = PRE_TOKENIZATION_VERSION
+) -> Iterator[str]:
     """Split many whitespace-free chunks into words and punctuation runs in bulk.
 
     With `keep_space`, the first word of each chunk is prefixed with a space.
@@ -92,7 +136,7 @@ def split_chunks(chunks: Iterable[str], *, keep_space: bool) -> Iterator[str]:
     for chunk in chunks:
         (ascii_ if chunk.isascii() else others).append(chunk)
     yield from (_ASCII_SPACED if keep_space else _ASCII_WORDS).findall(" " + " ".join(ascii_))
-    pre_tokenizer = _get_chunk_pre_tokenizers()[keep_space]
+    pre_tokenizer = _get_chunk_pre_tokenizers(version)[keep_space]
     for first in range(0, len(others), CHUNKS_PER_BATCH):
         text = " " + " ".join(others[first : first + CHUNKS_PER_BATCH])
         yield from (word for word, _ in pre_tokenizer.pre_tokenize_str(text) if word != " ")

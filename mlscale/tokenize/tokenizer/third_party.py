@@ -94,7 +94,10 @@ def compare_with_auto_tokenizer(tokenizer: Tokenizer, directory: Path) -> str | 
     except Exception:  # noqa: BLE001 - there is nothing to compare with
         return None
     is_legacy = tokenizer.path is None
-    backend = read_tokenizer_json(directory / TOKENIZER_JSON) if is_legacy else tokenizer.backend
+    is_file_backend = not (is_legacy or tokenizer.facts)
+    backend = (
+        tokenizer.backend if is_file_backend else read_tokenizer_json(directory / TOKENIZER_JSON)
+    )
     example = find_encoding_difference(backend, auto, add_special_tokens=False)
     if example is None:
         return None

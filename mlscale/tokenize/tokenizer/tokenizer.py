@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from tokenizers import Tokenizer as Backend
 
 from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, from_byte_level
 
 if TYPE_CHECKING:
@@ -84,6 +85,9 @@ class Tokenizer:
         punctuation_is_word: Whether a punctuation run is a separate word, instead of being part of
             the adjacent word.
         facts: Contents of `mlscale_tokenizer.json`, or {} for a third-party tokenizer.
+        variant: The mlscale variant whose pre-tokenizer and subword model the backend has, or None.
+        is_edited: Whether an mlscale `tokenizer.json` differs from what `facts` describes, e.g.
+            because tokens were added.
     """
 
     name: str
@@ -96,6 +100,8 @@ class Tokenizer:
     byte_level: bool = False
     punctuation_is_word: bool = True
     facts: dict[str, Any] = field(default_factory=dict)
+    variant: TokenizerVariant | None = None
+    is_edited: bool = False
 
     def __post_init__(self) -> None:
         """Initialize the cache of word segmentations."""
@@ -115,6 +121,15 @@ class Tokenizer:
             self.vocabulary[special] for special in SPECIAL_TOKENS if special in self.vocabulary
         }
         return frozenset(token_id for token_id, token in added.items() if token.special) | known
+
+    @cached_property
+    def added_ids(self) -> frozenset[int]:
+        """IDs of the added tokens that are matched in a text before it is split into words."""
+        return frozenset(
+            token_id
+            for token_id, token in self.backend.get_added_tokens_decoder().items()
+            if not (token.special and self.backend.encode_special_tokens)
+        )
 
     @cached_property
     def unk_id(self) -> int | None:
@@ -164,7 +179,7 @@ class Tokenizer:
     def id_to_text(self, token_id: int) -> str:
         """Return a token's text without its word-boundary marker; whitespace is left as is."""
         piece = self._tokens_by_id.get(token_id, "")
-        if token_id in self.special_ids:
+        if token_id in self.special_ids or (self.facts and token_id in self.added_ids):
             return piece
         if self.marker == CONTINUATION_PREFIX:
             return self._to_text(piece.removeprefix(CONTINUATION_PREFIX))
@@ -252,6 +267,8 @@ class Tokenizer:
             self._group_by_word(encoding, offsets_T2, is_whitespace_C), has_word_T
         )
         keep_T = ~is_space_T if stream == "removed" else np.ones(len(ids_T), bool)
+        if stream == "removed" and self.is_edited:  # an added token, e.g. "\n", is never dropped
+            keep_T |= np.isin(ids_T, self._added_space_array)
         return EncodedText(
             ids_T=ids_T[keep_T],
             word_T=word_T[keep_T],
@@ -268,6 +285,12 @@ class Tokenizer:
     @cached_property
     def _space_array(self) -> NDArray[np.int64]:
         return np.array(sorted(self.space_ids), np.int64)
+
+    @cached_property
+    def _added_space_array(self) -> NDArray[np.int64]:
+        """IDs of the added tokens that are whitespace or special, except the unknown token."""
+        ids = self.added_ids & (self.space_ids | self.special_ids) - {self.unk_id}
+        return np.array(sorted(ids), np.int64)
 
     def _find_whitespace_tokens(
         self,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from tokenizers import (
@@ -17,6 +17,7 @@ from tokenizers import Tokenizer as Backend
 from mlscale.tokenize.tokenizer import splitting
 from mlscale.tokenize.tokenizer.splitting import (
     CONTINUATION_PREFIX,
+    PRE_TOKENIZATION_VERSION,
     WORD_START_MARKER,
     SpaceTreatment,
 )
@@ -45,12 +46,16 @@ class TokenizerVariant:
             "removed" drops them.
         byte_level: Whether text is converted to bytes first, so that no input is unknown.
         normalise: Unicode normalization form applied to the text.
+        special_tokens: Custom special tokens, whose IDs follow those of the built-in ones.
+        pre_tokenization: Version of the patterns that split text into words.
     """
 
     model: SubwordModel
     spaces: SpaceTreatment
     byte_level: bool = False
     normalise: UnicodeNormalization = "none"
+    special_tokens: tuple[str, ...] = ()
+    pre_tokenization: int = PRE_TOKENIZATION_VERSION
 
     @property
     def marks_starts(self) -> bool:
@@ -76,15 +81,29 @@ class TokenizerVariant:
         """Whether any text without unknown characters round-trips through encode and decode."""
         return self.normalise == "none" and (self.spaces == "prime" or self.marks_starts)
 
+    def with_spaces(self) -> TokenizerVariant:
+        """Return the variant with the same vocabulary that keeps spaces, if there is one."""
+        return replace(self, spaces="prime") if self.spaces == "removed" else self
+
 
 def build_backend(variant: TokenizerVariant, vocabulary: Vocabulary) -> Backend:
-    """Build a variant's `tokenizers` backend, which treats special tokens in text as plain text."""
+    """Build a variant's `tokenizers` backend, without a post-processor.
+
+    Special tokens in a text are treated as plain text, unless the variant has custom ones.
+    """
     backend = Backend(_build_model(variant, vocabulary))
-    backend.normalizer = _build_normalizer(variant)
-    backend.pre_tokenizer = _build_pre_tokenizer(variant)
+    backend.normalizer = build_normalizer(variant)
+    backend.pre_tokenizer = build_pre_tokenizer(variant)
     backend.decoder = _build_decoder(variant)
     backend.add_special_tokens([AddedToken(token, special=True) for token in SPECIAL_TOKENS])
-    backend.encode_special_tokens = True
+    # The normalizer puts a marker after each special token, which replaces the stripped space.
+    backend.add_special_tokens(
+        [
+            AddedToken(token, special=True, rstrip=variant.marks_starts)
+            for token in variant.special_tokens
+        ]
+    )
+    backend.encode_special_tokens = not variant.special_tokens
     return backend
 
 
@@ -109,7 +128,8 @@ def _build_model(variant: TokenizerVariant, vocabulary: Vocabulary) -> Any:
     return models.Unigram(scored, unk_id=vocabulary.pieces.index(UNK_TOKEN), byte_fallback=False)
 
 
-def _build_normalizer(variant: TokenizerVariant) -> Normalizer | None:
+def build_normalizer(variant: TokenizerVariant) -> Normalizer | None:
+    """Build a variant's normalizer: Unicode normalization, then word-start markers."""
     form = make_unicode_normalizer(variant.normalise)
     steps = [form] if form else []
     if variant.marks_starts:
@@ -119,17 +139,21 @@ def _build_normalizer(variant: TokenizerVariant) -> Normalizer | None:
     return normalizers.Sequence(steps) if steps else None
 
 
-def _build_pre_tokenizer(variant: TokenizerVariant) -> PreTokenizer:
+def build_word_splitter(variant: TokenizerVariant) -> PreTokenizer:
+    """Build the part of a variant's pre-tokenizer that splits normalized text into words."""
+    version = variant.pre_tokenization
+    if variant.marks_starts and variant.byte_level:
+        return splitting.make_space_prefix_pre_tokenizer(version)
     if variant.marks_starts:
-        splitter = (
-            splitting.make_space_prefix_pre_tokenizer()
-            if variant.byte_level
-            else splitting.make_marker_prefix_pre_tokenizer()
-        )
-    elif variant.spaces == "prime":
-        splitter = splitting.make_keep_spaces_pre_tokenizer()
-    else:
-        splitter = splitting.make_remove_spaces_pre_tokenizer()
+        return splitting.make_marker_prefix_pre_tokenizer(version)
+    if variant.spaces == "prime":
+        return splitting.make_keep_spaces_pre_tokenizer(version)
+    return splitting.make_remove_spaces_pre_tokenizer(version)
+
+
+def build_pre_tokenizer(variant: TokenizerVariant) -> PreTokenizer:
+    """Build a variant's pre-tokenizer, which also converts the words to bytes if byte-level."""
+    splitter = build_word_splitter(variant)
     if not variant.byte_level:
         return splitter
     to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)

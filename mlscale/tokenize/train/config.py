@@ -7,6 +7,8 @@ from typing import Final, Literal
 
 from mlscale.core.config import opt
 from mlscale.core.data.corpus.config import CorpusConfig
+from mlscale.core.errors import UserError
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 
 SUBWORD_MODELS = ("bpe", "wordpiece", "unigram")
 SPACE_TREATMENTS = ("default", "prime", "removed")
@@ -34,8 +36,15 @@ class VocabularyConfig(CorpusConfig):
     )
     max_word_chars: int = opt(
         1_000,
-        help="Maximum word length in characters; longer words are excluded from training.",
+        help="Maximum word length in characters for training; see --long-words.",
         ge=1,
+    )
+    long_words: Literal["auto", "skip", "split"] = opt(
+        "auto",
+        help=(
+            "Whether training skips words longer than --max-word-chars or splits them; auto "
+            "splits them if they make up most of the text, as in DNA or protein sequences."
+        ),
     )
 
 
@@ -57,6 +66,34 @@ class TrainConfig(VocabularyConfig):
         metavar="NAMES",
     )
     vocab_size: int = opt(32_000, help="Target vocabulary size, including special tokens.", ge=6)
+    special_tokens: tuple[str, ...] = opt(
+        (),
+        help=(
+            "Comma-separated special tokens to add after [PAD], [UNK], [CLS], [SEP] and [MASK]. "
+            "Each is encoded as one token wherever it occurs in a text."
+        ),
+        metavar="TOKENS",
+    )
+
+    def __post_init__(self) -> None:
+        """Validate the special tokens.
+
+        Raises:
+            UserError: A token is repeated, built in, or cannot be a special token.
+        """
+        for index, token in enumerate(self.special_tokens):
+            if token in SPECIAL_TOKENS:
+                problem, hint = "is built in", f"every vocabulary has {', '.join(SPECIAL_TOKENS)}"
+            elif token in self.special_tokens[:index]:
+                problem, hint = "is listed twice", "list each token once"
+            elif not token or " " in token or not token.isprintable():
+                problem = "is empty or contains whitespace or control characters"
+                hint = "separate the tokens with commas, e.g. --special-tokens '<gene>,<drug>'"
+            elif len(token) == 1 and token.isascii():
+                problem, hint = "is already a regular token", f"use a longer token, e.g. <{token}>"
+            else:
+                continue
+            raise UserError(f"--special-tokens: {token!r} {problem}", hint)
 
     @property
     def models(self) -> tuple[str, ...]:

@@ -13,7 +13,8 @@ from mlscale.tokenize.tokenizer.saving import (
     is_saved_completely,
     serialize_tokenizer,
 )
-from mlscale.tokenize.tokenizer.variants import TokenizerVariant
+from mlscale.tokenize.tokenizer.splitting import PRE_TOKENIZATION_VERSION
+from mlscale.tokenize.tokenizer.variants import MAX_WORDPIECE_WORD_CHARS, TokenizerVariant
 from mlscale.tokenize.train.training import plan_training_jobs, run_training_jobs
 from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.tokenize.train.config import TrainConfig, VocabularyConfig
     from mlscale.tokenize.train.training import VocabularyTrainingOutput
+    from mlscale.tokenize.train.words import WordCounts
 
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", METADATA_FILE)
 
@@ -35,11 +37,21 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: A trainer failed, or the disk is full.
     """
     # The trainers need only the word counts of the corpus.
-    corpus, words = count_corpus_words(config, run)
+    version = get_pre_tokenization_version(run)
+    corpus, words = count_corpus_words(
+        config, run, special_tokens=config.special_tokens, pre_tokenization=version
+    )
+    warn_about_wordpiece_limit(config.models, words, run)
     source = corpus.source().to_json()
 
     # Skip variants finished before a resume, and train equivalent variants only once.
-    variants = make_variants(config, config.models, config.treatments)
+    variants = make_variants(
+        config,
+        config.models,
+        config.treatments,
+        special_tokens=config.special_tokens,
+        pre_tokenization=version,
+    )
     directories = {
         variant: "." if len(variants) == 1 else get_variant_name(variant) for variant in variants
     }
@@ -75,8 +87,30 @@ def run(config: TrainConfig, run: Run) -> Result:
     )
 
 
+def get_pre_tokenization_version(run: Run) -> int:
+    """Return the version of the pre-tokenization patterns with which a training run started."""
+    if not run.records:
+        return PRE_TOKENIZATION_VERSION
+    return int(run.records[0].get("pre_tokenization", 1))
+
+
+def warn_about_wordpiece_limit(models: Iterable[str], words: WordCounts, run: Run) -> None:
+    """Add a note if the corpus has words that are too long for WordPiece to encode."""
+    if "wordpiece" in models and words.longest_split_word > MAX_WORDPIECE_WORD_CHARS:
+        run.note(
+            f"WordPiece encodes a word of more than {MAX_WORDPIECE_WORD_CHARS:,} characters as "
+            f"one unknown token, and the longest has {words.longest_split_word:,}; use BPE or "
+            "Unigram for such sequences"
+        )
+
+
 def make_variants(
-    config: VocabularyConfig, models: Iterable[str], treatments: Iterable[str]
+    config: VocabularyConfig,
+    models: Iterable[str],
+    treatments: Iterable[str],
+    *,
+    special_tokens: tuple[str, ...] = (),
+    pre_tokenization: int = PRE_TOKENIZATION_VERSION,
 ) -> list[TokenizerVariant]:
     """Build a tokenizer variant for every combination of model and space treatment."""
     return [
@@ -85,6 +119,8 @@ def make_variants(
             spaces=spaces,  # type: ignore[arg-type]
             byte_level=config.byte_level,
             normalise=config.normalise,
+            special_tokens=special_tokens,
+            pre_tokenization=pre_tokenization,
         )
         for model, spaces in itertools.product(dict.fromkeys(models), treatments)
     ]
@@ -146,6 +182,7 @@ def _save_vocabularies(
                 "training_s": round(output.elapsed_s, 3),
                 "trained_as": get_variant_name(output.training.source),
                 "corpus_sha256": source["sha256"],
+                "pre_tokenization": variant.pre_tokenization,
             }
         )
 

@@ -8,6 +8,7 @@ because passing single words or lists of words is more than twice as slow.
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import re
 from collections import Counter
@@ -35,7 +36,7 @@ from mlscale.tokenize.tokenizer.vocabulary import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from mlscale.tokenize.tokenizer.variants import TokenizerVariant
     from mlscale.tokenize.train.words import CharacterCoverage, WordCounts
@@ -50,6 +51,8 @@ MAX_REPEATS_PER_TEXT = 1_000
 """Maximum number of words in each text that is passed to a trainer."""
 UNIGRAM_SCORE_DECIMALS = 6
 """Unigram scores are rounded to this; run-to-run noise is smaller for all but the rarest token."""
+UNLEARNED_SCORE_STEP = 1e-4
+"""Difference between the scores that the Unigram trainer gives to characters it did not learn."""
 
 
 def train_vocabulary(
@@ -76,12 +79,39 @@ def train_vocabulary(
         counts = {word: count if len(word) > 1 else 1 for word, count in counts.items()}
     initial_alphabet = get_initial_alphabet(variant, alphabet)
     check_vocab_size(variant, counts, size, initial_alphabet)
+    size -= len(variant.special_tokens)
     if variant.model == "unigram":
-        return train_unigram(counts, size, initial_alphabet)
-    if variant.marks_continuations:
-        return train_marked_wordpiece(counts, size, initial_alphabet)
-    bpe = train_bpe(counts, size, initial_alphabet)
-    return bpe_to_wordpiece(bpe) if variant.model == "wordpiece" else bpe
+        vocabulary = train_unigram(counts, size, initial_alphabet)
+    elif variant.marks_continuations:
+        vocabulary = train_marked_wordpiece(counts, size, initial_alphabet)
+    else:
+        bpe = train_bpe(counts, size, initial_alphabet)
+        vocabulary = bpe_to_wordpiece(bpe) if variant.model == "wordpiece" else bpe
+    return _insert_special_tokens(vocabulary, variant.special_tokens)
+
+
+def _insert_special_tokens(vocabulary: Vocabulary, tokens: Sequence[str]) -> Vocabulary:
+    """Insert custom special tokens after the built-in ones.
+
+    Raises:
+        UserError: One of them is spelled like a trained token, e.g. "##s".
+    """
+    _check_special_tokens_are_new(tokens, vocabulary.pieces)
+    at, pieces, scores = len(SPECIAL_TOKENS), vocabulary.pieces, vocabulary.scores
+    return dataclasses.replace(
+        vocabulary,
+        pieces=(*pieces[:at], *tokens, *pieces[at:]),
+        scores=(*scores[:at], *(0.0 for _ in tokens), *scores[at:]) if scores else (),
+    )
+
+
+def _check_special_tokens_are_new(tokens: Sequence[str], regular: Collection[str]) -> None:
+    for token in tokens:
+        if token in regular:
+            raise UserError(
+                f"--special-tokens: {token!r} is also a regular token of the vocabulary",
+                f"use another spelling, e.g. <{token}>",
+            )
 
 
 def count_pre_tokens(
@@ -98,7 +128,9 @@ def count_pre_tokens(
         return {to_byte_level(word): count for word, count in counts.items()}
     if alphabet is not None:
         counts = _split_at_excluded_chars(alphabet.excluded, counts)
-    return _replace_spaces_with_markers(counts) if variant.marks_starts else counts
+    if variant.marks_starts:
+        return _replace_spaces_with_markers(counts, variant.pre_tokenization)
+    return counts
 
 
 def get_initial_alphabet(
@@ -125,17 +157,16 @@ def _split_at_excluded_chars(excluded: frozenset[str], counts: Counter[str]) -> 
     return split_counts
 
 
-def _replace_spaces_with_markers(counts: Counter[str]) -> Counter[str]:
+def _replace_spaces_with_markers(counts: Counter[str], version: int) -> Counter[str]:
     """Replace each counted word's leading space with the word-start marker.
 
     A literal marker in the text is split off, as it usually is during encoding.
     """
     marked_counts: Counter[str] = Counter()
+    pre_tokenizer = make_marker_prefix_pre_tokenizer(version)
     for word, count in counts.items():
         if WORD_START_MARKER in word:
-            for part, _ in make_marker_prefix_pre_tokenizer().pre_tokenize_str(
-                word.replace(" ", WORD_START_MARKER)
-            ):
+            for part, _ in pre_tokenizer.pre_tokenize_str(word.replace(" ", WORD_START_MARKER)):
                 marked_counts[part] += count
         else:
             marked_counts[WORD_START_MARKER + word[1:] if word[0] == " " else word] += count
@@ -162,14 +193,17 @@ def check_vocab_size(
     """Check that the vocabulary size can hold the special tokens and the alphabet.
 
     Raises:
-        UserError: The vocabulary size is too small.
+        UserError: The vocabulary size is too small, or a special token is in the alphabet.
     """
-    min_size = len(get_base_tokens(variant, counts, initial_alphabet)) + len(SPECIAL_TOKENS)
+    base_tokens = get_base_tokens(variant, counts, initial_alphabet)
+    _check_special_tokens_are_new(variant.special_tokens, base_tokens)
+    num_special = len(SPECIAL_TOKENS) + len(variant.special_tokens)
+    min_size = len(base_tokens) + num_special
     if size < min_size:
         kind = "bytes" if variant.byte_level else "characters"
         raise UserError(
-            f"--vocab-size {size:,} is too small for the {len(SPECIAL_TOKENS)} special tokens and "
-            f"{min_size - len(SPECIAL_TOKENS):,} {kind}",
+            f"--vocab-size {size:,} is too small for the {num_special} special tokens and "
+            f"{len(base_tokens):,} {kind}",
             f"use at least {min_size:,}"
             + ("" if variant.byte_level else ", or a lower --coverage"),
         )
@@ -232,14 +266,32 @@ def train_unigram(words: Mapping[str, int], size: int, alphabet: Sequence[str]) 
         show_progress=False,
     )
     model = _run_trainer(models.Unigram(), trainer, words)
+    trained = {str(piece): float(score) for piece, score in model["vocab"][len(SPECIAL_TOKENS) :]}
     token_scores = {
-        str(piece): round(float(score), UNIGRAM_SCORE_DECIMALS) for piece, score in model["vocab"]
+        piece: round(score, UNIGRAM_SCORE_DECIMALS)
+        for piece, score in _equalize_unlearned_scores(trained).items()
     }
-    pieces = sorted(
-        token_scores.keys() - set(SPECIAL_TOKENS), key=lambda piece: (-token_scores[piece], piece)
-    )
+    pieces = sorted(token_scores, key=lambda piece: (-token_scores[piece], piece))
     scores = (*(0.0 for _ in SPECIAL_TOKENS), *(token_scores[piece] for piece in pieces))
     return Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, *pieces), scores=scores)
+
+
+def _equalize_unlearned_scores(scores: Mapping[str, float]) -> dict[str, float]:
+    """Give the lowest score to every character that the Unigram trainer did not learn.
+
+    The trainer gives them the lowest score plus 0, 1, 2, ... steps, in hash table order.
+    """
+    lowest = min(scores.values())
+    chars_by_step: dict[int, list[str]] = {}
+    for piece, score in scores.items():
+        steps = (score - lowest) / UNLEARNED_SCORE_STEP
+        if len(piece) == 1 and abs(steps - round(steps)) < 1e-6:
+            chars_by_step.setdefault(round(steps), []).append(piece)
+    equalized, step = dict(scores), 0
+    while step in chars_by_step:
+        equalized |= dict.fromkeys(chars_by_step[step], lowest)
+        step += 1
+    return equalized
 
 
 def iter_repeated_words(words: Mapping[str, int]) -> Iterator[str]:

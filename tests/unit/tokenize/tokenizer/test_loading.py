@@ -75,7 +75,8 @@ def test_loaded_tokenizer_has_standard_tokenizers_methods(
     directory = write_tokenizer(TokenizerVariant(model="bpe", spaces="prime"), tmp_path / "bpe")
     tokenizer = load_tokenizer(to_argument(directory))
     reference = Backend.from_file(str(directory / "tokenizer.json"))
-    encoded, expected = tokenizer.encode("the theatre"), reference.encode("the theatre")
+    encoded = tokenizer.encode("the theatre")
+    expected = reference.encode("the theatre", add_special_tokens=False)
     assert (encoded.ids, encoded.offsets) == (expected.ids, expected.offsets)
     assert encoded.word_ids[:3] == [0, None, 1]
     assert tokenizer.encode_batch(["the theatre"])[0].ids == expected.ids

@@ -43,7 +43,9 @@ def test_load_tokenizer_applies_edits_to_mlscale_tokenizer_json(edit, tmp_path):
     else:
         edited.normalizer = normalizers.Lowercase()
     edited.save(str(tmp_path / "tokenizer.json"))
-    assert load_tokenizer(tmp_path).encode("Aab").ids_T.tolist() == edited.encode("Aab").ids
+    tokenizer = load_tokenizer(tmp_path)
+    assert tokenizer.encode("Aab").ids == edited.encode("Aab", add_special_tokens=False).ids
+    assert (tokenizer.spaces, tokenizer.facts["model"]) == ("prime", "bpe")
 
 
 class InlineEngine:
