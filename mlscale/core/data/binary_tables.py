@@ -1,19 +1,23 @@
-"""Readers for binary table formats: Parquet files and Excel workbooks."""
+"""Readers for binary table formats: Parquet and Arrow files, and Excel workbooks."""
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import json
 import zipfile
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.saved_datasets import read_saved_features
 from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
 PARQUET_BATCH_ROWS = 1_024
 """Larger batches are no faster and use a lot of memory when cells hold whole documents."""
+ARROW_FILE_MAGIC, ARROW_STREAM_MAGIC = b"ARROW1\0\0", b"\xff\xff\xff\xff"
 LEGACY_EXCEL_MAGIC = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1"
 
 
@@ -72,6 +76,96 @@ def _open_parquet(path: Path, name: str) -> Any:
         return pq.ParquetFile(path)
     except (OSError, pa.ArrowException) as error:
         raise UserError(f"{name} is not a valid Parquet file: {summarize_error(error)}") from None
+
+
+def is_arrow(path: Path) -> bool:
+    """Return whether the file is in Arrow's streaming or random access (Feather) format."""
+    with path.open("rb") as file:
+        return file.read(len(ARROW_FILE_MAGIC)).startswith((ARROW_FILE_MAGIC, ARROW_STREAM_MAGIC))
+
+
+def read_arrow_schema(path: Path) -> Any:
+    """Read the schema of an Arrow file.
+
+    Raises:
+        UserError: The file is corrupt.
+    """
+    with _open_arrow(path) as (schema, _):
+        return schema
+
+
+def iter_arrow_rows(
+    paths: Sequence[Path], columns: Sequence[str], on_progress: Callable[[int], None] | None = None
+) -> Iterator[tuple[int, Sequence[Any]]]:
+    """Yield some columns of a table that is stored in Arrow files, with 1-based row numbers.
+
+    `on_progress` receives the number of bytes read so far.
+
+    Raises:
+        UserError: A file is corrupt.
+    """
+    num_rows = num_bytes = 0
+    for path in paths:
+        size, num_read = path.stat().st_size, 0
+        with _open_arrow(path) as (_, batches):
+            for batch in batches:
+                for start in range(0, batch.num_rows, PARQUET_BATCH_ROWS):
+                    rows = batch.slice(start, PARQUET_BATCH_ROWS)
+                    cells = [rows.column(name).to_pylist() for name in columns]
+                    yield from enumerate(zip(*cells, strict=True), num_rows + 1)
+                    num_rows += rows.num_rows
+                    num_read += rows.nbytes
+                    if on_progress:
+                        on_progress(num_bytes + min(num_read, size))
+        num_bytes += size
+
+
+@contextlib.contextmanager
+def _open_arrow(path: Path) -> Iterator[tuple[Any, Iterable[Any]]]:
+    """Yield an Arrow file's schema and its record batches."""
+    import pyarrow as pa
+
+    try:
+        with pa.OSFile(str(path)) as file:
+            is_stream = file.read(len(ARROW_FILE_MAGIC)) != ARROW_FILE_MAGIC
+            file.seek(0)
+            if is_stream:
+                reader = pa.ipc.open_stream(file)
+                yield reader.schema, reader
+            else:
+                reader = pa.ipc.open_file(file)
+                yield reader.schema, map(reader.get_batch, range(reader.num_record_batches))
+    except (OSError, KeyError, pa.ArrowException) as error:
+        raise UserError(
+            f"{path} is not a valid Arrow file: {summarize_error(error)}",
+            "check that the download or copy is complete",
+        ) from None
+
+
+def read_class_names(path: Path) -> dict[str, list[str]]:
+    """Return the `ClassLabel` names of a saved dataset, Parquet file or Arrow file, by column."""
+    if path.is_dir():
+        features = read_saved_features(path)
+    elif is_parquet(path) or is_arrow(path):
+        schema = (
+            read_arrow_schema(path)
+            if is_arrow(path)
+            else _open_parquet(path, str(path)).schema_arrow
+        )
+        metadata = (schema.metadata or {}).get(b"huggingface")
+        features = json.loads(metadata).get("info", {}).get("features") if metadata else None
+    else:
+        return {}
+    # List features nest their item type; older files wrap it in a one-element list.
+    inner = {
+        column: feature[0] if isinstance(feature, list) else feature.get("feature", feature)
+        for column, feature in (features or {}).items()
+    }
+    return {
+        column: feature["names"]
+        for column, feature in inner.items()
+        if isinstance(feature, dict) and isinstance(feature.get("names"), list)
+    }
 
 
 def is_workbook(path: Path, name: str) -> bool:

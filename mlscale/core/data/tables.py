@@ -1,4 +1,4 @@
-"""A single reader for user-supplied tables: CSV, TSV, JSON, JSON Lines, Parquet and Excel.
+"""A single reader for user-supplied tables: CSV, TSV, JSON, JSON Lines, Parquet, Arrow and Excel.
 
 The reader tolerates what editors and spreadsheets produce: any detectable encoding; comma,
 semicolon, tab or pipe delimiters; quoting; titles above the header; and trailing empty rows and
@@ -26,6 +26,7 @@ from mlscale.core.data import binary_tables, json_records
 from mlscale.core.data.delimited import CsvDialect, detect_dialect, iter_delimited_rows
 from mlscale.core.data.header import find_header, fit_rows_to_header, normalize_column_name
 from mlscale.core.data.numbers import DecimalSeparator, detect_decimal_separator, parse_number
+from mlscale.core.data.saved_datasets import is_saved_dataset, list_saved_shards, select_saved_split
 from mlscale.core.data.text_files import (
     COMPRESSED_SUFFIXES,
     TextFile,
@@ -50,7 +51,7 @@ types. None marks an absent cell, such as a missing key or the end of a short ro
 """
 TABLE_SUFFIXES = frozenset(
     (".csv", ".tsv", ".tab", ".txt", ".md", ".json", ".jsonl", ".ndjson", ".parquet", ".xlsx")
-)
+) | {".arrow"}
 HEADER_SEARCH_ROWS = 30
 """Number of leading rows that are searched for the header."""
 INFERENCE_SAMPLE_ROWS = 1_000
@@ -189,7 +190,7 @@ def open_table(
     """Open a table in any supported format. The path `-` reads standard input.
 
     Args:
-        path: Path to the file, which may be compressed.
+        path: Path to the file, which may be compressed, or a directory written by `save_to_disk`.
         known: Expected column names, matched ignoring case and spacing. The row with the most
             matches is the header, regardless of what precedes it.
         names: Column names for a file that has no header.
@@ -202,7 +203,12 @@ def open_table(
     """
     normalized = frozenset(map(normalize_column_name, known))
     with ensure_regular_file(path) as (file, name):
-        if file.is_file() and binary_tables.is_parquet(file):
+        if is_saved_dataset(file):
+            split, notes = select_saved_split(file)
+            yield replace(_open_arrow_table(list_saved_shards(split), str(split)), notes=notes)
+        elif file.is_file() and (file.suffix.lower() == ".arrow" or binary_tables.is_arrow(file)):
+            yield _open_arrow_table([file], name)
+        elif file.is_file() and binary_tables.is_parquet(file):
             yield _open_parquet_table(file, name)
         elif file.is_file() and binary_tables.is_workbook(file, name):
             sheet = InputTable(
@@ -232,6 +238,18 @@ def _open_parquet_table(path: Path, name: str) -> InputTable:
     ) -> Iterator[TableRow]:
         chosen = None if indices is None else [names[index] for index in indices]
         return binary_tables.iter_parquet_rows(path, name, chosen, on_progress)
+
+    return InputTable(name=name, unit="row", names=names, _rows=rows)
+
+
+def _open_arrow_table(shards: Sequence[Path], name: str) -> InputTable:
+    names = tuple(binary_tables.read_arrow_schema(shards[0]).names)
+
+    def rows(
+        indices: Sequence[int] | None, on_progress: ProgressCallback | None
+    ) -> Iterator[TableRow]:
+        chosen = names if indices is None else [names[index] for index in indices]
+        return binary_tables.iter_arrow_rows(shards, chosen, on_progress)
 
     return InputTable(name=name, unit="row", names=names, _rows=rows)
 

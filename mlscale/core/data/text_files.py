@@ -7,7 +7,6 @@ the first offending line.
 
 from __future__ import annotations
 
-import bz2
 import codecs
 import contextlib
 import gzip
@@ -23,6 +22,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TextIO, cast
 
+from mlscale.core.data.compression import COMPRESSED_SUFFIXES as COMPRESSED_SUFFIXES
+from mlscale.core.data.compression import check_not_binary, open_decompressed
 from mlscale.core.errors import UserError, find_closest_match, summarize_error
 
 if TYPE_CHECKING:
@@ -30,15 +31,8 @@ if TYPE_CHECKING:
 
 DECODE_CHUNK_BYTES = 1 << 20
 READ_BUFFER_BYTES = 1 << 17
-GZIP_MAGIC, BZIP2_MAGIC, XZ_MAGIC, ZSTD_MAGIC, ZIP_MAGIC = (
-    b"\x1f\x8b",
-    b"BZh",
-    b"\xfd7zXZ\0",
-    b"\x28\xb5\x2f\xfd",
-    b"PK\3\4",
-)
-"""Magic bytes of the supported compression formats."""
-COMPRESSED_SUFFIXES = frozenset({".gz", ".bz2", ".xz", ".zst", ".zip"})
+HEAD_BYTES = 4096
+"""Length of the beginning of a file from which binary content and UTF-16 are detected."""
 BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # Before UTF-16, whose BOM is a prefix of this one.
@@ -173,7 +167,7 @@ def open_bytes(
     end: int | None = None,
     on_progress: Callable[[int], None] | None = None,
 ) -> Iterator[BinaryIO]:
-    """Open a file as a binary stream, decompressing gzip, bzip2, xz, Zstandard and zip.
+    """Open a file as a binary stream, decompressing gzip, bzip2, xz, Zstandard, LZ4 and zip.
 
     Args:
         path: Path to the file.
@@ -189,10 +183,15 @@ def open_bytes(
     try:
         with contextlib.ExitStack() as stack:
             raw = stack.enter_context(_open_range(path, name, begin, end, on_progress))
-            yield raw if begin else stack.enter_context(_open_decompressed(raw, name))
+            yield raw if begin else stack.enter_context(open_decompressed(raw, name))
     except (*DECOMPRESSION_ERRORS, OSError) as error:
         if isinstance(error, OSError) and error.errno is not None:  # Arrow's have no errno.
             raise
+        if "too much memory" in str(error):
+            raise UserError(
+                f"cannot decompress {name}: Zstandard windows above 128 MB are not supported",
+                "decompress it first with zstd -d --long=31",
+            ) from None
         raise UserError(
             f"cannot decompress {name}: the file is corrupt ({summarize_error(error)})",
             "check that the download or copy is complete",
@@ -220,46 +219,6 @@ def _list_sibling_names(path: Path) -> list[str]:
         return []
 
 
-def is_compressed(path: Path) -> bool:
-    """Return whether a file is compressed, based on its magic bytes."""
-    with path.open("rb") as file:
-        return file.read(6).startswith((GZIP_MAGIC, BZIP2_MAGIC, XZ_MAGIC, ZSTD_MAGIC, ZIP_MAGIC))
-
-
-def _open_decompressed(raw: io.BufferedReader, name: str) -> contextlib.AbstractContextManager[Any]:
-    """Wrap a stream in the decompressor that its magic bytes call for, if any."""
-    head = raw.peek(6)[:6]
-    if head.startswith(GZIP_MAGIC):
-        return gzip.GzipFile(fileobj=raw)
-    if head.startswith(BZIP2_MAGIC):
-        return bz2.BZ2File(raw)
-    if head == XZ_MAGIC:
-        return lzma.LZMAFile(raw)
-    if head.startswith(ZSTD_MAGIC):
-        import pyarrow as pa  # type: ignore[import-untyped]
-
-        stream: contextlib.AbstractContextManager[Any] = pa.CompressedInputStream(
-            pa.PythonFile(raw, "r"), "zstd"
-        )
-        return stream
-    if head.startswith(ZIP_MAGIC):
-        return _open_single_member(zipfile.ZipFile(raw), name)
-    return contextlib.nullcontext(raw)
-
-
-def _open_single_member(
-    archive: zipfile.ZipFile, name: str
-) -> contextlib.AbstractContextManager[Any]:
-    files = [member for member in archive.namelist() if not member.endswith("/")]
-    files = [member for member in files if not member.startswith("__MACOSX/")]
-    if len(files) != 1:
-        raise UserError(
-            f"the zip archive {name} contains {len(files)} files, expected one",
-            "extract it and pass one of the files",
-        )
-    return archive.open(files[0])
-
-
 def detect_text_file(path: Path, name: str = "", errors: DecodeErrorMode = "strict") -> TextFile:
     """Detect the encoding of a text file by reading it once.
 
@@ -275,10 +234,11 @@ def detect_text_file(path: Path, name: str = "", errors: DecodeErrorMode = "stri
     name = name or str(path)
     decoder = codecs.getincrementaldecoder("utf-8")()
     with open_bytes(path, name) as stream:
-        chunk = stream.read(4096)
+        chunk = stream.read(HEAD_BYTES)
         for bom, encoding in BYTE_ORDER_MARKS:
             if chunk.startswith(bom):
                 return TextFile(path, name, encoding, errors=errors)
+        check_not_binary(chunk, name)
         if errors == "replace":
             return TextFile(path, name, "utf-8", errors=errors)
         if b"\0" in chunk:

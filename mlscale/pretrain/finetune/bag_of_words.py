@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.scripts import compute_unspaced_fraction
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.data.labeled.base import Example, LabeledDataset
 
 WORD_PATTERN = r"(?u)\w+|[^\w\s]"
+MIN_UNSPACED_FRACTION = 0.2
+"""With more Chinese, Japanese or Thai characters than this, features are character n-grams."""
 INVERSE_REGULARIZATION, MAX_SOLVER_ITERATIONS = 10.0, 1_000
 """Inverse regularization strength (C) and iteration limit of the logistic regression."""
 
@@ -21,8 +25,8 @@ def predict_bag_of_words(
     """Fit the bag-of-words baseline and return its predictions in the format of `Task.targets`.
 
     Classification and regression use a linear model on TF-IDF word features, or on character
-    n-grams if the texts are single words. Text pairs add the product of both texts' features.
-    Tagging predicts each word's most frequent training tag.
+    n-grams if the texts are single words or have no spaces between words. Text pairs add the
+    product of both texts' features. Tagging predicts each word's most frequent training tag.
     """
     if task.kind == "tags":
         return _predict_most_frequent_tags(task, train, test)
@@ -64,12 +68,12 @@ def _compute_tfidf_features(train: Sequence[Example], test: Sequence[Example]) -
     from scipy.sparse import hstack
     from sklearn.feature_extraction.text import TfidfVectorizer
 
-    are_words = not any(" " in example.text for example in train)
-    vectorizer = (
-        TfidfVectorizer(analyzer="char_wb", ngram_range=(2, 5), sublinear_tf=True)
-        if are_words
-        else TfidfVectorizer(token_pattern=WORD_PATTERN, sublinear_tf=True)
-    )
+    if compute_unspaced_fraction(example.text for example in train) > MIN_UNSPACED_FRACTION:
+        vectorizer = TfidfVectorizer(analyzer="char", ngram_range=(1, 3), sublinear_tf=True)
+    elif any(" " in example.text for example in train):
+        vectorizer = TfidfVectorizer(token_pattern=WORD_PATTERN, sublinear_tf=True)
+    else:
+        vectorizer = TfidfVectorizer(analyzer="char_wb", ngram_range=(2, 5), sublinear_tf=True)
     vectorizer.fit([text for example in train for text in (example.text, example.pair or "")])
 
     def features(examples: Sequence[Example]) -> Any:

@@ -68,6 +68,14 @@ class FinetuneConfig(SeededConfig, JobSettings):
         metavar="KIND",
         section="Task",
     )
+    stratify: bool = opt(
+        False,
+        help=(
+            "Stratify automatic splits and --max-train-samples by label, so that every split "
+            "contains the rare classes."
+        ),
+        section="Task",
+    )
     seeds: int = opt(
         3,
         help="Number of fine-tuning seeds, used for confidence intervals.",

@@ -15,6 +15,7 @@ from mlscale.core.data.hub import HUB_PREFIX as HUB
 from mlscale.core.data.hub_models import parse_hub_model_id
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
+from mlscale.core.data.labeled.stratify import sample_stratified, stratify_dataset
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.job_files import read_directory
 from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
@@ -22,8 +23,10 @@ from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
+from mlscale.pretrain.finetune.coverage import describe_class_coverage
 from mlscale.pretrain.finetune.finetuner import Finetuner
-from mlscale.pretrain.finetune.scores import compute_metrics
+from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, unpack
+from mlscale.pretrain.finetune.scores import METRICS_VERSION, METRICS_VERSION_KEY, compute_metrics
 from mlscale.pretrain.trained import load_trained
 
 if TYPE_CHECKING:
@@ -71,7 +74,7 @@ def run_finetune_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
     if names["model"] == BAG_OF_WORDS_BASELINE:
         predicted = predict_bag_of_words(task, examples, task.eval_split)
         metrics = compute_metrics(task, task.targets(task.eval_split), predicted)
-        yield {**names, "outcome": "trained", **metrics}
+        yield {**names, "outcome": "trained", METRICS_VERSION_KEY: METRICS_VERSION, **metrics}
         return
     # Fine-tune the encoder, resuming from its last checkpoint.
     tuner = Finetuner(
@@ -111,9 +114,23 @@ def _serialize_best_model(
 
 
 def load_configured_task(config: FinetuneConfig) -> LabeledDataset:
-    """Load the task that a fine-tuning config specifies."""
+    """Load and split the task that a config specifies, with notes on classes missing from a split.
+
+    Raises:
+        UserError: The task cannot be read, or its training split has only one class.
+    """
     columns = ColumnSelection(config.text, config.pair, config.label)
-    return load_labeled_dataset(config.task, config.data, columns, kind=config.kind)
+    task = load_labeled_dataset(config.task, config.data, columns, kind=config.kind)
+    if config.stratify:
+        task = stratify_dataset(task)
+    if task.kind != "number" and len(task.labels) < 2:
+        raise UserError(
+            f"{task.source.origin}: all training examples have the label {task.labels[0]!r}",
+            "add examples of the other labels" if config.stratify else "use --stratify",
+        )
+    train = select_train_examples(task, config)
+    notes = describe_class_coverage(task, train, is_stratified=config.stratify)
+    return replace(task, split_notes=(*task.split_notes, *notes))
 
 
 def make_paths_absolute(config: FinetuneConfig) -> FinetuneConfig:
@@ -140,6 +157,8 @@ def select_train_examples(task: LabeledDataset, config: FinetuneConfig) -> Seque
     """Return the training examples, subsampled to `train_texts` independently of the seed."""
     if config.train_texts is None or config.train_texts >= len(task.train):
         return task.train
+    if config.stratify:
+        return sample_stratified(task, config.train_texts)
     order = make_rng(0, "texts").permutation(len(task.train))[: config.train_texts]
     return [task.train[index] for index in sorted(order)]
 
@@ -152,6 +171,8 @@ def _run_finetune_loop(
     state: dict[str, Any] = {"records": [], "loss": 0.0, "best": {}}
     if checkpoint_dir is not None:
         state = tuner.load_checkpoint(checkpoint_dir) or state
+    if best := state["best"]:  # an earlier version may have defined the metric differently
+        _rescore_best_epoch(task, best)
     yield from state["records"]
     dev, test = tuner.tokenize(task.dev), tuner.tokenize(task.test) if task.test else None
     # Train, and evaluate on the validation split after each epoch.
@@ -176,7 +197,15 @@ def _run_finetune_loop(
         tuner.restore_best_weights()
         metrics = compute_metrics(task, test.targets, (yield from tuner.predict(test)))
     outcome = {"outcome": "trained", "head": type(tuner.model).__name__}
-    yield {**outcome, **state["best"]["chosen"], **metrics}
+    yield {**outcome, **state["best"]["chosen"], METRICS_VERSION_KEY: METRICS_VERSION, **metrics}
+
+
+def _rescore_best_epoch(task: LabeledDataset, best: dict[str, Any]) -> None:
+    """Recompute the validation scores of a checkpoint's best epoch from its predictions."""
+    if task.kind != "number" and PREDICTIONS_KEY in best["scores"]:
+        predicted = unpack(best["scores"][PREDICTIONS_KEY])
+        best["scores"] = compute_metrics(task, task.targets(task.dev), predicted)
+        best["chosen"]["dev"] = best["scores"][task.primary_metric]
 
 
 def _end_epoch(

@@ -80,11 +80,12 @@ def build_finetune_result(
     trained: LoadedEncoder,
     *,
     status: RunStatus,
+    records: Sequence[Mapping[str, Any]],
 ) -> Result:
-    """Summarize the fine-tuning log records as scores, baseline comparisons and class tables."""
-    rows = build_model_rows(run.records, (PRETRAINED_MODEL, *config.floors))
-    predicted = collect_predictions(run.records)
-    differences = compare_with_baselines(task, run.records, config.floors)
+    """Summarize the final `records` as scores, baseline comparisons and class tables."""
+    rows = build_model_rows(records, (PRETRAINED_MODEL, *config.floors))
+    predicted = collect_predictions(records)
+    differences = compare_with_baselines(task, records, config.floors)
     note_diverged_runs(run, sum(len(row["diverged"]) for row in rows))
     protocol = {
         "task": task.name,
@@ -227,12 +228,12 @@ def build_class_tables(task: LabeledDataset, predicted: Predictions) -> PerClass
             task, np.stack([count_outcomes(task, true, run).sum(0) for run in runs])
         )
     ]
-    if task.kind != "classes" or len(task.labels) > MAX_CONFUSION_CLASSES:
+    if task.kind != "classes" or len(task.all_labels) > MAX_CONFUSION_CLASSES:
         return {"classes": classes, "confusion": {}}
     counts = {
         model: compute_confusion_matrix(task, true, runs) for model, runs in runs_by_model.items()
     }
-    return {"classes": classes, "confusion": {"labels": list(task.labels), "counts": counts}}
+    return {"classes": classes, "confusion": {"labels": list(task.all_labels), "counts": counts}}
 
 
 def describe_baseline_comparison(differences: Sequence[BaselineComparisonRow]) -> str:

@@ -24,6 +24,7 @@ from mlscale.pretrain.finetune.job import (
 from mlscale.pretrain.finetune.model import get_candidate_model_dir, select_best_model
 from mlscale.pretrain.finetune.report import write_report
 from mlscale.pretrain.finetune.results import build_finetune_result
+from mlscale.pretrain.finetune.stored_scores import collect_final_records, retrain_outdated_models
 from mlscale.pretrain.runs import (
     has_legacy_tokenization,
     record_dtype,
@@ -75,8 +76,8 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         save_models=run.path is not None,
         legacy=legacy,
     )
-    grid = retrain_legacy_heads(
-        run, JobGrid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key)
+    grid = retrain_outdated_models(
+        run, JobGrid(work=FINETUNE_JOB_FUNCTION, jobs=jobs, get_job_key=get_job_key), [task]
     )
     # Run the unfinished jobs.
     steps = config.epochs * -(-len(select_train_examples(task, config)) // config.batch)
@@ -96,52 +97,20 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     if checkpoint_dir is not None and not grid_result.failures:
         remove_if_only_run_files(checkpoint_dir)
     # Compare the models and save the best one.
-    result = build_finetune_result(run, config, task, trained, status=grid_result.status)
+    records = collect_final_records(task, run.records, run.note)
+    result = build_finetune_result(
+        run, config, task, trained, status=grid_result.status, records=records
+    )
     has_scores = any(row["seeds"] for row in result.tables["models"])
     if config.report and run.path is not None and has_scores:
         write_report(run, result)
     best_model = select_best_model(
-        run, [record for record in run.records if is_best_model_candidate(record)]
+        run, [record for record in records if is_best_model_candidate(record)]
     )
     result = replace(result, protocol={**result.protocol, "model": best_model})
     if best_model and trained.for_finetuning().boundary.table:
         run.note("the model takes boundary_ids in addition to input_ids; see model/README.md")
     return grid_result.raise_on_failure(result)
-
-
-def retrain_legacy_heads(run: Run, grid: JobGrid) -> JobGrid:
-    """Return a grid that retrains the models that were fine-tuned with the legacy task head.
-
-    Their scores would otherwise be averaged with those of the current head. A finished grid is
-    returned unchanged.
-    """
-    finished = grid.group_records(run)
-    if all(grid.is_done(job, finished[job.key]) for job in grid.jobs):
-        return grid
-    has_head = {
-        _identify_model(record): "head" in record
-        for record in run.records
-        if record.get("outcome") == "trained"
-        and record.get("model") not in (None, BAG_OF_WORDS_BASELINE)
-    }
-    legacy_models = {model for model in has_head if not has_head[model]}
-    if legacy_models:
-        run.note(
-            f"retraining {len(legacy_models)} models that an earlier version fine-tuned with "
-            "another head"
-        )
-    return replace(
-        grid,
-        get_job_key=lambda record: (
-            "" if _identify_model(record) in legacy_models else grid.get_job_key(record)
-        ),
-    )
-
-
-def _identify_model(record: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return the values that identify a record's model, also in `mlscale pretrain study`."""
-    names = ("task", "model", "seed", "scale", "tokenizer", "boundary")
-    return tuple(record.get(name) for name in names)
 
 
 def is_best_model_candidate(record: Mapping[str, Any]) -> bool:
@@ -193,3 +162,8 @@ def make_finetune_jobs(
 def get_job_key(names: Mapping[str, Any]) -> str:
     """Return the job key for a record's model and seed."""
     return f"{names['model']}, seed {names['seed']}"
+
+
+def retrain_legacy_heads(run: Run, grid: JobGrid) -> JobGrid:
+    """Return a grid that retrains the models that were fine-tuned with the legacy task head."""
+    return retrain_outdated_models(run, grid, ())

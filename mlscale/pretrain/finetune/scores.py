@@ -3,8 +3,10 @@
 Per-class counts are kept for each example. Their sums over any subset of examples give all metrics
 except the regression ones, which makes resampling and per-class metrics cheap.
 
-Shape letters: T examples; C classes, plus one for classes unseen in training; 3 counts (true
-positives, true instances, predictions); K training runs.
+Macro F1 averages over the classes that occur in the targets or the predictions, as in scikit-learn.
+
+Shape letters: T examples; C classes, including those unseen in training; 3 counts (true positives,
+true instances, predictions); K training runs.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
     IntArray = NDArray[np.int64]
 
 TRUE_POSITIVE_COLUMN, SUPPORT_COLUMN, PREDICTED_COLUMN = 0, 1, 2
+METRICS_VERSION_KEY, METRICS_VERSION = "metrics_version", 2
+"""Records without this key have a validation score that averages over the training classes."""
 METRIC_UNITS = {
     "accuracy": "share of labels",
     "macro_f1": "mean F1 of classes",
@@ -58,8 +62,9 @@ class ClassMetrics(TypedDict):
 def get_class_names(task: LabeledDataset) -> tuple[str, ...]:
     """Return the names of the counted classes: the labels, or the entity types for span tagging."""
     if task.kind == "tags" and are_span_tags(task.labels):
-        return tuple(dict.fromkeys(tag[2:] for tag in sorted(task.labels) if tag != "O"))
-    return task.labels
+        tags = (*sorted(task.labels), *task.unseen_labels)
+        return tuple(dict.fromkeys(tag.partition("-")[2] for tag in tags if tag != "O"))
+    return task.all_labels
 
 
 def count_outcomes(
@@ -69,10 +74,10 @@ def count_outcomes(
 
     `true` and `predicted` are in the format of `Task.targets`. Regression is not supported.
     """
-    counts_TC3 = np.zeros((len(true), len(get_class_names(task)) + 1, 3))
+    counts_TC3 = np.zeros((len(true), len(get_class_names(task)), 3))
     if task.kind == "labels":
         true_TC, predicted_TC = np.array(true), np.array(predicted)
-        counts_TC3[:, :-1] = np.stack([true_TC & predicted_TC, true_TC, predicted_TC], -1)
+        counts_TC3[:] = np.stack([true_TC & predicted_TC, true_TC, predicted_TC], -1)
         return counts_TC3
     if task.kind == "tags" and are_span_tags(task.labels):
         return _count_span_outcomes(task, true, predicted, counts_TC3)
@@ -88,9 +93,7 @@ def count_outcomes(
     np.add.at(
         counts_TC3[..., TRUE_POSITIVE_COLUMN], (text_W[is_correct_W], true_W[is_correct_W]), 1
     )
-    np.add.at(
-        counts_TC3[..., SUPPORT_COLUMN], (text_W, true_W), 1
-    )  # -1 (unseen class) is the last column
+    np.add.at(counts_TC3[..., SUPPORT_COLUMN], (text_W, true_W), 1)
     np.add.at(counts_TC3[..., PREDICTED_COLUMN], (text_W, predicted_W), 1)
     return counts_TC3
 
@@ -98,7 +101,7 @@ def count_outcomes(
 def _count_span_outcomes(
     task: LabeledDataset, true: Sequence[Any], predicted: Sequence[Any], counts_TC3: FloatArray
 ) -> FloatArray:
-    names = dict(enumerate(task.labels)) | {-1: "?-?"}
+    names = task.all_labels
     class_indices = {name: index for index, name in enumerate(get_class_names(task))}
     for text, (true_tags, predicted_tags) in enumerate(zip(true, predicted, strict=True)):
         true_spans, predicted_spans = (
@@ -110,7 +113,7 @@ def _count_span_outcomes(
             (PREDICTED_COLUMN, predicted_spans),
         ):
             for span in spans:
-                counts_TC3[text, class_indices.get(span.kind, -1), count] += 1
+                counts_TC3[text, class_indices[span.kind], count] += 1
     return counts_TC3
 
 
@@ -143,11 +146,15 @@ def _matthews(correct_xC: FloatArray, true_xC: FloatArray, predicted_xC: FloatAr
     return _safe_divide(covariance_x, np.sqrt(np.maximum(variance_product_x, 0)))
 
 
+def _macro_f1(correct_xC: FloatArray, true_xC: FloatArray, predicted_xC: FloatArray) -> FloatArray:
+    """Compute the mean F1 of the classes that occur in the targets or the predictions."""
+    total_xC = true_xC + predicted_xC
+    return _safe_divide(_safe_divide(2 * correct_xC, total_xC).sum(-1), (total_xC > 0).sum(-1))
+
+
 _METRICS_FROM_COUNTS: dict[str, Any] = {
     "accuracy": lambda correct, true, _: _safe_divide(correct.sum(-1), true.sum(-1)),
-    "macro_f1": lambda correct, true, pred: _safe_divide(2 * correct, true + pred)[..., :-1].mean(
-        -1
-    ),
+    "macro_f1": _macro_f1,
     "f1": lambda correct, true, pred: _safe_divide(2 * correct, true + pred)[..., 1],
     "span_f1": lambda correct, true, pred: _safe_divide(2 * correct.sum(-1), (true + pred).sum(-1)),
     "matthews": _matthews,
@@ -159,7 +166,8 @@ POOLED_METRICS = ("accuracy", "span_f1")
 def compute_class_metrics(task: LabeledDataset, sums_KC3: FloatArray) -> list[ClassMetrics]:
     """Return each class's support and its precision, recall and F1 averaged over K runs.
 
-    `sums_KC3` holds each run's counts, summed over examples.
+    `sums_KC3` holds each run's counts, summed over examples. Classes that neither occur nor are
+    predicted are omitted, because their metrics are undefined.
     """
     correct_KC, true_KC, predicted_KC = np.moveaxis(sums_KC3, -1, 0)
     precision_KC = _safe_divide(correct_KC, predicted_KC)
@@ -174,6 +182,7 @@ def compute_class_metrics(task: LabeledDataset, sums_KC3: FloatArray) -> list[Cl
             "support": int(true_KC[0, index]),
         }
         for index, name in enumerate(get_class_names(task))
+        if sums_KC3[:, index].any()
     ]
 
 
@@ -182,17 +191,11 @@ def compute_confusion_matrix(
 ) -> list[list[float]]:
     """Return the confusion matrix (true class by predicted class), averaged over runs.
 
-    `predicted` has one sequence per run. Examples of classes unseen in training are skipped.
+    `predicted` has one sequence per run. Rows and columns are in the order of `task.all_labels`.
     """
-    num = len(task.labels)
-    counts_CC = np.zeros((num, num))
+    counts_CC = np.zeros((len(task.all_labels),) * 2)
     for predictions in predicted:
-        pairs = [
-            (target, prediction)
-            for target, prediction in zip(true, predictions, strict=True)
-            if target >= 0
-        ]
-        np.add.at(counts_CC, tuple(np.array(pairs).T), 1)
+        np.add.at(counts_CC, (np.array(true), np.array(predictions)), 1)
     matrix: list[list[float]] = (counts_CC / len(predicted)).tolist()
     return matrix
 
@@ -215,15 +218,15 @@ def _classification_metrics(
 ) -> dict[str, float]:
     from sklearn.metrics import accuracy_score, f1_score, matthews_corrcoef
 
-    metrics = {
-        "accuracy": accuracy_score(true, predicted),
-        "macro_f1": f1_score(
-            true, predicted, average="macro", labels=range(len(task.labels)), zero_division=0
-        ),
-        "matthews": matthews_corrcoef(true, predicted),
-    }
-    if len(task.labels) == 2:
-        metrics["f1"] = f1_score(true, predicted, pos_label=1, labels=[1], average="macro")
+    with warnings.catch_warnings():  # about splits with one class, or with many rare ones
+        warnings.simplefilter("ignore")
+        metrics = {
+            "accuracy": accuracy_score(true, predicted),
+            "macro_f1": f1_score(true, predicted, average="macro", zero_division=0),
+            "matthews": matthews_corrcoef(true, predicted),
+        }
+        if len(task.labels) == 2:
+            metrics["f1"] = f1_score(true, predicted, labels=[1], average="macro", zero_division=0)
     return {name: float(value) for name, value in metrics.items()}
 
 
@@ -233,8 +236,9 @@ def _multilabel_metrics(
     from sklearn.metrics import accuracy_score, f1_score
 
     arrays = np.array(true), np.array(predicted)
+    macro_f1 = f1_score(*arrays, average="macro", zero_division=np.nan)  # skips absent labels
     return {
-        "macro_f1": float(f1_score(*arrays, average="macro", zero_division=0)),
+        "macro_f1": float(np.nan_to_num(macro_f1)),
         "micro_f1": float(f1_score(*arrays, average="micro", zero_division=0)),
         "exact_match": float(accuracy_score(*arrays)),
     }
@@ -255,7 +259,7 @@ def _regression_metrics(
 def _tagging_metrics(
     task: LabeledDataset, true: Sequence[Sequence[int]], predicted: Sequence[Sequence[int]]
 ) -> dict[str, float]:
-    names = dict(enumerate(task.labels)) | {-1: "?-?"}
+    names = task.all_labels
     tags = [[[names[tag] for tag in sentence] for sentence in part] for part in (true, predicted)]
     flat = [list(itertools.chain.from_iterable(part)) for part in (true, predicted)]
     accuracy = sum(map(operator.eq, *flat)) / max(1, len(flat[0]))

@@ -22,6 +22,7 @@ from mlscale.pretrain.finetune.results import (
     note_diverged_runs,
 )
 from mlscale.pretrain.finetune.scores import METRIC_UNITS
+from mlscale.pretrain.finetune.stored_scores import collect_final_records
 from mlscale.pretrain.study.cells import GRID_CELL_KEYS
 from mlscale.pretrain.study.summary import (
     build_pretraining_rows,
@@ -211,16 +212,17 @@ def _describe_effects(
 def build_study_result(run: Run, setup: StudySetup, *, status: RunStatus) -> Result:
     """Summarize the study's records and write the HTML report."""
     tasks = {task.name: task for task in setup.tasks.values()}
-    task_scores = {
-        name: TaskScores(
-            task, [entry for entry in run.records if entry.get("task") == name], GRID_CELL_KEYS
-        )
-        for name, task in tasks.items()
-    }
+    records = [record for record in run.records if "task" not in record]
+    task_scores = {}
+    for name, task in tasks.items():
+        task_records = [record for record in run.records if record.get("task") == name]
+        final_records = collect_final_records(task, task_records, run.note)
+        task_scores[name] = TaskScores(task, final_records, GRID_CELL_KEYS)
+        records += final_records
     headlines = {name: task.primary_metric for name, task in tasks.items()}
-    rows = build_task_rows(run.records, setup.cells, headlines, task_scores)
+    rows = build_task_rows(records, setup.cells, headlines, task_scores)
     pretrained = build_pretraining_rows(run.records, setup.cells)
-    note_diverged_runs(run, sum(record.get("outcome") == "diverged" for record in run.records))
+    note_diverged_runs(run, sum(record.get("outcome") == "diverged" for record in records))
     corpus = next(iter(setup.texts.values()))
     protocol: dict[str, Any] = {
         "cells": len(setup.cells),

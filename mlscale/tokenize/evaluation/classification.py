@@ -9,7 +9,9 @@ Shape suffixes: N texts; C classes; B resamples; T tokens of all texts.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import warnings
+from collections import Counter
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -54,6 +56,20 @@ class LabeledTexts:
     notes: tuple[str, ...] = ()
 
 
+def read_labeled_datasets(files: Sequence[str]) -> list[LabeledTexts]:
+    """Read several tables, naming those that share a name by their paths.
+
+    Raises:
+        UserError: A table is invalid.
+    """
+    datasets = {file: read_labeled_texts(file) for file in files}
+    name_counts = Counter(dataset.name for dataset in datasets.values())
+    return [
+        replace(dataset, name=file) if name_counts[dataset.name] > 1 else dataset
+        for file, dataset in datasets.items()
+    ]
+
+
 def read_labeled_texts(file: str) -> LabeledTexts:
     """Read a table with a `label` column and a `text` or `derivative` column.
 
@@ -65,6 +81,11 @@ def read_labeled_texts(file: str) -> LabeledTexts:
         present = table.find_columns({name: (name,) for name in TEXT_COLUMNS})
     column = next(iter(present), TEXT_COLUMNS[0])
     rows, notes = read_named_columns(path, (column, LABEL_COLUMN), "a labeled text dataset")
+    if num_incomplete := sum(not all(row) for row in rows):
+        notes += (
+            f"{path}: skipped {num_incomplete:,} of {len(rows):,} rows without text or label",
+        )
+        rows = [row for row in rows if all(row)]
     labels, label_N, class_sizes = np.unique(
         [label for _, label in rows], return_inverse=True, return_counts=True
     )
@@ -75,6 +96,11 @@ def read_labeled_texts(file: str) -> LabeledTexts:
             f"provide at least two classes with at least {NUM_FOLDS} texts each",
         )
     texts = tuple(text for text, _ in rows)
+    if len(set(texts)) < len(texts) and _find_distinct_texts(texts, label_N) is None:
+        notes += (
+            f"{path} has too few distinct texts to keep duplicates in one fold, so naive Bayes is "
+            "evaluated on texts that it was trained on",
+        )
     return LabeledTexts(
         name=path.stem,
         texts=texts,
@@ -127,10 +153,10 @@ def cross_validate_naive_bayes(
     tokenizer: Tokenizer, dataset: LabeledTexts, *, seed: int = 0
 ) -> NDArray[np.int64]:
     """Run 5-fold naive Bayes on token counts; return the (N, 2 * C) counts for `macro_f1`."""
-    from sklearn.model_selection import StratifiedKFold, cross_val_predict
+    from sklearn.model_selection import PredefinedSplit, cross_val_predict
     from sklearn.naive_bayes import ComplementNB
 
-    folds = StratifiedKFold(NUM_FOLDS, shuffle=True, random_state=seed)
+    folds = PredefinedSplit(assign_folds(dataset, seed))
     predicted_N = cross_val_predict(
         ComplementNB(),
         _build_token_count_matrix(tokenizer, dataset.texts),
@@ -138,6 +164,32 @@ def cross_validate_naive_bayes(
         cv=folds,
     )
     return count_class_matches(dataset.label_N, predicted_N, len(dataset.labels))
+
+
+def assign_folds(dataset: LabeledTexts, seed: int) -> NDArray[np.int64]:
+    """Return each text's (N,) stratified fold. Duplicates share a fold, if enough texts differ."""
+    from sklearn.model_selection import StratifiedKFold
+
+    first_N = _find_distinct_texts(dataset.texts, dataset.label_N)
+    if first_N is None:
+        first_N = np.arange(len(dataset.texts))
+    distinct = np.unique(first_N)
+    fold_N = np.zeros(len(first_N), np.int64)
+    splitter = StratifiedKFold(NUM_FOLDS, shuffle=True, random_state=seed)
+    with warnings.catch_warnings():  # a class may have fewer distinct texts than there are folds
+        warnings.simplefilter("ignore")
+        for fold, (_, indices) in enumerate(splitter.split(distinct, dataset.label_N[distinct])):
+            fold_N[distinct[indices]] = fold
+    return fold_N[first_N]
+
+
+def _find_distinct_texts(
+    texts: Sequence[str], label_N: NDArray[np.int64]
+) -> NDArray[np.int64] | None:
+    """Return the (N,) index of each text's first occurrence, or None if too few texts differ."""
+    first: dict[str, int] = {}
+    first_N = np.array([first.setdefault(text, index) for index, text in enumerate(texts)])
+    return first_N if np.bincount(label_N[list(first.values())]).max() >= NUM_FOLDS else None
 
 
 def _build_token_count_matrix(tokenizer: Tokenizer, texts: Sequence[str]) -> Any:
@@ -170,9 +222,9 @@ def count_class_matches(
 def macro_f1(sums_BJ: NDArray[np.float64]) -> NDArray[np.float64]:
     """Compute (B,) macro-F1 from (B, 2 * C) sums of `count_class_matches`.
 
-    A class that is neither present nor predicted has an F1 of 0.
+    A class that is neither present nor predicted is excluded, as in scikit-learn.
     """
     hits_BC, all_BC = np.hsplit(sums_BJ, 2)
     f1_BC = np.divide(hits_BC, all_BC, out=np.zeros_like(hits_BC), where=all_BC > 0)
-    mean_B: NDArray[np.float64] = f1_BC.mean(1)
+    mean_B: NDArray[np.float64] = f1_BC.sum(1) / (all_BC > 0).sum(1)
     return mean_B

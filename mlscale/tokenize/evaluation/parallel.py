@@ -90,6 +90,12 @@ def read_parallel_text(specs: Sequence[str]) -> ParallelText:
     full = [lines for lines in zip(*texts.values(), strict=True) if all(map(str.strip, lines))]
     if not full:
         raise UserError("--parallel: no line has text in all languages", PARALLEL_USAGE_HINT)
+    num_lines = next(iter(line_counts.values()))
+    if len(full) < num_lines:
+        notes += (
+            f"--parallel: skipped {num_lines - len(full):,} of {num_lines:,} lines that are blank "
+            "in at least one language",
+        )
     return ParallelText(tuple(texts), tuple(zip(*full, strict=True)), notes)
 
 

@@ -11,7 +11,11 @@ from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
 from mlscale.tokenize.evaluation.bootstrap import warn_about_small_samples
-from mlscale.tokenize.evaluation.classification import compare_classification_f1, read_labeled_texts
+from mlscale.tokenize.evaluation.caveats import describe_caveats
+from mlscale.tokenize.evaluation.classification import (
+    compare_classification_f1,
+    read_labeled_datasets,
+)
 from mlscale.tokenize.evaluation.parallel import compute_language_costs, read_parallel_text
 from mlscale.tokenize.evaluation.results import (
     TOKEN_STREAMS,
@@ -45,7 +49,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     tokenizers = load_tokenizers(config.tokenizers, run.note)
     tokenizers += make_flota_tokenizers(tokenizers, config.flota, run.note)
     parallel = read_parallel_text(config.parallel) if config.parallel else None
-    labeled = [read_labeled_texts(file) for file in config.labelled]
+    labeled = read_labeled_datasets(config.labelled)
     notes = [note for texts in labeled for note in texts.notes]
     for note in (*notes, *(parallel.notes if parallel else ())):
         run.note(note)
@@ -97,6 +101,8 @@ def run(config: EvalConfig, run: Run) -> Result:
             )
             rows[index]["languages"] = _evaluate_parallel_text(tokenizer, parallel, config)
 
+    for note in describe_caveats(tokenizers, rows, corpus, text):
+        run.note(note)
     return Result(
         study=run.study,
         metrics=_build_headline_metrics(rows),

@@ -248,13 +248,16 @@ def _classify_characters(texts: Sequence[WeightedSegments], strings: Sequence[st
         "".join(f"{string}\n" for string in strings).encode("utf-32-le"), np.uint32
     )
     distinct = np.flatnonzero(np.bincount(codes_C))
-    is_whitespace, is_letter = np.zeros((2, distinct[-1] + 1), bool)
+    is_whitespace, is_letter, is_joiner = np.zeros((3, distinct[-1] + 1), bool)
     is_whitespace[distinct] = [chr(code).isspace() for code in distinct]
     is_letter[distinct] = [_is_letter(chr(code)) for code in distinct]
+    is_joiner[distinct] = [_is_joiner(chr(code)) for code in distinct]
     sizes = [len(part) for text in texts for part, _ in (*text, ("\n", 0))]
     counts = [count for text in texts for _, count in (*text, ("\n", 0))]
+    letter_C = is_letter[codes_C]
+    letter_C[1:] |= letter_C[:-1] & is_joiner[codes_C[1:]]
     return _Characters(
-        is_whitespace[codes_C], is_letter[codes_C], np.repeat(np.array(counts, np.int64), sizes)
+        is_whitespace[codes_C], letter_C, np.repeat(np.array(counts, np.int64), sizes)
     )
 
 
@@ -262,6 +265,11 @@ def _is_letter(char: str) -> bool:
     """Return whether a character is a letter, combining mark, digit or connector."""
     category = unicodedata.category(char)
     return category[0] in "LM" or category in ("Nd", "Nl", "Pc")
+
+
+def _is_joiner(char: str) -> bool:
+    """Return whether a character is invisible and continues a word, like the zero-width joiner."""
+    return unicodedata.category(char) == "Cf" and char != "\N{ZERO WIDTH SPACE}"
 
 
 def _encode_strings(tokenizer: Tokenizer, strings: Sequence[str]) -> _Tokens:

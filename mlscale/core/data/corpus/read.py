@@ -6,14 +6,17 @@ import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from mlscale.core.data.corpus.config import TextReadOptions
+from mlscale.core.data.corpus.directories import list_corpus_files
 from mlscale.core.data.corpus.docstrings import (
     DOCSTRINGS_SPEC,
     find_packages,
     get_docstring_corpus_file,
 )
+from mlscale.core.data.corpus.formats import CorpusFileFormat as CorpusFileFormat
+from mlscale.core.data.corpus.formats import detect_file_format
 from mlscale.core.data.corpus.records import (
     DEFAULT_TEXT_COLUMN,
     UTF8_ENCODINGS,
@@ -24,90 +27,21 @@ from mlscale.core.data.corpus.records import (
     iter_utf8_chunks,
 )
 from mlscale.core.data.hub import HUB_PREFIX
-from mlscale.core.data.json_records import is_json_lines
 from mlscale.core.data.source import DataSource
 from mlscale.core.data.text_files import (
-    COMPRESSED_SUFFIXES,
     TextFile,
-    detect_text_file,
-    is_compressed,
 )
-from mlscale.core.errors import UserError
-from mlscale.core.inputs import track_digest, track_inputs
+from mlscale.core.inputs import track_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from mlscale.core.data.corpus.config import CorpusConfig, DecodeErrorMode
+    from mlscale.core.data.corpus.config import CorpusConfig
     from mlscale.core.runs import Run
 
-TEXT_SUFFIXES = frozenset({".txt", ".md", ".text"})
-RECORD_SUFFIXES = frozenset({".jsonl", ".ndjson", ".json"})
-"""Suffixes of JSON Lines files; C4 uses .json.gz."""
-TABLE_SUFFIXES = frozenset({".csv", ".tsv", ".tab"})
-BINARY_SUFFIXES = frozenset({".parquet", ".xlsx"})
 SPLITTABLE_ENCODINGS = (*UTF8_ENCODINGS, "cp1252")
 """Encodings in which byte 0x0A is always a newline, so that files can be split at lines."""
-SMALL_FILE_BYTES = 1 << 16
-DIRECTORY_TEXT_SUFFIXES = TEXT_SUFFIXES | {".jsonl", ".ndjson", ".parquet"}
-"""Suffixes read from directories; other tables usually hold config or labels, not text."""
 TEXT_BLOCK_CHARS = 1 << 20
-
-
-@dataclass(frozen=True, slots=True)
-class CorpusFileFormat:
-    """Detected format of a corpus file.
-
-    Attributes:
-        kind: "text", "records" for JSON Lines (readable from any line), or "table" for other
-            formats with columns.
-        encoding: Python codec name, or "" for a table, whose reader detects it.
-        is_compressed: Whether the file must be decompressed.
-        notes: Assumptions made during detection, to report to the user.
-    """
-
-    kind: Literal["text", "records", "table"]
-    encoding: str = ""
-    is_compressed: bool = False
-    notes: tuple[str, ...] = ()
-
-
-def get_content_suffix(path: Path) -> str:
-    """Return a file's lowercase suffix, ignoring any compression suffix."""
-    inner = path.with_suffix("") if path.suffix.lower() in COMPRESSED_SUFFIXES else path
-    return inner.suffix.lower()
-
-
-def detect_file_format(path: Path, errors: DecodeErrorMode = "strict") -> CorpusFileFormat:
-    """Detect a corpus file's format and encoding, which may require one pass over its text.
-
-    With `errors="replace"`, invalid UTF-8 becomes U+FFFD instead of suggesting another encoding.
-
-    Raises:
-        UserError: The file is unreadable or binary, or its encoding cannot be detected.
-    """
-    suffix = get_content_suffix(path)
-    if suffix in BINARY_SUFFIXES:
-        return CorpusFileFormat("table")
-    is_text = suffix not in RECORD_SUFFIXES | TABLE_SUFFIXES
-    if is_text and _is_small_utf8(path):
-        return CorpusFileFormat("text", "utf-8")
-    text_file = detect_text_file(path, errors=errors)
-    if is_text or (suffix in RECORD_SUFFIXES and is_json_lines(text_file)):
-        kind: Literal["text", "records"] = "text" if is_text else "records"
-        return CorpusFileFormat(kind, text_file.encoding, is_compressed(path), text_file.notes)
-    return CorpusFileFormat("table", notes=text_file.notes)
-
-
-def _is_small_utf8(path: Path) -> bool:
-    """Return whether a file is small, valid UTF-8; a fast path for corpora of many files."""
-    try:
-        with path.open("rb") as file:
-            head = file.read(SMALL_FILE_BYTES)
-        head.decode()
-    except (OSError, ValueError):  # `detect_text_file` reports the error
-        return False
-    return len(head) < SMALL_FILE_BYTES and b"\0" not in head
 
 
 @dataclass(kw_only=True)
@@ -123,7 +57,7 @@ class Corpus:
         origin: Provenance of the text, for the result.
         version: Versions of the packages that provided docstrings.
         licence: License of the text, if known.
-        notes: Messages about missing packages.
+        notes: Messages about missing packages, and about skipped files and splits.
         on_note: Called with each assumption made while detecting a file's format.
     """
 
@@ -226,8 +160,10 @@ def _join_into_blocks(texts: Iterable[str]) -> Iterator[str]:
         yield "".join(buffer)
 
 
-def open_configured_corpus(config: CorpusConfig, run: Run) -> Corpus:
+def open_configured_corpus(config: CorpusConfig, run: Run, *, held_out: bool = False) -> Corpus:
     """Open the corpus named by a config, reporting progress and notes to the run.
+
+    With `held_out`, a saved `DatasetDict` provides its validation split.
 
     Raises:
         UserError: A corpus source does not exist.
@@ -236,6 +172,7 @@ def open_configured_corpus(config: CorpusConfig, run: Run) -> Corpus:
         config.corpus,
         rules=config.rules,
         column=config.column,
+        held_out=held_out,
         on_progress=lambda num_read, total: run.reporter.progress(
             num_read, total, "source files read"
         ),
@@ -251,6 +188,7 @@ def open_corpus(
     *,
     rules: TextReadOptions | None = None,
     column: str = DEFAULT_TEXT_COLUMN,
+    held_out: bool = False,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> Corpus:
     """Resolve corpus arguments to a `Corpus` without reading its text.
@@ -259,6 +197,7 @@ def open_corpus(
         names: Files, directories, `hf:...` datasets or `docstrings[:PACKAGE,...]` (the default).
         rules: Handling of invalid UTF-8 and overlong lines.
         column: Name of the text column in records and tables.
+        held_out: Read the validation split of a saved `DatasetDict`, not its training split.
         on_progress: Called with the number of source files scanned for docstrings and the total.
 
     Raises:
@@ -269,7 +208,6 @@ def open_corpus(
     hub: list[str] = []
     versions: list[str] = []
     notes: list[str] = []
-    local_names: list[str] = []
     for name in specs:
         if name.startswith(HUB_PREFIX):
             hub.append(name)
@@ -285,9 +223,9 @@ def open_corpus(
                     f"skipped packages that are not installed: {', '.join(packages.missing)}"
                 )
         else:
-            paths += _list_corpus_files(Path(name))
-            local_names.append(name)
-    track_inputs(local_names, DIRECTORY_TEXT_SUFFIXES)
+            listing = list_corpus_files(Path(name), column, held_out=held_out)
+            paths += listing.files
+            notes += listing.notes
     return Corpus(
         names=specs if names else ("documentation strings of installed packages",),
         paths=tuple(paths),
@@ -298,40 +236,4 @@ def open_corpus(
         version="; ".join(versions),
         licence="each package's own" if versions else "",
         notes=tuple(notes),
-    )
-
-
-def _list_corpus_files(path: Path) -> list[Path]:
-    """Return the path itself if it is a file, or the text files below it if it is a directory.
-
-    Raises:
-        UserError: The path does not exist or contains no text files.
-    """
-    if path.is_file():
-        return [path]
-    if not path.is_dir():
-        raise UserError(
-            f"corpus not found: {path}",
-            "pass files, directories or hf:NAME, or omit the corpus to use the docstrings of "
-            "installed packages",
-        )
-    candidates = (file for file in path.rglob("*") if file.is_file() and _has_text_suffix(file))
-    files = [
-        file
-        for file in candidates
-        if not any(part.startswith(".") for part in file.relative_to(path).parts)
-    ]
-    if not files:
-        raise UserError(
-            f"{path} has no text files",
-            f"supported suffixes: {', '.join(sorted(DIRECTORY_TEXT_SUFFIXES))}, .gz",
-        )
-    return sorted(files, key=lambda file: file.relative_to(path).as_posix())
-
-
-def _has_text_suffix(path: Path) -> bool:
-    """Return whether to read a file found in a directory; .json only if compressed, as in C4."""
-    suffix = get_content_suffix(path)
-    return suffix in DIRECTORY_TEXT_SUFFIXES or (
-        suffix == ".json" and suffix != path.suffix.lower()
     )

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import parse_dataset_spec, translate_hub_errors
 from mlscale.core.data.json_records import iter_json_lines
+from mlscale.core.data.saved_datasets import INPUT_IDS_COLUMN, check_not_tokenized
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError, find_closest_match
 
@@ -120,7 +121,7 @@ def _check_binary(chunk: bytes, position: int, name: str) -> None:
     if index >= 0:
         raise UserError(
             f"{name} is a binary file: byte {position + index:,} is NUL",
-            "a corpus must be UTF-8 text; compressed files must end in .gz or .zst",
+            "expected a text file",
         )
 
 
@@ -149,7 +150,7 @@ def iter_jsonl_texts(
 def iter_table_texts(
     path: Path, column: str, errors: DecodeErrorMode, on_progress: Callable[[int], None]
 ) -> Iterator[str]:
-    """Yield a column of a CSV, TSV, JSON, Parquet or Excel table, skipping empty cells.
+    """Yield a column of a CSV, TSV, JSON, Parquet, Arrow or Excel table, skipping empty cells.
 
     The column name is matched case-insensitively. `on_progress` receives the number of bytes read.
 
@@ -159,12 +160,17 @@ def iter_table_texts(
     with open_table(path, known=(column,), errors=errors) as table:
         index = table.find_columns({column: (column,)}).get(column)
         if index is None:
+            _, first_row = next(table.rows(), (0, ()))
+            if not any(isinstance(cell, str) for cell in first_row):
+                check_not_tokenized(str(path), table.names)
             raise _make_missing_column_error(str(path), column, filter(None, table.names))
         has_types = not table.first_line  # JSON and Parquet are typed and have no header
         for line, (cell,) in table.rows([index], on_progress):
             if cell is None or cell == "":
                 continue
             if has_types and not isinstance(cell, str):
+                if table.names[index] == INPUT_IDS_COLUMN:
+                    check_not_tokenized(str(path), [INPUT_IDS_COLUMN])
                 raise table.error(
                     f"column {column!r} contains {cell!r:.20}; expected text", line=line
                 )
@@ -208,6 +214,8 @@ def _iter_column(
             if text:
                 yield _replace_lone_surrogates(text)
         elif text is not None:
+            if not any(isinstance(value, str) for value in record.values()):
+                check_not_tokenized(f"{where} {number:,}", record)
             raise _make_missing_column_error(f"{where} {number:,}", column, record)
 
 

@@ -53,12 +53,15 @@ class LabeledDataset:
         name: Name used in results.
         kind: The task type.
         primary_metric: Name of the primary metric.
-        labels: Ordered class, tag or label names. Empty for regression.
+        labels: Ordered class, tag or label names that a model can predict. Empty for regression.
+        unseen_labels: Classes or tags that occur only in the validation or test split.
+        class_order: The class names as the source declares them, if it does.
         train: Training split.
         dev: Validation split, used to select the best epoch.
         test: Test split. Empty if its labels are not public, as in GLUE.
         source: Provenance of the dataset.
-        notes: Messages for the user about how the dataset was read.
+        reader_notes: Messages for the user about how the dataset was read.
+        split_notes: Messages for the user about the contents of the splits.
         source_splits: The splits as the source defines them, before any examples are held out.
     """
 
@@ -70,8 +73,21 @@ class LabeledDataset:
     dev: tuple[Example, ...]
     test: tuple[Example, ...]
     source: DataSource
-    notes: tuple[str, ...] = ()
+    unseen_labels: tuple[str, ...] = ()
+    class_order: tuple[str, ...] = ()
+    reader_notes: tuple[str, ...] = ()
+    split_notes: tuple[str, ...] = ()
     source_splits: Mapping[SplitName, Sequence[Example]] = field(default_factory=dict)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """All messages for the user."""
+        return (*self.reader_notes, *self.split_notes)
+
+    @property
+    def all_labels(self) -> tuple[str, ...]:
+        """The labels of all splits, in the order of the indices of `targets`."""
+        return (*self.labels, *self.unseen_labels)
 
     @property
     def eval_split(self) -> tuple[Example, ...]:
@@ -84,19 +100,17 @@ class LabeledDataset:
         Returns:
             One item per example: a class index ("classes"), a float ("number"), a list of tag
             indices ("tags"), or a list of 0/1 indicators in the order of `labels` ("labels").
-            Classes and tags unseen in training are -1, which is never predicted.
+            Classes and tags unseen in training follow `labels`, so they are never predicted.
         """
         if self.kind == "number":
             return [float(example.label) for example in examples]
         if self.kind == "labels":
             label_sets = [set(example.label.split(MULTILABEL_SEPARATOR)) for example in examples]
             return [[int(label in label_set) for label in self.labels] for label_set in label_sets]
-        label_indices = {label: index for index, label in enumerate(self.labels)}
+        label_indices = {label: index for index, label in enumerate(self.all_labels)}
         if self.kind == "classes":
-            return [label_indices.get(example.label, -1) for example in examples]
-        return [
-            [label_indices.get(tag, -1) for tag in example.label.split(" ")] for example in examples
-        ]
+            return [label_indices[example.label] for example in examples]
+        return [[label_indices[tag] for tag in example.label.split(" ")] for example in examples]
 
 
 def make_labeled_dataset(
@@ -136,7 +150,6 @@ def make_labeled_dataset(
     if not dev:
         train, dev, rest = split_examples(train, has_test=bool(test))
         test = test or rest
-        notes += _note_leakage(train, (*dev, *rest))
     if not train or not dev:
         raise UserError(
             f"{origin} has too few examples to split: {len(train) + len(dev) + len(test)}"
@@ -144,12 +157,14 @@ def make_labeled_dataset(
     # Collect the labels and record the provenance.
     everything = (*train, *dev, *test)
     labels = _collect_labels(everything if kind == "labels" else train, kind, classes)
-    if kind != "number" and len(labels) < 2:
-        label = repr(labels[0]) if labels else "none"
+    available = _collect_labels(everything if kind == "labels" else splits["train"], kind, classes)
+    if kind != "number" and len(available) < 2:
+        label = repr(available[0]) if available else "none"
         raise UserError(
             f"{origin}: all examples have the label {label}",
             "provide examples of at least two labels",
         )
+    known = set(labels)
     source = DataSource(
         name=name,
         origin=origin,
@@ -169,7 +184,12 @@ def make_labeled_dataset(
         dev=dev,
         test=test,
         source=source,
-        notes=notes,
+        unseen_labels=tuple(
+            label for label in _collect_labels((*dev, *test), kind, ()) if label not in known
+        ),
+        class_order=tuple(classes),
+        reader_notes=notes,
+        split_notes=_note_leakage(train, (*dev, *test)),
         source_splits=splits,
     )
 
@@ -182,7 +202,7 @@ def split_examples(
     Examples of one group stay together, as do duplicate texts without a group. If `has_test` is
     true, a test split already exists and the returned one is empty.
     """
-    keys = _get_split_keys(examples)
+    keys = get_split_keys(examples)
     names = sorted(set(keys))
     order = make_rng(0, "parts").permutation(len(names))
     num_test = 0 if has_test else round(TEST_FRACTION * len(names))
@@ -197,7 +217,7 @@ def split_examples(
     return tuple(splits[0]), tuple(splits[1]), tuple(splits[2])
 
 
-def _get_split_keys(examples: Sequence[Example]) -> list[str]:
+def get_split_keys(examples: Sequence[Example]) -> list[str]:
     """Return a key per example, such that examples with equal keys go to the same split.
 
     The key is the group, or the text for examples without one. If there are too few groups to

@@ -12,6 +12,13 @@ import zipfile
 import zlib
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.saved_datasets import (
+    VALIDATION_SPLIT_NAMES,
+    is_dataset_dict,
+    is_saved_dataset,
+    list_saved_splits,
+    select_saved_split,
+)
 from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
@@ -46,10 +53,18 @@ def find_split_files(path: Path) -> dict[SplitName, Path]:
     Args:
         path: A single file with all examples; a file with "train" in its name, next to the other
             splits; or a directory with one such file, possibly one level down as in Hub downloads.
+            For a dataset written by `save_to_disk`, each split's directory counts as its file.
 
     Raises:
         UserError: The training file was not found or is ambiguous.
     """
+    if is_dataset_dict(path):
+        return _find_saved_splits(path)
+    if is_saved_dataset(path):
+        siblings = find_sibling_splits(path)
+        return {"train": path} | {
+            name: split for name, split in siblings.items() if is_saved_dataset(split)
+        }
     if path.is_dir():
         candidates = _find_train_files(path) or [
             file
@@ -61,10 +76,21 @@ def find_split_files(path: Path) -> dict[SplitName, Path]:
                 f"{path} has {len(candidates) or 'no'} files with 'train' in their names",
                 "pass the training file itself with --task",
             )
-        path = candidates[0]
+        return find_split_files(candidates[0])
     if not path.is_file():
         raise UserError(f"{path}: no such file or directory")
     return {"train": path, **find_sibling_splits(path)}
+
+
+def _find_saved_splits(path: Path) -> dict[SplitName, Path]:
+    """Return the directories of the training, validation and test splits of a `DatasetDict`."""
+    saved, (train, _) = list_saved_splits(path), select_saved_split(path)
+    splits: dict[SplitName, Path] = {"train": train}
+    aliases: dict[SplitName, tuple[str, ...]] = {"dev": VALIDATION_SPLIT_NAMES, "test": ("test",)}
+    for split_name, names in aliases.items():
+        if matches := [saved[name] for name in names if saved.get(name, train) != train]:
+            splits[split_name] = matches[0]
+    return splits
 
 
 def find_split_directories(path: Path) -> dict[SplitName, Path]:
@@ -72,7 +98,7 @@ def find_split_directories(path: Path) -> dict[SplitName, Path]:
 
     `path` contains either the split directories or the class directories themselves.
     """
-    if not path.is_dir():
+    if not path.is_dir() or is_saved_dataset(path):
         return {}
     train_dirs = [
         entry
@@ -81,9 +107,8 @@ def find_split_directories(path: Path) -> dict[SplitName, Path]:
     ]
     if train_dirs:
         return {"train": train_dirs[0], **find_sibling_splits(train_dirs[0])}
-    return (
-        {"train": path, **find_sibling_splits(path)} if len(_list_subdirectories(path)) > 1 else {}
-    )
+    class_dirs = [entry for entry in _list_subdirectories(path) if not is_saved_dataset(entry)]
+    return {"train": path, **find_sibling_splits(path)} if len(class_dirs) > 1 else {}
 
 
 def find_sibling_splits(path: Path) -> dict[SplitName, Path]:
@@ -109,7 +134,7 @@ def _find_train_files(directory: Path) -> list[Path]:
     return [
         entry
         for entry in _list_visible(directory)
-        if entry.is_file() and TRAIN_SPLIT_PATTERN.search(entry.name)
+        if TRAIN_SPLIT_PATTERN.search(entry.name) and (entry.is_file() or is_saved_dataset(entry))
     ]
 
 

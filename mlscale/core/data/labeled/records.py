@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.header import is_blank_cell
 from mlscale.core.data.labeled.base import make_labeled_dataset, normalize_split_tags
+from mlscale.core.data.labeled.columns import LABEL_COLUMNS
 from mlscale.core.data.labeled.labels import RawExample, resolve_labels
 from mlscale.core.data.labeled.tags import are_span_tags, join_words
 from mlscale.core.data.numbers import DecimalSeparator, parse_number
+from mlscale.core.data.saved_datasets import check_not_tokenized
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -81,7 +83,10 @@ def build_task_from_tables(
     """
     # Resolve the columns and drop the splits without labels.
     first = tables["train"]
-    resolved_columns = columns.resolve(first.names, first.name, first.sample())
+    sample = first.sample()
+    if not any(_has_text(first.names, cells) for cells in sample):
+        check_not_tokenized(first.name, first.names)
+    resolved_columns = columns.resolve(first.names, first.name, sample)
     unlabeled = [
         part
         for part, table in tables.items()
@@ -126,6 +131,15 @@ def build_task_from_tables(
         primary_metric=options.primary_metric,
         version=options.version,
         notes=(*dict.fromkeys(notes), *resolved.notes),
+    )
+
+
+def _has_text(names: Sequence[str], cells: Sequence[Any]) -> bool:
+    """Return whether a row has a string or a list of words outside its label column."""
+    return any(
+        isinstance(cell[0] if isinstance(cell, list) and cell else cell, str)
+        for name, cell in zip(names, cells, strict=False)
+        if name not in LABEL_COLUMNS
     )
 
 

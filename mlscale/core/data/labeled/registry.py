@@ -8,7 +8,7 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.core.data.binary_tables import is_parquet, is_workbook
+from mlscale.core.data.binary_tables import is_arrow, is_parquet, is_workbook
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import HUB_PREFIX as HUB
 from mlscale.core.data.hub import parse_dataset_spec
@@ -30,6 +30,7 @@ from mlscale.core.data.labeled.lines import (
 )
 from mlscale.core.data.labeled.movies import load_movie_sentiment, load_rotten_tomatoes
 from mlscale.core.data.labeled.tables import load_table_task
+from mlscale.core.data.saved_datasets import list_saved_shards
 from mlscale.core.data.text_files import detect_text_file
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.inputs import track_input, track_inputs
@@ -64,7 +65,7 @@ def detect_file_format(path: Path) -> DatasetFileFormat:
     Raises:
         UserError: The file cannot be read or matches none of the formats.
     """
-    if is_parquet(path) or is_workbook(path, str(path)):
+    if path.is_dir() or is_parquet(path) or is_arrow(path) or is_workbook(path, str(path)):
         return "table"
     text = detect_text_file(path)
     if is_json(text):
@@ -175,7 +176,8 @@ def load_labeled_dataset(
         track_input(path)
         return load_class_directories(path, split_dirs, task_type)
     split_files = find_split_files(path)
-    track_inputs(split_files.values())
+    for file in split_files.values():
+        track_inputs(list_saved_shards(file) if file.is_dir() else [file])
     file_format = detect_file_format(split_files["train"])
     if file_format in ("fasttext", "label first"):
         return load_labeled_lines(path, task_type, is_fasttext=file_format == "fasttext")

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from mlscale.core.data.binary_tables import is_parquet
+from mlscale.core.data.binary_tables import read_class_names
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.labeled.base import is_finite_number
 from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
@@ -22,10 +21,11 @@ from mlscale.core.data.labeled.records import (
     SplitTable,
     build_task_from_tables,
 )
+from mlscale.core.data.saved_datasets import is_dataset_dict, is_saved_dataset, list_saved_splits
 from mlscale.core.data.tables import open_table
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Sequence
     from pathlib import Path
 
     from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
@@ -80,9 +80,17 @@ def load_table_task(
                 f"{first.name} has no header: reading texts from column {columns.text} and labels "
                 f"from column {columns.label}; override this with --text and --label",
             )
+        if is_dataset_dict(path):
+            unused = [
+                split.name
+                for split in list_saved_splits(path).values()
+                if split not in files.values()
+            ]
+            notes += (f"{path}: skipped the splits {', '.join(unused)}",) * bool(unused)
         tables = {part: _wrap_table(open_split(file, header), file) for part, file in files.items()}
+        default_name = path.resolve().name if is_saved_dataset(path) else first.stem
         options = DatasetOptions(
-            name or first.stem, str(path), primary_metric=primary_metric, kind=kind, notes=notes
+            name or default_name, str(path), primary_metric=primary_metric, kind=kind, notes=notes
         )
         return build_task_from_tables(tables, columns, options)
 
@@ -92,7 +100,7 @@ def _wrap_table(table: InputTable, file: Path) -> SplitTable:
         name=table.name,
         names=table.names,
         rows=table.rows,
-        classes=_read_parquet_class_names(file),
+        classes=read_class_names(file),
         decimal=table.decimal,
         notes=table.notes,
     )
@@ -140,19 +148,3 @@ def _starts_with_data(values: Sequence[str]) -> bool:
     """Return whether a column's first value looks like data: it recurs, or all are numbers."""
     first, *others = values
     return bool(first) and (first in others or all(map(is_finite_number, values)))
-
-
-def _read_parquet_class_names(file: Path) -> Mapping[str, Sequence[str]]:
-    """Return the class names in a Parquet file's Hugging Face metadata, by column."""
-    if not is_parquet(file):
-        return {}
-    import pyarrow.parquet as pq  # type: ignore[import-untyped]
-
-    metadata = (pq.read_schema(file).metadata or {}).get(b"huggingface")
-    features: dict[str, Any] = json.loads(metadata)["info"]["features"] if metadata else {}
-    # List features nest their item type; older files wrap it in a one-element list.
-    inner = {
-        column: feature[0] if isinstance(feature, list) else feature.get("feature", feature)
-        for column, feature in features.items()
-    }
-    return {column: feature["names"] for column, feature in inner.items() if feature.get("names")}

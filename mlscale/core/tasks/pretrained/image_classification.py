@@ -1,4 +1,4 @@
-"""Image classification on a directory with one subdirectory per class, or on a Hub dataset."""
+"""Image classification on a directory of class subdirectories, or on a saved or Hub dataset."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ import torch
 from PIL.Image import Image
 from torch.utils.data import Subset
 
+from mlscale.core.data.binary_tables import read_arrow_schema
 from mlscale.core.data.hub import HUB_PREFIX, load_hub_split, parse_dataset_spec
 from mlscale.core.data.image_folder import list_images, read_rgb_image
-from mlscale.core.data.labeled.files import find_split_directories
+from mlscale.core.data.labeled.files import find_split_directories, find_split_files
+from mlscale.core.data.saved_datasets import is_saved_dataset, list_saved_shards
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
 from mlscale.core.seeding import make_rng
@@ -104,6 +106,8 @@ def _open_splits(data: str, label_column: str | None) -> tuple[ImageSplit, Image
     """Return the training images, and the test or validation images if there are any."""
     if data.startswith(HUB_PREFIX):
         return _open_hub_splits(data, label_column)
+    if is_saved_dataset(Path(data)):
+        return _open_saved_splits(Path(data), label_column)
     directories = find_split_directories(Path(data))
     if not directories:
         raise UserError(f"{data} is not a directory of image classes", HUB_OFFLINE_HINT)
@@ -124,15 +128,38 @@ def _open_hub_splits(data: str, label_column: str | None) -> tuple[ImageSplit, I
     spec = parse_dataset_spec(data)
     loaded = load_hub_split(spec.repository, spec.config, spec.split, HUB_OFFLINE_HINT)
     loaded = loaded if spec.split is None else {"train": loaded}
+    return _select_splits(loaded, spec.repository, spec.column, label_column)
+
+
+def _open_saved_splits(
+    path: Path, label_column: str | None
+) -> tuple[ImageSplit, ImageSplit | None]:
+    """Open a directory written by `save_to_disk`."""
+    import datasets  # type: ignore[import-untyped]
+
+    loaded = {}
+    for name, directory in find_split_files(path).items():
+        shards = list_saved_shards(directory)
+        track_inputs(shards)
+        for shard in shards:
+            read_arrow_schema(shard)  # reports a corrupt file as a user error
+        loaded["validation" if name == "dev" else name] = datasets.load_from_disk(str(directory))
+    return _select_splits(loaded, str(path), None, label_column)
+
+
+def _select_splits(
+    loaded: Mapping[str, Any], name: str, image_column: str | None, label_column: str | None
+) -> tuple[ImageSplit, ImageSplit | None]:
+    """Return the training split and the first labeled test split of a `DatasetDict`."""
     if "train" not in loaded:
-        raise UserError(f"{spec.repository} has no split 'train'", f"splits: {', '.join(loaded)}")
+        raise UserError(f"{name} has no split 'train'", f"splits: {', '.join(loaded)}")
     open_split = functools.partial(
-        _open_hub_split, name=spec.repository, image_column=spec.column, label_column=label_column
+        _open_hub_split, name=name, image_column=image_column, label_column=label_column
     )
     train = open_split(loaded["train"])
     if train is None:
-        raise UserError(f"{spec.repository} contains training images without a label")
-    tests = (open_split(loaded[name]) for name in HUB_TEST_SPLITS if name in loaded)
+        raise UserError(f"{name} contains training images without a label")
+    tests = (open_split(loaded[split]) for split in HUB_TEST_SPLITS if split in loaded)
     return train, next((split for split in tests if split is not None), None)
 
 
@@ -140,7 +167,7 @@ def _open_hub_split(
     rows: Any, name: str, image_column: str | None, label_column: str | None
 ) -> ImageSplit | None:
     """Wrap a split of a Hub dataset, or return None if its labels are not public."""
-    import datasets  # type: ignore[import-untyped]
+    import datasets
 
     image_column = _find_column(rows, name, image_column, datasets.Image, "image")
     label_column = _find_column(rows, name, label_column, datasets.ClassLabel, "class label")

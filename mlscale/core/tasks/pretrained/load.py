@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.hub import HUB_PREFIX
 from mlscale.core.data.hub_models import parse_hub_model_id
+from mlscale.core.data.saved_datasets import is_dataset_dict, select_saved_split
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.custom import prepare_task
 from mlscale.core.tasks.pretrained.image_classification import build_image_classification_task
@@ -50,8 +51,13 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
     assert options.model is not None  # noqa: S101 - checked by the configuration
     assert options.data is not None  # noqa: S101
     name, data = options.model, _resolve_data("--data", options.data)
+    split_notes: tuple[str, ...] = ()
     if options.test_data is not None:
-        options = replace(options, test_data=_resolve_data("--test-data", options.test_data))
+        test_data = _resolve_data("--test-data", options.test_data)
+        if is_dataset_dict(Path(test_data)):
+            split, split_notes = select_saved_split(Path(test_data), held_out=True)
+            test_data = str(split)
+        options = replace(options, test_data=test_data)
     with quiet_transformers():
         model = open_pretrained_model(name)
         try:
@@ -68,7 +74,7 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
         source=built.source,
         processor=built.processor,
         derived=compute_perplexity if objective == "causal-lm" else task.derived,
-        notes=(*notes, *model.notes, *task.notes),
+        notes=(*notes, *split_notes, *model.notes, *task.notes),
     )
 
 

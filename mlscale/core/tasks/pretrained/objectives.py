@@ -5,11 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.corpus.read import TEXT_SUFFIXES, get_content_suffix
+from mlscale.core.data.corpus.formats import TEXT_SUFFIXES, get_content_suffix
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import HUB_PREFIX, parse_dataset_spec, translate_hub_errors
 from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, LABEL_COLUMNS
 from mlscale.core.data.labeled.files import find_split_files
+from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
 from mlscale.core.errors import UserError
 
@@ -83,7 +84,10 @@ def _read_column_names(data: str) -> list[str]:
             path = find_split_files(path)["train"]
         except UserError:
             return []
-    if get_content_suffix(path) not in TABLE_SUFFIXES - TEXT_SUFFIXES:
+    if (
+        not is_saved_dataset(path)
+        and get_content_suffix(path) not in TABLE_SUFFIXES - TEXT_SUFFIXES
+    ):
         return []
     with open_table(path, known=KNOWN_COLUMN_NAMES) as table:
         return list(table.names)

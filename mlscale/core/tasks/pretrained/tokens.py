@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from mlscale.core.data.corpus.read import Corpus
 
 MIN_CACHED_CORPUS_BYTES = 4_000_000
-CACHE_FORMAT_VERSION = "1"
+CACHE_FORMAT_VERSION = "2"
 """Increment this when the same text and tokenizer yield different tokens."""
 SEGMENT_CHARS = 10_000
 SEGMENTS_PER_CALL = 32
@@ -58,7 +58,7 @@ def tokenize_corpus(
     """
     rules = TextReadOptions(long_lines="cut")
     corpus = open_corpus([name], rules=rules, column=column or DEFAULT_TEXT_COLUMN)
-    notes: list[str] = []
+    notes = list(corpus.notes)
     corpus.on_note = notes.append
     cache_file = None if max_tokens else _find_cache_file(corpus, tokenizer)
     tokens_P = None if cache_file is None else _read_cache(cache_file)

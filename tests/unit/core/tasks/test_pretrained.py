@@ -193,3 +193,26 @@ def test_unsuitable_model_or_data_is_rejected(load, model, data, options, messag
     with pytest.raises(UserError) as raised:
         load(model, data, **options)
     assert message in f"{raised.value.message} {raised.value.hint}"
+
+
+def test_model_tasks_read_saved_datasets(load):
+    from datasets import ClassLabel, Dataset, DatasetDict, Features, Image
+
+    texts = DatasetDict(
+        train=Dataset.from_dict({"text": LINES[:40], "label": [0, 1] * 20}),
+        test=Dataset.from_dict({"text": LINES[40:], "label": [0, 1] * 10}),
+    ).cast_column("label", ClassLabel(names=["pos", "neg"]))
+    texts.save_to_disk("labeled")
+    texts.remove_columns("label").save_to_disk("unlabeled")
+    images = Dataset.from_dict(
+        {"image": [np.zeros((8, 8, 3), np.uint8)] * 4, "label": [0, 1] * 2},
+        features=Features({"image": Image(), "label": ClassLabel(names=["cat", "dog"])}),
+    )
+    DatasetDict(train=images, validation=images.select([0, 1])).save_to_disk("images")
+    for model, data, options, expected in (
+        ("bert", "labeled", {}, "40 training and 20 test texts with 2 classes"),
+        ("bert", "labeled/train", {"test_data": "labeled"}, "40 training and 20 test texts"),
+        ("gpt2", "unlabeled", {}, "using the train split"),
+        ("resnet", "images", {}, "4 training and 2 test images with 2 classes"),
+    ):
+        assert expected in " ".join(load(model, data, **options).notes)

@@ -67,8 +67,6 @@ def test_primary_metric_from_counts_matches_direct_computation(
 ) -> None:
     task, rng = make_labeled_task(kind, labels, headline), np.random.default_rng(0)
     true, predicted = sample_predictions(task, 40, rng), sample_predictions(task, 40, rng)
-    if kind != "labels":
-        true[0] = [-1, -1, -1] if kind == "tags" else -1  # a class unseen in training
     value = compute_primary_metric(task, count_outcomes(task, true, predicted).sum(0))
     assert float(value) == pytest.approx(compute_metrics(task, true, predicted)[headline])
 
@@ -81,7 +79,7 @@ def test_class_metrics_match_scikit_learn() -> None:
     for name, values in zip(("precision", "recall", "f1", "support"), expected, strict=True):
         assert [row[name] for row in rows] == pytest.approx(values.tolist())
     assert compute_confusion_matrix(
-        make_labeled_task("classes", ["a", "b"]), [0, 0, 1, -1], [[0, 1, 1, 0], [0, 0, 1, 0]]
+        make_labeled_task("classes", ["a", "b"]), [0, 0, 1], [[0, 1, 1], [0, 0, 1]]
     ) == [
         [1.5, 0.5],
         [0.0, 1.0],

@@ -135,7 +135,7 @@ def test_load_task_reads_conll_2003_splits(tmp_path: Path) -> None:
         Example("to", "O", group="document at line 1"),
     )
     assert (task.kind, task.primary_metric, task.labels) == ("tags", "span_f1", ("B-ORG", "O"))
-    assert task.targets(task.dev) == [[-1]]  # a tag unseen in training
+    assert task.targets(task.dev) == [[len(task.labels)]]  # a tag unseen in training
     assert len(task.test) == 1
 
 

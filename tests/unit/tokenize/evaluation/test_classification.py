@@ -9,9 +9,11 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.tokenize.evaluation.classification import (
+    assign_folds,
     compare_classification_f1,
     count_class_matches,
     macro_f1,
+    read_labeled_datasets,
     read_labeled_texts,
 )
 from mlscale.tokenize.tokenizer.loading import build_tokenizer
@@ -31,6 +33,30 @@ def test_macro_f1_matches_scikit_learn() -> None:
     label, predicted = rng.integers(0, 4, (2, 50))
     sums = count_class_matches(label, predicted, 4).sum(0, keepdims=True).astype(float)
     assert macro_f1(sums) == pytest.approx([f1_score(label, predicted, average="macro")])
+
+
+def test_macro_f1_excludes_classes_that_are_absent_from_a_resample() -> None:
+    label = np.array([0, 0, 2])
+    assert macro_f1(count_class_matches(label, label, 4).sum(0, keepdims=True) * 1.0) == [1]
+
+
+def test_assign_folds_keeps_duplicate_texts_together(tmp_path: Path) -> None:
+    rows = [f"text {index},{index % 2}" for index in range(20)]
+    (tmp_path / "x.csv").write_text("\n".join(["text,label", *rows * 3, "unlabeled,"]))
+    dataset = read_labeled_texts(str(tmp_path / "x.csv"))
+    assert "skipped 1 of 61 rows" in dataset.notes[0]
+    fold_N = assign_folds(dataset, seed=0)
+    assert (fold_N.reshape(3, 20) == fold_N[:20]).all()
+    assert np.bincount(fold_N).tolist() == [12] * 5
+
+
+def test_read_labeled_datasets_distinguishes_files_with_one_name(tmp_path: Path) -> None:
+    files = [tmp_path / "x.csv", tmp_path / "x.tsv"]
+    for file in files:
+        file.write_text("text,label\n" + "a,0\nb,1\n" * 5)
+    datasets = read_labeled_datasets(list(map(str, files)))
+    assert [dataset.name for dataset in datasets] == list(map(str, files))
+    assert "evaluated on texts that it was trained on" in datasets[0].notes[0]
 
 
 def make_tokenizer(*pieces: str) -> Tokenizer:

@@ -1,0 +1,150 @@
+"""Detection of a corpus file's format from its content, with its name as a fallback."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import zipfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+from mlscale.core.data.binary_tables import is_arrow, is_parquet, is_workbook
+from mlscale.core.data.compression import (
+    COMPRESSED_SUFFIXES,
+    check_not_binary,
+    detect_compression,
+    is_compressed,
+    list_zip_members,
+)
+from mlscale.core.data.json_records import JSON_SUFFIXES, is_json_lines
+from mlscale.core.data.text_files import HEAD_BYTES, detect_text_file
+
+if TYPE_CHECKING:
+    from mlscale.core.data.corpus.config import DecodeErrorMode
+
+TEXT_SUFFIXES = frozenset({".txt", ".md", ".text"})
+DELIMITED_SUFFIXES = frozenset({".csv", ".tsv", ".tab"})
+BINARY_SUFFIXES = frozenset({".parquet", ".xlsx", ".arrow"})
+SAMPLE_CHARS = 1 << 16
+"""Length of the beginning of a file from which JSON is detected."""
+JSON_START_PATTERN = re.compile(r"""(\[\s*)?\{\s*["']|\[\s*("|-?\d+\s*,)""")
+JSON_LINE_PATTERN = re.compile(
+    r"""\s*(\{\s*["'].*\},?|\[\s*(\{.*\}|".*"|-?\d+\s*,[-\d\s,]*)\s*\])\s*"""
+)
+"""A line of JSON Lines, or of Python dicts that were written with `print`."""
+MAX_JSON_LITERAL_CHARS = 12
+"""A parse error this close to the end of a truncated sample is due to the truncation."""
+
+
+@dataclass(frozen=True, slots=True)
+class CorpusFileFormat:
+    """Detected format of a corpus file.
+
+    Attributes:
+        kind: "text", "records" for JSON Lines (readable from any line), or "table" for other
+            formats with columns.
+        encoding: Python codec name, or "" for a table, whose reader detects it.
+        is_compressed: Whether the file must be decompressed.
+        notes: Assumptions made during detection, to report to the user.
+    """
+
+    kind: Literal["text", "records", "table"]
+    encoding: str = ""
+    is_compressed: bool = False
+    notes: tuple[str, ...] = ()
+
+
+def get_content_suffix(path: Path) -> str:
+    """Return a file's lowercase suffix, ignoring any compression suffix.
+
+    For a zip archive such as `corpus.zip`, this is the suffix of the only file in it.
+    """
+    suffix = path.suffix.lower()
+    if suffix not in COMPRESSED_SUFFIXES:
+        return suffix
+    if suffix == ".zip":
+        with contextlib.suppress(OSError, zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
+            members = list_zip_members(archive)
+            if len(members) == 1 and Path(members[0]).suffix:
+                return Path(members[0]).suffix.lower()
+    return Path(path.stem).suffix.lower()
+
+
+def is_binary_table(path: Path) -> bool:
+    """Return whether a file is a Parquet, Arrow or Excel table."""
+    try:
+        return is_parquet(path) or is_arrow(path) or is_workbook(path, str(path))
+    except OSError:  # reported when the file is read
+        return False
+
+
+def detect_file_format(path: Path, errors: DecodeErrorMode = "strict") -> CorpusFileFormat:
+    """Detect a corpus file's format and encoding, which may require one pass over its text.
+
+    With `errors="replace"`, invalid UTF-8 becomes U+FFFD instead of suggesting another encoding.
+
+    Raises:
+        UserError: The file is unreadable or binary, or its encoding cannot be detected.
+    """
+    suffix = get_content_suffix(path)
+    has_text_name = suffix not in JSON_SUFFIXES | DELIMITED_SUFFIXES | BINARY_SUFFIXES
+    if has_text_name and _is_small_plain_text(path):
+        return CorpusFileFormat("text", "utf-8")
+    if suffix in BINARY_SUFFIXES or is_binary_table(path):
+        return CorpusFileFormat("table")
+    text_file = detect_text_file(path, errors=errors)
+    kind: Literal["text", "records"] = "records"
+    if has_text_name:
+        with text_file.open() as stream:
+            sample = stream.read(SAMPLE_CHARS)
+        if not is_json_sample(sample):
+            kind = "text"
+        elif _is_one_document(sample) and not is_json_lines(text_file):  # not one long record
+            return CorpusFileFormat("table", notes=text_file.notes)
+    elif suffix in DELIMITED_SUFFIXES or not is_json_lines(text_file):
+        return CorpusFileFormat("table", notes=text_file.notes)
+    return CorpusFileFormat(kind, text_file.encoding, is_compressed(path), text_file.notes)
+
+
+def is_json_sample(sample: str) -> bool:
+    """Return whether the first `SAMPLE_CHARS` of a file are JSON or mostly JSON Lines."""
+    if "{" not in sample and "[" not in sample:
+        return False
+    if _is_one_document(sample):
+        return True
+    lines = [line for line in re.split(r"[\r\n]+", sample) if line.strip()]
+    if len(sample) == SAMPLE_CHARS and len(lines) > 1:
+        lines.pop()  # truncated
+    return sum(JSON_LINE_PATTERN.fullmatch(line) is not None for line in lines) > len(lines) / 2
+
+
+def _is_one_document(sample: str) -> bool:
+    """Return whether a sample is one JSON object or array, or the beginning of a longer one."""
+    if not JSON_START_PATTERN.match(sample.lstrip()):
+        return False
+    try:
+        json.loads(sample)
+    except json.JSONDecodeError as error:
+        if error.msg == "Extra data":  # e.g. indented objects, one after the other
+            return "\n" in sample[: error.pos].strip() and sample[error.pos] == "{"
+        is_at_end = error.pos >= len(sample) - MAX_JSON_LITERAL_CHARS
+        return len(sample) == SAMPLE_CHARS and (is_at_end or error.msg.startswith("Unterminated"))
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def _is_small_plain_text(path: Path) -> bool:
+    """Return whether a file is small UTF-8 text and not JSON; a fast path for many small files."""
+    try:
+        with path.open("rb") as file:
+            head = file.read(SAMPLE_CHARS)
+        text = head.decode("utf-8-sig")
+    except (OSError, ValueError):  # `detect_text_file` reports the error
+        return False
+    if len(head) == SAMPLE_CHARS or b"\0" in head or detect_compression(head):
+        return False
+    check_not_binary(head[:HEAD_BYTES], str(path))
+    return not is_json_sample(text)
