@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import shutil
 import subprocess
 from functools import cache, partial
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from tokenizers import (
+    AddedToken,
     BertWordPieceTokenizer,
     ByteLevelBPETokenizer,
     Regex,
@@ -23,9 +25,10 @@ from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.report.assets import read_asset
 from mlscale.tokenize.explorer.pack import serialize_tokenizers
 from mlscale.tokenize.tokenizer.loading import build_tokenizer, load_tokenizer
-from mlscale.tokenize.tokenizer.splitting import WHITESPACE, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.splitting import FORMAT_CHARS, WHITESPACE, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.training import plan_training_jobs, run_training_jobs
+from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import WordCounts
 
 if TYPE_CHECKING:
@@ -111,6 +114,38 @@ def test_explorer_script_matches_mlscale_tokenizers(byte_level: bool) -> None:
             selected = [token["text"] for token in tokens if not token["isSpace"]]
             if text.isalpha() and "<0x" not in "".join(selected):
                 assert selected == tokenizer.segment(text), (tokenizer.name, text)
+
+
+def test_explorer_script_matches_added_tokens_and_word_boundaries() -> None:
+    added = [
+        AddedToken("New York"),
+        AddedToken("<a>", normalized=False, lstrip=True),
+        AddedToken("<a>b", rstrip=True),
+        AddedToken("he", single_word=True),
+    ]
+    parts = [*(token.content for token in added), *"    tx.\t\u0301\ufe0f\u2764", "<s>", "[MASK]"]
+    rng = random.Random(0)
+    texts = ["".join(rng.choices([*parts, "\u200c"], k=8)) for _ in range(300)]
+    texts += [f"a{char}b .{char}c" for char in f"{FORMAT_CHARS}\u200b"]
+    words = WordCounts()
+    words.add("\n".join(texts))
+    tokenizers = []
+    for spaces in ("default", "prime"):
+        for byte_level, version in ((False, 1), (False, 2), (True, 2)):
+            variant = TokenizerVariant(
+                model="bpe",
+                spaces=spaces,
+                byte_level=byte_level,
+                special_tokens=("<s>",),
+                pre_tokenization=version,
+            )
+            tokenizers.append(build_tokenizer(variant, train_vocabulary(variant, words, 300)))
+            tokenizers[-1].backend.add_tokens(added)
+    for tokenizer, outputs in zip(tokenizers, run_explorer_script(tokenizers, texts), strict=True):
+        for text, tokens in zip(texts, outputs, strict=True):
+            expected = tokenizer.backend.encode(text)
+            assert [tokenizer.vocabulary[token["piece"]] for token in tokens] == expected.ids, text
+            assert [token["word"] for token in tokens] == expected.word_ids, text
 
 
 def make_llama_like_trainer() -> ByteLevelBPETokenizer:

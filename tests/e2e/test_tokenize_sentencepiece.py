@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tokenizers import AddedToken, normalizers
+from tokenizers import Tokenizer as Backend
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
@@ -87,6 +89,36 @@ def write_tokenizer(variant: TokenizerVariant, directory: Path) -> Path:
     ).items():
         (directory / name).write_text(content)
     return directory
+
+
+@pytest.mark.parametrize(
+    ("spaces", "special", "added"),
+    [("prime", ("<x>",), ["<gene>", "an", "the kettle"]), ("default", (), ["<gene>", "a/b ban"])],
+)
+def test_export_keeps_added_tokens(
+    spaces: Any, special: tuple[str, ...], added: list[str], tmp_path: Path
+) -> None:
+    write_tokenizer(
+        TokenizerVariant(model="unigram", spaces=spaces, special_tokens=special), tmp_path
+    )
+    file = str(tmp_path / "tokenizer.json")
+    oracle = Backend.from_file(file)
+    oracle.add_tokens(added)
+    oracle.save(file)
+    config = ExportConfig(tokenizer=tmp_path, file=tmp_path / "a.model")
+    export(config, Run("tokenize.export", config))
+    exported = spm.SentencePieceProcessor(model_file=str(config.file))
+    for line in [*generate_lines(1, 300), "<gene> the <gene>s", "".join(special) * 2]:
+        assert exported.encode(line) == oracle.encode(line, add_special_tokens=False).ids, line
+
+    oracle.add_tokens([AddedToken("<y>", lstrip=True)])
+    oracle.save(file)
+    with pytest.raises(UserError, match="differently at '<y>'"):
+        export(config, Run("tokenize.export", config))
+    oracle.normalizer = normalizers.Lowercase()
+    oracle.save(file)
+    with pytest.raises(UserError, match="differ from the trained ones"):
+        export(config, Run("tokenize.export", config))
 
 
 @pytest.mark.parametrize("spaces", ["default", "prime"])

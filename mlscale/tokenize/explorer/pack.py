@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mlscale.core.files import to_json
 from mlscale.core.report.assets import read_asset
 from mlscale.core.report.blocks import ReportWidget
+from mlscale.tokenize.encoding.word_encoder import has_variant_normalizer
 from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 
@@ -61,7 +62,7 @@ def find_browser_pipeline(tokenizer: Tokenizer, document: dict[str, Any]) -> Bro
     """
     normalizers = _flatten_sequence(document["normalizer"], "normalizers")
     splits = _flatten_sequence(document["pre_tokenizer"], "pretokenizers")
-    if tokenizer.spaces != "unknown":
+    if has_variant_normalizer(tokenizer):
         form = next((step["type"] for step in normalizers if step["type"] in UNICODE_FORMS), "")
         return BrowserPipeline(form, _get_mlscale_splitter(tokenizer))
     kinds, split_kinds = {step["type"] for step in normalizers}, [step["type"] for step in splits]
@@ -185,6 +186,8 @@ def serialize_tokenizers(tokenizers: Sequence[Tokenizer]) -> dict[str, Any]:
                 "normalizer": steps.form,
                 "splitter": steps.splitter,
                 "pattern": steps.pattern,
+                "preTokenization": tokenizer.variant and tokenizer.variant.pre_tokenization,
+                "addedTokens": _serialize_added_tokens(tokenizer),
                 "isByteLevel": tokenizer.byte_level,
                 "byteFallback": bool(model.get("byte_fallback")),
                 "ignoreMerges": bool(model.get("ignore_merges")),
@@ -195,6 +198,23 @@ def serialize_tokenizers(tokenizers: Sequence[Tokenizer]) -> dict[str, Any]:
             }
         )
     return {"tokenizers": packed, "vocabularies": vocabularies}
+
+
+def _serialize_added_tokens(tokenizer: Tokenizer) -> list[dict[str, Any]]:
+    """Return the added tokens that an mlscale tokenizer matches in a text."""
+    if not has_variant_normalizer(tokenizer):
+        return []
+    return [
+        {
+            "content": token.content,
+            "normalized": token.normalized,
+            "singleWord": token.single_word,
+            "lstrip": token.lstrip,
+            "rstrip": token.rstrip,
+        }
+        for token_id, token in sorted(tokenizer.backend.get_added_tokens_decoder().items())
+        if token_id in tokenizer.added_ids
+    ]
 
 
 def _intern_vocabulary(vocabulary: dict[str, Any], known: list[dict[str, Any]]) -> int:

@@ -5,13 +5,26 @@
 const MARKER = "\u2581"; // word-start marker
 const WHITESPACE = "\\t-\\r\\x1c- \\x85\\xa0\\u1680\\u2000-\\u200a\\u2028\\u2029\\u202f\\u205f\\u3000";
 const WORD_CHAR = "\\p{Alphabetic}\\p{M}\\p{Nd}\\p{Pc}";
-const NON_WORD_CHAR = `[^${WORD_CHAR}${WHITESPACE}]`;
-const KEEP_SPACES_PATTERN = new RegExp(`[${WORD_CHAR}]+|${NON_WORD_CHAR}+|[${WHITESPACE}]`, "gu");
-const SPACE_PREFIX_PATTERN = new RegExp(` ?[${WORD_CHAR}]+| ?${NON_WORD_CHAR}+|[${WHITESPACE}]`, "gu");
-const MARKER_PREFIX_PATTERN = new RegExp(
-  `${MARKER}?[${WORD_CHAR}]+|${MARKER}?[^${WORD_CHAR}${WHITESPACE}${MARKER}]+|${MARKER}|[${WHITESPACE}]`,
-  "gu",
-);
+const FORMAT_CHAR =
+  "\\xad\\u061c\\u070f\\u180e\\u200c-\\u200f\\u202a-\\u202e\\u2060-\\u2064\\u2066-\\u206f\\ufeff" +
+  "\\u{13430}-\\u{1343f}\\u{1bca0}-\\u{1bca3}";
+
+// mlscale's pre-tokenization patterns. From version 2, combining marks and format characters
+// continue the word or punctuation run before them.
+function buildPattern(version, prefix, separators) {
+  const punctuation = `[^${WORD_CHAR}${separators}]`;
+  const runs =
+    version === 1
+      ? [`[${WORD_CHAR}]+`, `${punctuation}+`]
+      : [`[${WORD_CHAR}][${WORD_CHAR}${FORMAT_CHAR}]*`, `${punctuation}(?:${punctuation}|\\p{M})*`];
+  return [...runs.map((run) => prefix + run), `[${separators}]`].join("|");
+}
+const PATTERN_BUILDERS = {
+  kept: (version) => buildPattern(version, "", WHITESPACE),
+  removed: (version) => buildPattern(version, "", WHITESPACE),
+  marked: (version) => buildPattern(version, `${MARKER}?`, WHITESPACE + MARKER),
+  spaced: (version) => buildPattern(version, " ?", WHITESPACE),
+};
 const SPLIT_BEFORE_MARKERS_PATTERN = new RegExp(`${MARKER}*[^${MARKER}]+|${MARKER}+`, "gu");
 const LEADING_WHITESPACE_PATTERN = new RegExp(`^[${WHITESPACE}]`, "u");
 const BLANK_TOKEN_PATTERN = new RegExp(`^[${WHITESPACE}${MARKER}]+$`, "u");
@@ -34,12 +47,43 @@ const NORMALIZERS = {
   sentencepiece: (text) => text.normalize("NFKC").replace(/\s+/gu, " ").trim(),
 };
 
+// Word-start markers, which mlscale's tokenizers insert as the last step of normalization.
+const MARKER_INSERTERS = {
+  marked: (text) => MARKER + text.replaceAll(" ", MARKER),
+  spaced: (text) => ` ${text}`,
+};
+
+function normalize(text, { normalizer, splitter }) {
+  const normalized = NORMALIZERS[normalizer](text);
+  return normalized && splitter in MARKER_INSERTERS ? MARKER_INSERTERS[splitter](normalized) : normalized;
+}
+
+// Splits a text into strings and added tokens, which match leftmost first, then longest.
+function splitAtAddedTokens(text, tokens) {
+  const parts = [];
+  let position = 0;
+  for (let start = 0; start < text.length; ) {
+    const token = tokens.find(({ match }) => text.startsWith(match, start));
+    const end = start + (token?.match.length ?? 1);
+    const touchesWord = () => WORD_END_PATTERN.test(text.slice(0, start)) || WORD_START_PATTERN.test(text.slice(end));
+    if (token && !(token.singleWord && touchesWord())) {
+      const before = text.slice(position, start);
+      parts.push(token.lstrip ? before.replace(/\p{White_Space}+$/u, "") : before, token);
+      position = end + (token.rstrip ? text.slice(end).match(/^\p{White_Space}*/u)[0].length : 0);
+    }
+    start = end;
+  }
+  return [...parts, text.slice(position)];
+}
+const WORD_START_PATTERN = new RegExp(`^[${WORD_CHAR}\\p{Join_Control}]`, "u");
+const WORD_END_PATTERN = new RegExp(`[${WORD_CHAR}\\p{Join_Control}]$`, "u");
+
 // Pre-tokenizers: spaces are kept as separate tokens, removed, or attached to the next word.
 const SPLITTERS = {
-  kept: (text) => text.match(KEEP_SPACES_PATTERN),
-  removed: (text) => text.match(KEEP_SPACES_PATTERN).filter((word) => !LEADING_WHITESPACE_PATTERN.test(word)),
-  marked: (text) => (MARKER + text.replaceAll(" ", MARKER)).match(MARKER_PREFIX_PATTERN),
-  spaced: (text) => ` ${text}`.match(SPACE_PREFIX_PATTERN),
+  kept: (text, pattern) => text.match(pattern),
+  removed: (text, pattern) => text.match(pattern).filter((word) => !LEADING_WHITESPACE_PATTERN.test(word)),
+  marked: (text, pattern) => text.match(pattern),
+  spaced: (text, pattern) => text.match(pattern),
   markers: (text) => text.replaceAll(" ", MARKER).match(SPLIT_BEFORE_MARKERS_PATTERN),
   leadingMarkers: (text) => SPLITTERS.markers(` ${text}`),
   pattern: (text, pattern) => ` ${text}`.match(pattern) ?? [],
@@ -146,10 +190,18 @@ const SEGMENTERS = { bpe: segmentBpe, wordpiece: segmentWordPiece, unigram: segm
 // Returns a text's tokens. Each has its vocabulary form, whether it is known, its word index, its
 // text without the marker, the removed marker, and whether it is only whitespace.
 function encode(text, tokenizer) {
-  const { model, normalizer, splitter, isByteLevel, byteFallback } = tokenizer;
-  const normalized = NORMALIZERS[normalizer](text);
-  const words = normalized ? SPLITTERS[splitter](normalized, tokenizer.pattern) : [];
+  const { model, splitter, pattern, isByteLevel, byteFallback, rawTokens, normalizedTokens } = tokenizer;
+  const splitText = (parts, split) => parts.flatMap((part) => (typeof part !== "string" ? [part] : part ? split(part) : []));
+  const parts = splitText(splitAtAddedTokens(text, rawTokens), (part) =>
+    splitAtAddedTokens(normalize(part, tokenizer), normalizedTokens),
+  );
+  const words = splitText(parts, (part) => SPLITTERS[splitter](part, pattern));
   return words.flatMap((word, wordIndex) => {
+    if (typeof word !== "string") {
+      const { content } = word;
+      const isSpace = BLANK_TOKEN_PATTERN.test(content);
+      return [{ piece: content, isKnown: true, word: wordIndex, text: content, mark: "", isSpace }];
+    }
     const tokens = SEGMENTERS[model](isByteLevel ? toByteLevel(word) : word, tokenizer);
     return (byteFallback ? tokens.flatMap(toByteTokens) : tokens).map((token, k) => ({
       ...token,
@@ -180,9 +232,19 @@ function deserializeTokenizers({ tokenizers, vocabularies }) {
   const lookups = vocabularies.map(buildVocabulary);
   return tokenizers.map((tokenizer) => ({
     ...tokenizer,
-    pattern: new RegExp(tokenizer.pattern, "gu"),
+    pattern: new RegExp(PATTERN_BUILDERS[tokenizer.splitter]?.(tokenizer.preTokenization) ?? tokenizer.pattern, "gu"),
+    rawTokens: selectAddedTokens(tokenizer, false),
+    normalizedTokens: selectAddedTokens(tokenizer, true),
     vocabulary: lookups[tokenizer.vocabulary],
   }));
+}
+
+// Returns the added tokens that match raw or normalized text, longest first.
+function selectAddedTokens(tokenizer, isNormalized) {
+  return tokenizer.addedTokens
+    .filter(({ normalized }) => normalized === isNormalized)
+    .map((token) => ({ ...token, match: isNormalized ? normalize(token.content, tokenizer) : token.content }))
+    .sort((first, second) => second.match.length - first.match.length);
 }
 
 function buildVocabulary({ alphabet = [], pieces, mergeOffsets, scoreDeltas, unknownScore }) {

@@ -2,17 +2,20 @@
 
 SentencePiece runs Viterbi over a whole line, whereas mlscale runs it on each word. The results are
 the same, because no token spans a word and punctuation, or includes whitespace other than a leading
-word-boundary marker.
+word-boundary marker. Added tokens get a high score, so that Viterbi always selects them; the
+score of SentencePiece's user-defined symbols is too low for that.
 """
 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.files import write_atomic
 from mlscale.core.results import Metric, Result
+from mlscale.tokenize.encoding.word_encoder import has_variant_normalizer
 from mlscale.tokenize.tokenizer.loading import load_tokenizer, parse_variant, parse_vocabulary
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 from mlscale.tokenize.tokenizer.sentencepiece_import import (
@@ -28,11 +31,14 @@ from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, UNK_TOKEN
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.tokenize.tokenizer.export_config import ExportConfig
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
     from mlscale.tokenize.tokenizer.variants import TokenizerVariant
     from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
 
 SPECIAL_TOKEN_ROLES = ("pad", "unk", "bos", "eos")
 """SentencePiece's names for the first special tokens, in ID order."""
+ADDED_TOKEN_SCORE_PER_CHAR = 50.0
+"""Outweighs the cost of splitting the trained tokens that overlap an added token."""
 VOCAB_FILE_ESCAPES = {char: f"<0x{ord(char):02X}>" for char in "\t\n\r"}
 
 
@@ -50,8 +56,15 @@ def run(config: ExportConfig, run: Run) -> Result:
             "only tokenizers trained by mlscale are known to behave the same in SentencePiece",
         )
     variant = parse_variant(tokenizer.facts)
-    document = json.loads((tokenizer.path / TOKENIZER_JSON).read_text(encoding="utf-8"))
-    vocabulary = parse_vocabulary(document["model"], variant)
+    check_exportable(variant)
+    if not has_variant_normalizer(tokenizer):
+        raise UserError(
+            f"SentencePiece would split text differently: the normalizer, pre-tokenizer or model "
+            f"options in {tokenizer.path / TOKENIZER_JSON} differ from the trained ones",
+            "export the tokenizer as `mlscale tokenize train` saved it",
+        )
+    document = json.loads((tokenizer.path / TOKENIZER_JSON).read_text(encoding="utf-8-sig"))
+    vocabulary = append_added_tokens(parse_vocabulary(document["model"], variant), tokenizer)
     serialize = to_sentencepiece_model if config.file.suffix == ".model" else to_sentencepiece_vocab
     data = serialize(variant, vocabulary)
     try:
@@ -96,6 +109,35 @@ def check_exportable(variant: TokenizerVariant) -> None:
         )
     )
     raise UserError(f"SentencePiece would split text differently: {reason}", hint)
+
+
+def append_added_tokens(vocabulary: Vocabulary, tokenizer: Tokenizer) -> Vocabulary:
+    """Return the vocabulary with a tokenizer's added and custom special tokens.
+
+    Raises:
+        UserError: SentencePiece would match one of them differently.
+    """
+    scores = dict(zip(vocabulary.pieces, vocabulary.scores, strict=True))
+    ids = vocabulary.ids()
+    for token_id, token in sorted(tokenizer.backend.get_added_tokens_decoder().items()):
+        if token.content in SPECIAL_TOKENS:
+            continue
+        # With markers, the normalizer also puts one before the token that is searched for.
+        piece = (tokenizer.marker + token.content).replace(" ", tokenizer.marker or " ")
+        if tokenizer.marker and not token.normalized:
+            reason = "it does not insert a word-start marker after the token"
+        elif token.lstrip or token.rstrip or token.single_word:
+            reason = "it has no lstrip, rstrip or single_word option"
+        elif ids.setdefault(piece, len(ids)) != token_id:
+            reason = f"it cannot give {piece!r} the ID {token_id}"
+        else:
+            scores[piece] = ADDED_TOKEN_SCORE_PER_CHAR * len(piece)
+            continue
+        raise UserError(
+            f"SentencePiece would split text differently at {token.content!r}: {reason}",
+            "export a tokenizer trained with --spaces prime whose added tokens have no options",
+        )
+    return replace(vocabulary, pieces=tuple(scores), scores=tuple(scores.values()))
 
 
 def to_sentencepiece_model(variant: TokenizerVariant, vocabulary: Vocabulary) -> bytes:
