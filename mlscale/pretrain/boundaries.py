@@ -45,11 +45,13 @@ class BoundaryEmbedding:
     """Specification of a word-boundary embedding that is added to the token embeddings.
 
     Attributes:
+        name: Name by which the exported `BoundaryTokenizer` selects the same IDs.
         rows: Number of rows in the embedding table.
         get_ids: Returns the (N,) embedding row of each token.
         special: Embedding row used for special tokens.
     """
 
+    name: str
     rows: int
     get_ids: Callable[[WordAlignment], NDArray[np.int64]]
     special: int = 0
@@ -117,7 +119,7 @@ def sample_whole_word_mask(
     return selected_N
 
 
-WORD_START_EMBEDDING = BoundaryEmbedding(rows=2, get_ids=get_word_start_ids)
+WORD_START_EMBEDDING = BoundaryEmbedding(name="word-start", rows=2, get_ids=get_word_start_ids)
 _METHODS = (
     # No boundary information: no markers and no space tokens
     BoundaryMethod(name="none"),
@@ -130,12 +132,16 @@ _METHODS = (
     # In the input: an embedding of the word's index
     BoundaryMethod(
         name="word-index",
-        table=BoundaryEmbedding(rows=MAX_WORD_INDEX + 2, get_ids=get_word_index_ids),
+        table=BoundaryEmbedding(
+            name="word-index", rows=MAX_WORD_INDEX + 2, get_ids=get_word_index_ids
+        ),
     ),
     # In the input: an embedding of the token's position within its word
     BoundaryMethod(
         name="subword-index",
-        table=BoundaryEmbedding(rows=MAX_SUBWORD_INDEX + 2, get_ids=get_subword_index_ids),
+        table=BoundaryEmbedding(
+            name="subword-index", rows=MAX_SUBWORD_INDEX + 2, get_ids=get_subword_index_ids
+        ),
     ),
     # In the loss: an auxiliary head predicts word starts, which are not part of the input
     BoundaryMethod(name="wb-head", has_head=True),

@@ -3,45 +3,61 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
-import json
 import os
 import re
 import shutil
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError
-from tokenizers import Tokenizer as Backend
-from tokenizers import processors
+from transformers import PreTrainedTokenizerFast
 
 from mlscale.core.files import to_json, translate_write_errors
-from mlscale.core.tokenizer_files import AS_WRITTEN_KEY, align_auto_tokenizer
-from mlscale.core.transformers_models import infer_context_length, quiet_transformers
-from mlscale.pretrain.data.tokenizer import find_special_token_ids
-from mlscale.tokenize.tokenizer.loading import parse_variant, parse_vocabulary
-from mlscale.tokenize.tokenizer.saving import (
-    SPECIAL_TOKEN_KEYS,
+from mlscale.core.tokenizer_files import (
+    AS_WRITTEN_KEY,
+    TOKENIZER_CONFIG,
     TOKENIZER_JSON,
-    serialize_tokenizer,
+    save_transformers_tokenizer,
 )
+from mlscale.core.transformers_models import infer_context_length, quiet_transformers
+from mlscale.pretrain.boundaries import get_boundary_method
+from mlscale.pretrain.data.encoder_tokenizer import build_encoder_tokenizer
+from mlscale.pretrain.data.tokenizer import find_special_token_ids
+from mlscale.pretrain.model.boundary_tokenizer import BOUNDARY_IDS_KEY, BoundaryTokenizer
+from mlscale.pretrain.model_card import MODEL_CARD_FILE, format_model_card
+from mlscale.pretrain.remote_code import (
+    CONFIG_FILE,
+    get_boundary_tokenizer_settings,
+    write_model_code,
+    write_tokenizer_code,
+)
+from mlscale.tokenize.tokenizer.saving import METADATA_FILE, SPECIAL_TOKEN_KEYS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
     from torch import Tensor
     from transformers import PreTrainedModel
 
     from mlscale.core.runs import Run
+    from mlscale.pretrain.boundaries import BoundaryEmbedding
+    from mlscale.pretrain.data.encoder_tokenizer import EncoderTokenizer
     from mlscale.pretrain.model.build import ModelHead
+    from mlscale.pretrain.trained import LoadedEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 MODEL_DIR_NAME = "model"
-TOKENIZER_CONFIG_FILE = "tokenizer_config.json"
 
 
 def export_model(
-    model: PreTrainedModel, tokenizer: Tokenizer, stream: TokenStream, boundary: str, run: Run
+    model: PreTrainedModel,
+    tokenizer: Tokenizer,
+    stream: TokenStream,
+    boundary: str,
+    run: Run,
+    *,
+    initial: LoadedEncoder | None = None,
 ) -> None:
     """Save a pretrained model and its tokenizer to the run's `model/` directory, if it has one.
 
@@ -51,18 +67,33 @@ def export_model(
         stream: Whether space tokens were kept or removed in training.
         boundary: Name of the word-boundary method, which is stored in the model config.
         run: The run to save to.
+        initial: The encoder that training continued from, if any. A third-party model stays one:
+            its tokenizer is saved unchanged, and its pooler is kept.
 
     Raises:
         WorkFailed: The disk is full.
     """
     if run.path is None:
         return
-    any_model: Any = model
-    any_model.config.mlscale_boundary = boundary
+    config: Any = model.config
     model_dir = run.path / MODEL_DIR_NAME
     with staged_directory(model_dir) as staging_dir:
-        write_model(model, staging_dir, "MaskedLM")
-        write_tokenizer(tokenizer, stream, staging_dir, get_max_sequence_length(model))
+        if initial is not None and initial.library is not None:
+            method = initial.boundary
+            prefix = model.base_model_prefix
+            pooler = {f"{prefix}.{name}": weight for name, weight in initial.pooler.items()}
+            write_model(model, staging_dir, "MaskedLM", pooler | model.state_dict())
+            save_transformers_tokenizer(initial.library.tokenizer, staging_dir)
+        else:
+            method = get_boundary_method(boundary)
+            config.mlscale_boundary = boundary
+            if hasattr(config, "classifier_pooling"):
+                config.classifier_pooling = "mean"  # pretraining does not train the [CLS] position
+            write_model(model, staging_dir, "MaskedLM")
+            max_length = get_max_sequence_length(model)
+            write_tokenizer(tokenizer, stream, staging_dir, max_length, method.table)
+        card = format_model_card("MaskedLM", method)
+        (staging_dir / MODEL_CARD_FILE).write_text(card, encoding="utf-8")
     run.artifacts += [
         name
         for name in sorted(f"{MODEL_DIR_NAME}/{file.name}" for file in model_dir.iterdir())
@@ -119,101 +150,94 @@ def write_model(
     head: ModelHead,
     weights: dict[str, Tensor] | None = None,
 ) -> None:
-    """Save a model for `AutoModelFor...`, with its class source if it has boundary embeddings.
+    """Save a model for `AutoModelFor...`, with the code that it needs outside mlscale.
 
     `weights`, if given, are saved instead of the model's own state dict.
     """
-    if hasattr(model, "boundary_embeddings"):
-        any_class: Any = type(model)
-        any_class.register_for_auto_class(f"AutoModelFor{head}")
     with quiet_transformers():
         model.save_pretrained(directory, state_dict=weights)
     for file in directory.glob("*.safetensors"):  # safetensors makes them owner-only
-        file.chmod((directory / "config.json").stat().st_mode)
+        file.chmod((directory / CONFIG_FILE).stat().st_mode)
+    write_model_code(model.config, directory, is_tagger=head == "TokenClassification")
 
 
 def write_tokenizer(
-    tokenizer: Tokenizer, stream: TokenStream, directory: Path, max_tokens: int
+    tokenizer: Tokenizer,
+    stream: TokenStream,
+    directory: Path,
+    max_tokens: int,
+    table: BoundaryEmbedding | None = None,
 ) -> None:
-    """Save a tokenizer that reproduces the token IDs that the model was trained on.
+    """Save the tokenizer of an mlscale encoder for `AutoTokenizer`.
 
-    `model_max_length` is set to `max_tokens`, unless the tokenizer's own limit is lower.
+    Args:
+        tokenizer: The tokenizer used in training.
+        stream: Whether space tokens were kept or removed in training.
+        directory: The model directory.
+        max_tokens: The model's maximum sequence length.
+        table: The model's boundary embedding, whose IDs the tokenizer must also return.
     """
-    files = build_tokenizer_files(tokenizer, stream)
-    settings = json.loads(files[TOKENIZER_CONFIG_FILE])
-    settings["model_max_length"] = min(max_tokens, settings.get("model_max_length", max_tokens))
-    files[TOKENIZER_CONFIG_FILE] = to_json(settings) + "\n"
+    encoder_tokenizer = build_encoder_tokenizer(tokenizer, stream)
+    settings = {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        AS_WRITTEN_KEY: True,
+        **_get_tokenizer_settings(encoder_tokenizer, max_tokens, table),
+        **(write_tokenizer_code(directory) if table else {}),
+    }
+    files = {
+        TOKENIZER_JSON: encoder_tokenizer.json_text,
+        TOKENIZER_CONFIG: to_json(settings) + "\n",
+    }
+    if tokenizer.facts:
+        spaces = "removed" if stream == "removed" else tokenizer.facts["spaces"]
+        metadata = tokenizer.facts | {"spaces": spaces, "lossless": False}
+        files[METADATA_FILE] = to_json(metadata) + "\n"
     for name, content in files.items():
         (directory / name).write_text(content, encoding="utf-8")
-    if not tokenizer.facts:
-        align_auto_tokenizer(directory)
+
+
+def make_transformers_tokenizer(
+    tokenizer: EncoderTokenizer, max_tokens: int, table: BoundaryEmbedding | None
+) -> Any:
+    """Return the tokenizer that `AutoTokenizer` would load from `write_tokenizer`'s files."""
+    tokenizer_class: Any = BoundaryTokenizer if table else PreTrainedTokenizerFast
+    with TemporaryDirectory() as directory:
+        # A `tokenizer_object` would be serialized again, which can change Unigram scores.
+        file = Path(directory) / TOKENIZER_JSON
+        file.write_text(tokenizer.json_text, encoding="utf-8")
+        settings = _get_tokenizer_settings(tokenizer, max_tokens, table)
+        return tokenizer_class(tokenizer_file=str(file), **settings)
+
+
+def _get_tokenizer_settings(
+    tokenizer: EncoderTokenizer, max_tokens: int, table: BoundaryEmbedding | None
+) -> dict[str, Any]:
+    """Return the arguments of the Transformers tokenizer that `tokenizer.json` does not contain."""
+    ids = find_special_token_ids(tokenizer)
+    special_ids = (ids.pad, tokenizer.unk_id, ids.begin, ids.end, ids.mask)
+    special_tokens = {
+        key: tokenizer.id_to_token(token_id)
+        for key, token_id in zip(SPECIAL_TOKEN_KEYS, special_ids, strict=True)
+        if token_id is not None
+    }
+    return {
+        **special_tokens,
+        "extra_special_tokens": [
+            token.content
+            for token in tokenizer.backend.get_added_tokens_decoder().values()
+            if token.special and token.content not in special_tokens.values()
+        ],
+        "clean_up_tokenization_spaces": False,
+        "model_max_length": max_tokens,
+        "model_input_names": [
+            "input_ids",
+            "attention_mask",
+            *([BOUNDARY_IDS_KEY] if table else []),
+        ],
+        **(get_boundary_tokenizer_settings(table) if table else {}),
+    }
 
 
 def get_max_sequence_length(model: PreTrainedModel) -> int:
     """Return the model's maximum sequence length, including special tokens."""
     return infer_context_length(model, model.config.to_dict())
-
-
-def build_tokenizer_files(tokenizer: Tokenizer, stream: TokenStream) -> dict[str, str]:
-    """Return the contents of the tokenizer files to export, keyed by file name."""
-    if not tokenizer.facts:
-        return _build_third_party_tokenizer_files(tokenizer)
-    variant = parse_variant(tokenizer.facts)
-    vocabulary = parse_vocabulary(json.loads(tokenizer.backend.to_str())["model"], variant)
-    if stream == "removed":
-        variant = dataclasses.replace(variant, spaces="removed")
-    files = serialize_tokenizer(variant, vocabulary, corpus=tokenizer.facts["corpus"])
-    files[TOKENIZER_JSON] = _add_special_token_template(files[TOKENIZER_JSON], tokenizer)
-    return files
-
-
-def _build_third_party_tokenizer_files(tokenizer: Tokenizer) -> dict[str, str]:
-    """Return the files of a third-party tokenizer, with its special tokens made explicit.
-
-    Special tokens are otherwise implied by the model class or by adjacent files, which are not
-    exported.
-    """
-    path, config_files = tokenizer.path, {}
-    text = tokenizer.backend.to_str()  # has no special-token template
-    if path is not None and path.suffix != ".model":  # a .model file is SentencePiece
-        text = path.read_text("utf-8-sig")
-    if path is not None and path.name == TOKENIZER_JSON:
-        files = [
-            path.with_name(name) for name in (TOKENIZER_CONFIG_FILE, "special_tokens_map.json")
-        ]
-        config_files = {file.name: file.read_text("utf-8-sig") for file in files if file.is_file()}
-    if not Backend.from_str(text).num_special_tokens_to_add(is_pair=False):
-        text = _add_special_token_template(text, tokenizer)
-    settings: dict[str, Any] = {
-        "tokenizer_class": "PreTrainedTokenizerFast",
-        **_get_special_tokens_map(tokenizer),
-    }
-    for name in reversed(config_files):
-        settings |= json.loads(config_files[name])
-    settings[AS_WRITTEN_KEY] = True
-    return {TOKENIZER_JSON: text, **config_files, TOKENIZER_CONFIG_FILE: to_json(settings) + "\n"}
-
-
-def _get_special_tokens_map(tokenizer: Tokenizer) -> dict[str, str]:
-    """Return the special tokens, keyed by their Transformers attribute names."""
-    ids = find_special_token_ids(tokenizer)
-    roles = (ids.pad, tokenizer.unk_id, ids.begin, ids.end, ids.mask)
-    id_to_token = {token_id: token for token, token_id in tokenizer.vocabulary.items()}
-    return {
-        role: id_to_token[token_id]
-        for role, token_id in zip(SPECIAL_TOKEN_KEYS, roles, strict=True)
-        if token_id is not None
-    }
-
-
-def _add_special_token_template(text: str, tokenizer: Tokenizer) -> str:
-    """Add the `[CLS] ... [SEP]` template used in pretraining to the text of a `tokenizer.json`."""
-    document, roles = json.loads(text), _get_special_tokens_map(tokenizer)
-    begin, end = roles["cls_token"], roles["sep_token"]
-    template = processors.TemplateProcessing(
-        single=f"{begin} $A {end}",
-        pair=f"{begin} $A {end} $B {end}",
-        special_tokens=[(name, tokenizer.vocabulary[name]) for name in (begin, end)],
-    )
-    document["post_processor"] = json.loads(template.__getstate__())
-    return to_json(document)

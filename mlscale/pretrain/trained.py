@@ -7,27 +7,36 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from transformers import AutoConfig, AutoModel, PreTrainedModel
+from transformers import AutoModel, PreTrainedModel
 
 from mlscale.core.data.hub_models import parse_hub_model_id, resolve_model_path
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.tokenizer_files import get_tokenizer_notes
+from mlscale.core.tokenizer_files import (
+    get_tokenizer_notes,
+    is_legacy_model,
+    load_transformers_tokenizer,
+)
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.pretrain.boundaries import BoundaryMethod, get_boundary_method
+from mlscale.pretrain.data.encoder_tokenizer import build_encoder_tokenizer
 from mlscale.pretrain.data.model_inputs import (
     TokenizedInput,
     TransformersTokenizer,
-    build_model_input,
     pad_inputs,
 )
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
-from mlscale.pretrain.export import MODEL_DIR_NAME, get_max_sequence_length
+from mlscale.pretrain.export import (
+    MODEL_DIR_NAME,
+    get_max_sequence_length,
+    make_transformers_tokenizer,
+)
 from mlscale.pretrain.model.batches import SpecialTokenIds
 from mlscale.pretrain.model.build import (
     ModelHead,
@@ -36,6 +45,7 @@ from mlscale.pretrain.model.build import (
     get_model_class,
     get_saved_head,
 )
+from mlscale.pretrain.remote_code import read_model_config
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
@@ -49,7 +59,7 @@ PRETRAINED_MODEL_HINT = "pass the directory of a completed `mlscale pretrain run
 FINETUNED_MODEL_HINT = "pass the directory of a completed `mlscale pretrain finetune` run"
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class LoadedEncoder:
     """An encoder with everything needed to prepare its inputs.
 
@@ -79,6 +89,17 @@ class LoadedEncoder:
         model_limit = get_max_sequence_length(self.model)
         return model_limit if self.library is None else min(model_limit, self.library.max_length)
 
+    @functools.cached_property
+    def input_tokenizer(self) -> TransformersTokenizer:
+        """The Transformers tokenizer that builds the model's inputs, as it does outside mlscale."""
+        if self.library is not None:
+            return self.library
+        encoder_tokenizer = build_encoder_tokenizer(self.tokenizer, self.boundary.stream)
+        return TransformersTokenizer(
+            make_transformers_tokenizer(encoder_tokenizer, self.max_length, self.boundary.table),
+            self.model,
+        )
+
     def for_finetuning(self) -> LoadedEncoder:
         """Return the encoder to fine-tune, adding the boundary embedding of `finetune-only`."""
         table = self.boundary.finetune_table
@@ -95,22 +116,11 @@ class LoadedEncoder:
         """Tokenize single texts or text pairs and add special tokens.
 
         Args:
-            texts: One or two strings per example. For mlscale models, whitespace is collapsed as in
-                pretraining. Third-party tokenizers receive the strings unchanged.
+            texts: One or two strings per example.
             length: Maximum sequence length, including special tokens. Sequences are truncated to
                 this or to the model's limit, whichever is lower.
         """
-        length = min(length, self.max_length)
-        if self.library is not None:
-            return self.library.tokenize_batch(texts, length)
-        normalized = [collapse_whitespace(text) for example in texts for text in example]
-        encoded = iter(self.tokenizer.encode_all(normalized, stream=self.boundary.stream))
-        return [
-            build_model_input(
-                [next(encoded) for _ in example], self.specials, self.boundary.table, length
-            )
-            for example in texts
-        ]
+        return self.input_tokenizer.tokenize_batch(texts, min(length, self.max_length))
 
     def collate(self, texts: Sequence[TokenizedInput], *, multiple: int = 1) -> dict[str, Tensor]:
         """Pad tokenized texts into the keyword arguments of `model(**batch)`.
@@ -143,11 +153,6 @@ class LoadedEncoder:
     for_tuning = for_finetuning
     read = tokenize
     batch = collate
-
-
-def collapse_whitespace(text: str) -> str:
-    """Collapse each run of whitespace to one space, as in pretraining."""
-    return " ".join(text.split())
 
 
 def activate_finetune_embedding(boundary: BoundaryMethod) -> BoundaryMethod:
@@ -206,13 +211,17 @@ def load_encoder(
     # Load the weights. Only the head's may be missing.
     model_dir, name = find_model_dir(path, hint), parse_hub_model_id(path)
     with _convert_load_errors(name or str(model_dir), hint), quiet_transformers():
-        config: Any = AutoConfig.from_pretrained(model_dir, trust_remote_code=False)
+        config: Any = read_model_config(model_dir)
         is_mlscale_model = hasattr(config, "mlscale_boundary")
         model_cls = (get_model_class if is_mlscale_model else get_auto_model_class)(
             config, head or get_saved_head(config)
         )
         model, loading_info = model_cls.from_pretrained(
-            model_dir, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
+            model_dir,
+            config=config,
+            trust_remote_code=False,
+            dtype=torch.float32,
+            output_loading_info=True,
         )
         missing = tuple(sorted(loading_info["missing_keys"]))
         if any(key.startswith(f"{model.base_model_prefix}.") for key in missing):
@@ -221,7 +230,9 @@ def load_encoder(
             )
         # Third-party models use their Transformers tokenizer.
         if not is_mlscale_model:
-            library = TransformersTokenizer(model_dir, model, legacy=legacy)
+            library = TransformersTokenizer(
+                load_transformers_tokenizer(model_dir, legacy=legacy), model
+            )
             return LoadedEncoder(
                 model=model.eval(),
                 tokenizer=load_tokenizer(model_dir, legacy=legacy),
@@ -237,7 +248,9 @@ def load_encoder(
     if boundary.table is None and hasattr(config, "boundary_rows"):
         boundary = activate_finetune_embedding(boundary)
     notes: list[str] = []
-    tokenizer = load_tokenizer(model_dir, note=notes.append)
+    # The tokenizer.json of an earlier version lacks steps that mlscale applied in training.
+    source = load_tokenizer(model_dir, note=notes.append if is_legacy_model(model_dir) else None)
+    tokenizer = build_encoder_tokenizer(source, boundary.stream)
     specials = find_special_token_ids(tokenizer)
     return LoadedEncoder(
         model.eval(), tokenizer, boundary, specials, missing=missing, notes=tuple(notes)

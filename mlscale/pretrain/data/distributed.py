@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.data.corpus.read import open_configured_corpus
-from mlscale.pretrain.boundaries import check_tokenizer_compatibility
 from mlscale.pretrain.data.corpus import has_legacy_corpus, load_tokenized_corpus
-from mlscale.pretrain.data.tokenizer import find_special_token_ids, load_or_train_tokenizer
+from mlscale.pretrain.data.tokenizer import load_or_train_tokenizer, prepare_encoder_tokenizer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,13 +19,20 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.data.corpus import TokenizedCorpus
+    from mlscale.pretrain.trained import LoadedEncoder
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.distributed import TrainingGroup
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
 def load_tokenizer_and_corpus(
-    config: RunConfig, boundary: BoundaryMethod, run: Run, group: TrainingGroup, directory: Path
+    config: RunConfig,
+    boundary: BoundaryMethod,
+    run: Run,
+    group: TrainingGroup,
+    directory: Path,
+    *,
+    initial: LoadedEncoder | None = None,
 ) -> tuple[Tokenizer, TokenizedCorpus]:
     """Load the tokenizer and tokenized corpus. Rank 0 writes them, and the other ranks open them.
 
@@ -36,6 +42,7 @@ def load_tokenizer_and_corpus(
         run: Receives progress updates.
         group: The process group.
         directory: Directory for this rank's copy if it cannot access the files of rank 0.
+        initial: The encoder that training continues from, whose tokenizer is used unchanged.
 
     Raises:
         UserError: The inputs cannot be read, are incompatible, or differ between machines.
@@ -43,11 +50,13 @@ def load_tokenizer_and_corpus(
     """
 
     def load(directory: Path) -> tuple[Tokenizer, TokenizedCorpus]:
-        tokenizer = load_or_train_tokenizer(
-            config, boundary, run, directory, legacy=has_legacy_corpus(directory)
-        )
-        find_special_token_ids(tokenizer)  # both checks fail before the corpus is read
-        check_tokenizer_compatibility(boundary, tokenizer)
+        if initial is not None:
+            tokenizer = initial.tokenizer
+        else:
+            source = load_or_train_tokenizer(
+                config, boundary, run, directory, legacy=has_legacy_corpus(directory)
+            )
+            tokenizer = prepare_encoder_tokenizer(source, boundary, run, directory)
         return tokenizer, load_tokenized_corpus(config, tokenizer, boundary.stream, run, directory)
 
     return _load_on_all_ranks(load, config, run, group, directory)

@@ -1,8 +1,7 @@
 """Model input construction: special tokens, truncation and padding.
 
-Inputs of mlscale encoders are built as in pretraining. Third-party models use their Transformers
-tokenizer, because models join text pairs differently: BERT uses token type IDs, and RoBERTa uses
-two separators.
+All models use a Transformers tokenizer, so their inputs are the same as outside mlscale. Models
+join text pairs differently: BERT uses token type IDs, and RoBERTa uses two separators.
 
 Shape letters: B texts; T tokens, including special tokens.
 """
@@ -17,19 +16,16 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from mlscale.core.tokenizer_files import load_transformers_tokenizer
-from mlscale.pretrain.boundaries import WordAlignment
 from mlscale.pretrain.model.batches import SpecialTokenIds
+from mlscale.pretrain.model.boundary_tokenizer import BOUNDARY_IDS_KEY
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
+    from collections.abc import Mapping, Sequence
 
     from tokenizers import Encoding
     from torch import Tensor
 
     from mlscale.pretrain.boundaries import BoundaryEmbedding
-    from mlscale.tokenize.tokenizer.tokenizer import EncodedText
 
 IntArray = NDArray[np.int64]
 TYPE_IDS_KEY = "token_type_ids"
@@ -54,65 +50,6 @@ class TokenizedInput:
     word_T: IntArray
     text_T: IntArray
     is_truncated: bool = False
-
-
-def build_model_input(
-    texts: Sequence[EncodedText],
-    specials: SpecialTokenIds,
-    table: BoundaryEmbedding | None,
-    length: int,
-) -> TokenizedInput:
-    """Build the model input `[CLS] text [SEP]` or `[CLS] text [SEP] pair [SEP]`.
-
-    Args:
-        texts: One or two tokenized texts.
-        specials: Special token IDs.
-        table: The boundary embedding, if any. Word indices restart in each text.
-        length: Maximum sequence length. Pairs are truncated longest first.
-    """
-    sizes = _truncate_lengths([len(encoded.ids_T) for encoded in texts], length - 1 - len(texts))
-    zero, no_word = np.zeros(1, np.int64), np.full(1, -1)
-    ids, rows, numbers = [zero + specials.begin], [_special_boundary_id(table)], [zero]
-    spans, words = [np.zeros((1, 2), np.int64)], [no_word]
-    for number, (encoded, size) in enumerate(zip(texts, sizes, strict=True)):
-        numbers.append(np.full(size + 1, number))
-        ids += [encoded.ids_T[:size], zero + specials.end]
-        spans += [encoded.offsets_T2[:size], spans[0]]
-        words += [encoded.word_T[:size], no_word]
-        if table:
-            rows.append(
-                table.get_ids(WordAlignment(encoded.word_T[:size], encoded.in_word_T[:size]))
-            )
-        rows.append(_special_boundary_id(table))
-    return TokenizedInput(
-        ids_T=np.concatenate(ids),
-        rows_T=np.concatenate(rows) if table else None,
-        spans_T2=np.concatenate(spans),
-        word_T=np.concatenate(words),
-        text_T=np.repeat(
-            np.arange(len(sizes)), [size + 1 + (index == 0) for index, size in enumerate(sizes)]
-        ),
-        is_truncated=any(
-            len(encoded.ids_T) > size for encoded, size in zip(texts, sizes, strict=True)
-        ),
-    )
-
-
-def _special_boundary_id(table: BoundaryEmbedding | None) -> IntArray:
-    return np.array([table.special if table else 0], np.int64)
-
-
-def _truncate_lengths(sizes: Sequence[int], max_tokens: int) -> list[int]:
-    """Return the lengths of one or two texts after longest-first truncation to `max_tokens`."""
-    if len(sizes) == 1:
-        return [min(sizes[0], max_tokens)]
-    first, second = sizes
-    if first + second > max_tokens:  # matches the tokenizers library
-        shorter, longer = sorted(sizes)
-        shorter = min(shorter, max_tokens // 2)
-        longer = max_tokens - shorter
-        first, second = (longer, shorter) if first > second else (shorter, longer)
-    return [first, second]
 
 
 def pad_inputs(
@@ -147,19 +84,18 @@ def pad_inputs(
             rows_BT[row, :size] = text.rows_T
     inputs = {"input_ids": ids_BT, "attention_mask": attention_mask_BT}
     if table:
-        inputs["boundary_ids"] = rows_BT
+        inputs[BOUNDARY_IDS_KEY] = rows_BT
     if has_types:
         inputs["token_type_ids"] = types_BT
     return {name: torch.from_numpy(array) for name, array in inputs.items()}
 
 
 class TransformersTokenizer:
-    """Adapter for the Transformers tokenizer of a third-party model.
+    """Adapter for the Transformers tokenizer of a model.
 
     Args:
-        directory: Directory that contains the tokenizer files.
+        tokenizer: The Transformers tokenizer.
         model: The model that the tokenizer belongs to.
-        legacy: Keep `AutoTokenizer`'s IDs instead of those of `tokenizer.json`.
 
     Attributes:
         tokenizer: The wrapped tokenizer.
@@ -167,8 +103,8 @@ class TransformersTokenizer:
         max_length: The tokenizer's maximum sequence length, including special tokens.
     """
 
-    def __init__(self, directory: Path, model: Any, *, legacy: bool = False) -> None:
-        self.tokenizer: Any = load_transformers_tokenizer(directory, legacy=legacy)
+    def __init__(self, tokenizer: Any, model: Any) -> None:
+        self.tokenizer = tokenizer
         takes_types = TYPE_IDS_KEY in inspect.signature(model.forward).parameters
         self.has_types = takes_types and TYPE_IDS_KEY in self.tokenizer.model_input_names
         self.max_length = int(self.tokenizer.model_max_length)
@@ -200,22 +136,23 @@ class TransformersTokenizer:
         )
         encodings = output.encodings or [None] * len(texts)  # slow tokenizers have no offsets
         return [
-            _convert_encoding(ids, part, output[TYPE_IDS_KEY][number] if self.has_types else ())
-            for number, (ids, part) in enumerate(zip(output["input_ids"], encodings, strict=True))
+            _convert_encoding({key: rows[index] for key, rows in output.items()}, encoding)
+            for index, encoding in enumerate(encodings)
         ]
 
 
 def _convert_encoding(
-    ids: Sequence[int], encoding: Encoding | None, types: Sequence[int]
+    inputs: Mapping[str, Sequence[int]], encoding: Encoding | None
 ) -> TokenizedInput:
     """Convert a Transformers encoding, keeping its offsets and word IDs if available."""
+    ids, boundary_ids = inputs["input_ids"], inputs.get(BOUNDARY_IDS_KEY)
     words = encoding.word_ids if encoding else ()
     return TokenizedInput(
         ids_T=np.array(ids, np.int64),
-        rows_T=None,
+        rows_T=None if boundary_ids is None else np.array(boundary_ids, np.int64),
         spans_T2=np.array(encoding.offsets if encoding else [(0, 0)] * len(ids), np.int64),
         word_T=_array_or_zeros([-1 if word is None else word for word in words], len(ids)),
-        text_T=_array_or_zeros(types, len(ids)),
+        text_T=_array_or_zeros(inputs.get(TYPE_IDS_KEY, ()), len(ids)),
         is_truncated=bool(encoding and encoding.overflowing),
     )
 

@@ -6,11 +6,18 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.errors import UserError
 from mlscale.core.files import translate_write_errors, write_atomic
+from mlscale.pretrain.boundaries import check_tokenizer_compatibility
+from mlscale.pretrain.data.corpus import has_tokenized_corpus
+from mlscale.pretrain.data.encoder_tokenizer import (
+    build_encoder_tokenizer,
+    find_missing_special_tokens,
+    read_encoder_tokenizer,
+    select_special_tokens,
+)
 from mlscale.pretrain.model.batches import SpecialTokenIds
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
-from mlscale.tokenize.tokenizer.saving import METADATA_FILE, serialize_tokenizer
+from mlscale.tokenize.tokenizer.saving import METADATA_FILE, TOKENIZER_JSON, serialize_tokenizer
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.config import VocabularyConfig
 from mlscale.tokenize.train.run import get_variant_name
@@ -24,36 +31,15 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.pretrain.boundaries import BoundaryMethod
+    from mlscale.pretrain.data.encoder_tokenizer import EncoderTokenizer
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-SPECIAL_TOKEN_SPELLINGS = {
-    "pad": ("[PAD]", "<pad>"),
-    "begin": ("[CLS]", "<s>", "<cls>"),
-    "end": ("[SEP]", "</s>", "<sep>"),
-    "mask": ("[MASK]", "<mask>"),
-}
-"""Conventional spellings of each special token."""
-
 
 def find_special_token_ids(tokenizer: Tokenizer) -> SpecialTokenIds:
-    """Find the pad, begin, end and mask token IDs that masked language modeling requires.
-
-    Raises:
-        UserError: The tokenizer lacks one of these tokens.
-    """
-    vocabulary = tokenizer.vocabulary
-    ids_by_role = {}
-    for role, names in SPECIAL_TOKEN_SPELLINGS.items():
-        ids = [vocabulary[name] for name in names if name in vocabulary]
-        if not ids:
-            raise UserError(
-                f"the tokenizer {tokenizer.name} has no {names[0]} token, which masked language "
-                "modeling requires",
-                "train a tokenizer with mlscale tokenize train, which adds the special tokens",
-            )
-        ids_by_role[role] = ids[0]
-    return SpecialTokenIds(**ids_by_role)
+    """Return the pad, begin, end and mask token IDs of a tokenizer that has all four."""
+    tokens = select_special_tokens(tokenizer)
+    return SpecialTokenIds(**{role: tokenizer.vocabulary[token] for role, token in tokens.items()})
 
 
 def get_regular_token_ids(tokenizer: Tokenizer) -> NDArray[np.int64]:
@@ -63,6 +49,28 @@ def get_regular_token_ids(tokenizer: Tokenizer) -> NDArray[np.int64]:
         [token_id for token_id in tokenizer.vocabulary.values() if token_id not in excluded],
         np.int64,
     )
+
+
+def prepare_encoder_tokenizer(
+    source: Tokenizer, boundary: BoundaryMethod, run: Run, directory: Path
+) -> EncoderTokenizer:
+    """Return the encoder's tokenizer, whose file is stored with the tokenized corpus.
+
+    Raises:
+        UserError: The source does not support the word-boundary method.
+        WorkFailed: The disk is full.
+    """
+    check_tokenizer_compatibility(boundary, source)
+    if missing := find_missing_special_tokens(source):
+        run.note(f"appended {', '.join(missing)} to the vocabulary of {source.name}")
+    file = directory / TOKENIZER_JSON
+    if has_tokenized_corpus(directory) and file.is_file():
+        return read_encoder_tokenizer(file.read_text(encoding="utf-8"), source, boundary.stream)
+    tokenizer = build_encoder_tokenizer(source, boundary.stream)
+    with translate_write_errors(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+    write_atomic(file, tokenizer.json_text)
+    return tokenizer
 
 
 def load_or_train_tokenizer(

@@ -27,6 +27,7 @@ from mlscale.pretrain.export import (
     write_tokenizer,
 )
 from mlscale.pretrain.model.build import get_auto_model_class, get_model_class
+from mlscale.pretrain.model_card import MODEL_CARD_FILE, format_model_card
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -50,29 +51,6 @@ PROBLEM_TYPES: dict[TaskType, str | None] = {
 CANDIDATE_MODELS_DIR_NAME = "kept"
 FINETUNE_METADATA_KEY = "mlscale_finetuned"
 """Model config key that stores the task, seed, epoch and validation score of the fine-tuning."""
-MODEL_README_TEMPLATE = """# {task}
-
-Fine-tuned with `mlscale pretrain finetune`. Validation {score}: {dev:.3f} (seed {seed},
-epoch {epoch}). In the code below, `MODEL_DIR` is the path of this directory.
-
-```python
-{code}
-```
-"""
-MODEL_LOAD_SNIPPET = """from transformers import AutoModelFor{head}, AutoTokenizer
-
-model = AutoModelFor{head}.from_pretrained(MODEL_DIR)
-tokenizer = AutoTokenizer.from_pretrained(MODEL_DIR)"""
-BOUNDARY_LOAD_SNIPPET = """# This model takes boundary_ids, which mlscale computes from the text.
-from mlscale.pretrain import load_tuned
-
-tuned = load_tuned(MODEL_DIR)
-logits = tuned.model(**tuned.inputs(["a text"])).logits
-
-# Without mlscale, the model loads but does not use its boundary embeddings:
-from transformers import AutoModelFor{head}
-
-model = AutoModelFor{head}.from_pretrained(MODEL_DIR, trust_remote_code=True)"""
 
 
 def get_task_head(task: LabeledDataset) -> ModelHead:
@@ -155,7 +133,7 @@ def save_finetuned_model(
     scale: float,
     shift: float,
 ) -> None:
-    """Save a fine-tuned model with its tokenizer, label names and a README on loading it.
+    """Save a fine-tuned model with its tokenizer, label names and model card.
 
     Args:
         directory: Output directory.
@@ -170,19 +148,15 @@ def save_finetuned_model(
         WorkFailed: The disk is full.
     """
     setattr(model.config, FINETUNE_METADATA_KEY, dict(metadata))
-    code = (MODEL_LOAD_SNIPPET if trained.boundary.table is None else BOUNDARY_LOAD_SNIPPET).format(
-        head=head
-    )
     with staged_directory(directory) as staging_dir:
         write_model(model, staging_dir, head, _rescale_output_layer(model, scale, shift))
         if trained.library is None:
-            stream = trained.boundary.stream
-            write_tokenizer(trained.tokenizer, stream, staging_dir, trained.max_length)
+            stream, table = trained.boundary.stream, trained.boundary.table
+            write_tokenizer(trained.tokenizer, stream, staging_dir, trained.max_length, table)
         else:
             save_transformers_tokenizer(trained.library.tokenizer, staging_dir)
-        (staging_dir / "README.md").write_text(
-            MODEL_README_TEMPLATE.format(**metadata, code=code), encoding="utf-8"
-        )
+        card = format_model_card(head, trained.boundary, metadata)
+        (staging_dir / MODEL_CARD_FILE).write_text(card, encoding="utf-8")
 
 
 @torch.no_grad()

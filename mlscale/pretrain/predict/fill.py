@@ -1,7 +1,5 @@
 """`mlscale pretrain fill`: predict the most likely tokens for the masks in a text.
 
-The text is tokenized as if a regular token stood in place of each mask.
-
 Shape letters: V vocabulary size; T tokens, including special tokens; M masks.
 """
 
@@ -9,18 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
-from mlscale.pretrain.data.model_inputs import build_model_input
 from mlscale.pretrain.predict.config import MASK_PLACEHOLDER, MASK_SPELLINGS
 from mlscale.pretrain.runs import resolve_model_path
-from mlscale.pretrain.trained import collapse_whitespace, load_trained
+from mlscale.pretrain.trained import load_trained
 from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX
-from mlscale.tokenize.tokenizer.tokenizer import EncodedText
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,85 +23,6 @@ if TYPE_CHECKING:
     from mlscale.pretrain.data.model_inputs import TokenizedInput
     from mlscale.pretrain.predict.config import FillConfig
     from mlscale.pretrain.trained import LoadedEncoder
-    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
-
-IntArray = NDArray[np.int64]
-
-
-def encode_masked_text(
-    text: str, tokenizer: Tokenizer, mask: int, stream: TokenStream
-) -> EncodedText:
-    """Tokenize a text, treating each mask as one token of the word that it touches.
-
-    Args:
-        text: A text with collapsed whitespace.
-        tokenizer: The model's tokenizer.
-        mask: ID of the mask token.
-        stream: Whether space tokens are kept or removed.
-    """
-    encoded_mask = _make_encoding(np.array([mask]), np.zeros(1, np.int64), np.zeros(1, np.int64))
-    parts = text.split(MASK_PLACEHOLDER)
-    # With boundary markers, a word's leading space belongs to its first token, here the mask.
-    trimmed = [part.removesuffix(" ") if tokenizer.marker else part for part in parts[:-1]]
-    encoded = tokenizer.encode(trimmed[0], stream=stream)
-    for before, after in zip(parts, [*trimmed[1:], parts[-1]], strict=False):
-        encoded = _concatenate_encodings(
-            encoded, encoded_mask, continues_word=not before or before[-1].isalnum()
-        )
-        if after:
-            right = _encode_after_mask(after, tokenizer, stream)
-            encoded = _concatenate_encodings(encoded, right, continues_word=after[0].isalnum())
-    return encoded
-
-
-def _make_encoding(ids_T: IntArray, word_T: IntArray, in_word_T: IntArray) -> EncodedText:
-    return EncodedText(
-        ids_T=ids_T,
-        word_T=word_T,
-        in_word_T=in_word_T,
-        start_T=in_word_T == 0,
-        offsets_T2=np.zeros((len(ids_T), 2), np.int64),
-    )
-
-
-def _concatenate_encodings(
-    left: EncodedText, right: EncodedText, *, continues_word: bool
-) -> EncodedText:
-    """Concatenate two encodings. If `continues_word`, `right` extends the last word of `left`."""
-    continues_word = continues_word and len(left.ids_T) > 0
-    last = int(left.word_T.max(initial=-1))
-    word_T = np.where(right.word_T >= 0, right.word_T + last + (not continues_word), -1)
-    in_word_T = right.in_word_T.copy()
-    if continues_word:
-        in_word_T[right.word_T == 0] += left.in_word_T[-1] + 1
-    return _make_encoding(
-        np.concatenate([left.ids_T, right.ids_T]),
-        np.concatenate([left.word_T, word_T]),
-        np.concatenate([left.in_word_T, in_word_T]),
-    )
-
-
-def _encode_after_mask(part: str, tokenizer: Tokenizer, stream: TokenStream) -> EncodedText:
-    """Tokenize the text after a mask as if it were in the middle of a text.
-
-    A letter or a bracket, whichever cannot merge with the text, is prepended and then dropped.
-    """
-    encoded = tokenizer.encode(("]" if part[0].isalnum() else "a") + part, stream=stream)
-    keep_T = encoded.offsets_T2[:, 1] > 1
-    ids_T, word_T, in_word_T = (
-        encoded.ids_T[keep_T],
-        encoded.word_T[keep_T],
-        encoded.in_word_T[keep_T],
-    )
-    if part[0].isalnum() and tokenizer.marker == CONTINUATION_PREFIX and len(ids_T):
-        token = CONTINUATION_PREFIX + tokenizer.id_to_text(int(ids_T[0]))
-        ids_T[0] = tokenizer.vocabulary.get(token, ids_T[0])
-    has_word_T = word_T >= 0
-    if has_word_T.any():
-        first = word_T[has_word_T][0]
-        in_word_T = np.where(word_T == first, in_word_T - in_word_T[has_word_T][0], in_word_T)
-        word_T = np.where(has_word_T, word_T - first, -1)
-    return _make_encoding(ids_T, word_T, in_word_T)
 
 
 def run(config: FillConfig, run: Run) -> Result:
@@ -132,7 +47,7 @@ def run(config: FillConfig, run: Run) -> Result:
         user_mask = next(mask for mask in MASK_SPELLINGS if mask in text)
         if user_mask != model_mask:
             run.note(f"treating {user_mask} as this model's mask token {model_mask}")
-        masked = text if trained.library else collapse_whitespace(text)
+        masked = text if trained.library else " ".join(text.split())
         for mask in MASK_SPELLINGS:
             masked = masked.replace(mask, MASK_PLACEHOLDER)
         with torch.no_grad():
@@ -190,13 +105,9 @@ def compute_mask_logits(trained: LoadedEncoder, text: str) -> Tensor:
 
 def _tokenize_with_masks(trained: LoadedEncoder, text: str) -> TokenizedInput:
     """Build the model input for a text that contains masks."""
-    specials, boundary, max_length = trained.specials, trained.boundary, trained.max_length
-    if trained.library is not None:
-        tokenizer = trained.library.tokenizer
-        if tokenizer.mask_token not in tokenizer.get_added_vocab():
-            # tokenizer.json may list the mask as a regular token, which text never matches.
-            tokenizer.add_tokens(tokenizer.mask_token, special_tokens=True)
-        model_text = text.replace(MASK_PLACEHOLDER, tokenizer.mask_token)
-        return trained.library.tokenize_batch([[model_text]], max_length)[0]
-    encoded = encode_masked_text(text, trained.tokenizer, specials.mask, boundary.stream)
-    return build_model_input([encoded], specials, boundary.table, max_length)
+    tokenizer = trained.input_tokenizer.tokenizer
+    if tokenizer.mask_token not in tokenizer.get_added_vocab():
+        # tokenizer.json may list the mask as a regular token, which text never matches.
+        tokenizer.add_tokens(tokenizer.mask_token, special_tokens=True)
+    model_text = text.replace(MASK_PLACEHOLDER, tokenizer.mask_token)
+    return trained.tokenize([[model_text]], length=trained.max_length)[0]

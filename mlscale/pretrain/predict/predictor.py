@@ -8,7 +8,6 @@ Shape letters: B texts; T tokens, including special tokens; C outputs.
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -23,7 +22,6 @@ from mlscale.core.data.labeled.tags import (
     extract_spans,
 )
 from mlscale.pretrain.data.model_inputs import TokenizedInput
-from mlscale.pretrain.trained import collapse_whitespace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -146,16 +144,6 @@ def decode_window_words(
     return [tagged for tagged in words if window.first <= tagged.begin < window.last]
 
 
-def restore_word_offsets(text: str, words: Sequence[TaggedWord]) -> list[TaggedWord]:
-    """Map word offsets from the whitespace-collapsed text back to the original text."""
-    offsets: list[int] = []
-    for chunk in re.finditer(r"\S+", text):
-        offsets += range(chunk.start(), chunk.end() + 1)  # including the following space
-    return [
-        word._replace(begin=offsets[word.begin], end=offsets[word.end - 1] + 1) for word in words
-    ]
-
-
 def merge_words_into_spans(
     text: str, words: Sequence[TaggedWord], labels: Mapping[int, str]
 ) -> Prediction:
@@ -216,9 +204,6 @@ class Predictor:
         self, texts: Sequence[str], tokenized: Sequence[TokenizedInput]
     ) -> list[Prediction]:
         labels = self._model_config.id2label
-        originals, is_mlscale_model = texts, self._tuned.library is None
-        if is_mlscale_model:  # mlscale models collapse whitespace
-            texts = [collapse_whitespace(text) for text in texts]
         windows = [
             (text_index, window)
             for text_index, (text, tokens) in enumerate(zip(texts, tokenized, strict=True))
@@ -235,11 +220,7 @@ class Predictor:
         words: list[list[TaggedWord]] = [[] for _ in texts]
         for (text_index, _), tagged_words in zip(windows, window_words, strict=True):
             words[text_index] += tagged_words
-        if is_mlscale_model:
-            words = [restore_word_offsets(*pair) for pair in zip(originals, words, strict=True)]
-        return [
-            merge_words_into_spans(*pair, labels) for pair in zip(originals, words, strict=True)
-        ]
+        return [merge_words_into_spans(*pair, labels) for pair in zip(texts, words, strict=True)]
 
     def _iter_logits(self, texts: Sequence[TokenizedInput]) -> Iterator[tuple[int, FloatArray]]:
         """Yield each text's index and its logits, of shape (C,) or (T, C)."""

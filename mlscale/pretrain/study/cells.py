@@ -10,14 +10,14 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.pretrain.boundaries import check_tokenizer_compatibility, get_boundary_method
+from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import (
     CHAR_COUNTS_FILE,
     CORPUS_METADATA_FILE,
     TOKEN_IDS_STEM,
     load_tokenized_corpus,
 )
-from mlscale.pretrain.data.tokenizer import train_tokenizer
+from mlscale.pretrain.data.tokenizer import prepare_encoder_tokenizer, train_tokenizer
 from mlscale.pretrain.study.config import TokenizerAlgorithm
 from mlscale.pretrain.training.config import BoundaryName, ScaleName
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
@@ -119,10 +119,12 @@ def prepare_corpora(
         if not (tokenizer_dir / METADATA_FILE).is_file():
             variant = TokenizerVariant(model=cell.tokenizer, spaces=cell.spaces)
             train_tokenizer(run_config, variant, run, tokenizer_dir)
-        tokenizer, boundary = load_tokenizer(tokenizer_dir), get_boundary_method(cell.boundary)
-        check_tokenizer_compatibility(boundary, tokenizer)
+        boundary, directory = get_boundary_method(cell.boundary), corpus_dir / cell.corpus_name
+        tokenizer = prepare_encoder_tokenizer(
+            load_tokenizer(tokenizer_dir), boundary, run, directory
+        )
         corpora[cell.corpus_name] = load_tokenized_corpus(
-            run_config, tokenizer, boundary.stream, run, corpus_dir / cell.corpus_name
+            run_config, tokenizer, boundary.stream, run, directory
         )
     if len({corpus.source.sha256 for corpus in corpora.values()}) > 1:
         for created in set(corpus_dir.iterdir()) - existing:

@@ -50,7 +50,7 @@ def test_write_tokenizer_adds_implicit_special_tokens(tmp_path: Path) -> None:
     assert reloaded.model_max_length == 64
 
 
-def test_write_tokenizer_keeps_adjacent_tokenizer_config(
+def test_write_tokenizer_ignores_settings_of_the_source_model(
     write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:
     file = tmp_path / "tokenizer.json"
@@ -58,7 +58,8 @@ def test_write_tokenizer_keeps_adjacent_tokenizer_config(
     settings = {"model_max_length": 32, "tokenizer_class": "BertTokenizer"}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
     reloaded = export_and_reload(load_tokenizer(tmp_path), tmp_path / "model")
-    assert (reloaded.model_max_length, reloaded.mask_token) == (32, "[MASK]")
+    assert (reloaded.model_max_length, reloaded.mask_token) == (64, "[MASK]")
+    assert "token_type_ids" not in reloaded(TEXT, TEXT)
 
 
 def test_staged_directory_keeps_existing_model_when_disk_is_full(tmp_path: Path) -> None:

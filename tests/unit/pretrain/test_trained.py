@@ -7,14 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from transformers import AutoTokenizer, BertConfig, BertForMaskedLM
+from transformers import BertConfig, BertForMaskedLM
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.boundaries import WordAlignment
-from mlscale.pretrain.data.model_inputs import build_model_input
-from mlscale.pretrain.data.tokenizer import find_special_token_ids
-from mlscale.pretrain.export import write_tokenizer
 from mlscale.pretrain.model.batches import MaskedTokens, pack_sequences, split_into_sequences
 from mlscale.pretrain.model.build import enable_packed_attention, make_masked_lm
 from mlscale.pretrain.model.objective import PretrainingObjective, move_batch_to_device
@@ -23,7 +20,6 @@ from mlscale.pretrain.predict.config import FillConfig
 from mlscale.pretrain.trained import LoadedEncoder, load_trained
 from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale, RunConfig
 from mlscale.pretrain.training.run import run
-from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 TEXTS = ["a  longer text,\nwith words", "one"]
 
@@ -116,19 +112,12 @@ def test_third_party_encoder_receives_token_type_ids_for_pairs(
     assert trained.model(**batch).logits.shape[-1] == 500
 
 
-def test_pair_truncation_matches_exported_tokenizer(
-    write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
-) -> None:
-    tokenizer = load_tokenizer(write_tokenizer_dir("prime"))
-    write_tokenizer(tokenizer, "removed", tmp_path, 20)
-    reference = AutoTokenizer.from_pretrained(tmp_path)
-    specials = find_special_token_ids(tokenizer)
-    for sizes in ((30, 4), (4, 30), (30, 30), (9, 8), (8, 10), (2, 3)):
-        first, second = (word * size for word, size in zip(("a ", "b "), sizes, strict=True))
-        encoded = tokenizer.encode_all([first, second], stream="removed")
-        tokenized = build_model_input(encoded, specials, None, 20)
-        assert tokenized.ids_T.tolist() == reference(first, second, truncation=True)["input_ids"]
-        assert tokenized.is_truncated is (sum(sizes) > 17)
+def test_tokenize_truncates_pairs_longest_first(write_model_dir: Callable[[str], Path]) -> None:
+    trained = load_trained(write_model_dir("word-index"))
+    for sizes, kept in (((30, 4), (13, 4)), ((30, 31), (8, 9)), ((9, 8), (9, 8))):
+        (pair,) = trained.tokenize([["a " * sizes[0], "b " * sizes[1]]], length=20)
+        assert pair.rows_T.tolist() == [0, *range(1, kept[0] + 1), 0, *range(1, kept[1] + 1), 0]
+        assert pair.is_truncated is (sizes != kept)
 
 
 def test_load_trained_never_runs_or_prompts_for_remote_code(

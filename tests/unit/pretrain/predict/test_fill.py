@@ -3,7 +3,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -11,58 +10,10 @@ from transformers import BertConfig, BertForMaskedLM, pipeline
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.predict.config import FillConfig
-from mlscale.pretrain.predict.fill import encode_masked_text, run
-from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
+from mlscale.pretrain.predict.fill import run
 
 pytestmark = pytest.mark.usefixtures("tiny_model_scale")
-
-TEXT = "Return the mean, the median (or mode) of numbers."
-
-
-@pytest.mark.parametrize(
-    ("spaces", "stream"),
-    [("default", "kept"), ("default", "removed"), ("prime", "kept"), ("prime", "removed")],
-)
-def test_encode_masked_text_matches_unmasked_tokenization(
-    spaces: str, stream: TokenStream, make_tokenizer: Callable[[str], Tokenizer]
-) -> None:
-    tokenizer = make_tokenizer(spaces)
-    mask = find_special_token_ids(tokenizer).mask
-    unmasked = tokenizer.encode(TEXT, stream=stream)
-    num_tried = 0
-    for index, (first, last) in enumerate(unmasked.offsets_T2.tolist()):
-        first += TEXT[first] == " "  # the boundary marker covers the space
-        if not TEXT[first:last].isalnum():
-            continue
-        masked = encode_masked_text(f"{TEXT[:first]}[MASK]{TEXT[last:]}", tokenizer, mask, stream)
-        if len(masked.ids_T) != len(unmasked.ids_T):
-            continue  # the rest of the word is tokenized differently
-        num_tried += 1
-        assert masked.ids_T[index] == mask
-        assert (np.delete(masked.ids_T, index) == np.delete(unmasked.ids_T, index)).all()
-        assert masked.word_T.tolist() == unmasked.word_T.tolist()
-        assert masked.in_word_T.tolist() == unmasked.in_word_T.tolist()
-    assert num_tried > 8
-
-
-def test_encode_masked_text_treats_adjacent_masks_as_one_word(
-    make_tokenizer: Callable[[str], Tokenizer],
-) -> None:
-    encoded = encode_masked_text("a [MASK][MASK]s [MASK]", make_tokenizer("prime"), 4, "removed")
-    assert encoded.word_T.tolist() == [0, 1, 1, 1, 2]
-    assert encoded.in_word_T.tolist() == [0, 0, 1, 2, 0]
-
-
-def test_encode_masked_text_adds_no_standalone_marker_before_mask(
-    make_tokenizer: Callable[[str], Tokenizer],
-) -> None:
-    tokenizer = make_tokenizer("default")
-    encoded = encode_masked_text("the [MASK] [MASK] of [MASK]", tokenizer, 4, "kept")
-    the, of_id = (tokenizer.vocabulary[f"\u2581{word}"] for word in ("the", "of"))
-    assert encoded.ids_T.tolist() == [the, 4, 4, of_id, 4]
-    assert encoded.word_T.tolist() == [0, 1, 2, 3, 4]
 
 
 @pytest.fixture

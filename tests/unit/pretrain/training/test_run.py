@@ -155,10 +155,11 @@ def test_every_boundary_method_trains_and_loads_with_transformers(
     model = AutoModelForMaskedLM.from_pretrained(directory, trust_remote_code=has_table)
     assert hasattr(model, "boundary_embeddings") == has_table
     assert model.config.mlscale_boundary == boundary
-    encoded = AutoTokenizer.from_pretrained(directory)("one two", return_tensors="pt")
+    tokenizer = AutoTokenizer.from_pretrained(directory, trust_remote_code=has_table)
+    encoded = tokenizer("one two", return_tensors="pt")
     assert (encoded.tokens()[0], encoded.tokens()[-1]) == ("[CLS]", "[SEP]")
     assert (" " in encoded.tokens()) == (boundary == "space-token")
-    assert model(encoded.input_ids).logits.shape[-1] == 500
+    assert model(**encoded).logits.shape[-1] == 500
     (suggestion,) = (line for line in PRETRAIN_RUN.report.next_commands if " fill " in line)
     arguments = shlex.split(suggestion.replace("RUN", str(tmp_path / "run")))
     assert run_command(arguments[1:]) == 0
@@ -171,13 +172,13 @@ def test_modernbert_with_boundary_embedding_loads_with_transformers(
     train(config, tmp_path / "run")
     directory = tmp_path / "run" / "model"
     model = AutoModelForMaskedLM.from_pretrained(directory, trust_remote_code=True)
-    assert (model.config.model_type, model.config.boundary_rows) == ("modernbert", 2)
+    assert (model.config.model_type, model.config.boundary_rows) == ("boundary-modernbert", 2)
     inputs = load_trained(tmp_path / "run").inputs(["one two"])
     assert torch.equal(
         model.eval()(**inputs).logits, load_trained(directory).model(**inputs).logits
     )
-    plain = AutoModelForMaskedLM.from_pretrained(directory, trust_remote_code=False)
-    assert not hasattr(plain, "boundary_embeddings")
+    with pytest.raises(ValueError, match="trust_remote_code=True"):
+        AutoModelForMaskedLM.from_pretrained(directory, trust_remote_code=False)
 
 
 def test_all_tokenizers_train_on_same_characters_per_step(

@@ -1,0 +1,222 @@
+"""The `tokenizer.json` of an encoder, which training, inference and Transformers all read.
+
+It is derived from the given tokenizer. Everything that determines the model's input IDs is in the
+file: whitespace normalization, the removal of space tokens, special tokens and their template.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from tokenizers import AddedToken, Regex, normalizers, pre_tokenizers, processors
+from tokenizers import Tokenizer as Backend
+
+from mlscale.core.files import to_json
+from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
+from mlscale.tokenize.tokenizer.splitting import (
+    CONTINUATION_PREFIX,
+    WHITESPACE,
+    WORD_START_MARKER,
+)
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.vocabulary import to_byte_level
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from mlscale.tokenize.tokenizer.tokenizer import TokenStream
+
+Step = dict[str, Any]
+"""A normalizer, pre-tokenizer or post-processor, as it is written in `tokenizer.json`."""
+SPECIAL_TOKEN_SPELLINGS = {
+    "pad": ("[PAD]", "<pad>"),
+    "begin": ("[CLS]", "<s>", "<cls>"),
+    "end": ("[SEP]", "</s>", "<sep>"),
+    "mask": ("[MASK]", "<mask>"),
+}
+"""Conventional spellings of each special token. The first is appended if none is present."""
+
+
+@dataclass(kw_only=True)
+class EncoderTokenizer(Tokenizer):
+    """A tokenizer whose backend was read from `json_text`, which is exported with the model."""
+
+    json_text: str
+
+
+def build_encoder_tokenizer(source: Tokenizer, stream: TokenStream) -> EncoderTokenizer:
+    """Derive an encoder's tokenizer from the given one, keeping the IDs of all tokens.
+
+    Deriving it again from the result changes nothing.
+
+    Args:
+        source: Any tokenizer. Missing special tokens are appended to its vocabulary.
+        stream: Whether the model receives space tokens.
+    """
+    backend = Backend.from_str(source.backend.to_str())
+    backend.add_special_tokens(
+        [
+            AddedToken(token, special=True, normalized=False)
+            for token in select_special_tokens(source).values()
+            if token not in {added.content for added in backend.get_added_tokens_decoder().values()}
+        ]
+    )
+    document = json.loads(backend.to_str())
+    document["model"] = _read_model(source)
+    document["post_processor"] = _make_template(source, backend)
+    document["truncation"] = document["padding"] = None
+    if _list_steps(document["normalizer"])[:1] != _make_whitespace_steps()[:1]:
+        _add_whitespace_normalization(document, source, stream)
+    splitter = _make_word_splitter(source, stream)
+    steps = _list_steps(document["pre_tokenizer"])
+    if splitter and splitter not in steps:
+        document["pre_tokenizer"] = {"type": "Sequence", "pretokenizers": [*steps, splitter]}
+    return read_encoder_tokenizer(to_json(document), source, stream)
+
+
+def read_encoder_tokenizer(
+    json_text: str, source: Tokenizer, stream: TokenStream
+) -> EncoderTokenizer:
+    """Load the text of an encoder's `tokenizer.json`, which was derived from `source`."""
+    backend = Backend.from_str(json_text)
+    backend.post_processor = None  # `Tokenizer` encodes without special tokens
+    fields = {field.name: getattr(source, field.name) for field in dataclasses.fields(Tokenizer)}
+    fields |= {
+        "backend": backend,
+        "path": None,
+        "spaces": "unknown",  # the cached word encoder would bypass the file's pipeline
+        "punctuation_is_word": source.punctuation_is_word or stream == "removed",
+    }
+    return EncoderTokenizer(**fields, json_text=json_text)
+
+
+def find_missing_special_tokens(tokenizer: Tokenizer) -> list[str]:
+    """Return the special tokens that `build_encoder_tokenizer` appends to a vocabulary."""
+    tokens = select_special_tokens(tokenizer).values()
+    return [token for token in tokens if token not in tokenizer.vocabulary]
+
+
+def select_special_tokens(tokenizer: Tokenizer) -> dict[str, str]:
+    """Return each special token as the vocabulary spells it, or its default spelling."""
+    return {
+        role: next((token for token in spellings if token in tokenizer.vocabulary), spellings[0])
+        for role, spellings in SPECIAL_TOKEN_SPELLINGS.items()
+    }
+
+
+def _read_model(source: Tokenizer) -> Step:
+    """Return the subword model from the source's file if it has one.
+
+    Loading and serializing it could change the last digit of Unigram scores, which decides ties.
+    """
+    file = source.path
+    if file is not None and file.is_dir():
+        file = file / TOKENIZER_JSON
+    if isinstance(source, EncoderTokenizer):
+        text = source.json_text
+    elif source.kind == "unigram" and file is not None and file.suffix == ".json":
+        text = file.read_text(encoding="utf-8-sig")
+    else:
+        text = source.backend.to_str()
+    model: Step = json.loads(text)["model"]
+    return model
+
+
+def _make_template(source: Tokenizer, backend: Backend) -> Step:
+    """Return the post-processor that builds `[CLS] A [SEP]` and `[CLS] A [SEP] B [SEP]`."""
+    tokens = select_special_tokens(source)
+    begin, end = tokens["begin"], tokens["end"]
+    return _to_step(
+        processors.TemplateProcessing(
+            single=f"{begin} $A {end}",
+            pair=f"{begin} $A {end} $B {end}",  # the models have one token type
+            special_tokens=[(token, backend.token_to_id(token)) for token in (begin, end)],
+        )
+    )
+
+
+def _make_whitespace_steps() -> list[Step]:
+    """Return normalizers that are equivalent to `" ".join(text.split())`."""
+    collapse = normalizers.Replace(Regex(f"[{_escape(WHITESPACE)}]+"), " ")
+    return [_to_step(collapse), _to_step(normalizers.Strip())]
+
+
+def _add_whitespace_normalization(document: Step, source: Tokenizer, stream: TokenStream) -> None:
+    """Collapse whitespace, and make special tokens leave the spaces around them intact."""
+    steps = [*_make_whitespace_steps(), *_list_steps(document["normalizer"])]
+    if stream == "kept" and source.marker != CONTINUATION_PREFIX:
+        # By default, the text is split at special tokens first, and each part would be stripped
+        # and get a word-start marker. Match them in the normalized text instead.
+        raw_tokens = [token for token in document["added_tokens"] if not token["normalized"]]
+        for token in raw_tokens:
+            token.update(normalized=True, lstrip=False, rstrip=False)
+        if source.marker:
+            steps += _move_prefix_space_to_normalizer(document)
+            steps.append(_make_marker_remover(steps, (token["content"] for token in raw_tokens)))
+    document["normalizer"] = {"type": "Sequence", "normalizers": steps}
+
+
+def _move_prefix_space_to_normalizer(document: Step) -> list[Step]:
+    """Stop the pre-tokenizer from adding a space to each part of a text; return its replacement."""
+    steps = _list_steps(document["pre_tokenizer"])
+    types = [step["type"] for step in steps]
+    if types[:2] == ["WhitespaceSplit", "Metaspace"] and steps[1]["prepend_scheme"] == "always":
+        steps = [{**steps[1], "split": True}, *steps[2:]]  # equivalent for collapsed whitespace
+    first = steps[0] if steps else {"type": None}
+    if first["type"] == "Metaspace" and first["prepend_scheme"] != "never":
+        first["prepend_scheme"] = "never"
+    elif first["type"] == "ByteLevel" and first["add_prefix_space"]:
+        first["add_prefix_space"] = False
+    else:
+        return []
+    document["pre_tokenizer"] = {"type": "Sequence", "pretokenizers": steps}
+    return [_to_step(normalizers.Strip()), _to_step(normalizers.Prepend(" "))]
+
+
+def _make_marker_remover(steps: list[Step], tokens: Iterable[str]) -> Step:
+    """Return a normalizer that deletes the space before a special token, which is part of it."""
+    spaces = f" {WORD_START_MARKER}"
+    document = {
+        "normalizer": {"type": "Sequence", "normalizers": steps},
+        "model": {"type": "WordLevel", "vocab": {}, "unk_token": ""},
+    }
+    normalize = Backend.from_str(json.dumps(document)).normalizer.normalize_str
+    spellings = [_escape(normalize(token).lstrip(spaces)) for token in tokens]
+    pattern = f"[{spaces}](?={'|'.join(filter(None, spellings))})"
+    return _to_step(normalizers.Replace(Regex(pattern), ""))
+
+
+def _make_word_splitter(source: Tokenizer, stream: TokenStream) -> Step | None:
+    """Return a last pre-tokenizer that drops spaces or separates words, if one is needed."""
+    if stream == "removed":
+        spaces = map(to_byte_level if source.byte_level else str, (" ", WORD_START_MARKER))
+        return _to_step(pre_tokenizers.Split(Regex("|".join(spaces)), "removed"))
+    if source.punctuation_is_word or source.byte_level:
+        return None
+    # SentencePiece does not pre-tokenize, so the whole text would be one word.
+    if any(WORD_START_MARKER in token.lstrip(WORD_START_MARKER) for token in source.vocabulary):
+        return None
+    return _to_step(pre_tokenizers.Split(WORD_START_MARKER, "merged_with_next"))
+
+
+def _list_steps(step: Step | None) -> list[Step]:
+    """Return the steps of a normalizer or pre-tokenizer, flattening sequences."""
+    if step is None:
+        return []
+    if step["type"] != "Sequence":
+        return [step]
+    children = step.get("normalizers") or step.get("pretokenizers") or []
+    return [leaf for child in children for leaf in _list_steps(child)]
+
+
+def _to_step(component: Any) -> Step:
+    step: Step = json.loads(component.__getstate__())
+    return step
+
+
+def _escape(text: str) -> str:
+    """Escape text for the regular expressions of `tokenizers`."""
+    return "".join(char if char.isalnum() else f"\\x{{{ord(char):x}}}" for char in text)
