@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from tokenizers import AddedToken, Regex, normalizers, pre_tokenizers, processors
 from tokenizers import Tokenizer as Backend
 
+from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 from mlscale.tokenize.tokenizer.splitting import (
@@ -55,15 +56,11 @@ def build_encoder_tokenizer(source: Tokenizer, stream: TokenStream) -> EncoderTo
     Args:
         source: Any tokenizer. Missing special tokens are appended to its vocabulary.
         stream: Whether the model receives space tokens.
+
+    Raises:
+        UserError: A missing special token cannot be appended.
     """
-    backend = Backend.from_str(source.backend.to_str())
-    backend.add_special_tokens(
-        [
-            AddedToken(token, special=True, normalized=False)
-            for token in select_special_tokens(source).values()
-            if token not in {added.content for added in backend.get_added_tokens_decoder().values()}
-        ]
-    )
+    backend = _add_special_tokens(source)
     document = json.loads(backend.to_str())
     document["model"] = _read_model(source)
     document["post_processor"] = _make_template(source, backend)
@@ -105,6 +102,22 @@ def select_special_tokens(tokenizer: Tokenizer) -> dict[str, str]:
         role: next((token for token in spellings if token in tokenizer.vocabulary), spellings[0])
         for role, spellings in SPECIAL_TOKEN_SPELLINGS.items()
     }
+
+
+def _add_special_tokens(source: Tokenizer) -> Backend:
+    """Return a copy of the source's backend that matches all four special tokens in a text."""
+    backend = Backend.from_str(source.backend.to_str())
+    added = {token.content for token in backend.get_added_tokens_decoder().values()}
+    tokens = [token for token in select_special_tokens(source).values() if token not in added]
+    backend.add_special_tokens([AddedToken(token, normalized=False) for token in tokens])
+    for token in find_missing_special_tokens(source):
+        if source.id_to_token(backend.token_to_id(token)) is not None:
+            raise UserError(
+                f"the tokenizer {source.name} has no {token} token, and its token IDs have gaps, "
+                "so none can be appended",
+                f"add {token} to its vocabulary with an unused ID",
+            )
+    return backend
 
 
 def _read_model(source: Tokenizer) -> Step:
