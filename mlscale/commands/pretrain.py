@@ -18,7 +18,7 @@ from mlscale.core.run_files import RunPolicy
 from mlscale.pretrain.finetune.config import FINETUNE_PRESETS, FinetuneConfig
 from mlscale.pretrain.predict.config import FillConfig, PredictConfig, set_output_file
 from mlscale.pretrain.study.config import STUDY_PRESETS, StudyConfig
-from mlscale.pretrain.training.config import PRETRAIN_PRESETS, RunConfig
+from mlscale.pretrain.training.config import PRETRAIN_PRESETS, RunConfig, get_run_defaults
 
 _CORPUS_FILES = (*TOKEN_ID_FILES, "chars.npy", "text.json")
 
@@ -32,6 +32,12 @@ def _get_pretraining_state(prefix: str = "") -> tuple[str, ...]:
         *in_directory(f"{prefix}text/*", (*_CORPUS_FILES, *TOKENIZER_FILES)),
         *in_directory(f"{prefix}model", MODEL_FILES),
     )
+
+
+def _label_pretraining_run(config: RunConfig) -> str:
+    if config.init_from is not None:
+        return f"from-{Path(config.init_from).name}"
+    return f"{config.scale}-{config.boundary}"
 
 
 def _resolve_output_file(invocation: Invocation[PredictConfig]) -> Invocation[PredictConfig]:
@@ -51,17 +57,24 @@ def _select_variant(invocation: Invocation[StudyConfig]) -> Invocation[StudyConf
 PRETRAIN_RUN_COMMAND = Command(
     name="pretrain.run",
     summary="Pretrain an encoder with masked language modeling.",
-    examples=("mlscale pretrain run --corpus corpus.txt --out runs/encoder",),
+    details="With --init-from, pretraining continues from an existing encoder.",
+    examples=(
+        "mlscale pretrain run --corpus corpus.txt --out runs/encoder",
+        "mlscale pretrain run --init-from FacebookAI/roberta-base --corpus corpus.txt",
+    ),
     config_type=RunConfig,
     run="mlscale.pretrain.training.run:run",
     summarize="mlscale.pretrain.terminal:summarize_run",
     presets=PRETRAIN_PRESETS,
-    label=lambda config: f"{config.scale}-{config.boundary}",
+    defaults=get_run_defaults,
+    label=_label_pretraining_run,
     distributed=True,
     policy=RunPolicy(state=_get_pretraining_state(), copies_inputs=True),
     report=TrainingReport(
         panels=(
             Panel("Training loss (nats per masked token)", {"loss": "loss"}),
+            Panel("Validation loss (nats per masked token)", {"validation_loss": "loss"}),
+            Panel("Validation perplexity", {"validation_perplexity": "perplexity"}),
             Panel("Validation NLL per character", {"validation_nll_per_char": "NLL"}),
             Panel(
                 "Masked prediction accuracy",

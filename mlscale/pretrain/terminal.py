@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import format_compact, format_count
+from mlscale.core.report.numbers import format_compact, format_count, format_headline
+from mlscale.core.report.units import format_unit
 from mlscale.core.safe_text import escape_control_chars
 from mlscale.core.summary import (
     Document,
@@ -24,6 +25,7 @@ from mlscale.pretrain.finetune.report import (
 )
 from mlscale.pretrain.predict.config import MASK_SPELLINGS
 from mlscale.pretrain.study.report import build_cells_table
+from mlscale.pretrain.training.config import INITIAL_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -33,6 +35,8 @@ MAX_PRINTED_ROWS = 20
 MAX_PRINTED_CLASSES = 10
 """Per-class metrics are printed only for tasks with at most this many classes."""
 PRETRAINING_METRIC_LABELS = {
+    "validation_loss": "validation loss",
+    "validation_perplexity": "validation perplexity",
     "validation_nll_per_char": "validation NLL",
     "validation_words_right": "validation accuracy",
     "loss": "training loss",
@@ -49,11 +53,31 @@ def summarize_run(document: Document) -> Iterator[SummaryBlock]:
     metrics, protocol = document["metrics"], document["protocol"]
     if not metrics:
         return
-    yield metrics_table(metrics, labels=PRETRAINING_METRIC_LABELS)
+    compared = [name for name in PRETRAINING_METRIC_LABELS if INITIAL_PREFIX + name in metrics]
+    if compared:
+        table = plain_table("", "before", "after", "unit", right=("before", "after"))
+        for name in compared:
+            before, after = metrics[INITIAL_PREFIX + name], metrics.get(name, {})
+            table.add_row(
+                PRETRAINING_METRIC_LABELS[name],
+                *(format_headline(metric.get("value")) for metric in (before, after)),
+                format_unit(before["unit"]),
+            )
+        yield table
+    others = {
+        name: metric
+        for name, metric in metrics.items()
+        if name.removeprefix(INITIAL_PREFIX) not in compared
+    }
+    if others:
+        yield metrics_table(others, labels=PRETRAINING_METRIC_LABELS)
+    config = document["config"]
+    origin = f"boundary {protocol['boundary']}, tokenizer {protocol['tokenizer']}"
+    if config.get("init_from"):
+        origin = f"continued from {escape_control_chars(config['init_from'])}"
     yield (
-        f"{document['config']['architecture']}, {protocol['parameters'] / 1e6:,.1f} M parameters, "
-        f"boundary {protocol['boundary']}, tokenizer {protocol['tokenizer']}, "
-        f"{protocol['number_format']}"
+        f"{protocol.get('architecture') or config['architecture']}, "
+        f"{protocol['parameters'] / 1e6:,.1f} M parameters, {origin}, {protocol['number_format']}"
     )
 
 

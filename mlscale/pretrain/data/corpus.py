@@ -8,8 +8,6 @@ Shape letters: N tokens of the selected documents; D documents.
 
 from __future__ import annotations
 
-import hashlib
-import heapq
 import io
 import itertools
 import json
@@ -28,6 +26,13 @@ from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import WordAlignment
+from mlscale.pretrain.data.documents import is_unspaced, iter_document_lines
+from mlscale.pretrain.data.holdout import (
+    iter_undeduplicated_documents,
+    read_validation_text,
+    select_holdout,
+    write_training_documents,
+)
 from mlscale.tokenize.encoding.reader import TokenIdFile, open_ids
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
@@ -46,42 +51,14 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 CORPUS_DIR_NAME = "text"
-VALIDATION_DOCUMENT_INTERVAL = 50
-"""One in this many documents is a candidate for the validation set."""
+SCRIPT_SAMPLE_INTERVAL, MIN_UNSPACED_DOCUMENT_FRACTION = 16, 0.1
+"""A corpus is unspaced if this fraction of a sample of its documents is."""
 DOCUMENTS_PER_CHUNK = 1_000
 TOKEN_IDS_STEM, CHAR_COUNTS_FILE, CORPUS_METADATA_FILE = "ids", "chars.npy", "text.json"
 TOKENIZER_AS_WRITTEN_KEY = "tokenizer_as_written"
 """Key in `text.json` that is missing if an earlier version encoded it with `AutoTokenizer`."""
-
-
-def iter_documents(blocks: Iterable[str], max_chars: int) -> Iterator[str]:
-    """Join lines into documents of at most `max_chars` characters, collapsing whitespace.
-
-    Each block must consist of whole lines. Lines longer than `max_chars` are split.
-    """
-    lines: list[str] = []
-    size = -1
-    for text in _iter_lines(blocks, max_chars):
-        if lines and size + 1 + len(text) > max_chars:
-            yield " ".join(lines)
-            lines, size = [], -1
-        lines.append(text)
-        size += 1 + len(text)
-    if lines:
-        yield " ".join(lines)
-
-
-def _iter_lines(blocks: Iterable[str], max_chars: int) -> Iterator[str]:
-    """Yield nonempty lines, splitting those longer than `max_chars` at a space if possible."""
-    for block in blocks:
-        for line in block.split("\n"):
-            text = " ".join(line.split())
-            while len(text) > max_chars:
-                split_at = text.rfind(" ", 1, max_chars + 1)
-                yield text[: split_at if split_at > 0 else max_chars]
-                text = text[split_at + 1 if split_at > 0 else max_chars :]
-            if text:
-                yield text
+NOTES_KEY = "validation_notes"
+"""Key in `text.json` that is missing if copies of the validation text were not removed."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -108,12 +85,14 @@ class TokenizedCorpus:
         chars_D: (D,) number of characters in each training document.
         held_out: Untokenized validation documents, which are excluded from training.
         source: Provenance of the corpus.
+        is_unspaced: Whether much of the text has no spaces between words.
     """
 
     ids: TokenIdFile
     chars_D: NDArray[np.int64]
     held_out: tuple[str, ...]
     source: DataSource
+    is_unspaced: bool = False
 
     def read(self, documents: NDArray[np.int64]) -> DocumentTokens:
         """Read the tokens of the given documents, in the given order."""
@@ -160,78 +139,93 @@ def has_legacy_corpus(directory: Path) -> bool:
     )
 
 
+def has_undeduplicated_corpus(directory: Path) -> bool:
+    """Return whether a directory holds a corpus that may contain copies of its validation text."""
+    return has_tokenized_corpus(directory) and NOTES_KEY not in json.loads(
+        (directory / CORPUS_METADATA_FILE).read_bytes()
+    )
+
+
 def load_tokenized_corpus(
-    config: RunConfig, tokenizer: Tokenizer, stream: TokenStream, run: Run, directory: Path
+    config: RunConfig,
+    tokenizer: Tokenizer,
+    stream: TokenStream,
+    run: Run,
+    directory: Path,
+    *,
+    deduplicate: bool = True,
 ) -> TokenizedCorpus:
     """Load the tokenized corpus from a directory, tokenizing it first if it is not there.
+
+    Without `deduplicate`, copies of the validation text are kept, to extend a study that was
+    started by an earlier version.
 
     Raises:
         UserError: The corpus cannot be read or contains no words.
         WorkFailed: The disk is full.
     """
     if not has_tokenized_corpus(directory):
-        write_tokenized_corpus(config, tokenizer, stream, run, directory)
+        write_tokenized_corpus(config, tokenizer, stream, run, directory, deduplicate=deduplicate)
     metadata: dict[str, Any] = json.loads(
         (directory / CORPUS_METADATA_FILE).read_text(encoding="utf-8")
     )
+    for note in metadata.get(NOTES_KEY, ()):
+        run.note(note)
     return TokenizedCorpus(
         ids=open_ids(directory / f"{TOKEN_IDS_STEM}.bin"),
         chars_D=np.load(directory / CHAR_COUNTS_FILE, allow_pickle=False),
         held_out=tuple(metadata["held_out"]),
         source=DataSource(**metadata["source"]),
+        is_unspaced=metadata.get("is_unspaced", False),
     )
 
 
 def write_tokenized_corpus(
-    config: RunConfig, tokenizer: Tokenizer, stream: TokenStream, run: Run, directory: Path
+    config: RunConfig,
+    tokenizer: Tokenizer,
+    stream: TokenStream,
+    run: Run,
+    directory: Path,
+    *,
+    deduplicate: bool = True,
 ) -> None:
-    """Read the corpus, hold out validation documents, and write the rest to disk as token IDs."""
+    """Hold out validation documents, and write the rest of the corpus to disk as token IDs."""
     corpus = open_configured_corpus(config, run)
-    held_out: list[str] = []
-    documents = iter_documents(corpus.iter_blocks(run.reporter.progress), config.passage_chars)
-    chars = write_tokenized_documents(
-        _split_off_validation(documents, held_out, config.validation_chars),
-        tokenizer,
-        stream,
-        directory,
-    )
-    if not chars:
-        raise UserError(
-            f"the corpus {', '.join(corpus.names)} contains no words",
-            "pass a nonempty text with --corpus",
+    is_unspaced_sample: list[bool] = []
+
+    def read() -> Iterator[list[str]]:
+        is_unspaced_sample.clear()
+        blocks = corpus.iter_blocks(run.reporter.progress)
+        for index, lines in enumerate(iter_document_lines(blocks, config.passage_chars)):
+            if index % SCRIPT_SAMPLE_INTERVAL == 0:
+                is_unspaced_sample.append(is_unspaced(" ".join(lines)))
+            yield lines
+        if not is_unspaced_sample:
+            raise UserError(
+                f"the corpus {', '.join(corpus.names)} contains no words",
+                "pass a nonempty text with --corpus",
+            )
+
+    def write(texts: Iterable[str]) -> None:
+        write_tokenized_documents(texts, tokenizer, stream, directory)
+
+    metadata: dict[str, Any] = {"held_out": [], TOKENIZER_AS_WRITTEN_KEY: True}
+    if deduplicate:
+        holdout = (
+            read_validation_text(config, run)
+            if config.validation
+            else select_holdout(read(), config)
         )
-    metadata = {
-        "source": corpus.source().to_json(),
-        "held_out": held_out,
-        TOKENIZER_AS_WRITTEN_KEY: True,
-    }
+        holdout = write_training_documents(read, write, holdout, config)
+        metadata |= {
+            "held_out": [" ".join(lines) for lines in holdout.documents],
+            "is_unspaced": bool(np.mean(is_unspaced_sample) >= MIN_UNSPACED_DOCUMENT_FRACTION),
+            NOTES_KEY: holdout.notes,
+        }
+    else:
+        write(iter_undeduplicated_documents(read(), metadata["held_out"], config))
+    metadata["source"] = corpus.source().to_json()
     write_atomic(directory / CORPUS_METADATA_FILE, to_json(metadata, indent=None) + "\n")
-
-
-def _split_off_validation(
-    texts: Iterable[str], held_out: list[str], max_chars: int
-) -> Iterator[str]:
-    """Yield the training documents, then append the validation documents to `held_out`.
-
-    Every `VALIDATION_DOCUMENT_INTERVAL`-th document is a candidate. If the candidates exceed
-    `max_chars`
-    characters, those with the smallest hashes are held out, and the others are yielded as they are
-    evicted.
-    """
-    heap: list[tuple[int, int, str]] = []  # largest hash first
-    size = 0
-    for number, text in enumerate(texts, 1):
-        if number % VALIDATION_DOCUMENT_INTERVAL or len(text) > max_chars:
-            yield text
-            continue
-        digest = hashlib.sha256(f"{number} {text}".encode()).digest()
-        heapq.heappush(heap, (-int.from_bytes(digest), number, text))
-        size += len(text)
-        while size > max_chars:
-            _, _, dropped = heapq.heappop(heap)
-            size -= len(dropped)
-            yield dropped
-    held_out += [text for _, _, text in sorted(heap, key=lambda entry: entry[1])]
 
 
 def write_tokenized_documents(

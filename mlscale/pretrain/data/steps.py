@@ -14,6 +14,7 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
+from mlscale.pretrain.boundaries import WordAlignment
 from mlscale.pretrain.model.batches import (
     MaskedTokens,
     PackedBatch,
@@ -23,6 +24,8 @@ from mlscale.pretrain.model.batches import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from numpy.typing import NDArray
 
     from mlscale.pretrain.boundaries import BoundaryMethod
@@ -35,6 +38,8 @@ MASK_TOKEN_PROB, RANDOM_TOKEN_PROB = 0.8, 0.1
 
 The remaining selected tokens are unchanged (Devlin et al. 2019, "BERT", appendix A.1).
 """
+MAX_UNSPACED_WORD_TOKENS = 3
+"""In text without spaces, whole word masking splits longer words, which may be entire lines."""
 
 
 class DocumentSampler:
@@ -83,6 +88,16 @@ class DocumentSampler:
         targets = np.linspace(0, cumulative_chars_D[-1], self.steps_per_epoch + 1)
         self._step_offsets = np.searchsorted(cumulative_chars_D, targets[1:-1], side="left") + 1
         self._step_offsets = np.concatenate([[0], self._step_offsets, [len(cumulative_chars_D)]])
+
+
+def count_as_words(
+    words: WordAlignment, ids_N: NDArray[np.int64], token_ids: Collection[int]
+) -> WordAlignment:
+    """Return an alignment for masking, in which the given space tokens are words of their own."""
+    is_listed_N = np.isin(ids_N, list(token_ids))
+    return WordAlignment(
+        np.where(is_listed_N, 0, words.word_N), np.where(is_listed_N, 0, words.in_word_N)
+    )
 
 
 def apply_mlm_masking(
@@ -142,6 +157,7 @@ class StepLoader:
         boundary: Determines the masking strategy and the boundary IDs.
         specials: Special token IDs.
         text_ids: Token IDs from which random replacements are sampled.
+        maskable_space_ids: Space tokens that are predicted like other tokens.
     """
 
     def __init__(
@@ -152,9 +168,11 @@ class StepLoader:
         *,
         specials: SpecialTokenIds,
         text_ids: NDArray[np.int64],
+        maskable_space_ids: Collection[int] = (),
     ) -> None:
-        self._text, self._config, self._boundary = text, config, boundary
-        self._specials, self._text_ids = specials, text_ids
+        self.maskable_space_ids = maskable_space_ids
+        self._text, self._config, self.boundary = text, config, boundary
+        self.specials, self.text_ids = specials, text_ids
         self._order = DocumentSampler(text.chars_D, config.step_chars, config.seed)
         self.per_epoch = self._order.steps_per_epoch
         self.total = max(1, round(config.epochs * self.per_epoch))
@@ -164,28 +182,31 @@ class StepLoader:
 
         The union of all ranks' micro-batches does not depend on `world_size`.
         """
-        config, table = self._config, self._boundary.table
+        config, table = self._config, self.boundary.table
         documents = self._order.get_documents(step)
         doc_tokens = self._text.read(documents)
         ids_N, words = doc_tokens.ids_N, doc_tokens.words
         rng = make_rng(config.seed, "masks", step)
-        selected_N = self._boundary.sample_mask(words, config.mask_frac, rng)
+        units = count_as_words(words, ids_N, self.maskable_space_ids)
+        if self._text.is_unspaced:
+            units = WordAlignment(units.word_N, np.fmod(units.in_word_N, MAX_UNSPACED_WORD_TOKENS))
+        selected_N = self.boundary.sample_mask(units, config.mask_frac, rng)
         tokens = MaskedTokens(
             ids_N=apply_mlm_masking(
-                ids_N, selected_N, rng, mask=self._specials.mask, text_ids=self._text_ids
+                ids_N, selected_N, rng, mask=self.specials.mask, text_ids=self.text_ids
             ),
             targets_N=np.where(selected_N, ids_N, -1),
             boundary_ids_N=table.get_ids(words) if table else None,
             starts_N=np.where(words.word_N < 0, -1, words.in_word_N == 0),
             sizes=doc_tokens.sizes,
         )
-        begin_S, length_S = split_into_sequences(doc_tokens.sizes, config.length - 2)
+        begin_S, length_S = split_into_sequences(doc_tokens.sizes, config.max_text_tokens)
         slices = slice_micro_batches_for_ranks(length_S + 2, config.micro_tokens, world_size)
         rank_slice = slice(rank, None, world_size)
         begin_S, length_S = begin_S[rank_slice], length_S[rank_slice]
         return StepBatches(
             batches=tuple(
-                pack_sequences(tokens, begin_S[span], length_S[span], self._specials, table)
+                pack_sequences(tokens, begin_S[span], length_S[span], self.specials, table)
                 for span in slices
             ),
             num_tokens=len(ids_N),

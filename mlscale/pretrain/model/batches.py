@@ -28,8 +28,8 @@ class SpecialTokenIds:
 
     Attributes:
         pad: Padding token.
-        begin: Start-of-sequence token ([CLS]).
-        end: End-of-sequence token ([SEP]).
+        begin: Start-of-sequence token ([CLS]), or -1 if sequences have none.
+        end: End-of-sequence token ([SEP]), or -1 if sequences have none.
         mask: Mask token.
     """
 
@@ -151,12 +151,14 @@ def pack_sequences(
         table: The boundary embedding, which provides the boundary ID of special tokens.
     """
     # Map each packed position to its source token.
-    size_S = length_S + 2
+    has_begin, has_end = specials.begin >= 0, specials.end >= 0
+    size_S = length_S + has_begin + has_end
     first_S = np.cumsum(size_S) - size_S
     positions_P = np.arange(int(size_S.sum())) - np.repeat(first_S, size_S)
-    begins_P, ends_P = positions_P == 0, positions_P == np.repeat(size_S - 1, size_S)
+    begins_P = has_begin & (positions_P == 0)
+    ends_P = has_end & (positions_P == np.repeat(size_S - 1, size_S))
     is_text_P = ~(begins_P | ends_P)
-    source_index_P = (np.repeat(begin_S, size_S) + positions_P - 1)[is_text_P]
+    source_index_P = (np.repeat(begin_S, size_S) + positions_P - has_begin)[is_text_P]
 
     def gather(values_N: IntArray, fill_value: int) -> IntArray:
         values_P = np.full(len(positions_P), fill_value, np.int64)

@@ -193,8 +193,17 @@ _CONFIG_BUILDERS = {"roberta": _make_roberta_config, "modernbert": _make_modernb
 
 
 def enable_activation_checkpointing(model: PreTrainedModel, device: str = "cpu") -> None:
-    """Enable activation checkpointing: recompute each layer's activations in the backward pass."""
+    """Enable activation checkpointing: recompute each layer's activations in the backward pass.
+
+    Raises:
+        UserError: The architecture does not support it.
+    """
     any_model: Any = model
+    if not any_model.supports_gradient_checkpointing:
+        raise UserError(
+            f"the {model.config.model_type} architecture does not support activation checkpointing",
+            "remove recompute from the --config file, and lower micro_tokens to save memory",
+        )
     enable = getattr(any_model, "activation_checkpointing_enable", None)  # not in older versions
     options: dict[str, Any] = {"use_reentrant": False}
     if device == "mps":

@@ -64,7 +64,10 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
             grad_b_V += p_RV.sum(0)
             p_RV = p_RV.to(x_MD.dtype)
             grad_x_MD[rows] = p_RV @ w_VD
-            grad_w_VD += p_RV.T @ x_RD
+            if x_RD.dtype == grad_w_VD.dtype:  # avoids a (V, D) temporary
+                grad_w_VD.addmm_(p_RV.T, x_RD)
+            else:
+                grad_w_VD += p_RV.T @ x_RD
         ctx.save_for_backward(grad_x_MD[:num_targets], grad_w_VD, grad_b_V)
         correct_M = correct_M[:num_targets].clone()
         ctx.mark_non_differentiable(correct_M)
@@ -144,9 +147,11 @@ class PackedTensors(NamedTuple):
     targets_M: Tensor
 
 
-def move_batch_to_device(batch: PackedBatch, device: str) -> PackedTensors:
-    """Pad a packed micro-batch to a multiple of `PACKED_TOKEN_MULTIPLE` and move it to a device."""
-    num_padding = -len(batch.ids_P) % PACKED_TOKEN_MULTIPLE
+def move_batch_to_device(
+    batch: PackedBatch, device: str, multiple: int = PACKED_TOKEN_MULTIPLE
+) -> PackedTensors:
+    """Pad a packed micro-batch to a multiple of `multiple` tokens and move it to a device."""
+    num_padding = -len(batch.ids_P) % multiple
 
     def pad(array_P: NDArray[np.int64], value: int = 0) -> Tensor:
         return torch.from_numpy(np.pad(array_P, (0, num_padding), constant_values=value)).to(device)
@@ -162,23 +167,20 @@ def move_batch_to_device(batch: PackedBatch, device: str) -> PackedTensors:
     )
 
 
-class PretrainingObjective(nn.Module):
-    """Wraps a masked language model and computes its pretraining loss.
+class MaskedLMObjective(nn.Module):
+    """The interface of a masked language model with its loss.
 
-    Args:
-        model: A model from `make_masked_lm`.
-        has_head: Whether to add an auxiliary head that predicts word starts.
-        head_weight: Weight of the auxiliary loss.
+    Attributes:
+        model: The Transformers model.
+        token_multiple: Micro-batches are padded to a multiple of this many tokens.
+        has_unused_parameters: Whether the loss is independent of some trainable parameters.
     """
 
-    def __init__(self, model: PreTrainedModel, *, has_head: bool, head_weight: float) -> None:
+    def __init__(self, model: PreTrainedModel) -> None:
         super().__init__()
         self.model = model
-        self.head = nn.Linear(model.config.hidden_size, 1) if has_head else None
-        self._head_weight = head_weight
-        self._features: Callable[[Any, Tensor], Tensor] = _LM_HEAD_TRANSFORMS[
-            model.config.model_type
-        ]
+        self.token_multiple = PACKED_TOKEN_MULTIPLE
+        self.has_unused_parameters = False
 
     def forward(
         self, inputs: PackedTensors, num_masked: int, num_word_tokens: int
@@ -190,6 +192,34 @@ class PretrainingObjective(nn.Module):
             num_masked: Number of tokens to predict in the whole step.
             num_word_tokens: Number of non-space tokens in the whole step.
         """
+        raise NotImplementedError
+
+    def score_tokens(self, inputs: PackedTensors) -> tuple[Tensor, Tensor]:
+        """Return each masked token's (M,) loss in nats and top-1 correctness."""
+        raise NotImplementedError
+
+
+class PretrainingObjective(MaskedLMObjective):
+    """Wraps an mlscale encoder and computes its pretraining loss.
+
+    Args:
+        model: A model from `make_masked_lm`.
+        has_head: Whether to add an auxiliary head that predicts word starts.
+        head_weight: Weight of the auxiliary loss.
+    """
+
+    def __init__(self, model: PreTrainedModel, *, has_head: bool, head_weight: float) -> None:
+        super().__init__(model)
+        self.head = nn.Linear(model.config.hidden_size, 1) if has_head else None
+        self._head_weight = head_weight
+        self._features: Callable[[Any, Tensor], Tensor] = _LM_HEAD_TRANSFORMS[
+            model.config.model_type
+        ]
+
+    def forward(
+        self, inputs: PackedTensors, num_masked: int, num_word_tokens: int
+    ) -> tuple[Tensor, Tensor]:
+        """See `MaskedLMObjective.forward`."""
         hidden_PD = self._encode(inputs)
         x_MD = self._masked_features(hidden_PD, inputs)
         output = self._output_layer()

@@ -23,8 +23,8 @@ class StudyConfig(CorpusConfig, JobSettings):
     corpus: tuple[str, ...] = opt(
         (),
         help=(
-            "Pretraining corpus: comma-separated files, directories or hf:OWNER/NAME. Default: "
-            "the docstrings of installed packages."
+            "Pretraining corpus: comma-separated files, directories (also from save_to_disk) or "
+            "hf:OWNER/NAME. Default: the docstrings of installed packages."
         ),
         metavar="CORPUS",
     )
@@ -66,6 +66,14 @@ class StudyConfig(CorpusConfig, JobSettings):
         help="Number of seeds per combination of model size, tokenizer and word-boundary method.",
         ge=1,
         may_change=True,
+        section="Grid",
+    )
+    stratify: bool = opt(
+        False,
+        help=(
+            "Stratify the automatic splits of the tasks by label, so that every split contains "
+            "the rare classes."
+        ),
         section="Grid",
     )
     epochs: float = opt(
@@ -166,6 +174,7 @@ class StudyConfig(CorpusConfig, JobSettings):
             task=name,
             data=data,
             kind=self.kind,
+            stratify=self.stratify,
             seed=seed,
             seeds=1,
             epochs=self.tune_epochs,

@@ -23,7 +23,7 @@ from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.steps import DocumentSampler
 from mlscale.pretrain.export import MODEL_DIR_NAME
 from mlscale.pretrain.finetune.job import check_dataset_unchanged, load_configured_task
-from mlscale.pretrain.finetune.run import retrain_legacy_heads
+from mlscale.pretrain.finetune.stored_scores import retrain_outdated_models
 from mlscale.pretrain.runs import record_dtype, resolve_run_dtype
 from mlscale.pretrain.study.cells import make_grid_cells, prepare_corpora
 from mlscale.pretrain.study.jobs import (
@@ -77,7 +77,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         run_dir=run.path.absolute(),
     )
     jobs = setup.make_jobs()
-    grid = retrain_legacy_heads(
+    grid = retrain_outdated_models(
         run,
         JobGrid(
             work=GRID_CELL_JOB_FUNCTION,
@@ -87,6 +87,7 @@ def run(config: StudyConfig, run: Run) -> Result:
             cleanup=_remove_job_checkpoints,
             job_label="jobs",
         ),
+        tasks.values(),
     )
     # Run the unfinished jobs and compare the results.
     ended = run_grid(

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from mlscale.core.config import opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 ScaleName = Literal["very-low", "low", "medium", "high"]
 BoundaryName = Literal[
@@ -26,6 +29,8 @@ BoundaryName = Literal[
 ArchitectureName = Literal["roberta", "modernbert"]
 VALIDATION_NLL_KEY: Final = "validation_nll_per_char"
 """Key of the metric that compares encoders before fine-tuning."""
+INITIAL_PREFIX: Final = "initial_"
+"""Prefix of the validation metrics of the `--init-from` model before training."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +62,26 @@ MODEL_SCALES: dict[ScaleName, ModelScale] = {
     "high": ModelScale(layers=12, width=768, heads=12, inner=3_072, lr=5e-4, batch_chars=262_144),
 }
 """`high` has the size of RoBERTa-base, like the models of Gow-Smith et al. 2022."""
+INHERITED_FIELDS = ("scale", "boundary", "architecture", "length", "dropout")
+"""Fields that are None if they are taken from the model of `--init-from`."""
+CONTINUED_LR, CONTINUED_BATCH_CHARS = 5e-5, 16_384
+"""The defaults of the Transformers example `run_mlm.py`, with batches of about 8 x 512 tokens."""
+DEFAULT_SEQUENCE_LENGTH = 512
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig(CorpusConfig):
     """Config of `mlscale pretrain run`."""
 
+    init_from: str | None = opt(
+        None,
+        help=(
+            "Continue pretraining this encoder, with its own tokenizer: a Hugging Face Hub ID, a "
+            "model directory or an earlier run. Default: train from scratch."
+        ),
+        metavar="MODEL",
+        section="Model",
+    )
     tokenizer: Path | None = opt(
         None,
         help=(
@@ -75,12 +94,20 @@ class RunConfig(CorpusConfig):
     corpus: tuple[str, ...] = opt(
         (),
         help=(
-            "Training corpus: comma-separated files, directories or hf:OWNER/NAME. Default: the "
-            "docstrings of installed packages."
+            "Training corpus: comma-separated files, directories (also from save_to_disk) or "
+            "hf:OWNER/NAME. Default: the docstrings of installed packages."
         ),
         metavar="CORPUS",
     )
-    scale: ScaleName = opt(
+    validation: tuple[str, ...] = opt(
+        (),
+        help=(
+            "Validation text, in any format of --corpus. Default: hold out one in 50 documents of "
+            "the corpus."
+        ),
+        metavar="CORPUS",
+    )
+    scale: ScaleName | None = opt(
         "very-low",
         help=(
             "Encoder size, from very-low (2 layers, hidden size 128) to high (12 layers, hidden "
@@ -88,7 +115,7 @@ class RunConfig(CorpusConfig):
         ),
         section="Model",
     )
-    boundary: BoundaryName = opt(
+    boundary: BoundaryName | None = opt(
         "none",
         help=(
             "Method of giving the model word boundaries: none, marker, space-token, binary, "
@@ -97,7 +124,7 @@ class RunConfig(CorpusConfig):
         metavar="NAME",
         section="Model",
     )
-    architecture: ArchitectureName = opt(
+    architecture: ArchitectureName | None = opt(
         "modernbert", help="Transformer architecture of the encoder.", section="Model"
     )
     epochs: float = opt(
@@ -105,7 +132,9 @@ class RunConfig(CorpusConfig):
     )
     batch_chars: int | None = opt(
         None,
-        help="Batch size in characters of text. Default: set by --scale.",
+        help=(
+            "Batch size in characters of text. Default: set by --scale, or 16384 with --init-from."
+        ),
         ge=1,
         section="Training",
     )
@@ -115,15 +144,27 @@ class RunConfig(CorpusConfig):
         ge=1,
         flag=False,
     )
-    length: int = opt(
-        512, help="Maximum sequence length in tokens, including special tokens.", ge=8, flag=False
+    length: int | None = opt(
+        DEFAULT_SEQUENCE_LENGTH,
+        help=(
+            "Maximum sequence length in tokens, including special tokens. With --init-from, the "
+            "default is the model's limit."
+        ),
+        ge=8,
+        flag=False,
     )
     lr: float | None = opt(
-        None, help="Peak learning rate. Default: set by --scale.", gt=0, section="Training"
+        None,
+        help="Peak learning rate. Default: set by --scale, or 5e-5 with --init-from.",
+        gt=0,
+        section="Training",
     )
-    dropout: float = opt(
+    dropout: float | None = opt(
         0.0,
-        help="Dropout probability for activations and attention weights.",
+        help=(
+            "Dropout probability for activations and attention weights. With --init-from, the "
+            "default is the model's."
+        ),
         ge=0,
         le=0.9,
         flag=False,
@@ -252,6 +293,14 @@ class RunConfig(CorpusConfig):
         """Validate the fields and check that a batch holds at least two documents."""
         validate_fields(self)
         check_device_name(self.device)
+        for name in INHERITED_FIELDS:
+            if self.init_from is None and getattr(self, name) is None:
+                raise UserError(
+                    f"{name} must not be null without --init-from",
+                    "set it, or remove it from the --config file",
+                )
+        if self.init_from is not None and not self.init_from.strip():
+            raise UserError("--init-from is empty", "pass a Hugging Face Hub ID or a directory")
         if self.step_chars < 2 * self.passage_chars:
             raise UserError(
                 f"--batch-chars {self.step_chars:,} is smaller than two documents of "
@@ -262,12 +311,35 @@ class RunConfig(CorpusConfig):
     @property
     def step_chars(self) -> int:
         """Effective batch size in characters."""
+        if self.init_from is not None or self.scale is None:
+            return self.batch_chars or CONTINUED_BATCH_CHARS
         return self.batch_chars or MODEL_SCALES[self.scale].batch_chars
 
     @property
     def largest_lr(self) -> float:
         """Effective peak learning rate."""
-        return self.lr if self.lr is not None else MODEL_SCALES[self.scale].lr
+        if self.init_from is not None or self.scale is None:
+            return self.lr or CONTINUED_LR
+        return self.lr or MODEL_SCALES[self.scale].lr
+
+    @property
+    def max_text_tokens(self) -> int:
+        """Maximum sequence length, excluding the two special tokens."""
+        return (self.length or DEFAULT_SEQUENCE_LENGTH) - 2
+
+
+def get_run_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults of continued pretraining if the options include `--init-from`."""
+    if options.get("init_from") is None:
+        return {}
+    return {
+        **dict.fromkeys(INHERITED_FIELDS),
+        "lr": CONTINUED_LR,
+        "batch_chars": CONTINUED_BATCH_CHARS,
+        "mask_frac": 0.15,
+        "micro_tokens": 4_096,
+        "num_validations": 3,
+    }
 
 
 def make_tiny_config() -> RunConfig:

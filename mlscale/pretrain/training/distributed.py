@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.distributed import RankSession
-    from mlscale.pretrain.model.objective import PretrainingObjective
+    from mlscale.pretrain.model.objective import MaskedLMObjective
     from mlscale.pretrain.training.config import RunConfig
 
 
@@ -54,7 +54,7 @@ class TrainingGroup:
     def __init__(self, device: str = "cpu") -> None:
         self.device = device
 
-    def wrap(self, objective: PretrainingObjective) -> Any:
+    def wrap(self, objective: MaskedLMObjective) -> Any:
         """Wrap the objective for data-parallel training. A single process needs no wrapper."""
         return objective
 
@@ -107,9 +107,11 @@ class DdpGroup(TrainingGroup):
         self.rank, self.local_rank, self.size = world.rank, world.local_rank, world.size
         self._monitor = RankMonitor(world.rank, world.size)
 
-    def wrap(self, objective: PretrainingObjective) -> Any:
+    def wrap(self, objective: MaskedLMObjective) -> Any:
         """Wrap the objective in DistributedDataParallel."""
-        return DistributedDataParallel(objective)
+        return DistributedDataParallel(
+            objective, find_unused_parameters=objective.has_unused_parameters
+        )
 
     def no_sync(self, wrapped: Any) -> contextlib.AbstractContextManager[Any]:
         """Return a context in which backward passes do not synchronize gradients."""
@@ -173,7 +175,7 @@ class FsdpGroup(DdpGroup):
 
     is_sharded = True
 
-    def wrap(self, objective: PretrainingObjective) -> Any:
+    def wrap(self, objective: MaskedLMObjective) -> Any:
         """Shard the objective in place, one transformer layer at a time."""
         from torch.distributed.device_mesh import init_device_mesh
         from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
@@ -230,10 +232,11 @@ def join_training_group(config: RunConfig) -> Iterator[TrainingGroup]:
             )
         yield TrainingGroup(resolve_device(config.device))
         return
-    corpus = [name for name in config.corpus if name.startswith(("hf:", "docstrings:"))]
     settings = get_shared_settings(
         config,
-        corpus=[*corpus, ANY_PATH] if len(corpus) < len(config.corpus) else corpus,
+        corpus=_hide_paths(config.corpus),
+        validation=_hide_paths(config.validation),
+        init_from=config.init_from and ANY_PATH,
         tokenizer=config.tokenizer and ANY_PATH,
     )
     with join_world(
@@ -244,3 +247,9 @@ def join_training_group(config: RunConfig) -> Iterator[TrainingGroup]:
         timeout_s=config.silence_limit_s,
     ) as session:
         yield (FsdpGroup if config.sharded else DdpGroup)(session)
+
+
+def _hide_paths(corpus: Sequence[str]) -> list[str]:
+    """Return corpus arguments without their local paths, which can differ between machines."""
+    names = [name for name in corpus if name.startswith(("hf:", "docstrings:"))]
+    return [*names, ANY_PATH] if len(names) < len(corpus) else names

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.data.steps import StepLoader
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.trainer import MaskedLMTrainer, StepStats
-    from mlscale.pretrain.training.validate import WholeWordValidator
+    from mlscale.pretrain.training.validate import Validation
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class PretrainingLoop:
         config: RunConfig,
         trainer: MaskedLMTrainer,
         steps: StepLoader,
-        validation: WholeWordValidator | None,
+        validation: Validation | None,
         run: Run,
         *,
         peak_flops: float,
@@ -139,6 +139,8 @@ class PretrainingLoop:
             KeyboardInterrupt: Ctrl-C or SIGTERM was received. A checkpoint has been saved.
         """
         self._resume()
+        if self.step == 0 and self._config.init_from is not None and (metrics := self._validate()):
+            self._run.log({"step": 0, **metrics})
         try:
             with defer_interrupts() as self._interrupts:
                 self._take_steps()
@@ -197,18 +199,23 @@ class PretrainingLoop:
         num_validations_before = (
             max(0, step - self._record_every) * self._config.num_validations // total
         )
-        score = None
-        if self._validation is not None and num_validations_due > num_validations_before:
-            score = self._validation.evaluate(self._trainer)
-        if score is not None:
-            record |= {
-                "validation_nll_per_char": score.nll_per_char,
-                "validation_words_right": score.word_accuracy,
-            }
+        if num_validations_due > num_validations_before:
+            record |= self._validate()
         self._run.log(record)
         self._progress_text = (
             f"steps, loss {record['loss']:.3f}, {record['tokens_per_s']:,.0f} tokens/s"
         )
+
+    def _validate(self) -> dict[str, float]:
+        """Return the validation metrics, which are empty if this rank does not validate."""
+        if self._validation is None:
+            return {}
+
+        def on_batch(done: int, total: int) -> None:
+            text = f"steps, validating ({done:,} of {total:,} batches)"
+            self._run.reporter.progress(self.step, self._steps.total, text)
+
+        return self._validation.evaluate(self._trainer, on_batch)
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the checkpoint's tensors and state. With sharding, all ranks must call this."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-import functools
+import copy
+import dataclasses
+import hashlib
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,32 +16,63 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.loop import CHECKPOINTS_DIR
-from mlscale.pretrain.boundaries import get_boundary_method
+from mlscale.core.transformers_models import quiet_transformers
+from mlscale.pretrain.boundaries import get_boundary_method, sample_whole_word_mask
 from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.distributed import load_tokenizer_and_corpus
-from mlscale.pretrain.data.steps import StepLoader
+from mlscale.pretrain.data.steps import MAX_UNSPACED_WORD_TOKENS, StepLoader
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
 from mlscale.pretrain.export import MODEL_DIR_NAME, export_model
+from mlscale.pretrain.model.batches import PackedBatch
 from mlscale.pretrain.model.build import (
     MAX_SEQUENCE_LENGTHS,
     compile_positionwise_modules,
     enable_activation_checkpointing,
+    enable_packed_attention,
     make_masked_lm,
 )
-from mlscale.pretrain.model.objective import PretrainingObjective
+from mlscale.pretrain.model.objective import (
+    PACKED_TOKEN_MULTIPLE,
+    MaskedLMObjective,
+    PretrainingObjective,
+)
+from mlscale.pretrain.model.third_party import (
+    ThirdPartyObjective,
+    make_third_party_objective,
+    supports_bfloat16,
+)
 from mlscale.pretrain.runs import record_dtype, resolve_run_dtype
+from mlscale.pretrain.training.config import INITIAL_PREFIX
 from mlscale.pretrain.training.distributed import join_training_group
+from mlscale.pretrain.training.initial import (
+    get_sequence_length,
+    hash_weights,
+    load_initial_encoder,
+)
 from mlscale.pretrain.training.loop import PretrainingLoop
 from mlscale.pretrain.training.trainer import MaskedLMTrainer, measure_peak_flops
-from mlscale.pretrain.training.validate import WholeWordValidator
+from mlscale.pretrain.training.validate import (
+    Validation,
+    WholeWordValidator,
+    mask_validation_tokens,
+)
 
 if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
+    from mlscale.pretrain.boundaries import BoundaryMethod
+    from mlscale.pretrain.data.corpus import TokenizedCorpus
+    from mlscale.pretrain.trained import LoadedEncoder
     from mlscale.pretrain.training.config import RunConfig
+    from mlscale.pretrain.training.distributed import TrainingGroup
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 REPORTED_METRIC_UNITS = {
+    "validation_loss": "nats a masked token",
+    "validation_perplexity": "per masked token",
     "validation_nll_per_char": "nats a character of whole masked words",
     "validation_words_right": "share of whole masked words",
     "loss": "nats a masked token",
@@ -52,11 +85,11 @@ REPORTED_METRIC_UNITS = {
 
 
 def run(config: RunConfig, run: Run) -> Result:
-    """Pretrain an encoder and export it in Transformers format.
+    """Pretrain an encoder, or continue pretraining one, and export it in Transformers format.
 
     Raises:
-        UserError: The tokenizer, corpus and config are incompatible, or the run is finished and its
-            checkpoints were deleted.
+        UserError: The model, tokenizer, corpus and config are incompatible, or the run is finished
+            and its checkpoints were deleted.
         WorkFailed: The loss became NaN or infinite, or another rank has exited. Checkpoints are
             kept.
         KeyboardInterrupt: Ctrl-C or SIGTERM was received. A checkpoint has been saved.
@@ -70,60 +103,168 @@ def run(config: RunConfig, run: Run) -> Result:
     with join_training_group(config) as group, open_corpus_directory(run) as corpus_dir:
         run.device = group.device
         number_format = group.broadcast(resolve_run_dtype(config.number_format, run))
-        # Tokenize the corpus and set up the batches.
-        boundary = get_boundary_method(config.boundary)
-        tokenizer, corpus = load_tokenizer_and_corpus(config, boundary, run, group, corpus_dir)
+        # Load the initial model, tokenize the corpus and set up the batches.
+        initial = None
+        if config.init_from is not None:
+            config, initial = _load_initial_model(config, run, group)
+        boundary = initial.boundary if initial else get_boundary_method(str(config.boundary))
+        tokenizer, corpus = load_tokenizer_and_corpus(
+            config, boundary, run, group, corpus_dir, initial=initial
+        )
         run.note(corpus.source.format_summary())
-        specials = find_special_token_ids(tokenizer)
+        specials = initial.specials if initial else find_special_token_ids(tokenizer)
         steps = StepLoader(
-            corpus, config, boundary, specials=specials, text_ids=get_regular_token_ids(tokenizer)
-        )
-        # Build the model and the objective.
-        new_model = functools.partial(
-            make_masked_lm,
-            config.architecture,
-            config.scale,
-            vocabulary_size=max(tokenizer.vocabulary.values()) + 1,
+            corpus,
+            config,
+            boundary,
             specials=specials,
-            table_rows=boundary.table.rows if boundary.table else None,
-            dropout=config.dropout,
-            seed=config.seed,
+            text_ids=get_regular_token_ids(tokenizer),
+            maskable_space_ids=tokenizer.space_ids if initial and initial.library else (),
         )
-        model = new_model()
+        if corpus.is_unspaced and boundary.sample_mask is sample_whole_word_mask:
+            run.note(
+                "the corpus has text without spaces between words, so whole word masking selects "
+                f"at most {MAX_UNSPACED_WORD_TOKENS} tokens together"
+            )
+        validation = _make_validation(config, corpus, tokenizer, steps, run, group)
+        # Build the model and the objective. Sharding replaces the parameters of the trained copy.
+        model = initial.model if initial else _make_model(config, tokenizer, boundary)
+        objective = _make_objective(
+            config, copy.deepcopy(model) if group.is_sharded else model, steps, initial, group
+        )
+        if isinstance(objective, ThirdPartyObjective) and number_format == "bfloat16":
+            number_format = _select_third_party_dtype(objective, steps, config, run, group)
         protocol: dict[str, Any] = {
             "corpus": corpus.source.to_json(),
             "tokenizer": tokenizer.name,
-            "boundary": boundary.name,
+            "boundary": config.boundary or boundary.name,
             "parameters": sum(param.numel() for param in model.parameters()),
             "number_format": number_format,
             "processes": group.size,
             "steps": steps.total,
             "steps_per_epoch": steps.per_epoch,
+            "architecture": model.config.model_type,
+            "length": config.length,
+            "packed": not isinstance(objective, ThirdPartyObjective) or objective.plan.is_packed,
+            "validation_chars": sum(map(len, corpus.held_out)),
         }
-        if config.recompute:
-            enable_activation_checkpointing(model, group.device)
-        if config.compile:
-            compile_positionwise_modules(model)
-        objective = PretrainingObjective(
-            model, has_head=boundary.has_head, head_weight=config.head_weight
-        )
         trainer = MaskedLMTrainer(config, objective.to(group.device), steps, group, number_format)
-        validation = None
-        if group.rank == 0 or group.is_sharded:
-            validation = WholeWordValidator(corpus.held_out, tokenizer, boundary, specials, config)
         # Train and export the model.
         peak_flops = group.size * measure_peak_flops(group.device, DTYPES[number_format])
         record_dtype(number_format, run)
         run.reporter.note(describe_compute_setup(number_format, run.device))
         try:
-            PretrainingLoop(config, trainer, steps, validation, run, peak_flops=peak_flops).train()
+            with quiet_transformers():
+                PretrainingLoop(
+                    config, trainer, steps, validation, run, peak_flops=peak_flops
+                ).train()
         except WorkFailed as error:
             error.partial = build_pretraining_result(run, protocol, "failed")
             raise
-        trained = new_model()
-        trainer.copy_weights_to(trained)
-        export_model(trained, tokenizer, boundary.stream, boundary.name, run)
+        if group.is_sharded:
+            trainer.copy_weights_to(model)
+        export_model(model.cpu(), tokenizer, boundary.stream, boundary.name, run, initial=initial)
         return build_pretraining_result(run, protocol, "complete")
+
+
+def _load_initial_model(
+    config: RunConfig, run: Run, group: TrainingGroup
+) -> tuple[RunConfig, LoadedEncoder]:
+    """Load the encoder of `--init-from`, and return it with the config that has its length."""
+    with group.heartbeat():  # a download can take longer than any timeout
+        initial = load_initial_encoder(config, run)
+    if group.size > 1:
+        group.check_inputs([(f"model {config.init_from}", hash_weights(initial.model))])
+    return dataclasses.replace(config, length=get_sequence_length(config, initial)), initial
+
+
+def _make_model(
+    config: RunConfig, tokenizer: Tokenizer, boundary: BoundaryMethod
+) -> PreTrainedModel:
+    """Create the randomly initialized model of a run without `--init-from`."""
+    assert config.architecture is not None  # noqa: S101
+    assert config.scale is not None  # noqa: S101
+    return make_masked_lm(
+        config.architecture,
+        config.scale,
+        vocabulary_size=max(tokenizer.vocabulary.values()) + 1,
+        specials=find_special_token_ids(tokenizer),
+        table_rows=boundary.table.rows if boundary.table else None,
+        dropout=config.dropout or 0.0,
+        seed=config.seed,
+    )
+
+
+def _make_objective(
+    config: RunConfig,
+    model: PreTrainedModel,
+    steps: StepLoader,
+    initial: LoadedEncoder | None,
+    group: TrainingGroup,
+) -> MaskedLMObjective:
+    """Wrap the model in its loss, with activation checkpointing and compilation if configured."""
+    objective: MaskedLMObjective
+    if initial is not None and initial.library is not None:
+        objective = make_third_party_objective(model, steps.specials, steps.text_ids)
+    else:
+        enable_packed_attention(model)
+        objective = PretrainingObjective(
+            model, has_head=steps.boundary.has_head, head_weight=config.head_weight
+        )
+    if config.recompute:
+        enable_activation_checkpointing(model, group.device)
+    if config.compile:
+        compile_positionwise_modules(model)
+    return objective
+
+
+def _select_third_party_dtype(
+    objective: ThirdPartyObjective,
+    steps: StepLoader,
+    config: RunConfig,
+    run: Run,
+    group: TrainingGroup,
+) -> str:
+    """Prepare a third-party model for bfloat16, or fall back to float32 if it fails with that."""
+    if supports_bfloat16(objective, steps.specials, steps.text_ids):
+        if objective.plan.is_packed and group.device == "cpu":
+            objective.token_multiple = PACKED_TOKEN_MULTIPLE
+        return "bfloat16"
+    message = f"the {objective.model.config.model_type} architecture does not support bfloat16"
+    if config.number_format != "auto":
+        raise UserError(message, "use --dtype float32")
+    run.note(f"using float32: {message}")
+    return "float32"
+
+
+def _make_validation(
+    config: RunConfig,
+    corpus: TokenizedCorpus,
+    tokenizer: Tokenizer,
+    steps: StepLoader,
+    run: Run,
+    group: TrainingGroup,
+) -> Validation | None:
+    """Mask the validation text, or return None if this rank does not validate."""
+    if group.is_sharded:  # each rank evaluates its own copy
+        digest = hashlib.sha256("\n".join(corpus.held_out).encode()).hexdigest()
+        group.check_inputs([("validation text", digest)])
+    elif group.rank:
+        return None
+    arguments = corpus.held_out, tokenizer, steps.boundary, steps.specials, config
+    words, token_batches = WholeWordValidator(*arguments), tuple[PackedBatch, ...]()
+    omitted = [] if words.batches else ["validation NLL and accuracy"]
+    if config.init_from is not None:
+        token_batches = mask_validation_tokens(
+            *arguments, maskable_space_ids=steps.maskable_space_ids
+        )
+        omitted += [] if token_batches else ["validation loss"]
+    if omitted and corpus.held_out:  # otherwise, the corpus has reported the reason
+        run.note(
+            f"no {' and no '.join(omitted)}: the validation text is too short to mask; pass more "
+            "with --validation"
+        )
+    return Validation(words, token_batches)
 
 
 def _check_unfinished(run: Run) -> None:
@@ -140,8 +281,8 @@ def _check_unfinished(run: Run) -> None:
 
 def _check_sizes(config: RunConfig, world_size: int) -> None:
     """Reject a sequence length above the model's limit, or a batch too small for the world size."""
-    max_length = MAX_SEQUENCE_LENGTHS[config.architecture]
-    if config.length > max_length:
+    max_length = MAX_SEQUENCE_LENGTHS.get(str(config.architecture), 0)
+    if config.init_from is None and config.length and config.length > max_length:
         raise UserError(
             f"sequence length {config.length:,} exceeds the {config.architecture} limit of "
             f"{max_length:,} "
@@ -157,16 +298,21 @@ def _check_sizes(config: RunConfig, world_size: int) -> None:
 
 
 def build_pretraining_result(run: Run, protocol: dict[str, Any], status: RunStatus) -> Result:
-    """Build the pretraining result from the last logged value of each metric."""
-    last: dict[str, Any] = {}
+    """Build the pretraining result from the last logged value of each metric.
+
+    The metrics before training, if any, have the prefix `initial_`.
+    """
+    values: dict[str, Any] = {}
     for record in run.records:
-        last |= record
+        prefix = INITIAL_PREFIX if record.get("step") == 0 else ""
+        values |= {prefix + name: value for name, value in record.items()}
     return Result(
         study=run.study,
         metrics={
-            name: Metric(last[name], unit, 1)
+            key: Metric(values[key], unit, 1)
             for name, unit in REPORTED_METRIC_UNITS.items()
-            if name in last
+            for key in (INITIAL_PREFIX + name, name)
+            if key in values
         },
         protocol=protocol,
         status=status,

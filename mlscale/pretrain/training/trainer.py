@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from mlscale.pretrain.data.steps import StepBatches, StepLoader
     from mlscale.pretrain.model.batches import PackedBatch
-    from mlscale.pretrain.model.objective import PretrainingObjective
+    from mlscale.pretrain.model.objective import MaskedLMObjective
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.distributed import TrainingGroup
 
@@ -57,9 +57,12 @@ class FlopCounter:
     def __init__(self, model: PreTrainedModel) -> None:
         encoder = _count_linear_weights(model.base_model)
         any_model: Any = model
-        self._flops_per_token = 2 * encoder
+        config = model.config.get_text_config()
+        num_layers = getattr(config, "num_hidden_layers", 0)
+        num_uses = num_layers // config.num_hidden_groups if config.model_type == "albert" else 1
+        self._flops_per_token = 2 * encoder * num_uses
         self._flops_per_masked_token = 2 * (_count_linear_weights(any_model) - encoder)
-        self._flops_per_token_pair = 4 * model.config.hidden_size * model.config.num_hidden_layers
+        self._flops_per_token_pair = 4 * getattr(config, "hidden_size", 0) * num_layers
 
     def count_flops(self, batch: PackedBatch) -> int:
         """Return the FLOPs of a forward and backward pass on a micro-batch."""
@@ -140,7 +143,7 @@ class MaskedLMTrainer:
     def __init__(
         self,
         config: RunConfig,
-        objective: PretrainingObjective,
+        objective: MaskedLMObjective,
         steps: StepLoader,
         group: TrainingGroup,
         dtype: str,
@@ -225,7 +228,7 @@ class MaskedLMTrainer:
         sums = torch.zeros(2, device=self.device)
         last = len(step.batches) - 1
         for index, batch in enumerate(step.batches):
-            inputs = move_batch_to_device(batch, self.device)
+            inputs = move_batch_to_device(batch, self.device, self.objective.token_multiple)
             with self.group.no_sync(self._wrapped) if index < last else contextlib.nullcontext():
                 with self.autocast():
                     loss, batch_sums = self._wrapped(inputs, step.num_masked, step.num_word_tokens)
@@ -264,8 +267,9 @@ class MaskedLMTrainer:
             state[ADAMW_STATE_KEYS[2]] = torch.zeros((), device=parameter.device)
             for key, target in {"parameter": parameter, **state}.items():
                 value = torch.empty(target.shape, device=target.device)
-                if tensors is not None:
-                    value.copy_(tensors[f"{key}/{name}"])
+                if tensors is not None:  # an unused parameter has no optimizer state
+                    is_unused = key != "parameter" and f"step/{name}" not in tensors
+                    value = value.zero_() if is_unused else value.copy_(tensors[f"{key}/{name}"])
                 self.group.load_tensor(target, value)
             self._optimizer.state[parameter] = state
         self.step = step

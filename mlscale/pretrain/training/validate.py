@@ -1,7 +1,9 @@
-"""Whole-word validation loss, which is comparable between tokenizers.
+"""Validation losses: per masked token, and per character of whole masked words.
 
-Words are selected before tokenization, so every model predicts the same words. A word's loss is the
-sum over its tokens, and the total is normalized by the number of characters.
+The latter is comparable between tokenizers. Words are selected before tokenization, so every model
+predicts the same words. A word's loss is the sum over its tokens, and the total is normalized by
+the number of characters. In text without spaces, spans of a fixed length take the place of words,
+and a token belongs to the span in which it ends.
 
 The task still differs between word-boundary methods: space tokens and standalone markers stay
 visible, boundary embeddings are also added to masked tokens, and markers within tokens must be
@@ -12,6 +14,8 @@ Shape letters: N tokens of all texts; M tokens to predict; W masked words.
 
 from __future__ import annotations
 
+import itertools
+import math
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -19,8 +23,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.core.data.scripts import UNSPACED_SCRIPT_PATTERN
 from mlscale.core.seeding import make_rng
-from mlscale.pretrain.boundaries import WordAlignment
+from mlscale.pretrain.boundaries import WordAlignment, sample_token_mask
+from mlscale.pretrain.data.corpus import DocumentTokens
+from mlscale.pretrain.data.documents import is_unspaced
+from mlscale.pretrain.data.steps import apply_mlm_masking, count_as_words
+from mlscale.pretrain.data.tokenizer import get_regular_token_ids
 from mlscale.pretrain.model.batches import (
     MaskedTokens,
     PackedBatch,
@@ -31,16 +40,22 @@ from mlscale.pretrain.model.batches import (
 from mlscale.pretrain.model.objective import move_batch_to_device
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.model.batches import SpecialTokenIds
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.trainer import MaskedLMTrainer
-    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import EncodedText, Tokenizer
 
 WORD_PATTERN = re.compile(r"\S+")
+UNSPACED_WORD_PATTERN = re.compile(
+    rf"{UNSPACED_SCRIPT_PATTERN.pattern}{{1,4}}|(?:(?!{UNSPACED_SCRIPT_PATTERN.pattern})\S){{1,12}}"
+)
+"""Spans of about 12 bytes, which take the place of words in text without spaces."""
 VALIDATION_MASK_PROB = 0.15
+MAX_EXPONENT = 700
+"""`math.exp` overflows above about 709."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,27 +101,122 @@ class WholeWordValidator:
     ) -> None:
         self._masked = _mask_texts(texts, tokenizer, boundary, specials, config)
 
-    def evaluate(self, trainer: MaskedLMTrainer) -> ValidationMetrics | None:
+    @property
+    def batches(self) -> tuple[PackedBatch, ...]:
+        """The masked micro-batches; empty if no word is masked."""
+        return self._masked.batches if len(self._masked.word_M) else ()
+
+    def evaluate(
+        self, trainer: MaskedLMTrainer, on_batch: Callable[[], None] = lambda: None
+    ) -> ValidationMetrics | None:
         """Evaluate the trainer's model, or return None if no words are masked."""
-        if not len(self._masked.word_M):
+        if not self.batches:
             return None
-        objective = trainer.objective.eval()
-        losses, correct = [], []
-        for batch in self._masked.batches:
-            with trainer.autocast():
-                nll_M, correct_M = objective.score_tokens(
-                    move_batch_to_device(batch, trainer.device)
-                )
-            losses.append(nll_M.cpu().numpy())
-            correct.append(correct_M.cpu().numpy())
+        nll_M, correct_M = _score_batches(self.batches, trainer, on_batch)
         tokens_W = np.bincount(self._masked.word_M)
-        wrong_W = np.bincount(self._masked.word_M, weights=~np.concatenate(correct))[tokens_W > 0]
+        wrong_W = np.bincount(self._masked.word_M, weights=~correct_M)[tokens_W > 0]
         return ValidationMetrics(
-            nll_per_char=float(np.concatenate(losses).sum(dtype=np.float64))
-            / self._masked.num_chars,
+            nll_per_char=float(nll_M.sum(dtype=np.float64)) / self._masked.num_chars,
             word_accuracy=float((wrong_W == 0).mean()),
             num_words=len(wrong_W),
         )
+
+
+class Validation:
+    """Computes the validation metrics of a run.
+
+    Args:
+        words: Evaluates masked whole words.
+        token_batches: Batches from `mask_validation_tokens`, or none to omit the per-token loss.
+    """
+
+    def __init__(self, words: WholeWordValidator, token_batches: Sequence[PackedBatch]) -> None:
+        self._words, self._token_batches = words, token_batches
+
+    def evaluate(
+        self, trainer: MaskedLMTrainer, on_batch: Callable[[int, int], None]
+    ) -> dict[str, float]:
+        """Return the metrics by key, passing the completed and total batches to `on_batch`."""
+        done, total = itertools.count(1), len(self._words.batches) + len(self._token_batches)
+        metrics = {}
+        if self._token_batches:
+            nll_M, _ = _score_batches(
+                self._token_batches, trainer, lambda: on_batch(next(done), total)
+            )
+            loss = float(nll_M.mean(dtype=np.float64))
+            metrics["validation_loss"] = loss
+            metrics["validation_perplexity"] = math.exp(min(loss, MAX_EXPONENT))
+        if score := self._words.evaluate(trainer, lambda: on_batch(next(done), total)):
+            metrics["validation_nll_per_char"] = score.nll_per_char
+            metrics["validation_words_right"] = score.word_accuracy
+        return metrics
+
+
+def _score_batches(
+    batches: Sequence[PackedBatch], trainer: MaskedLMTrainer, on_batch: Callable[[], None]
+) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
+    """Return the (M,) loss and top-1 correctness of the masked tokens of all batches."""
+    objective = trainer.objective.eval()
+    losses, correct = [], []
+    for batch in batches:
+        inputs = move_batch_to_device(batch, trainer.device, objective.token_multiple)
+        with trainer.autocast():
+            nll_M, correct_M = objective.score_tokens(inputs)
+        losses.append(nll_M.cpu().numpy())
+        correct.append(correct_M.cpu().numpy())
+        on_batch()
+    return np.concatenate(losses), np.concatenate(correct)
+
+
+def mask_validation_tokens(
+    texts: Sequence[str],
+    tokenizer: Tokenizer,
+    boundary: BoundaryMethod,
+    specials: SpecialTokenIds,
+    config: RunConfig,
+    *,
+    maskable_space_ids: Collection[int] = (),
+) -> tuple[PackedBatch, ...]:
+    """Apply BERT's masking to 15% of the tokens, the same ones for every seed.
+
+    Returns:
+        The micro-batches, or none if no token is selected.
+    """
+    documents = _concatenate(tokenizer.encode_all(texts, stream=boundary.stream))
+    ids_N, rng = documents.ids_N, make_rng(0, "validation tokens")
+    units = count_as_words(documents.words, ids_N, maskable_space_ids)
+    selected_N = sample_token_mask(units, VALIDATION_MASK_PROB, rng)
+    tokens = MaskedTokens(
+        ids_N=apply_mlm_masking(
+            ids_N, selected_N, rng, mask=specials.mask, text_ids=get_regular_token_ids(tokenizer)
+        ),
+        targets_N=np.where(selected_N, ids_N, -1),
+        boundary_ids_N=boundary.table.get_ids(documents.words) if boundary.table else None,
+        starts_N=documents.words.word_N,  # unused
+        sizes=documents.sizes,
+    )
+    return _pack(tokens, boundary, specials, config) if selected_N.any() else ()
+
+
+def _concatenate(encoded: Sequence[EncodedText]) -> DocumentTokens:
+    def concatenate(name: str) -> NDArray[np.int64]:
+        return np.concatenate([np.zeros(0, np.int64), *(getattr(text, name) for text in encoded)])
+
+    return DocumentTokens(
+        concatenate("ids_T"),
+        WordAlignment(concatenate("word_T"), concatenate("in_word_T")),
+        np.array([len(text.ids_T) for text in encoded], np.int64),
+    )
+
+
+def _pack(
+    tokens: MaskedTokens, boundary: BoundaryMethod, specials: SpecialTokenIds, config: RunConfig
+) -> tuple[PackedBatch, ...]:
+    begin_S, length_S = split_into_sequences(tokens.sizes, config.max_text_tokens)
+    return tuple(
+        pack_sequences(tokens, begin_S[span], length_S[span], specials, boundary.table)
+        for span in slice_micro_batches(length_S + 2, config.micro_tokens)
+    )
 
 
 def _mask_texts(
@@ -126,27 +236,16 @@ def _mask_texts(
         num_words += len(spans)
         num_chars += sum(end - begin for begin, end in spans)
     # Mask those tokens and pack all texts.
-    sizes = np.array([len(encoding.ids_T) for encoding in encoded], np.int64)
+    documents = _concatenate(encoded)
     word_index_N = np.concatenate([np.zeros(0, np.int64), *word_indices])
-    ids_N = np.concatenate([np.zeros(0, np.int64), *(encoding.ids_T for encoding in encoded)])
-    words = WordAlignment(
-        word_N=np.concatenate([np.zeros(0, np.int64), *(encoding.word_T for encoding in encoded)]),
-        in_word_N=np.concatenate(
-            [np.zeros(0, np.int64), *(encoding.in_word_T for encoding in encoded)]
-        ),
-    )
     tokens = MaskedTokens(
-        ids_N=np.where(word_index_N >= 0, specials.mask, ids_N),
-        targets_N=np.where(word_index_N >= 0, ids_N, -1),
-        boundary_ids_N=boundary.table.get_ids(words) if boundary.table else None,
+        ids_N=np.where(word_index_N >= 0, specials.mask, documents.ids_N),
+        targets_N=np.where(word_index_N >= 0, documents.ids_N, -1),
+        boundary_ids_N=boundary.table.get_ids(documents.words) if boundary.table else None,
         starts_N=word_index_N,  # reuses this field to carry word indices through packing
-        sizes=sizes,
+        sizes=documents.sizes,
     )
-    begin_S, length_S = split_into_sequences(sizes, config.length - 2)
-    batches = tuple(
-        pack_sequences(tokens, begin_S[span], length_S[span], specials, boundary.table)
-        for span in slice_micro_batches(length_S + 2, config.micro_tokens)
-    )
+    batches = _pack(tokens, boundary, specials, config)
     word_M = np.concatenate([np.zeros(0, np.int64), *(b.starts_P[b.masked_M] for b in batches)])
     return _MaskedTexts(batches, word_M, num_chars)
 
@@ -154,9 +253,10 @@ def _mask_texts(
 def sample_masked_words(text: str, text_index: int) -> list[tuple[int, int]]:
     """Return the character spans of the words to mask, each sampled with probability 0.15.
 
-    Words are separated by whitespace. The sample depends only on the text and `text_index`.
+    The sample depends only on the text and `text_index`.
     """
-    spans = [match.span() for match in WORD_PATTERN.finditer(text)]
+    pattern = UNSPACED_WORD_PATTERN if is_unspaced(text) else WORD_PATTERN
+    spans = [match.span() for match in pattern.finditer(text)]
     selected = make_rng(0, "validation", text_index).random(len(spans)) < VALIDATION_MASK_PROB
     return [span for span, is_selected in zip(spans, selected, strict=True) if is_selected]
 

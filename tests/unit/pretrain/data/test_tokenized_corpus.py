@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from mlscale.core.runs import Run
 from mlscale.pretrain.data.corpus import (
-    iter_documents,
     load_tokenized_corpus,
     write_tokenized_documents,
 )
+from mlscale.pretrain.data.documents import iter_documents
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 

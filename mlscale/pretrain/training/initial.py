@@ -1,0 +1,207 @@
+"""Loading and checking of the encoder that `--init-from` continues to pretrain."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from typing import TYPE_CHECKING, Any
+
+import torch
+import transformers
+import xxhash
+
+from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.seeding import derive_seed
+from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, quiet_transformers
+from mlscale.pretrain.boundaries import TOKENIZER_PROBE_TEXT, sample_whole_word_mask
+from mlscale.pretrain.remote_code import read_model_config
+from mlscale.pretrain.trained import find_model_dir, load_trained
+from mlscale.pretrain.training.config import DEFAULT_SEQUENCE_LENGTH, MODEL_SCALES
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from transformers import PreTrainedModel
+
+    from mlscale.core.runs import Run
+    from mlscale.pretrain.model.batches import SpecialTokenIds
+    from mlscale.pretrain.trained import LoadedEncoder
+    from mlscale.pretrain.training.config import RunConfig
+
+INIT_FROM_HINT = (
+    "pass a completed `mlscale pretrain run`, a Transformers model directory, or a Hugging Face "
+    "Hub ID in the form OWNER/NAME"
+)
+ENCODER_HINT = "use an encoder such as google-bert/bert-base-uncased or FacebookAI/roberta-base"
+TASK_HEAD_PREFIXES = ("classifier", "cls", "pooler", "qa", "seq_classif", "summary")
+"""Prefixes of the config keys that apply only to fine-tuning heads."""
+
+
+def load_initial_encoder(config: RunConfig, run: Run) -> LoadedEncoder:
+    """Load the encoder of `--init-from`, ready for masked language modeling.
+
+    The architecture and the options are checked before any weights are downloaded or read.
+
+    Raises:
+        UserError: The model cannot be loaded, is not an encoder, or conflicts with an option.
+    """
+    name = str(config.init_from)
+    model_dir = find_model_dir(resolve_model_path(name, weights=False), INIT_FROM_HINT)
+    model_config = _load_encoder_config(model_dir, name)
+    _check_model_options(config, model_config)
+    if config.tokenizer is not None:
+        _check_same_tokenizer(config.tokenizer, model_dir, name)
+    torch.manual_seed(derive_seed(config.seed, "weights"))  # for a new head and new embeddings
+    encoder = load_trained(name)
+    if config.length is not None and config.length > encoder.max_length:
+        raise UserError(
+            f"sequence length {config.length:,} exceeds the limit of {name}, "
+            f"{encoder.max_length:,} tokens",
+            f"set length to {encoder.max_length} or less, or remove it from the --config file",
+        )
+    for note in encoder.notes:
+        run.note(note)
+    if encoder.missing:
+        run.note(
+            f"{name} has no complete masked language modeling head, so its missing weights are "
+            "randomly initialized and the initial loss is high"
+        )
+    if encoder.boundary.has_head:
+        run.note("the word-boundary head is not saved with a model, so it is randomly initialized")
+    if encoder.library is not None:
+        encoder = dataclasses.replace(encoder, specials=_find_template_ids(encoder, name))
+        if config.boundary == "wwm":
+            boundary = dataclasses.replace(encoder.boundary, sample_mask=sample_whole_word_mask)
+            encoder = dataclasses.replace(encoder, boundary=boundary)
+    _resize_embeddings(encoder, run)
+    if config.dropout is not None:
+        encoder = dataclasses.replace(encoder, model=_with_dropout(encoder.model, config.dropout))
+    return encoder
+
+
+def get_sequence_length(config: RunConfig, encoder: LoadedEncoder) -> int:
+    """Return the configured maximum sequence length, or by default that of the model."""
+    is_limited = encoder.max_length < UNLIMITED_CONTEXT_LENGTH
+    return config.length or (encoder.max_length if is_limited else DEFAULT_SEQUENCE_LENGTH)
+
+
+def hash_weights(model: PreTrainedModel) -> str:
+    """Return a digest of a CPU model's parameters."""
+    digest = xxhash.xxh3_128()
+    for parameter in model.parameters():
+        digest.update(parameter.detach().contiguous().numpy().data)
+    return digest.hexdigest()
+
+
+def _load_encoder_config(model_dir: Path, name: str) -> Any:
+    """Load a Transformers config, and check that it describes a bidirectional encoder."""
+    try:
+        with quiet_transformers():
+            config = read_model_config(model_dir)
+    except Exception as error:  # config classes share no exception type
+        raise UserError(f"cannot load {name}: {summarize_error(error)}", INIT_FROM_HINT) from error
+    has_masked_lm = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING
+    if getattr(config, "is_encoder_decoder", False):
+        kind = "an encoder-decoder model"
+    elif any(getattr(config, key, False) for key in ("is_decoder", "causal")) or (
+        not has_masked_lm and type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
+    ):
+        kind = "a decoder-only model"
+    elif not has_masked_lm:
+        kind = "not a masked language model"
+    else:
+        return config
+    raise UserError(
+        f"--init-from requires a text encoder, but {name} is {kind} ({config.model_type})",
+        ENCODER_HINT,
+    )
+
+
+def _check_model_options(config: RunConfig, model_config: Any) -> None:
+    """Reject a `--scale`, `--architecture` or `--boundary` that differs from the model's."""
+    size = tuple(getattr(model_config, key, 0) for key in ("num_hidden_layers", "hidden_size"))
+    boundary = getattr(model_config, "mlscale_boundary", None)
+    scale = MODEL_SCALES[config.scale] if config.scale else None
+    if scale and (scale.layers, scale.width) != size:
+        option, fact = f"--scale {config.scale}", f"has {size[0]} layers of hidden size {size[1]}"
+    elif config.architecture not in (None, model_config.model_type):
+        option = f"--architecture {config.architecture}"
+        fact = f"has the {model_config.model_type} architecture"
+    elif config.boundary not in (None, boundary or "wwm"):
+        option = f"--boundary {config.boundary}"
+        fact = (
+            f"was pretrained with --boundary {boundary}"
+            if boundary
+            else "takes word boundaries from its own tokenizer"
+        )
+    else:
+        return
+    raise UserError(
+        f"{option} conflicts with --init-from: {config.init_from} {fact}",
+        f"omit {option.split()[0]}",
+    )
+
+
+def _check_same_tokenizer(path: Path, model_dir: Path, name: str) -> None:
+    """Reject a `--tokenizer` that is not the model's, apart from appended special tokens."""
+    given, own = load_tokenizer(path), load_tokenizer(model_dir)
+    extra_ids = {token_id for _, token_id in own.vocabulary.items() - given.vocabulary.items()}
+    given_ids, own_ids = (
+        tokenizer.encode(TOKENIZER_PROBE_TEXT, stream="removed").ids for tokenizer in (given, own)
+    )
+    is_subset = given.vocabulary.items() <= own.vocabulary.items()
+    if not (is_subset and extra_ids <= own.special_ids and given_ids == own_ids):
+        raise UserError(
+            f"--tokenizer {path} does not match the tokenizer of --init-from {name}",
+            "omit --tokenizer to use the model's own; to add tokens, save the extended tokenizer "
+            "in the model's directory",
+        )
+
+
+def _find_template_ids(encoder: LoadedEncoder, name: str) -> SpecialTokenIds:
+    """Return the special token IDs, with those that the tokenizer actually puts around a text."""
+    assert encoder.library is not None  # noqa: S101
+    if encoder.specials.mask < 0:
+        raise UserError(
+            f"the tokenizer of {name} has no mask token",
+            "set mask_token in its tokenizer_config.json",
+        )
+    encoding = encoder.library.tokenizer("a", return_special_tokens_mask=True)
+    ids, is_added = encoding["input_ids"], encoding["special_tokens_mask"]
+    if sum(is_added) > is_added[0] + is_added[-1]:
+        raise UserError(
+            f"the tokenizer of {name} adds more than one special token at an end of a text, "
+            "which is not supported",
+            ENCODER_HINT,
+        )
+    return dataclasses.replace(
+        encoder.specials, begin=ids[0] if is_added[0] else -1, end=ids[-1] if is_added[-1] else -1
+    )
+
+
+def _resize_embeddings(encoder: LoadedEncoder, run: Run) -> None:
+    """Add embeddings for tokens that were added to the tokenizer, as `run_mlm.py` does."""
+    model: Any = encoder.model
+    size = max(*encoder.tokenizer.vocabulary.values(), *dataclasses.astuple(encoder.specials)) + 1
+    num_rows = model.config.get_text_config().vocab_size
+    if size > num_rows:
+        with quiet_transformers():
+            model.resize_token_embeddings(size)
+        run.note(
+            f"the tokenizer has {size:,} tokens, but the model has {num_rows:,} embeddings: added "
+            f"{size - num_rows:,}, initialized near the mean embedding"
+        )
+
+
+def _with_dropout(model: PreTrainedModel, dropout: float) -> PreTrainedModel:
+    """Rebuild a model with another dropout probability, which layers read on construction."""
+    config = copy.deepcopy(model.config)
+    for key, value in config.to_dict().items():
+        is_probability = isinstance(value, int | float) and not isinstance(value, bool)
+        if "dropout" in key and is_probability and not key.startswith(TASK_HEAD_PREFIXES):
+            setattr(config, key, dropout)
+    rebuilt = type(model)(config)
+    rebuilt.load_state_dict(model.state_dict())
+    return rebuilt
