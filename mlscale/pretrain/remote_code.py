@@ -46,17 +46,13 @@ from {module} import {name} as BaseConfig
 
 
 class {name}(BaseConfig):
-    """Config that selects `SpanPipeline`. The Auto classes identify it by its base class's name.
+    """Config that selects `SpanPipeline`. The Auto classes identify it by its base class's name."""
 
-    In `config.json`, this entry would make `pipeline()` fail without `trust_remote_code=True`.
-    """
-
-    custom_pipelines = {{
-        "token-classification": {{
-            "impl": "span_pipeline.SpanPipeline",
-            "pt": ["AutoModelForTokenClassification"],
-        }}
-    }}
+    @property
+    def custom_pipelines(self):
+        """In `config.json`, this would make `pipeline()` fail without `trust_remote_code=True`."""
+        task = {{"impl": "span_pipeline.SpanPipeline", "pt": ["AutoModelForTokenClassification"]}}
+        return {{"token-classification": task}}
 '''
 
 

@@ -18,12 +18,13 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 from mlscale.tokenize.tokenizer.splitting import (
+    BYTE_LEVEL_SPACE,
     CONTINUATION_PREFIX,
     WHITESPACE,
     WORD_START_MARKER,
 )
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.vocabulary import to_byte_level
+from mlscale.tokenize.tokenizer.variants import build_pre_tokenizer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -65,12 +66,9 @@ def build_encoder_tokenizer(source: Tokenizer, stream: TokenStream) -> EncoderTo
     document["model"] = _read_model(source)
     document["post_processor"] = _make_template(source, backend)
     document["truncation"] = document["padding"] = None
-    if _list_steps(document["normalizer"])[:1] != _make_whitespace_steps()[:1]:
+    if _list_steps(document["normalizer"])[:1] != _make_whitespace_steps(stream)[:1]:
         _add_whitespace_normalization(document, source, stream)
-    splitter = _make_word_splitter(source, stream)
-    steps = _list_steps(document["pre_tokenizer"])
-    if splitter and splitter not in steps:
-        document["pre_tokenizer"] = {"type": "Sequence", "pretokenizers": [*steps, splitter]}
+    document["pre_tokenizer"] = _make_pre_tokenizer(document["pre_tokenizer"], source, stream)
     return read_encoder_tokenizer(to_json(document), source, stream)
 
 
@@ -84,7 +82,7 @@ def read_encoder_tokenizer(
     fields |= {
         "backend": backend,
         "path": None,
-        "spaces": "unknown",  # the cached word encoder would bypass the file's pipeline
+        "is_edited": bool(source.facts),
         "punctuation_is_word": source.punctuation_is_word or stream == "removed",
     }
     return EncoderTokenizer(**fields, json_text=json_text)
@@ -151,24 +149,28 @@ def _make_template(source: Tokenizer, backend: Backend) -> Step:
     )
 
 
-def _make_whitespace_steps() -> list[Step]:
-    """Return normalizers that are equivalent to `" ".join(text.split())`."""
-    collapse = normalizers.Replace(Regex(f"[{_escape(WHITESPACE)}]+"), " ")
+def _make_whitespace_steps(stream: TokenStream) -> list[Step]:
+    """Return normalizers that are equivalent to `" ".join(text.split())`.
+
+    If spaces are removed, so is a literal word-start marker, which counts as a space token.
+    """
+    spaces = WHITESPACE + (WORD_START_MARKER if stream == "removed" else "")
+    collapse = normalizers.Replace(Regex(f"[{_escape(spaces)}]+"), " ")
     return [_to_step(collapse), _to_step(normalizers.Strip())]
 
 
 def _add_whitespace_normalization(document: Step, source: Tokenizer, stream: TokenStream) -> None:
     """Collapse whitespace, and make special tokens leave the spaces around them intact."""
-    steps = [*_make_whitespace_steps(), *_list_steps(document["normalizer"])]
+    steps = [*_make_whitespace_steps(stream), *_list_steps(document["normalizer"])]
     if stream == "kept" and source.marker != CONTINUATION_PREFIX:
         # By default, the text is split at special tokens first, and each part would be stripped
         # and get a word-start marker. Match them in the normalized text instead.
         raw_tokens = [token for token in document["added_tokens"] if not token["normalized"]]
         for token in raw_tokens:
             token.update(normalized=True, lstrip=False, rstrip=False)
-        if source.marker:
-            steps += _move_prefix_space_to_normalizer(document)
-            steps.append(_make_marker_remover(steps, (token["content"] for token in raw_tokens)))
+        steps += _move_prefix_space_to_normalizer(document)
+        contents = [token["content"] for token in raw_tokens]
+        steps.append(_make_marker_remover(steps, contents, has_markers=bool(source.marker)))
     document["normalizer"] = {"type": "Sequence", "normalizers": steps}
 
 
@@ -189,8 +191,12 @@ def _move_prefix_space_to_normalizer(document: Step) -> list[Step]:
     return [_to_step(normalizers.Strip()), _to_step(normalizers.Prepend(" "))]
 
 
-def _make_marker_remover(steps: list[Step], tokens: Iterable[str]) -> Step:
-    """Return a normalizer that deletes the space before a special token, which is part of it."""
+def _make_marker_remover(steps: list[Step], tokens: Iterable[str], *, has_markers: bool) -> Step:
+    """Return a normalizer that deletes the space before a special token.
+
+    With word-start markers, that space is part of the token that a mask stands for. Otherwise, only
+    the prefix space of a token on its own is deleted, because that gives the pattern to match.
+    """
     spaces = f" {WORD_START_MARKER}"
     document = {
         "normalizer": {"type": "Sequence", "normalizers": steps},
@@ -198,21 +204,30 @@ def _make_marker_remover(steps: list[Step], tokens: Iterable[str]) -> Step:
     }
     normalize = Backend.from_str(json.dumps(document)).normalizer.normalize_str
     spellings = [_escape(normalize(token).lstrip(spaces)) for token in tokens]
-    pattern = f"[{spaces}](?={'|'.join(filter(None, spellings))})"
+    any_token = "|".join(filter(None, spellings))
+    pattern = f"[{spaces}](?={any_token})" if has_markers else rf"\A[{spaces}](?=(?:{any_token})\z)"
     return _to_step(normalizers.Replace(Regex(pattern), ""))
 
 
-def _make_word_splitter(source: Tokenizer, stream: TokenStream) -> Step | None:
-    """Return a last pre-tokenizer that drops spaces or separates words, if one is needed."""
+def _make_pre_tokenizer(
+    original: Step | None, source: Tokenizer, stream: TokenStream
+) -> Step | None:
+    """Return a pre-tokenizer that separates words, and drops spaces if the model gets none."""
+    if stream == "removed" and source.variant is not None:
+        return _to_step(build_pre_tokenizer(dataclasses.replace(source.variant, spaces="removed")))
     if stream == "removed":
-        spaces = map(to_byte_level if source.byte_level else str, (" ", WORD_START_MARKER))
-        return _to_step(pre_tokenizers.Split(Regex("|".join(spaces)), "removed"))
-    if source.punctuation_is_word or source.byte_level:
-        return None
-    # SentencePiece does not pre-tokenize, so the whole text would be one word.
-    if any(WORD_START_MARKER in token.lstrip(WORD_START_MARKER) for token in source.vocabulary):
-        return None
-    return _to_step(pre_tokenizers.Split(WORD_START_MARKER, "merged_with_next"))
+        spaces = BYTE_LEVEL_SPACE if source.byte_level else f" {WORD_START_MARKER}"
+        splitter = _to_step(pre_tokenizers.Split(Regex(f"[{spaces}]"), "removed"))
+    elif source.punctuation_is_word or any(
+        WORD_START_MARKER in token.lstrip(WORD_START_MARKER) for token in source.vocabulary
+    ):
+        return original
+    else:  # SentencePiece does not pre-tokenize, so the whole text would be one word
+        splitter = _to_step(pre_tokenizers.Split(WORD_START_MARKER, "merged_with_next"))
+    steps = _list_steps(original)
+    return (
+        original if splitter in steps else {"type": "Sequence", "pretokenizers": [*steps, splitter]}
+    )
 
 
 def _list_steps(step: Step | None) -> list[Step]:

@@ -8,7 +8,6 @@ configs refer to the class by name, so do not rename it.
 from __future__ import annotations
 
 import functools
-import unicodedata
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from transformers import BatchEncoding, PreTrainedTokenizerFast
@@ -43,25 +42,6 @@ class _Token(NamedTuple):
     start: int
     end: int
     is_mask: bool
-
-    def continues(self, previous: _Token) -> bool:
-        """Return whether this token is in the same word as the token before it."""
-        if (self.sequence, self.source_index) != (previous.sequence, previous.source_index):
-            return False
-        if self.word == previous.word:
-            return True
-        # A mask stands for one token of the word that it touches, e.g. in "un[MASK]able".
-        return (
-            (self.is_mask or previous.is_mask)
-            and previous.end == self.start
-            and (previous.is_mask or _is_word_char(self.source[previous.end - 1]))
-            and (self.is_mask or _is_word_char(self.source[self.start]))
-        )
-
-
-def _is_word_char(char: str) -> bool:
-    category = unicodedata.category(char)
-    return category[0] in "LMN" or category in ("Pc", "Cf")
 
 
 class BoundaryTokenizer(PreTrainedTokenizerFast):
@@ -152,7 +132,7 @@ class BoundaryTokenizer(PreTrainedTokenizerFast):
             if token is None:
                 boundary_ids.append(NON_WORD_BOUNDARY_ID)
             else:
-                position = position + 1 if previous and token.continues(previous) else 1
+                position = position + 1 if previous and self._is_same_word(previous, token) else 1
                 num_words[token.sequence] += position == 1
                 values = {
                     "word-start": int(position == 1),
@@ -162,6 +142,21 @@ class BoundaryTokenizer(PreTrainedTokenizerFast):
                 boundary_ids.append(min(values[kind], max_id))
             previous = token
         return boundary_ids
+
+    def _is_same_word(self, left: _Token, right: _Token) -> bool:
+        """Return whether two consecutive tokens are in the same word."""
+        if (left.sequence, left.source_index) != (right.sequence, right.source_index):
+            return False
+        if left.word == right.word:
+            return True
+        # A mask stands for one token of the word that it touches, e.g. in "un[MASK]able".
+        if not (left.is_mask or right.is_mask) or left.end != right.start:
+            return False
+        last_char = "a" if left.is_mask else left.source[left.end - 1]
+        first_char = "a" if right.is_mask else right.source[right.start]
+        backend = self.backend_tokenizer
+        junction = backend.normalizer.normalize_str(last_char + first_char)
+        return len(backend.pre_tokenizer.pre_tokenize_str(junction)) == 1
 
     def _pad(self, encoded_inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Pad one example, as the data collators do."""
