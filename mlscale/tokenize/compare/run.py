@@ -11,6 +11,7 @@ from mlscale.tokenize.compare.segmentations import build_segmentation_tables
 from mlscale.tokenize.compare.training import TokenizerPairTrainer
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
 from mlscale.tokenize.evaluation.bootstrap import warn_about_small_samples
+from mlscale.tokenize.evaluation.caveats import describe_caveats
 from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
 from mlscale.tokenize.evaluation.run import load_tokenizers
 from mlscale.tokenize.evaluation.token_counts import TextCounts
@@ -88,6 +89,8 @@ def run(config: CompareConfig, run: Run) -> Result:
             **build_segmentation_tables([*displayed, *flota], words, config.words),
         },
     )
+    for note in describe_caveats([*displayed, *flota], result.tables["tokenizers"], corpus, text):
+        run.note(note)
     write_report(run, result, displayed)
     return result
 

@@ -163,7 +163,7 @@ class TokenizerPairTrainer:
                 yield TrainedTokenizer(
                     variant=variant,
                     size=size,
-                    tokenizer=build_tokenizer(variant, vocabulary, name=get_variant_name(variant)),
+                    tokenizer=build_tokenizer(variant, vocabulary, facts={"corpus": self._corpus}),
                 )
 
     def _write(

@@ -175,7 +175,7 @@ class AddedTokenEncoder:
         if not self._can_continue:
             return -1
         words, size = data.rsplit(b" ", MAX_SPLIT_POINT_CANDIDATES), self._context_words
-        for index in range(len(words) - size - 1, size + 1, -1):  # the outer words may be partial
+        for index in range(len(words) - size - 1, size, -1):  # the outer words may be partial
             context = b" ".join(words[index - size : index + size]).decode()
             normalized = self._normalize(context)
             neighbors = (self._normalize(word.decode()) for word in words[index - 1 : index + 1])

@@ -79,7 +79,9 @@ class TokenizerVariant:
     @property
     def is_lossless(self) -> bool:
         """Whether any text without unknown characters round-trips through encode and decode."""
-        return self.normalise == "none" and (self.spaces == "prime" or self.marks_starts)
+        # With markers, the text after a special token always starts with one space.
+        keeps_spaces = self.spaces == "prime" or (self.marks_starts and not self.special_tokens)
+        return self.normalise == "none" and keeps_spaces
 
     def with_spaces(self) -> TokenizerVariant:
         """Return the variant with the same vocabulary that keeps spaces, if there is one."""

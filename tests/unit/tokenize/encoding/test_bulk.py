@@ -26,7 +26,9 @@ TEXT = (
     "unhinted bread, the trend and the neat date; either read there or in reunion\n"
 ) * 3
 WHITESPACE_CHARS = " \t\n\x0b\x1c\x85\xa0\u2003\u3000"
-EDGE_CASE_CHARS = "\0\u2581\u0301\u203f\u0e33\u00b2\U0001f600\U00020000#_[UNK]"
+EDGE_CASE_CHARS = (
+    "\u200c\u200d\ufe0f\xad\0\u2581\u0301\u203f\u0e33\u00b2\U0001f600\U00020000#_[UNK]"
+)
 TEXTS = st.lists(
     st.text(st.characters(exclude_categories=["Cs"]), min_size=1)
     | st.text(

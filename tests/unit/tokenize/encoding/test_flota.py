@@ -5,12 +5,15 @@ import dataclasses
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tokenizers import Tokenizer as Backend
+from tokenizers import models, normalizers, pre_tokenizers
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.encoding.flota import Flota
+from mlscale.tokenize.encoding.flota import Flota, make_flota_tokenizer
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.tokenizer.loading import build_tokenizer
+from mlscale.tokenize.tokenizer.third_party import wrap_third_party_backend
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
@@ -114,7 +117,37 @@ def test_flota_bulk_encoder_keeps_space_tokens() -> None:
     ]
 
 
-def test_flota_bulk_encoder_rejects_third_party_tokenizer() -> None:
+@pytest.mark.parametrize(
+    ("family", "expected"),
+    [
+        ("cased", "desirable ##ness , , un desirable [UNK] [MASK]"),
+        ("uncased", "un desirable , , un desirable [UNK] [MASK]"),
+        ("gpt2", "\u0120desirable ness , , \u0120un \u0120desirable [MASK]"),
+    ],
+)
+def test_flota_encodes_third_party_vocabularies(family: str, expected: str) -> None:
+    if family == "gpt2":
+        pieces = ["un", "\u0120un", "\u0120desirable", "ness", ",", ",,"]
+        backend = Backend(models.BPE({piece: index for index, piece in enumerate(pieces)}, []))
+        backend.pre_tokenizer = pre_tokenizers.ByteLevel()
+    else:
+        ending = "##ness" if family == "cased" else "##ss"
+        pieces = ["[UNK]", "un", "##un", "desirable", ending, ",", ",,"]
+        backend = Backend(models.WordPiece({piece: index for index, piece in enumerate(pieces)}))
+        backend.normalizer = normalizers.BertNormalizer(lowercase=family == "uncased")
+        backend.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
+    backend.add_special_tokens(["[MASK]"])
+    tokenizer = wrap_third_party_backend(backend, path=None)
+    text = "Undesirableness,,undesirable \t xyz [MASK]"
+    encoder = make_bulk_encoder(tokenizer, "kept", max_pieces=2)
+    ids = encoder.encode_bytes(TEXT_START_BYTE + text.encode()).ids().tolist()
+    assert list(map(tokenizer.id_to_token, ids)) == expected.split()
+    flota = make_flota_tokenizer(tokenizer, 2)
+    assert flota.encode(text).ids == ids
+    assert flota.segment("Undesirableness") == ["Un", "desirable", "ness"]
+
+
+def test_flota_bulk_encoder_rejects_third_party_tokenizer_without_markers() -> None:
     other = dataclasses.replace(make_tokenizer("a"), name="other", spaces="unknown")
     with pytest.raises(UserError, match="FLOTA does not support other"):
         make_bulk_encoder(other, "kept", max_pieces=2)

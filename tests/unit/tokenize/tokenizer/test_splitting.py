@@ -1,0 +1,82 @@
+"""Tests of word boundaries at joiners and other format characters, in each pattern version."""
+
+import json
+import random
+
+import pytest
+from tokenizers import Tokenizer as Backend
+
+from mlscale.core.runs import open_run
+from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
+from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.splitting import split_chunk
+from mlscale.tokenize.train import run as training
+from mlscale.tokenize.train.config import TrainConfig
+
+PERSIAN, SINHALA = "\u0645\u06cc\u200c\u0631\u0648\u0645", "\u0dc1\u0dca\u200d\u0dbb\u0dd3"
+HEART_ON_FIRE = "\u2764\ufe0f\u200d\U0001f525"
+
+
+@pytest.mark.parametrize(
+    "runs",
+    [
+        [PERSIAN, "."],
+        [SINHALA],
+        ["\u0915\u094d\u200d\u0937"],  # Hindi
+        ["\u182c\u1820\u1837\u180e\u1820"],  # Mongolian
+        ["co\xadop\u2060erate\u200f", "!"],
+        ["a", HEART_ON_FIRE, "b"],
+        ["\U0001f468\u200d\U0001f469\u200d\U0001f467"],
+        ["a", "\u200b", "b"],
+        ["\u200c", "a"],
+    ],
+)
+def test_split_chunk_follows_unicode_word_boundaries(runs):
+    assert split_chunk("".join(runs)) == runs
+
+
+def test_split_chunk_version_1_ends_words_at_joiners():
+    assert split_chunk(PERSIAN, 1) == [PERSIAN[:2], "\u200c", PERSIAN[3:]]
+    assert split_chunk(HEART_ON_FIRE, 1) == ["\u2764", "\ufe0f", "\u200d\U0001f525"]
+
+
+@pytest.mark.parametrize(("version", "num_tokens"), [(1, 6), (2, 2)])
+def test_train_resumes_with_stored_version_and_keeps_word_cache(
+    version, num_tokens, tmp_path, monkeypatch
+):
+    (tmp_path / "text.txt").write_text(f"{PERSIAN} {SINHALA}\n" * 5, encoding="utf-8")
+    config = TrainConfig(
+        corpus=(str(tmp_path / "text.txt"),), spaces=("default", "removed"), vocab_size=200
+    )
+
+    def train() -> None:
+        run = open_run("tokenize.train", config, out=tmp_path / "run")
+        run.finish(training.run(config, run))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(training, "PRE_TOKENIZATION_VERSION", version)
+        train()
+    if version == 1:  # stored files and records have no version
+        for file in [tmp_path / "run/metrics.jsonl", *tmp_path.glob("run/*/mlscale_*.json")]:
+            text = file.read_text()
+            documents = text.splitlines() if file.suffix == ".jsonl" else [text]
+            with file.open("w") as opened:
+                for document in map(json.loads, documents):
+                    del document["pre_tokenization"]
+                    print(json.dumps(document), file=opened)
+    (tmp_path / "run/bpe-removed/mlscale_tokenizer.json").unlink()
+    train()
+
+    rng, chars = random.Random(0), [*PERSIAN, *HEART_ON_FIRE, *"a. \t\u200c\u0301"]
+    data = b"".join(TEXT_START_BYTE + "".join(rng.choices(chars, k=6)).encode() for _ in range(200))
+    for name in ("bpe-default", "bpe-removed"):
+        saved = Backend.from_file(str(tmp_path / "run" / name / "tokenizer.json"))
+        assert len(saved.encode(f"{PERSIAN} {SINHALA}", add_special_tokens=False)) == num_tokens
+        tokenizer = load_tokenizer(tmp_path / "run" / name)
+        encoder = make_bulk_encoder(tokenizer, "kept")
+        assert isinstance(encoder, CachedBulkEncoder)
+        assert not tokenizer.is_edited
+        expected = WholeTextEncoder(tokenizer, "kept").encode_bytes(data)
+        assert encoder.encode_bytes(data).codes_T.tolist() == expected.codes_T.tolist()
