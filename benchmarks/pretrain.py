@@ -2,6 +2,9 @@
 
 Run: python benchmarks/pretrain.py TEXT --tokenizer DIR [--scales very-low,medium] [--rounds 3]
 
+With `--init-from MODEL` instead of `--tokenizer`, whole commands of continued pretraining are
+compared, as described in `pretrain_continued.py`. The rest of this text is about the default mode.
+
 All methods use the same model (Transformers' RoBERTa with equal weights and no dropout), documents
 (paragraphs of TEXT, truncated to 1,000 characters), tokenizer, masking rate, optimizer (AdamW),
 dtype and thread count (one), and about the same number of tokens per optimizer step.
@@ -27,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from pretrain_continued import compare_commands
 from transformers import (
     DataCollatorForLanguageModeling,
     PreTrainedTokenizerFast,
@@ -314,10 +318,14 @@ def benchmark_corpus_loading(path: Path, tokenizer: Tokenizer) -> None:
 
 
 def main() -> None:
-    """Run the throughput benchmark, or the corpus loading benchmark with --reading."""
+    """Run the throughput benchmark, or the one that --init-from or --reading selects."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("text", type=Path)
-    parser.add_argument("--tokenizer", type=Path, required=True)
+    source = parser.add_mutually_exclusive_group(required=True)
+    source.add_argument("--tokenizer", type=Path)
+    source.add_argument("--init-from", metavar="MODEL")
+    parser.add_argument("--tokens", type=int, default=16_384, help="per run, with --init-from")
+    parser.add_argument("--threads", type=int, default=2, help="with --init-from")
     parser.add_argument("--scales", default="very-low,medium")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=4)
@@ -325,6 +333,9 @@ def main() -> None:
     parser.add_argument("--dtype", "--number-format", dest="number_format", default="auto")
     parser.add_argument("--reading", action="store_true")
     options = parser.parse_args()
+    if options.init_from:
+        compare_commands(options, resolve_dtype(options.number_format, "cpu"))
+        return
     torch.set_num_threads(1)
     keep_freed_memory()
     tokenizer = load_tokenizer(options.tokenizer)

@@ -4,6 +4,7 @@ import _pydecimal
 import json
 import os
 import signal
+import string
 from pathlib import Path
 from typing import Any
 
@@ -119,3 +120,32 @@ def test_pretrain_with_two_ranks_matches_single_process_after_resume(
     expected = load_weights(single_process_run)
     for name, values in load_weights(tmp_path / "two").items():
         torch.testing.assert_close(values, expected[name], atol=2e-4, rtol=1e-3)
+
+
+def test_continued_pretraining_with_two_sharded_ranks_matches_single_process(
+    tmp_path: Path,
+) -> None:
+    from transformers import BertConfig, BertModel, BertTokenizer
+
+    tokens = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *string.ascii_lowercase]
+    tokens += [f"##{letter}" for letter in string.ascii_lowercase]
+    sizes = {"hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 16}
+    source = tmp_path / "source"
+    BertModel(BertConfig(vocab_size=57, num_hidden_layers=2, **sizes)).save_pretrained(source)
+    BertTokenizer(vocab={token: i for i, token in enumerate(tokens)}).save_pretrained(source)
+    settings = {"init_from": str(source), "dropout": 0.0, "lr": 1e-3, "batch_chars": 4_000}
+    settings |= {"corpus": [write_corpus(tmp_path / "text.txt")], "micro_tokens": 1_000}
+    (tmp_path / "settings.json").write_text(json.dumps(settings))
+    command = [*PRETRAIN_ARGS, "--config", str(tmp_path / "settings.json"), "--out"]
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    for process in (
+        run_python(*command, str(tmp_path / "one")),
+        run_python(*torchrun, *command, str(tmp_path / "two"), "--sharded"),
+    ):
+        assert process.returncode == 0, process.stderr
+    expected, actual = (read_untimed_records(tmp_path / name) for name in ("one", "two"))
+    assert actual[-1]["validation_loss"] < actual[0]["validation_loss"]
+    assert actual == [pytest.approx(record, rel=1e-3) for record in expected]
+    torch.testing.assert_close(
+        load_weights(tmp_path / "two"), load_weights(tmp_path / "one"), atol=2e-4, rtol=1e-3
+    )

@@ -63,21 +63,14 @@ def load_initial_encoder(config: RunConfig, run: Run) -> LoadedEncoder:
         )
     for note in encoder.notes:
         run.note(note)
-    if encoder.missing:
-        run.note(
-            f"{name} has no complete masked language modeling head, so its missing weights are "
-            "randomly initialized and the initial loss is high"
-        )
-    if encoder.boundary.has_head:
-        run.note("the word-boundary head is not saved with a model, so it is randomly initialized")
+    _initialize_heads(encoder, name, run)
     if encoder.library is not None:
         encoder = dataclasses.replace(encoder, specials=_find_template_ids(encoder, name))
         if config.boundary == "wwm":
             boundary = dataclasses.replace(encoder.boundary, sample_mask=sample_whole_word_mask)
             encoder = dataclasses.replace(encoder, boundary=boundary)
-    _resize_embeddings(encoder, run)
-    if config.dropout is not None:
-        encoder = dataclasses.replace(encoder, model=_with_dropout(encoder.model, config.dropout))
+    if changes := _get_config_changes(config, encoder, run):
+        encoder = dataclasses.replace(encoder, model=_rebuild_model(encoder.model, changes))
     return encoder
 
 
@@ -160,6 +153,20 @@ def _check_same_tokenizer(path: Path, model_dir: Path, name: str) -> None:
         )
 
 
+def _initialize_heads(encoder: LoadedEncoder, name: str, run: Run) -> None:
+    """Complete and report the initialization of the heads that the checkpoint lacks."""
+    for key, parameter in encoder.model.named_parameters(remove_duplicate=False):
+        if key in encoder.missing and key.endswith("bias"):
+            torch.nn.init.zeros_(parameter)  # Transformers leaves some uninitialized, e.g. FNet's
+    if encoder.missing:
+        run.note(
+            f"{name} has no complete masked language modeling head, so its missing weights are "
+            "randomly initialized and the initial loss is high"
+        )
+    if encoder.boundary.has_head:
+        run.note("the word-boundary head is not saved with a model, so it is randomly initialized")
+
+
 def _find_template_ids(encoder: LoadedEncoder, name: str) -> SpecialTokenIds:
     """Return the special token IDs, with those that the tokenizer actually puts around a text."""
     assert encoder.library is not None  # noqa: S101
@@ -181,27 +188,38 @@ def _find_template_ids(encoder: LoadedEncoder, name: str) -> SpecialTokenIds:
     )
 
 
-def _resize_embeddings(encoder: LoadedEncoder, run: Run) -> None:
-    """Add embeddings for tokens that were added to the tokenizer, as `run_mlm.py` does."""
-    model: Any = encoder.model
+def _get_config_changes(config: RunConfig, encoder: LoadedEncoder, run: Run) -> dict[str, Any]:
+    """Return the model settings that added tokens and the `dropout` setting require."""
+    settings, changes = encoder.model.config, dict[str, Any]()
     size = max(*encoder.tokenizer.vocabulary.values(), *dataclasses.astuple(encoder.specials)) + 1
-    num_rows = model.config.get_text_config().vocab_size
+    num_rows = settings.get_text_config().vocab_size
     if size > num_rows:
-        with quiet_transformers():
-            model.resize_token_embeddings(size)
+        changes["vocab_size"] = size
         run.note(
             f"the tokenizer has {size:,} tokens, but the model has {num_rows:,} embeddings: added "
-            f"{size - num_rows:,}, initialized near the mean embedding"
+            f"{size - num_rows:,}, initialized to the mean embedding"
         )
+    for key, value in settings.to_dict().items():
+        is_dropout = "dropout" in key and not key.startswith(TASK_HEAD_PREFIXES)
+        if is_dropout and type(value) in (int, float) and config.dropout not in (None, value):
+            changes[key] = config.dropout
+    return changes
 
 
-def _with_dropout(model: PreTrainedModel, dropout: float) -> PreTrainedModel:
-    """Rebuild a model with another dropout probability, which layers read on construction."""
+def _rebuild_model(model: PreTrainedModel, changes: dict[str, Any]) -> PreTrainedModel:
+    """Copy a model with changed settings. Weights that grow are extended with their mean.
+
+    Unlike `resize_token_embeddings`, this also works for the heads of DeBERTa and ESM.
+    """
     config = copy.deepcopy(model.config)
-    for key, value in config.to_dict().items():
-        is_probability = isinstance(value, int | float) and not isinstance(value, bool)
-        if "dropout" in key and is_probability and not key.startswith(TASK_HEAD_PREFIXES):
-            setattr(config, key, dropout)
-    rebuilt = type(model)(config)
-    rebuilt.load_state_dict(model.state_dict())
+    config.update(changes)
+    with quiet_transformers():
+        rebuilt = type(model)(config)
+    weights = model.state_dict()
+    for name, target in rebuilt.state_dict().items():
+        source = weights[name]
+        for dim, (old_size, new_size) in enumerate(zip(source.shape, target.shape, strict=True)):
+            if new_size > old_size:
+                target.copy_(source.mean(dim, keepdim=True))
+        target[tuple(map(slice, source.shape))] = source
     return rebuilt

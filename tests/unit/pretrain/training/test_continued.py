@@ -40,6 +40,7 @@ Configure = Callable[..., RunConfig]
 
 def save_model(directory: Path, model_type: str = "bert", auto_class: Any = AutoModel) -> Path:
     sizes = {"hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 16}
+    sizes["pad_token_id"] = 0
     config = AutoConfig.for_model(
         model_type, vocab_size=len(TOKENS), num_hidden_layers=1, max_position_embeddings=96, **sizes
     )
@@ -211,6 +212,29 @@ def test_init_from_rejects_conflicts_before_reading_weights(
         config = configure(directory, corpus="missing.txt", **options)
         with pytest.raises(UserError, match=message):
             run(config, Run("pretrain.run", config))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model_type", ["data2vec-text", "esm"])
+def test_init_from_initializes_every_new_weight(
+    model_type: str, configure: Configure, tmp_path: Path
+) -> None:
+    source = save_model(tmp_path / "source", model_type)
+    tokenizer = BertTokenizer.from_pretrained(source)
+    tokenizer.add_tokens(["statistics"])
+    tokenizer.save_pretrained(source)
+    config = configure(source)
+    torch.use_deterministic_algorithms(True)  # fills uninitialized memory with NaN
+    try:
+        model = load_initial_encoder(config, Run("", config)).model
+    finally:
+        torch.use_deterministic_algorithms(False)
+    logits = model(input_ids=torch.tensor([[2, len(TOKENS), 3]])).logits
+    assert logits.isfinite().all()
+    assert logits.shape[-1] == len(TOKENS) + 1
+    before = AutoModel.from_pretrained(source).get_input_embeddings().weight
+    after = model.get_input_embeddings().weight
+    torch.testing.assert_close(after, torch.cat([before, before.mean(0, keepdim=True)]))
 
 
 def test_init_from_defaults_yield_to_explicit_settings(

@@ -2,12 +2,14 @@
 
 import dataclasses
 import json
+import random
 import shlex
 import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -21,6 +23,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.boundaries import BOUNDARY_METHODS, get_boundary_method
+from mlscale.pretrain.data.steps import StepLoader
 from mlscale.pretrain.data.tokenizer import load_or_train_tokenizer
 from mlscale.pretrain.trained import load_trained
 from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale, RunConfig
@@ -302,3 +305,27 @@ def test_pretraining_rejects_incompatible_settings(config: RunConfig, tmp_path: 
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "tokenizer.json").write_text(json.dumps(document))
     assert "other has no [MASK]" in get_error(tokenizer=tmp_path / "other")
+
+
+def test_pretraining_on_small_unspaced_corpus_validates_and_masks_short_spans(
+    config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = random.Random(0)
+    lines = ["".join(rng.choices("acgt", k=300)) for _ in range(20)]
+    Path(config.corpus[0]).write_text("\n".join(lines), encoding="utf-8")
+    config = dataclasses.replace(config, boundary="wwm", length=512, micro_tokens=8_192)
+    batches, load_step = [], StepLoader.load_step
+
+    def record_batches(*args: Any, **options: Any) -> Any:
+        step = load_step(*args, **options)
+        batches.extend(step.batches)
+        return step
+
+    monkeypatch.setattr(StepLoader, "load_step", record_batches)
+    result = run(config, Run("pretrain.run", config))
+    assert result.metrics["validation_nll_per_char"].value > 0
+    (batch,) = batches
+    sequence_P = (batch.positions_P == 0).cumsum() - 1
+    masked_fractions = np.bincount(sequence_P[batch.masked_M]) / np.bincount(sequence_P)
+    assert len(masked_fractions) == 19
+    assert 0.1 < masked_fractions.min() < masked_fractions.max() < 0.5

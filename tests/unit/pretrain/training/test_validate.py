@@ -111,3 +111,14 @@ def test_validation_metrics_are_per_character_and_per_word(
         np.mean([(word_ids % 2 == 0).all() for word_ids in ids])
     )
     assert score.num_words == len(words)
+
+
+@pytest.mark.parametrize(
+    ("unit", "span_chars"),
+    [("天气很好", 4), ("ひらがなとカタカナ", 4), ("ภาษาไทย", 4), ("GATTACA", 12)],
+)
+def test_sample_masked_words_masks_short_spans_of_unspaced_text(unit: str, span_chars: int) -> None:
+    text = unit * 6_000
+    spans = sample_masked_words(text, 0)
+    assert {end - begin for begin, end in spans} == {span_chars}
+    assert len(spans) * span_chars / len(text) == pytest.approx(0.15, abs=0.02)

@@ -1,0 +1,239 @@
+"""Compare `mlscale pretrain run --init-from` with a packed Transformers `Trainer` run.
+
+Run: python benchmarks/pretrain.py TEXT --init-from distilbert/distilbert-base-uncased [--rounds 3]
+
+Each method is a separate process that imports its libraries, loads the model, tokenizes the text,
+validates, trains for one epoch, validates again, and saves a checkpoint and the model. Both use the
+same text, dtype, thread count, dropout (the model's), masking rate, fused AdamW, gradient clipping,
+mean sequence length, and tokens per step in one micro-batch. The methods alternate.
+
+The `Trainer` follows `run_mlm.py`: it concatenates the text and splits it into blocks of equal
+length, so it needs no padding and no attention mask. mlscale's sequences are documents of whole
+lines, so their lengths and the tokens per step vary around the same means. mlscale also validates
+on whole words, removes copies of the validation text, syncs its files to disk and writes a report.
+The validation losses have different masks, so compare them only within a row.
+
+Tokens exclude special tokens. Peak memory is the maximum resident set size. Run as a script, this
+file is the `Trainer` process, which does not import mlscale.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import argparse
+
+MASKING_RATE, LEARNING_RATE = 0.15, 5e-5
+DOCUMENT_CHARS = 1_000
+MEASUREMENT_FILE = "measurement.json"
+COLUMNS = {
+    "command_rate": ("tokens/s, whole command", "{:,.0f}"),
+    "step_rate": ("tokens/s, training steps", "{:,.0f}"),
+    "cpu_s": ("CPU seconds", "{:,.1f}"),
+    "peak_mib": ("peak memory (MiB)", "{:,.0f}"),
+}
+
+
+def train_with_trainer(settings: dict[str, Any]) -> None:
+    """Continue pretraining as `run_mlm.py` does, and write the measurements to the output."""
+    import transformers
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained(settings["model"])
+    model = transformers.AutoModelForMaskedLM.from_pretrained(settings["model"])
+    step_times_s: list[float] = []
+
+    class StepTimer(transformers.TrainerCallback):
+        def on_step_begin(self, *_: Any, **__: Any) -> None:
+            step_times_s.append(-time.perf_counter())
+
+        def on_step_end(self, *_: Any, **__: Any) -> None:
+            step_times_s[-1] += time.perf_counter()
+
+    def group_texts(path: str) -> list[dict[str, list[int]]]:
+        documents = tokenizer(Path(path).read_text(encoding="utf-8").splitlines())["input_ids"]
+        stream = [token for document in documents for token in document]
+        size = min(settings["length"], len(stream))
+        return [{"input_ids": stream[i : i + size]} for i in range(0, len(stream) - size + 1, size)]
+
+    blocks = group_texts(settings["train"])
+    arguments = transformers.TrainingArguments(
+        output_dir=settings["out"],
+        per_device_train_batch_size=settings["batch_size"],
+        num_train_epochs=1,
+        learning_rate=LEARNING_RATE,
+        optim="adamw_torch_fused",
+        bf16=settings["dtype"] == "bfloat16",
+        use_cpu=True,
+        report_to=[],
+        logging_strategy="no",
+        disable_tqdm=True,
+        dataloader_pin_memory=False,
+        prediction_loss_only=True,
+    )
+    trainer = transformers.Trainer(
+        model,
+        arguments,
+        train_dataset=blocks,
+        eval_dataset=group_texts(settings["validation"]),
+        data_collator=transformers.DataCollatorForLanguageModeling(
+            tokenizer, mlm_probability=MASKING_RATE
+        ),
+        processing_class=tokenizer,
+        callbacks=[StepTimer()],
+    )
+
+    def evaluate() -> float:
+        transformers.set_seed(0)  # the same masks before and after
+        return float(trainer.evaluate()["eval_loss"])
+
+    before = evaluate()
+    trainer.train()
+    trainer.save_model()
+    special = {tokenizer.cls_token_id, tokenizer.sep_token_id}
+    measurement = {
+        "tokens": sum(token not in special for block in blocks for token in block["input_ids"]),
+        "steps": len(step_times_s),
+        "steps_s": sum(step_times_s),
+        "losses": [before, evaluate()],
+    }
+    Path(settings["out"], MEASUREMENT_FILE).write_text(json.dumps(measurement), encoding="utf-8")
+
+
+def prepare_settings(options: argparse.Namespace, dtype: str, directory: Path) -> dict[str, Any]:
+    """Write the training and validation texts, and return the settings that both methods share."""
+    from transformers import AutoTokenizer
+
+    from mlscale.core.data.hub_models import resolve_model_path
+    from mlscale.pretrain.data.documents import iter_documents
+
+    model = str(resolve_model_path(options.init_from))  # neither method waits for the network
+    tokenizer = AutoTokenizer.from_pretrained(model)
+    text = options.text.read_bytes()[:2_000_000].decode(errors="replace")
+    *candidates, validation = iter_documents([text], DOCUMENT_CHARS)
+    documents, num_tokens = [], 0
+    for document in candidates:
+        if num_tokens < options.tokens:
+            documents.append(document)
+            num_tokens += len(tokenizer(document)["input_ids"])
+    (directory / "train.txt").write_text("\n".join(documents), encoding="utf-8")
+    (directory / "validation.txt").write_text(validation, encoding="utf-8")
+    num_steps = max(1, round(num_tokens / options.step_tokens))
+    return {
+        "model": model,
+        "dtype": dtype,
+        "threads": options.threads,
+        "train": str(directory / "train.txt"),
+        "validation": str(directory / "validation.txt"),
+        "length": num_tokens // len(documents),
+        "batch_size": -(-len(documents) // num_steps),
+        "batch_chars": sum(map(len, documents)) // num_steps,
+        "micro_tokens": 2 * options.step_tokens,
+    }
+
+
+def run_mlscale(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
+    """Run `mlscale pretrain run --init-from` and return its measurements."""
+    config = {
+        "init_from": settings["model"],
+        "corpus": [settings["train"]],
+        "validation": [settings["validation"]],
+        "number_format": settings["dtype"],
+        "device": "cpu",
+        "mask_frac": MASKING_RATE,
+        "lr": LEARNING_RATE,
+        "num_validations": 1,
+        "num_records": 1,
+        **{key: settings[key] for key in ("threads", "batch_chars", "micro_tokens")},
+    }
+    config_file, out = directory / "config.json", directory / "run"
+    config_file.write_text(json.dumps(config), encoding="utf-8")
+    command = ["-m", "mlscale", "pretrain", "run", "--config", str(config_file), "--out", str(out)]
+    usage = measure_process(command, settings["threads"], directory)
+    result = json.loads((out / "result.json").read_bytes())
+    values = {name: metric["value"] for name, metric in result["metrics"].items()}
+    return usage | {
+        "tokens": values["tokens"],
+        "steps": result["protocol"]["steps"],
+        "steps_s": values["tokens"] / values["tokens_per_s"],
+        "losses": [values["initial_validation_loss"], values["validation_loss"]],
+    }
+
+
+def run_trainer(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
+    """Run `train_with_trainer` in a new process and return its measurements."""
+    command = [__file__, json.dumps({**settings, "out": str(directory)})]
+    usage = measure_process(command, settings["threads"], directory)
+    return {**usage, **json.loads((directory / MEASUREMENT_FILE).read_bytes())}
+
+
+def measure_process(arguments: list[str], threads: int, directory: Path) -> dict[str, Any]:
+    """Run Python with the given arguments, and return its times and peak memory."""
+    environment = os.environ | dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
+    log_path = directory / "output.txt"
+    with log_path.open("wb") as log:
+        start_s = time.perf_counter()
+        process = subprocess.Popen(
+            [sys.executable, *arguments], env=environment, stdout=log, stderr=log
+        )
+        _, status, usage = os.wait4(process.pid, 0)
+        wall_s = time.perf_counter() - start_s
+    process.returncode = os.waitstatus_to_exitcode(status)
+    if process.returncode:
+        sys.exit(log_path.read_text(encoding="utf-8"))
+    return {
+        "wall_s": wall_s,
+        "cpu_s": usage.ru_utime + usage.ru_stime,
+        "peak_mib": usage.ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10),
+    }
+
+
+def format_spread(values: list[float], template: str) -> str:
+    """Format values as their median and range."""
+    median, low, high = map(template.format, (statistics.median(values), min(values), max(values)))
+    return f"{median} ({low} to {high})"
+
+
+def compare_commands(options: argparse.Namespace, dtype: str) -> None:
+    """Print the throughput and peak memory of both methods, and their ratios."""
+    methods = {"mlscale": run_mlscale, "Trainer, packed": run_trainer}
+    results: dict[str, list[dict[str, Any]]] = {name: [] for name in methods}
+    with tempfile.TemporaryDirectory() as shared:
+        settings = prepare_settings(options, dtype, Path(shared))
+        print(
+            f"{options.init_from}, {dtype}, threads: {options.threads}; batches of "
+            f"{settings['batch_size']} sequences of {settings['length']} tokens\n"
+        )
+        for index in range(options.rounds):
+            for name in reversed(methods) if index % 2 else methods:
+                with tempfile.TemporaryDirectory() as directory:
+                    row = methods[name](settings, Path(directory))
+                row["command_rate"] = row["tokens"] / row["wall_s"]
+                row["step_rate"] = row["tokens"] / row["steps_s"]
+                results[name].append(row)
+                print(
+                    f"{name}: {row['tokens']:,} tokens in {row['steps']} steps, "
+                    f"{row['wall_s']:.1f} s; validation loss {row['losses'][0]:.3f} to "
+                    f"{row['losses'][1]:.3f}",
+                    flush=True,
+                )
+    print(f"\n| median (min to max) | {' | '.join(title for title, _ in COLUMNS.values())} |")
+    print("| --- |" + " ---: |" * len(COLUMNS))
+    for name, rows in results.items():
+        cells = [format_spread([row[key] for row in rows], COLUMNS[key][1]) for key in COLUMNS]
+        print(f"| {name} | {' | '.join(cells)} |")
+    pairs = list(zip(*results.values(), strict=True))
+    cells = [format_spread([a[key] / b[key] for a, b in pairs], "{:.2f}") for key in COLUMNS]
+    print(f"| mlscale / Trainer | {' | '.join(cells)} |")
+
+
+if __name__ == "__main__":
+    train_with_trainer(json.loads(sys.argv[1]))
