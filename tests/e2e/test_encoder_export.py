@@ -1,5 +1,6 @@
 """Exported encoders give mlscale's inputs and logits in a process that cannot import mlscale."""
 
+import itertools
 import json
 import os
 import subprocess
@@ -66,7 +67,7 @@ def results(tmp_path_factory):
 
 @torch.no_grad()
 def assert_same_outputs(encoder, outputs, hidden_states=None):
-    batches = [[text] for text in TEXTS], list(zip(TEXTS[:-1], TEXTS[1:], strict=True))
+    batches = [[text] for text in TEXTS], list(itertools.pairwise(TEXTS))
     for index, (texts, (inputs, logits)) in enumerate(zip(batches, outputs, strict=True)):
         batch = encoder.collate(encoder.tokenize(texts))
         torch.testing.assert_close(inputs, batch)

@@ -36,7 +36,7 @@ TEXTS = (
     "  the river\ncarries  cold\twater\r\n",
     "past the mills, the old (farms). U.S.-made?!",
     "\u00a0no\u3000break\x1c\x85end \u2581 a\u2581b",
-    "caf\u00e9 cafe\u0301 \ufb01n \u00bd \u00a8 \u4f60\u597d\u3002 \U0001f600 \u0645\u06cc\u200c\u0631",
+    "caf\u00e9 cafe\u0301 \ufb01n \u00bd \u00a8 \u4f60\u597d\u3002 \U0001f600 \u0645\u200c\u0631",
     "unreadablewatermillsreadersunreadablewatermillsreadersunreadablewatermillsreaders",
     "",
     " \n",

@@ -109,7 +109,7 @@ def _add_special_tokens(source: Tokenizer) -> Backend:
     tokens = [token for token in select_special_tokens(source).values() if token not in added]
     backend.add_special_tokens([AddedToken(token, normalized=False) for token in tokens])
     for token in find_missing_special_tokens(source):
-        if source.id_to_token(backend.token_to_id(token)) is not None:
+        if backend.token_to_id(token) in source.vocabulary.values():
             raise UserError(
                 f"the tokenizer {source.name} has no {token} token, and its token IDs have gaps, "
                 "so none can be appended",
@@ -180,7 +180,7 @@ def _move_prefix_space_to_normalizer(document: Step) -> list[Step]:
     types = [step["type"] for step in steps]
     if types[:2] == ["WhitespaceSplit", "Metaspace"] and steps[1]["prepend_scheme"] == "always":
         steps = [{**steps[1], "split": True}, *steps[2:]]  # equivalent for collapsed whitespace
-    first = steps[0] if steps else {"type": None}
+    first: Step = steps[0] if steps else {"type": None}
     if first["type"] == "Metaspace" and first["prepend_scheme"] != "never":
         first["prepend_scheme"] = "never"
     elif first["type"] == "ByteLevel" and first["add_prefix_space"]:

@@ -59,7 +59,7 @@ class BoundaryTokenizer(PreTrainedTokenizerFast):
 
     model_input_names = ["input_ids", "attention_mask", BOUNDARY_IDS_KEY]  # noqa: RUF012
 
-    def __call__(self, text: Any = None, text_pair: Any = None, **kwargs: Any) -> BatchEncoding:  # type: ignore[override]
+    def __call__(self, text: Any = None, text_pair: Any = None, **kwargs: Any) -> BatchEncoding:
         """Tokenize texts like any Transformers tokenizer, and add their `boundary_ids`."""
         output: Any = super().__call__(text, text_pair, **kwargs)
         if text is None:  # only targets were tokenized

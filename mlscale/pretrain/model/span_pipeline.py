@@ -28,7 +28,9 @@ WORD_LEVEL_STRATEGIES = (
 class SpanPipeline(TokenClassificationPipeline):
     """Token classification pipeline whose `word` is the text of the span, including its spaces."""
 
-    def preprocess(self, sentence: Any, offset_mapping: Any = None, **params: Any) -> Iterator[Any]:
+    def preprocess(  # type: ignore[override]
+        self, sentence: Any, offset_mapping: Any = None, **params: Any
+    ) -> Iterator[Any]:
         """Tokenize a text, or the concatenation of given words, and record each token's word."""
         word_by_char = None
         if params["is_split_into_words"]:
@@ -86,7 +88,7 @@ class SpanPipeline(TokenClassificationPipeline):
         """Group tokens into spans. If the tag set has no O, every word is its own span."""
         if not pre_entities:
             return []
-        has_spans = "O" in self.model.config.id2label.values()
+        has_spans = "O" in (self.model.config.id2label or {}).values()
         if has_spans or aggregation_strategy not in WORD_LEVEL_STRATEGIES:
             return super().aggregate(pre_entities, aggregation_strategy)
         words = self.aggregate_words(pre_entities, aggregation_strategy)

@@ -15,6 +15,7 @@ from mlscale.pretrain.data.corpus import (
     CHAR_COUNTS_FILE,
     CORPUS_METADATA_FILE,
     TOKEN_IDS_STEM,
+    has_undeduplicated_corpus,
     load_tokenized_corpus,
 )
 from mlscale.pretrain.data.tokenizer import prepare_encoder_tokenizer, train_tokenizer
@@ -109,6 +110,8 @@ def prepare_corpora(
     """
     corpora: dict[str, TokenizedCorpus] = {}
     existing = set(corpus_dir.iterdir()) if corpus_dir.is_dir() else set()
+    # Cells that are added to a study of an earlier version must train on the same text.
+    deduplicate = not any(map(has_undeduplicated_corpus, existing))
     for cell in cells:
         if cell.corpus_name in corpora:
             continue
@@ -124,7 +127,7 @@ def prepare_corpora(
             load_tokenizer(tokenizer_dir), boundary, run, directory
         )
         corpora[cell.corpus_name] = load_tokenized_corpus(
-            run_config, tokenizer, boundary.stream, run, directory
+            run_config, tokenizer, boundary.stream, run, directory, deduplicate=deduplicate
         )
     if len({corpus.source.sha256 for corpus in corpora.values()}) > 1:
         for created in set(corpus_dir.iterdir()) - existing:
