@@ -38,6 +38,11 @@ def describe_class_coverage(
     if len(train) < len(task.train):
         automatic.add("train")
     notes = list(_describe_undefined_metrics(task))
+    if not task.test:
+        notes.append(
+            f"{task.name} has no labeled test split, so it is evaluated on the validation split, "
+            "which also selects the best epoch"
+        )
     if is_stratified and not automatic:
         notes.append("--stratify has no effect, because the data defines its own splits")
     if task.kind == "number":

@@ -20,6 +20,7 @@ from mlscale.core.data.corpus.formats import (
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.json_records import JSON_CHUNK_CHARS
 from mlscale.core.data.saved_datasets import is_saved_dataset, list_saved_shards, select_saved_split
+from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import open_bytes
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input, track_inputs
@@ -27,6 +28,7 @@ from mlscale.core.report.numbers import format_count
 
 DIRECTORY_TEXT_SUFFIXES = TEXT_SUFFIXES | {".jsonl", ".ndjson", ".parquet", ".arrow"}
 """Suffixes read from directories; other tables usually hold config or labels, not text."""
+NAMED_ONLY_SUFFIXES = DELIMITED_SUFFIXES | {".xlsx", ".xls"}
 MAX_LISTED_FILES = 3
 
 
@@ -80,9 +82,9 @@ def _list_directory(root: Path, column: str, *, held_out: bool) -> CorpusListing
     skipped = [name for name in entries if roles[name] != wanted]
     if not selected:
         raise UserError(
-            f"{root} has no text files" + f", only {_describe_files(skipped)}" * bool(skipped),
-            f"directories are searched for {', '.join(sorted(DIRECTORY_TEXT_SUFFIXES))}; pass "
-            "other tables by name, and extract archives",
+            f"{root} has no text files" + f", only {describe_files(skipped)}" * bool(skipped),
+            f"expected {', '.join(sorted(DIRECTORY_TEXT_SUFFIXES))}, or JSON Lines with the "
+            f"column {column!r}; pass other tables by name, and extract archives",
         )
     listing = CorpusListing()
     has_other_suffixes = False
@@ -97,8 +99,10 @@ def _list_directory(root: Path, column: str, *, held_out: bool) -> CorpusListing
             has_other_suffixes |= DIRECTORY_TEXT_SUFFIXES.isdisjoint(suffixes)
     track_input(root, () if has_other_suffixes else DIRECTORY_TEXT_SUFFIXES)
     if skipped:
+        has_tables = any(get_content_suffix(root / name) in NAMED_ONLY_SUFFIXES for name in skipped)
         listing.notes.append(
-            f"{root}: skipped {_describe_files(skipped)}; pass a file by name to read it"
+            f"{root}: skipped {describe_files(skipped)}"
+            + "; CSV, TSV and Excel tables are read only if passed by name" * has_tables
         )
     return listing
 
@@ -136,11 +140,12 @@ def _classify(path: Path, name: str, column: str) -> Literal["read", "fallback",
     )
     if suffix in DIRECTORY_TEXT_SUFFIXES or (suffix == ".json" and has_compressed_name):  # as in C4
         return "read"
-    if suffix in DELIMITED_SUFFIXES or suffix in (".xlsx", ".xls"):
+    if suffix in NAMED_ONLY_SUFFIXES:
         return "skip"
     try:
         if is_binary_table(path):
-            return "read"
+            with open_table(path, known=(column,)) as table:
+                return "read" if table.find_columns({column: (column,)}) else "skip"
         with open_bytes(path) as stream:
             head = stream.read(SAMPLE_CHARS)
             if head.lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"{"):
@@ -169,7 +174,7 @@ def _starts_with_text_record(text: str, column: str) -> bool:
     )
 
 
-def _describe_files(names: list[str]) -> str:
+def describe_files(names: list[str]) -> str:
     """Format a count of files with examples, preferring visible files of different types."""
     examples: dict[str, str] = {}
     visible_first = sorted(names, key=_is_hidden)

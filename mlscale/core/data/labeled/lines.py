@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.corpus.directories import describe_files
 from mlscale.core.data.labeled.base import make_labeled_dataset
 from mlscale.core.data.labeled.files import find_split_files
 from mlscale.core.data.labeled.labels import RawExample, resolve_labels
@@ -87,7 +89,9 @@ def load_class_directories(
     """
     rows: dict[SplitName, list[RawExample]] = {split_name: [] for split_name in split_dirs}
     num_non_utf8 = 0
+    skipped: set[Path] = set()
     for split_name, split_dir in split_dirs.items():
+        skipped.update(file for file in split_dir.rglob("*") if file.is_file())
         classes = [class_dir for class_dir in sorted(split_dir.iterdir()) if class_dir.is_dir()]
         for class_dir in classes:
             if class_dir.name.lower() in UNLABELED_DIR_NAMES or class_dir.name.startswith(
@@ -97,6 +101,7 @@ def load_class_directories(
             for file in sorted(class_dir.iterdir()):
                 if file.is_file() and not file.name.startswith("."):
                     text, file_notes = read_text_file(file)
+                    skipped.discard(file)
                     num_non_utf8 += bool(file_notes)
                     rows[split_name].append(RawExample(text.strip(), class_dir.name))
     if not rows["train"]:
@@ -104,6 +109,9 @@ def load_class_directories(
     notes = [f"{num_non_utf8:,} files are not valid UTF-8 and were read as Windows-1252"] * bool(
         num_non_utf8
     )
+    if skipped:
+        names = sorted(os.path.relpath(file, path) for file in skipped)
+        notes.append(f"{path}: skipped {describe_files(names)}; expected CLASS/FILE")
     return _build_task(path.resolve().name, path, rows, kind or "classes", notes)
 
 

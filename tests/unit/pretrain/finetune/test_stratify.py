@@ -58,8 +58,9 @@ def test_stratify_keeps_rare_classes_proportions_and_duplicates(
 def test_unstratified_split_suggests_stratify_only_if_it_is_automatic(tmp_path: Path) -> None:
     config = write_task(tmp_path / "train.csv", CLASS_SIZES)
     assert "use --stratify" in load_configured_task(config).notes[-1]
-    for name in ("dev", "test"):
-        write_task(tmp_path / f"{name}.csv", {"a": 2, "b": 2})
+    write_task(tmp_path / "dev.csv", {"a": 2, "b": 2})
+    assert "evaluated on the validation split" in " ".join(load_configured_task(config).notes)
+    write_task(tmp_path / "test.csv", {"a": 2, "b": 2})
     notes = " ".join(load_configured_task(config).notes)
     assert "no test examples of 5 classes" in notes
     assert "--stratify" not in notes

@@ -136,3 +136,12 @@ def test_load_task_reads_tagging_data_from_tables(tmp_path: Path) -> None:
         task = load_labeled_dataset(str(tmp_path / name))
         assert (task.kind, task.primary_metric) == ("tags", "span_f1")
         assert get_text_label_pairs(task) == {("in New York", "O B-LOC I-LOC")}
+
+
+def test_class_directories_report_skipped_files(tmp_path: Path) -> None:
+    names = [f"{label}/{index}.txt" for label in ("pos", "neg") for index in range(10)]
+    for name in (*names, "pos/2020/nested.txt", "unsup/0.txt"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+    (note,) = load_labeled_dataset(str(tmp_path)).notes
+    assert "skipped 2 files (pos/2020/nested.txt, unsup/0.txt)" in note
