@@ -162,8 +162,3 @@ def make_finetune_jobs(
 def get_job_key(names: Mapping[str, Any]) -> str:
     """Return the job key for a record's model and seed."""
     return f"{names['model']}, seed {names['seed']}"
-
-
-def retrain_legacy_heads(run: Run, grid: JobGrid) -> JobGrid:
-    """Return a grid that retrains the models that were fine-tuned with the legacy task head."""
-    return retrain_outdated_models(run, grid, ())

@@ -72,7 +72,7 @@ def evaluate_tokenizer(
 
     tokens = count_tokens(tokenizer, text, on_progress)
     if tokens.by_line:
-        run.note(f"{tokenizer.name} has tokens that span several words, so every line was encoded")
+        run.note(f"{tokenizer.name} has tokens that can span words, so every line was encoded")
     metrics = {
         stream: compute_tokenizer_metrics(
             tokenizer,

@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.tokenize.tokenizer.splitting import FORMAT_CHARS
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
@@ -161,7 +163,10 @@ def count_tokens(
     from_words = _count_weighted_tokens(
         tokenizer, _iter_weighted_texts(TextCounts.from_text("\n".join(text.sample)))
     )
-    if text.reread is None or np.array_equal(from_lines.kept_V, from_words.kept_V):
+    # The sample may lack an added token that contains or absorbs a space.
+    has_added_tokens = bool(tokenizer.facts and tokenizer.added_ids)
+    is_exact = not has_added_tokens and np.array_equal(from_lines.kept_V, from_words.kept_V)
+    if text.reread is None or is_exact:
         return _count_weighted_tokens(
             tokenizer,
             _iter_weighted_texts(text),
@@ -248,14 +253,20 @@ def _classify_characters(texts: Sequence[WeightedSegments], strings: Sequence[st
         "".join(f"{string}\n" for string in strings).encode("utf-32-le"), np.uint32
     )
     distinct = np.flatnonzero(np.bincount(codes_C))
-    is_whitespace, is_letter, is_joiner = np.zeros((3, distinct[-1] + 1), bool)
+    is_whitespace, is_letter, is_attached = np.zeros((3, distinct[-1] + 1), bool)
     is_whitespace[distinct] = [chr(code).isspace() for code in distinct]
     is_letter[distinct] = [_is_letter(chr(code)) for code in distinct]
-    is_joiner[distinct] = [_is_joiner(chr(code)) for code in distinct]
+    is_attached[distinct] = [
+        char in FORMAT_CHARS or unicodedata.category(char)[0] == "M" for char in map(chr, distinct)
+    ]
     sizes = [len(part) for text in texts for part, _ in (*text, ("\n", 0))]
     counts = [count for text in texts for _, count in (*text, ("\n", 0))]
     letter_C = is_letter[codes_C]
-    letter_C[1:] |= letter_C[:-1] & is_joiner[codes_C[1:]]
+    if is_attached.any():  # marks and joiners continue the word or punctuation run before them
+        continues_C = is_attached[codes_C] & ~np.append(True, is_whitespace[codes_C[:-1]])
+        letter_C = letter_C[
+            np.maximum.accumulate(np.where(continues_C, 0, np.arange(len(codes_C))))
+        ]
     return _Characters(
         is_whitespace[codes_C], letter_C, np.repeat(np.array(counts, np.int64), sizes)
     )
@@ -265,11 +276,6 @@ def _is_letter(char: str) -> bool:
     """Return whether a character is a letter, combining mark, digit or connector."""
     category = unicodedata.category(char)
     return category[0] in "LM" or category in ("Nd", "Nl", "Pc")
-
-
-def _is_joiner(char: str) -> bool:
-    """Return whether a character is invisible and continues a word, like the zero-width joiner."""
-    return unicodedata.category(char) == "Cf" and char != "\N{ZERO WIDTH SPACE}"
 
 
 def _encode_strings(tokenizer: Tokenizer, strings: Sequence[str]) -> _Tokens:

@@ -62,9 +62,8 @@ def find_split_files(path: Path) -> dict[SplitName, Path]:
         return _find_saved_splits(path)
     if is_saved_dataset(path):
         siblings = find_sibling_splits(path)
-        return {"train": path} | {
-            name: split for name, split in siblings.items() if is_saved_dataset(split)
-        }
+        saved = {name: split for name, split in siblings.items() if is_saved_dataset(split)}
+        return {"train": path, **saved}
     if path.is_dir():
         candidates = _find_train_files(path) or [
             file

@@ -137,7 +137,7 @@ def _open_saved_splits(
     """Open a directory written by `save_to_disk`."""
     import datasets  # type: ignore[import-untyped]
 
-    loaded = {}
+    loaded: dict[str, Any] = {}
     for name, directory in find_split_files(path).items():
         shards = list_saved_shards(directory)
         track_inputs(shards)

@@ -100,3 +100,16 @@ def test_count_tokens_encodes_lines_when_tokens_span_words(tmp_path: Path) -> No
     tokens = count_tokens(tokenizer, TextCounts.from_text("to be to\nto to"))
     assert tokens.by_line
     assert tokens.kept_V.tolist() == [0, 0, 1, 1, 1, 2, 2]
+
+
+def test_count_tokens_keeps_joiners_and_marks_with_the_run_before_them() -> None:
+    text = "\u0645\u06cc\u200c\u0631\u0648\u0645 \u2764\ufe0f\u200d\U0001f525 cat"
+    assert count_tokens(TOKENIZERS["bpe"], TextCounts.from_text(text)).num_letter_words == 2
+
+
+def test_count_tokens_finds_added_token_with_a_space_outside_the_sample() -> None:
+    tokenizer = train_tokenizer(model="bpe", spaces="prime")
+    tokenizer.backend.add_tokens(["New York"])
+    tokenizer.facts = {"model": "bpe"}
+    counts = count_tokens(tokenizer, TextCounts.from_text("the cat\n" * 1_300 + "in New York\n"))
+    assert counts.kept_V[tokenizer.vocabulary["New York"]] == 1
