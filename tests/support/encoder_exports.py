@@ -4,6 +4,7 @@ from functools import cache
 
 import torch
 from tokenizers import (
+    AddedToken,
     Tokenizer,
     decoders,
     models,
@@ -53,14 +54,14 @@ MLSCALE_KINDS = {
     "unigram": {"model": "unigram", "normalise": "nfkc"},
     "bytes": {"model": "bpe", "byte_level": True},
 }
-TOKENIZER_KINDS = (*MLSCALE_KINDS, "sentencepiece", "metaspace", "gpt2", "bert")
-"""The last four are third-party tokenizers, most of which lack some special tokens."""
+TOKENIZER_KINDS = (*MLSCALE_KINDS, "sentencepiece", "metaspace", "gpt2", "roberta", "bert")
+"""The last five are third-party tokenizers, of which the first three lack some special tokens."""
 
 
 def is_supported(kind, boundary):
     """Return whether a tokenizer of this kind exists for a word-boundary method."""
     needs = get_boundary_method(boundary).needs
-    if kind in ("metaspace", "gpt2"):
+    if kind in ("metaspace", "gpt2", "roberta"):
         return needs == "marks"
     return kind != "bert" or needs != "spaces"
 
@@ -115,12 +116,14 @@ def _train_third_party_tokenizer(kind, has_markers):
         trainer = trainers.WordPieceTrainer(
             special_tokens=specials, continuing_subword_prefix=prefix, **options
         )
-    elif kind == "gpt2":
+    elif kind in ("gpt2", "roberta"):
         tokenizer = Tokenizer(models.BPE())
-        tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=True)
+        tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=kind == "gpt2")
         tokenizer.decoder = decoders.ByteLevel()
         options |= {"vocab_size": 350, "initial_alphabet": pre_tokenizers.ByteLevel.alphabet()}
-        trainer = trainers.BpeTrainer(special_tokens=["<|endoftext|>"], **options)
+        names = ["<|endoftext|>"] if kind == "gpt2" else ["<s>", "<pad>", "</s>", "<mask>"]
+        specials = [AddedToken(name, normalized=True, lstrip=name == "<mask>") for name in names]
+        trainer = trainers.BpeTrainer(special_tokens=specials, **options)
     else:
         tokenizer = Tokenizer(models.BPE(unk_token="<unk>"))
         tokenizer.normalizer = normalizers.Lowercase()

@@ -105,7 +105,9 @@ def select_special_tokens(tokenizer: Tokenizer) -> dict[str, str]:
 def _add_special_tokens(source: Tokenizer) -> Backend:
     """Return a copy of the source's backend that matches all four special tokens in a text."""
     backend = Backend.from_str(source.backend.to_str())
-    added = {token.content for token in backend.get_added_tokens_decoder().values()}
+    added = {
+        token.content for token in backend.get_added_tokens_decoder().values() if token.special
+    }
     tokens = [token for token in select_special_tokens(source).values() if token not in added]
     backend.add_special_tokens([AddedToken(token, normalized=False) for token in tokens])
     for token in find_missing_special_tokens(source):
@@ -165,11 +167,15 @@ def _add_whitespace_normalization(document: Step, source: Tokenizer, stream: Tok
     if stream == "kept" and source.marker != CONTINUATION_PREFIX:
         # By default, the text is split at special tokens first, and each part would be stripped
         # and get a word-start marker. Match them in the normalized text instead.
-        raw_tokens = [token for token in document["added_tokens"] if not token["normalized"]]
-        for token in raw_tokens:
+        tokens = [
+            token
+            for token in document["added_tokens"]
+            if token["special"] or not token["normalized"]
+        ]
+        for token in tokens:
             token.update(normalized=True, lstrip=False, rstrip=False)
         steps += _move_prefix_space_to_normalizer(document)
-        contents = [token["content"] for token in raw_tokens]
+        contents = [token["content"] for token in tokens]
         steps.append(_make_marker_remover(steps, contents, has_markers=bool(source.marker)))
     document["normalizer"] = {"type": "Sequence", "normalizers": steps}
 
@@ -178,8 +184,11 @@ def _move_prefix_space_to_normalizer(document: Step) -> list[Step]:
     """Stop the pre-tokenizer from adding a space to each part of a text; return its replacement."""
     steps = _list_steps(document["pre_tokenizer"])
     types = [step["type"] for step in steps]
+    collapse, strip = _make_whitespace_steps("kept")
+    replacement = [strip, _to_step(normalizers.Prepend(" "))]
     if types[:2] == ["WhitespaceSplit", "Metaspace"] and steps[1]["prepend_scheme"] == "always":
-        steps = [{**steps[1], "split": True}, *steps[2:]]  # equivalent for collapsed whitespace
+        steps = [{**steps[1], "split": True}, *steps[2:]]
+        replacement.insert(0, collapse)  # Unicode normalization can create spaces
     first: Step = steps[0] if steps else {"type": None}
     if first["type"] == "Metaspace" and first["prepend_scheme"] != "never":
         first["prepend_scheme"] = "never"
@@ -188,7 +197,7 @@ def _move_prefix_space_to_normalizer(document: Step) -> list[Step]:
     else:
         return []
     document["pre_tokenizer"] = {"type": "Sequence", "pretokenizers": steps}
-    return [_to_step(normalizers.Strip()), _to_step(normalizers.Prepend(" "))]
+    return replacement
 
 
 def _make_marker_remover(steps: list[Step], tokens: Iterable[str], *, has_markers: bool) -> Step:

@@ -34,6 +34,8 @@ TEXT_BOUNDARY_BYTES = b"\n"
 """Stands in for the start of a text; no token continues across it."""
 EDGE_WHITESPACE_PATTERN = re.compile(r"\A\n\s|\s\Z")
 """Matches chunks that start a text with whitespace or that end in whitespace."""
+TEXT_EDGE_PATTERN = re.compile(r"\A\n|\s\Z")
+"""Matches chunks that start a text or that end in whitespace."""
 CHUNKING_PROBE_TEXTS = (
     *("a", "the end", "in 1", "1 in", ", and", "   indented"),
     "\t tab",
@@ -53,10 +55,20 @@ class ChunkEncoder:
     """Unit encoder for third-party tokenizers, whose units are space-delimited chunks.
 
     `marks_starts` is whether the tokenizer treats the start of a text like a preceding space.
+    `isolates_starts` encodes the first chunk of each text separately, for normalizers that would
+    turn the newline before it into a space.
     """
 
-    def __init__(self, tokenizer: Tokenizer, stream: TokenStream, *, marks_starts: bool) -> None:
+    def __init__(
+        self,
+        tokenizer: Tokenizer,
+        stream: TokenStream,
+        *,
+        marks_starts: bool,
+        isolates_starts: bool = False,
+    ) -> None:
         self._tokenizer, self._stream, self._marks_starts = tokenizer, stream, marks_starts
+        self._isolated_pattern = TEXT_EDGE_PATTERN if isolates_starts else EDGE_WHITESPACE_PATTERN
         self._classifier = CharClassifier()
 
     def normalize(self, data: bytes) -> bytes:
@@ -78,7 +90,7 @@ class ChunkEncoder:
             for raw in units.replace(TEXT_START_BYTE, TEXT_BOUNDARY_BYTES).split(UNIT_SEPARATOR)[1:]
         ]
         # Whitespace at a chunk's edge could merge with its neighbors, so encode those separately.
-        isolated = [unit for unit, text in enumerate(texts) if EDGE_WHITESPACE_PATTERN.search(text)]
+        isolated = [unit for unit, text in enumerate(texts) if self._isolated_pattern.search(text)]
         isolated_set = set(isolated)
         batched = [unit for unit in range(len(texts)) if unit not in isolated_set]
         joined = DUMMY_FIRST_WORD + "".join([texts[unit] for unit in batched])

@@ -78,8 +78,11 @@ def make_bulk_encoder(
     if max_pieces is not None:
         tokenizer = make_flota_tokenizer(tokenizer, max_pieces)
     candidates += [
-        partial(CachedBulkEncoder, ChunkEncoder(tokenizer, stream, marks_starts=marks_starts))
-        for marks_starts in (False, True)
+        partial(
+            CachedBulkEncoder,
+            ChunkEncoder(tokenizer, stream, marks_starts=marks, isolates_starts=isolates),
+        )
+        for marks, isolates in ((False, False), (True, False), (False, True))
     ]
     return _select_exact_encoder(candidates, tokenizer, stream)
 

@@ -13,6 +13,7 @@ from mlscale.pretrain.data.encoder_tokenizer import build_encoder_tokenizer
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.export import make_transformers_tokenizer
 from mlscale.tokenize.encoding.reader import open_ids
+from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
 
 CASES = [
     (kind, boundary)
@@ -42,6 +43,7 @@ def test_transformers_inputs_match_the_training_corpus(kind, boundary, build, tm
     rng, parts = random.Random(0), [*"".join(TEXTS[:5]), " cold ", "water", " [SEP] ", "[UNK]"]
     texts = [*TEXTS[:6], *("".join(rng.choices(parts, k=20)) + "a" for _ in range(20))]
     documents = [" ".join(text.split()) for text in texts]
+    assert not isinstance(make_bulk_encoder(tokenizer, method.stream), WholeTextEncoder)
     write_tokenized_documents(documents, tokenizer, method.stream, tmp_path)
     corpus = open_ids(tmp_path / "ids.bin")
     for index, text in enumerate(texts):
