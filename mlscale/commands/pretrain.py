@@ -28,7 +28,7 @@ def _get_pretraining_state(prefix: str = "") -> tuple[str, ...]:
     return (
         f"{prefix}number_format.txt",
         f"{prefix}tokenization.txt",
-        *in_directory(f"{prefix}text", _CORPUS_FILES),
+        *in_directory(f"{prefix}text", (*_CORPUS_FILES, *TOKENIZER_FILES)),
         *in_directory(f"{prefix}text/*", (*_CORPUS_FILES, *TOKENIZER_FILES)),
         *in_directory(f"{prefix}model", MODEL_FILES),
     )
