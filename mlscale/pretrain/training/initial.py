@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import re
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import tokenizers
 import torch
 import transformers
 import xxhash
 
-from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.data.hub_models import download_hub_model, resolve_model_path
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.seeding import derive_seed
 from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, quiet_transformers
@@ -19,24 +22,25 @@ from mlscale.pretrain.remote_code import read_model_config
 from mlscale.pretrain.trained import find_model_dir, load_trained
 from mlscale.pretrain.training.config import DEFAULT_SEQUENCE_LENGTH, MODEL_SCALES
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.third_party import wrap_third_party_backend
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from transformers import PreTrainedModel
 
     from mlscale.core.runs import Run
     from mlscale.pretrain.model.batches import SpecialTokenIds
     from mlscale.pretrain.trained import LoadedEncoder
     from mlscale.pretrain.training.config import RunConfig
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 INIT_FROM_HINT = (
     "pass a completed `mlscale pretrain run`, a Transformers model directory, or a Hugging Face "
-    "Hub ID in the form OWNER/NAME"
+    "Hub ID"
 )
 ENCODER_HINT = "use an encoder such as google-bert/bert-base-uncased or FacebookAI/roberta-base"
 TASK_HEAD_PREFIXES = ("classifier", "cls", "pooler", "qa", "seq_classif", "summary")
 """Prefixes of the config keys that apply only to fine-tuning heads."""
+NUM_PROBE_TOKENS = 200
 
 
 def load_initial_encoder(config: RunConfig, run: Run) -> LoadedEncoder:
@@ -48,13 +52,13 @@ def load_initial_encoder(config: RunConfig, run: Run) -> LoadedEncoder:
         UserError: The model cannot be loaded, is not an encoder, or conflicts with an option.
     """
     name = str(config.init_from)
-    model_dir = find_model_dir(resolve_model_path(name, weights=False), INIT_FROM_HINT)
+    model_dir = find_model_dir(_resolve_source(name, weights=False), INIT_FROM_HINT)
     model_config = _load_encoder_config(model_dir, name)
     _check_model_options(config, model_config)
-    if config.tokenizer is not None:
-        _check_same_tokenizer(config.tokenizer, model_dir, name)
+    if config.tokenizer not in (None, Path(name)):
+        _check_same_tokenizer(str(config.tokenizer), model_dir, name)
     torch.manual_seed(derive_seed(config.seed, "weights"))  # for a new head and new embeddings
-    encoder = load_trained(name)
+    encoder = load_trained(_resolve_source(name, weights=True))
     if config.length is not None and config.length > encoder.max_length:
         raise UserError(
             f"sequence length {config.length:,} exceeds the limit of {name}, "
@@ -65,7 +69,11 @@ def load_initial_encoder(config: RunConfig, run: Run) -> LoadedEncoder:
         run.note(note)
     _initialize_heads(encoder, name, run)
     if encoder.library is not None:
-        encoder = dataclasses.replace(encoder, specials=_find_template_ids(encoder, name))
+        encoder = dataclasses.replace(
+            encoder,
+            specials=_find_template_ids(encoder, name),
+            tokenizer=_get_equivalent_tokenizer(encoder, name),
+        )
         if config.boundary == "wwm":
             boundary = dataclasses.replace(encoder.boundary, sample_mask=sample_whole_word_mask)
             encoder = dataclasses.replace(encoder, boundary=boundary)
@@ -86,6 +94,18 @@ def hash_weights(model: PreTrainedModel) -> str:
     for parameter in model.parameters():
         digest.update(parameter.detach().contiguous().numpy().data)
     return digest.hexdigest()
+
+
+def _resolve_source(name: str, *, weights: bool) -> Path:
+    """Return the local path of `--init-from`, which may also be a Hub ID without an owner."""
+    if Path(name).exists() or not re.fullmatch(r"[A-Za-z0-9][\w.-]*", name):
+        return resolve_model_path(name, weights=weights)
+    try:
+        return download_hub_model(name, weights=weights)
+    except UserError as error:
+        raise UserError(
+            f"{name} is not a local directory; {error.message}", INIT_FROM_HINT
+        ) from error
 
 
 def _load_encoder_config(model_dir: Path, name: str) -> Any:
@@ -137,7 +157,7 @@ def _check_model_options(config: RunConfig, model_config: Any) -> None:
     )
 
 
-def _check_same_tokenizer(path: Path, model_dir: Path, name: str) -> None:
+def _check_same_tokenizer(path: str, model_dir: Path, name: str) -> None:
     """Reject a `--tokenizer` that is not the model's, apart from appended special tokens."""
     given, own = load_tokenizer(path), load_tokenizer(model_dir)
     extra_ids = {token_id for _, token_id in own.vocabulary.items() - given.vocabulary.items()}
@@ -186,6 +206,31 @@ def _find_template_ids(encoder: LoadedEncoder, name: str) -> SpecialTokenIds:
     return dataclasses.replace(
         encoder.specials, begin=ids[0] if is_added[0] else -1, end=ids[-1] if is_added[-1] else -1
     )
+
+
+def _get_equivalent_tokenizer(encoder: LoadedEncoder, name: str) -> Tokenizer:
+    """Return a tokenizer that gives the IDs of the model's own, even if that is a Python class."""
+    assert encoder.library is not None  # noqa: S101
+    own, tokenizer = encoder.library.tokenizer, encoder.tokenizer
+    if own.is_fast:
+        return tokenizer
+    vocabulary = own.get_vocab()
+    tokens = sorted(vocabulary.keys() - set(own.all_special_tokens))
+    if type(own).__name__ == "EsmTokenizer":  # it matches its tokens anywhere in a sequence
+        backend = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, own.unk_token))
+        backend.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+        backend.add_special_tokens(own.all_special_tokens)
+        backend.add_tokens(tokens)
+        tokenizer = wrap_third_party_backend(backend, name=tokenizer.name, path=None)
+    sample = tokens[:: max(1, len(tokens) // NUM_PROBE_TOKENS)]
+    for text in (TOKENIZER_PROBE_TEXT, " ".join(sample), "".join(sample)):
+        if tokenizer.encode(text, stream="kept").ids != own.encode(text, add_special_tokens=False):
+            raise UserError(
+                f"the tokenizer of {name}, {type(own).__name__}, is not supported: it has no "
+                "equivalent in the tokenizers library",
+                "use a model that has a tokenizer.json",
+            )
+    return tokenizer
 
 
 def _get_config_changes(config: RunConfig, encoder: LoadedEncoder, run: Run) -> dict[str, Any]:

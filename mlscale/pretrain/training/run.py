@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
+MAX_UNREPORTED_UNKNOWN_FRACTION = 0.05
 REPORTED_METRIC_UNITS = {
     "validation_loss": "nats a masked token",
     "validation_perplexity": "per masked token",
@@ -259,6 +260,13 @@ def _make_validation(
             *arguments, maskable_space_ids=steps.maskable_space_ids
         )
         omitted += [] if token_batches else ["validation loss"]
+        targets = [target for batch in token_batches for target in batch.targets_M.tolist()]
+        unknown_fraction = targets.count(tokenizer.unk_id) / max(1, len(targets))
+        if unknown_fraction > MAX_UNREPORTED_UNKNOWN_FRACTION:
+            run.note(
+                f"{unknown_fraction:.0%} of the masked validation tokens are the unknown token: "
+                "the model's vocabulary does not cover this text, and the loss is misleadingly low"
+            )
     if omitted and corpus.held_out:  # otherwise, the corpus has reported the reason
         run.note(
             f"no {' and no '.join(omitted)}: the validation text is too short to mask; pass more "

@@ -16,6 +16,7 @@ from transformers import (
     AutoModelForMaskedLM,
     AutoTokenizer,
     BertTokenizer,
+    EsmTokenizer,
 )
 
 from mlscale.commands.pretrain import PRETRAIN_RUN_COMMAND
@@ -235,6 +236,28 @@ def test_init_from_initializes_every_new_weight(
     before = AutoModel.from_pretrained(source).get_input_embeddings().weight
     after = model.get_input_embeddings().weight
     torch.testing.assert_close(after, torch.cat([before, before.mean(0, keepdim=True)]))
+
+
+def test_init_from_reproduces_or_rejects_python_tokenizer(
+    configure: Configure, tmp_path: Path
+) -> None:
+    source = save_model(tmp_path / "source")
+    for file in source.glob("tokenizer*"):
+        file.unlink()
+    (source / "vocab.txt").write_text(
+        "\n".join(["<cls>", "<pad>", "<eos>", "<unk>", "<mask>", *"ACGT", "ACG"])
+    )
+    EsmTokenizer(source / "vocab.txt").save_pretrained(source)
+    config = configure(source)
+    encoder = load_initial_encoder(config, Run("", config))
+    assert encoder.tokenizer.encode("TACGAxx C").ids == [8, 9, 5, 3, 6]
+    assert (encoder.specials.begin, encoder.specials.end) == (0, 2)
+    assert any("unknown token" in note for note in train(config, tmp_path / "run")["notes"])
+    (source / "vocab.txt").write_text("\n".join(TOKENS))
+    settings = {"tokenizer_class": "BertJapaneseTokenizer", "subword_tokenizer_type": "character"}
+    (source / "tokenizer_config.json").write_text(json.dumps(settings))
+    with pytest.raises(UserError, match="BertJapaneseTokenizer, is not supported"):
+        load_initial_encoder(config, Run("", config))
 
 
 def test_init_from_defaults_yield_to_explicit_settings(
