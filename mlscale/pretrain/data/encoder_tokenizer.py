@@ -25,6 +25,7 @@ from mlscale.tokenize.tokenizer.splitting import (
 )
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 from mlscale.tokenize.tokenizer.variants import build_pre_tokenizer
+from mlscale.tokenize.tokenizer.vocabulary import to_byte_level
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -66,7 +67,10 @@ def build_encoder_tokenizer(source: Tokenizer, stream: TokenStream) -> EncoderTo
     document["model"] = _read_model(source)
     document["post_processor"] = _make_template(source, backend)
     document["truncation"] = document["padding"] = None
-    if _list_steps(document["normalizer"])[:1] != _make_whitespace_steps(stream)[:1]:
+    if (
+        _list_steps(document["normalizer"])[:1]
+        != _make_whitespace_steps(_get_space_chars(source, stream))[:1]
+    ):
         _add_whitespace_normalization(document, source, stream)
     document["pre_tokenizer"] = _make_pre_tokenizer(document["pre_tokenizer"], source, stream)
     return read_encoder_tokenizer(to_json(document), source, stream)
@@ -151,19 +155,25 @@ def _make_template(source: Tokenizer, backend: Backend) -> Step:
     )
 
 
-def _make_whitespace_steps(stream: TokenStream) -> list[Step]:
-    """Return normalizers that are equivalent to `" ".join(text.split())`.
+def _get_space_chars(source: Tokenizer, stream: TokenStream) -> str:
+    """Return the whitespace characters, plus the word-start marker if it is a removed token."""
+    marker = to_byte_level(WORD_START_MARKER) if source.byte_level else WORD_START_MARKER
+    is_removed = stream == "removed" and marker in source.vocabulary
+    return WHITESPACE + WORD_START_MARKER if is_removed else WHITESPACE
 
-    If spaces are removed, so is a literal word-start marker, which counts as a space token.
-    """
-    spaces = WHITESPACE + (WORD_START_MARKER if stream == "removed" else "")
+
+def _make_whitespace_steps(spaces: str) -> list[Step]:
+    """Return normalizers that collapse runs of the given characters and strip the text."""
     collapse = normalizers.Replace(Regex(f"[{_escape(spaces)}]+"), " ")
     return [_to_step(collapse), _to_step(normalizers.Strip())]
 
 
 def _add_whitespace_normalization(document: Step, source: Tokenizer, stream: TokenStream) -> None:
     """Collapse whitespace, and make special tokens leave the spaces around them intact."""
-    steps = [*_make_whitespace_steps(stream), *_list_steps(document["normalizer"])]
+    steps = [
+        *_make_whitespace_steps(_get_space_chars(source, stream)),
+        *_list_steps(document["normalizer"]),
+    ]
     if stream == "kept" and source.marker != CONTINUATION_PREFIX:
         # By default, the text is split at special tokens first, and each part would be stripped
         # and get a word-start marker. Match them in the normalized text instead.
@@ -184,7 +194,7 @@ def _move_prefix_space_to_normalizer(document: Step) -> list[Step]:
     """Stop the pre-tokenizer from adding a space to each part of a text; return its replacement."""
     steps = _list_steps(document["pre_tokenizer"])
     types = [step["type"] for step in steps]
-    collapse, strip = _make_whitespace_steps("kept")
+    collapse, strip = _make_whitespace_steps(WHITESPACE)
     replacement = [strip, _to_step(normalizers.Prepend(" "))]
     if types[:2] == ["WhitespaceSplit", "Metaspace"] and steps[1]["prepend_scheme"] == "always":
         steps = [{**steps[1], "split": True}, *steps[2:]]

@@ -23,6 +23,7 @@ from mlscale.core.data.labeled.columns import (
     TEXT_COLUMNS,
     TEXT_PAIR_COLUMNS,
 )
+from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES, detect_text_file, ensure_regular_file
 from mlscale.core.errors import UserError, find_closest_match
@@ -103,6 +104,8 @@ def _is_file(text: str) -> bool:
     try:
         if Path(text).is_file() or (Path(text).exists() and not Path(text).is_dir()):
             return True
+        if is_saved_dataset(Path(text)):
+            return True
     except (OSError, ValueError):  # too long to be a file name
         return False
     # Do not treat a mistyped file name, such as reviews.cvs, as a text.
@@ -119,7 +122,7 @@ def _is_file(text: str) -> bool:
 
 def _has_one_text_per_line(path: Path, name: str, config: PredictConfig) -> bool:
     """Return whether a file has one text per line: a .txt file, or one without a header."""
-    if config.text is not None or is_parquet(path) or is_workbook(path, name):
+    if config.text is not None or path.is_dir() or is_parquet(path) or is_workbook(path, name):
         return False
     suffixes = [suffix.lower() for suffix in Path(config.texts).suffixes]
     if TEXT_FILE_SUFFIX in suffixes:
