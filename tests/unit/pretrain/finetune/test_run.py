@@ -84,7 +84,7 @@ def test_finetune_runs_only_added_seeds_and_baselines(
     assert not (tmp_path / "tuned" / "kept").exists()
 
 
-@pytest.mark.parametrize("is_in_validation", [True, False])
+@pytest.mark.parametrize("is_in_validation", [pytest.param(True, marks=pytest.mark.slow), False])
 def test_finetune_does_not_mix_scores_that_count_absent_classes(
     config: FinetuneConfig, tmp_path: Path, is_in_validation: bool
 ) -> None:
