@@ -120,7 +120,7 @@ def test_sigint_stops_training_promptly_and_prints_resume_command(
     ("content", "flags", "message"),
     [
         ("", [], "corpus a.txt contains no words"),
-        ("a" * 2_000, [], "corpus a.txt contains no words"),
+        ("a" * 2_000, ["--long-words", "skip"], "longer than --max-word-chars 1,000"),
         ("abc def\n", ["--vocab-size", "8"], "--vocab-size 8 is too small for the 5 special"),
         ("abc\n", ["--model", "bpe,unigramm"], "'unigramm'"),
         ("a\0b\n", [], "a.txt is a binary file: byte 1"),

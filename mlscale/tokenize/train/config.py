@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from mlscale.core.config import opt
+from mlscale.core.config import opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.errors import UserError
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
@@ -76,11 +76,12 @@ class TrainConfig(VocabularyConfig):
     )
 
     def __post_init__(self) -> None:
-        """Validate the special tokens.
+        """Validate the fields and the special tokens.
 
         Raises:
-            UserError: A token is repeated, built in, or cannot be a special token.
+            UserError: A field is invalid, or a special token is repeated, built in or malformed.
         """
+        validate_fields(self)
         for index, token in enumerate(self.special_tokens):
             if token in SPECIAL_TOKENS:
                 problem, hint = "is built in", f"every vocabulary has {', '.join(SPECIAL_TOKENS)}"

@@ -57,6 +57,7 @@ def test_train_reserves_special_tokens_and_does_not_learn_them(tmp_path):
     ("settings", "message"),
     [
         ({"special_tokens": ("<a>", "<a>")}, "listed twice"),
+        ({"model": ("unigramm",)}, "unigramm"),
         ({"special_tokens": ("[MASK]",)}, "built in"),
         ({"special_tokens": ("<a> <b>",)}, "whitespace"),
         ({"special_tokens": ("#",)}, "regular token"),
