@@ -110,14 +110,15 @@ def detect_file_format(path: Path, errors: DecodeErrorMode = "strict") -> Corpus
 
 def is_json_sample(sample: str) -> bool:
     """Return whether the first `SAMPLE_CHARS` of a file are JSON or mostly JSON Lines."""
-    if "{" not in sample and "[" not in sample:
-        return False
     if _is_one_document(sample):
         return True
-    lines = [line for line in re.split(r"[\r\n]+", sample) if line.strip()]
+    if "{" not in sample and "[" not in sample:
+        return False
+    lines = list(filter(None, map(str.strip, sample.replace("\r", "\n").split("\n"))))
     if len(sample) == SAMPLE_CHARS and len(lines) > 1:
         lines.pop()  # truncated
-    return sum(JSON_LINE_PATTERN.fullmatch(line) is not None for line in lines) > len(lines) / 2
+    num_json = sum(bool(JSON_LINE_PATTERN.fullmatch(line)) for line in lines if line[0] in "{[")
+    return num_json > len(lines) / 2
 
 
 def _is_one_document(sample: str) -> bool:
