@@ -324,15 +324,16 @@ def main() -> None:
     source = parser.add_mutually_exclusive_group(required=True)
     source.add_argument("--tokenizer", type=Path)
     source.add_argument("--init-from", metavar="MODEL")
-    parser.add_argument("--tokens", type=int, default=16_384, help="per run, with --init-from")
+    parser.add_argument("--tokens", type=int, default=20_000, help="per run, with --init-from")
     parser.add_argument("--threads", type=int, default=2, help="with --init-from")
     parser.add_argument("--scales", default="very-low,medium")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=4)
-    parser.add_argument("--step-tokens", type=int, default=4_096)
+    parser.add_argument("--step-tokens", type=int, help="default: 4096, or 2048 with --init-from")
     parser.add_argument("--dtype", "--number-format", dest="number_format", default="auto")
     parser.add_argument("--reading", action="store_true")
     options = parser.parse_args()
+    options.step_tokens = options.step_tokens or (2_048 if options.init_from else 4_096)
     if options.init_from:
         compare_commands(options, resolve_dtype(options.number_format, "cpu"))
         return

@@ -17,6 +17,7 @@ from functools import lru_cache
 from itertools import accumulate, chain, repeat
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 from torch.nn import functional as F
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
@@ -33,6 +34,8 @@ VARLEN_KERNEL_DTYPES = (torch.bfloat16, torch.float16)
 MIN_COMPUTE_CAPABILITY = (8, 0)
 """Minimum CUDA compute capability of the variable-length kernel (Ampere)."""
 PACKED_ATTENTION_NAME = "mlscale_documents"
+DROPOUT_LEVELS = 2**16
+"""`attention_with_dropout` rounds its probability to a multiple of the inverse of this."""
 
 
 def _find_varlen_kernel() -> Callable[..., Any] | None:
@@ -116,6 +119,7 @@ def packed_attention(
     dropout: float = 0.0,
     scaling: float | None = None,
     sliding_window: int | None = None,
+    fast_dropout: bool = False,
     **_: Any,
 ) -> tuple[Tensor, None]:
     """Compute attention within each packed sequence and return the (1, P, H, D) output.
@@ -131,6 +135,8 @@ def packed_attention(
         scaling: Scale of the attention logits.
         sliding_window: A token attends to positions less than this distance away, or to all if
             None.
+        fast_dropout: Whether to use `attention_with_dropout` on CPUs. It samples other masks than
+            SDPA, so runs that started with SDPA must not.
     """
     # Use one kernel call for all sequences if possible.
     if can_use_varlen_kernel(q_1HPD, dropout):
@@ -144,11 +150,14 @@ def packed_attention(
     input_dtype = q_1HPD.dtype
     dtype = torch.float32 if q_1HPD.device.type == "cpu" else input_dtype
     split = [torch.split(x[0].transpose(0, 1).to(dtype), sizes) for x in (q_1HPD, k_1HPD, v_1HPD)]
+    attend: Callable[..., Tensor] = F.scaled_dot_product_attention
+    if fast_dropout and dropout and q_1HPD.device.type == "cpu":
+        attend = attention_with_dropout
     outputs = []
     for group, *rows in zip(groups, *split, strict=True):
         q_nHlD, k_nHlD, v_nHlD = (x_RHD.unflatten(0, group).transpose(1, 2) for x_RHD in rows)
         with torch.autocast(q_nHlD.device.type, enabled=False):
-            output_nHlD = F.scaled_dot_product_attention(
+            output_nHlD = attend(
                 q_nHlD,
                 k_nHlD,
                 v_nHlD,
@@ -158,6 +167,32 @@ def packed_attention(
             )
         outputs.append(output_nHlD.transpose(1, 2).flatten(0, 1))
     return torch.cat(outputs)[None].to(input_dtype), None
+
+
+def attention_with_dropout(
+    q_nHlD: Tensor,
+    k_nHlD: Tensor,
+    v_nHlD: Tensor,
+    *,
+    attn_mask: Tensor | None,
+    dropout_p: float,
+    scale: float | None,
+) -> Tensor:
+    """Compute SDPA with dropout on a CPU, where sampling PyTorch's mask costs as much as a matmul.
+
+    The mask takes 16 bits per element from a NumPy generator that PyTorch's generator seeds.
+    """
+    scores_nHll = (q_nHlD * (scale or q_nHlD.shape[-1] ** -0.5)) @ k_nHlD.mT
+    if attn_mask is not None:
+        scores_nHll = scores_nHll.masked_fill(~attn_mask, -torch.inf)
+    size, threshold = (
+        scores_nHll.numel(),
+        min(round(dropout_p * DROPOUT_LEVELS), DROPOUT_LEVELS - 1),
+    )
+    generator = np.random.SFC64(int(torch.randint(2**62, ())))
+    levels = generator.random_raw(-(-size // 4)).view(np.uint16)[:size]
+    keep_nHll = torch.from_numpy((levels >= threshold).view(np.uint8)).view(scores_nHll.shape)
+    return (scores_nHll.softmax(-1) * keep_nHll) @ v_nHlD / (1 - threshold / DROPOUT_LEVELS)
 
 
 def _sliding_window_mask(length: int, window: int | None, device: torch.device) -> Tensor | None:

@@ -181,6 +181,7 @@ class ThirdPartyObjective(MaskedLMObjective):
             "input_ids": inputs.ids_P[None],
             "position_ids": inputs.positions_P[None] + first,
             "groups": inputs.groups,
+            "fast_dropout": True,
         }
         if config.model_type not in ("distilbert", "modernbert"):
             arguments["token_type_ids"] = torch.zeros_like(inputs.ids_P[None])

@@ -10,6 +10,7 @@ from torch.nn import functional as F
 
 from mlscale.pretrain.model import attention
 from mlscale.pretrain.model.attention import (
+    attention_with_dropout,
     can_use_varlen_kernel,
     packed_attention,
     varlen_attention,
@@ -67,3 +68,23 @@ def test_varlen_kernel_requires_ampere_gpu(
 
 def test_varlen_kernel_is_unavailable_on_cpu() -> None:
     assert not can_use_varlen_kernel(torch.zeros(1, 2, 3, 8, dtype=torch.bfloat16), 0.0)
+
+
+def test_attention_with_dropout_drops_and_rescales_sdpa_weights() -> None:
+    torch.manual_seed(0)
+    q_nHlD, k_nHlD = torch.randn(2, 5, 3, 41, 41)
+    identity_nHlD = torch.eye(41).expand(5, 3, 41, 41)  # the output equals the attention weights
+    mask_ll = torch.ones(41, 41, dtype=torch.bool).triu(-9)
+    arguments = q_nHlD, k_nHlD, identity_nHlD
+    expected = F.scaled_dot_product_attention(*arguments, attn_mask=mask_ll)
+    outputs = []
+    for seed in (1, 1, 2):
+        torch.manual_seed(seed)
+        outputs.append(
+            attention_with_dropout(*arguments, attn_mask=mask_ll, dropout_p=0.25, scale=None)
+        )
+    is_kept = outputs[0] > 0
+    torch.testing.assert_close(outputs[0], is_kept * expected / 0.75)
+    assert is_kept[expected > 0].float().mean().item() == pytest.approx(0.75, abs=0.01)
+    assert torch.equal(outputs[0], outputs[1])
+    assert not torch.equal(outputs[0], outputs[2])
