@@ -5,8 +5,8 @@ Run: python benchmarks/pretrain.py TEXT --init-from distilbert/distilbert-base-u
 Each method is a separate process that imports its libraries, loads the model, tokenizes the text,
 validates, trains for one epoch, validates again, and saves a checkpoint and the model. Both use the
 same text, dtype, thread count, dropout (the model's), masking rate, fused AdamW, gradient clipping,
-mean sequence length, and tokens per step in one micro-batch. The default of 2,048 tokens per step is
-faster on a CPU than 4,096 for both. The methods alternate.
+mean sequence length, and tokens per step in one micro-batch. The default of 2,048 tokens per step
+is faster on a CPU than 4,096 for both. The methods alternate.
 
 The `Trainer` follows `run_mlm.py`: it concatenates the text and splits it into blocks of equal
 length, so it needs no padding and no attention mask. mlscale's sequences are documents of whole
