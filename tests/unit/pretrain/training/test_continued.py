@@ -238,6 +238,7 @@ def test_init_from_initializes_every_new_weight(
     torch.testing.assert_close(after, torch.cat([before, before.mean(0, keepdim=True)]))
 
 
+@pytest.mark.slow
 def test_init_from_reproduces_or_rejects_python_tokenizer(
     configure: Configure, tmp_path: Path
 ) -> None:
