@@ -324,7 +324,7 @@ def main() -> None:
     source = parser.add_mutually_exclusive_group(required=True)
     source.add_argument("--tokenizer", type=Path)
     source.add_argument("--init-from", metavar="MODEL")
-    parser.add_argument("--tokens", type=int, default=20_000, help="per run, with --init-from")
+    parser.add_argument("--tokens", type=int, default=16_384, help="per run, with --init-from")
     parser.add_argument("--threads", type=int, default=2, help="with --init-from")
     parser.add_argument("--scales", default="very-low,medium")
     parser.add_argument("--rounds", type=int, default=3)
