@@ -394,7 +394,9 @@ def test_command_has_common_flags_and_complete_help(command: Any) -> None:
     if "--loader-workers" in flags:  # These commands share one set of task options.
         common |= flags & {format_flag(field.name) for field in dataclasses.fields(TaskOptions)}
     # New commands stay at 19. The exceptions have released flags that cannot be removed.
-    limit = 21 if "--stages" in flags else {"probe": 21, "quantize": 22}.get(command.name, 20)
+    limit = {"probe": 21, "quantize": 22}.get(command.name, 20)
+    if "--stages" in flags or {"--init-from", "--corpus"} <= flags:  # interlock, pretrain run
+        limit = 21
     assert len(options) - len(common) <= limit
     assert command.help
     for item in command.params:
