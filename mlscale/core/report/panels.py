@@ -48,6 +48,8 @@ METRIC_TITLES = {
     "train_loss": "Training loss",
     "validation_nll_per_char": "Validation NLL per character",
     "validation_words_right": "Validation word accuracy",
+    "initial_validation_nll_per_char": "Initial validation NLL per character",
+    "initial_validation_words_right": "Initial validation word accuracy",
     "waited_s": "Communication wait time (s)",
 }
 """Titles of the logged keys that are not readable once underscores are replaced."""
