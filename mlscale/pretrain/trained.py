@@ -89,6 +89,11 @@ class LoadedEncoder:
         model_limit = get_max_sequence_length(self.model)
         return model_limit if self.library is None else min(model_limit, self.library.max_length)
 
+    @property
+    def num_embeddings(self) -> int:
+        """Number of token embeddings, which excludes tokens added only to the tokenizer."""
+        return int(self.model.config.get_text_config().vocab_size)
+
     @functools.cached_property
     def input_tokenizer(self) -> TransformersTokenizer:
         """The Transformers tokenizer that builds the model's inputs, as it does outside mlscale."""
@@ -119,8 +124,21 @@ class LoadedEncoder:
             texts: One or two strings per example.
             length: Maximum sequence length, including special tokens. Sequences are truncated to
                 this or to the model's limit, whichever is lower.
+
+        Raises:
+            UserError: A text contains a token that the model has no embedding for.
         """
-        return self.input_tokenizer.tokenize_batch(texts, min(length, self.max_length))
+        inputs = self.input_tokenizer.tokenize_batch(texts, min(length, self.max_length))
+        max_id = max((int(text.ids_T.max(initial=0)) for text in inputs), default=0)
+        if max_id >= self.num_embeddings:
+            token = self.input_tokenizer.tokenizer.convert_ids_to_tokens(max_id)
+            raise UserError(
+                f"the model has {self.num_embeddings:,} token embeddings, but its tokenizer gives "
+                f"{token!r} the ID {max_id}",
+                "after add_tokens, call model.resize_token_embeddings(len(tokenizer)) and save the "
+                "model, or train the new tokens with `mlscale pretrain run --init-from`",
+            )
+        return inputs
 
     def collate(self, texts: Sequence[TokenizedInput], *, multiple: int = 1) -> dict[str, Tensor]:
         """Pad tokenized texts into the keyword arguments of `model(**batch)`.

@@ -13,6 +13,7 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.grid import GridProgress, JobGrid, run_grid
+from mlscale.pretrain.finetune.finetuner import tokenize_examples
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
     PRETRAINED_MODEL,
@@ -62,6 +63,9 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     trained = load_trained(config.ckpt, legacy=legacy)
     task = load_configured_task(config)
     check_dataset_unchanged(task, run.records)
+    if max(trained.tokenizer.vocabulary.values()) >= trained.num_embeddings:
+        for split in (select_train_examples(task, config), task.dev, task.test):
+            tokenize_examples(trained, task, split, config.length)  # fail before the jobs start
     run.note(task.source.format_summary())
     for note in (*trained.notes, *task.notes):
         run.note(note)

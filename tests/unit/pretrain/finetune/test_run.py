@@ -2,12 +2,14 @@
 
 import dataclasses
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from inline_engine import InlineEngine
+from transformers import AutoTokenizer
 
 from mlscale.core.config import SeededConfig
 from mlscale.core.engine.jobs import (
@@ -27,6 +29,7 @@ from mlscale.pretrain.finetune.job import (
 )
 from mlscale.pretrain.finetune.model import get_candidate_model_dir, select_best_model
 from mlscale.pretrain.finetune.stored_scores import retrain_outdated_models
+from mlscale.pretrain.trained import find_model_dir, load_trained
 
 EXECUTED_JOBS: list[str] = []
 
@@ -178,3 +181,16 @@ def test_finetune_retrains_legacy_head_models_only_in_unfinished_run(
         keys[3]: [],
     }
     assert len(run.notes) == 1
+
+
+def test_finetune_rejects_added_tokens_without_embeddings_before_any_job(
+    config: FinetuneConfig, tmp_path: Path
+) -> None:
+    model_dir = shutil.copytree(find_model_dir(config.ckpt, ""), tmp_path / "extended")
+    tokenizer = AutoTokenizer.from_pretrained(model_dir, trust_remote_code=True)
+    tokenizer.add_tokens(["to write"])
+    tokenizer.save_pretrained(model_dir)
+    assert load_trained(model_dir).tokenize([["to read"]])  # other texts still work
+    with pytest.raises(UserError, match="gives 'to write' the ID"):
+        run_finetune(dataclasses.replace(config, ckpt=model_dir), tmp_path / "tuned")
+    assert not EXECUTED_JOBS
