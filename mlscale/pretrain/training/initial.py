@@ -18,6 +18,8 @@ from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.seeding import derive_seed
 from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, quiet_transformers
 from mlscale.pretrain.boundaries import TOKENIZER_PROBE_TEXT, sample_whole_word_mask
+from mlscale.pretrain.export import MODEL_DIR_NAME
+from mlscale.pretrain.finetune.model import FINETUNE_METADATA_KEY
 from mlscale.pretrain.remote_code import read_model_config
 from mlscale.pretrain.trained import find_model_dir, load_trained
 from mlscale.pretrain.training.config import DEFAULT_SEQUENCE_LENGTH, MODEL_SCALES
@@ -52,6 +54,11 @@ def load_initial_encoder(config: RunConfig, run: Run) -> LoadedEncoder:
         UserError: The model cannot be loaded, is not an encoder, or conflicts with an option.
     """
     name = str(config.init_from)
+    if run.path and Path(name).resolve() in (
+        run.path.resolve(),
+        run.path.resolve() / MODEL_DIR_NAME,
+    ):
+        raise UserError(f"--init-from {name} is the output of this run", "choose another --out DIR")
     model_dir = find_model_dir(_resolve_source(name, weights=False), INIT_FROM_HINT)
     model_config = _load_encoder_config(model_dir, name)
     _check_model_options(config, model_config)
@@ -68,6 +75,7 @@ def load_initial_encoder(config: RunConfig, run: Run) -> LoadedEncoder:
     for note in encoder.notes:
         run.note(note)
     _initialize_heads(encoder, name, run)
+    _reset_task_settings(encoder.model.config)
     if encoder.library is not None:
         encoder = dataclasses.replace(
             encoder,
@@ -187,6 +195,14 @@ def _initialize_heads(encoder: LoadedEncoder, name: str, run: Run) -> None:
         run.note("the word-boundary head is not saved with a model, so it is randomly initialized")
 
 
+def _reset_task_settings(config: Any) -> None:
+    """Remove the labels and loss of a fine-tuned source, which a later task head would inherit."""
+    defaults = transformers.PreTrainedConfig()
+    for key in ("id2label", "label2id", "problem_type"):
+        setattr(config, key, getattr(defaults, key))
+    vars(config).pop(FINETUNE_METADATA_KEY, None)
+
+
 def _find_template_ids(encoder: LoadedEncoder, name: str) -> SpecialTokenIds:
     """Return the special token IDs, with those that the tokenizer actually puts around a text."""
     assert encoder.library is not None  # noqa: S101
@@ -237,7 +253,7 @@ def _get_config_changes(config: RunConfig, encoder: LoadedEncoder, run: Run) -> 
     """Return the model settings that added tokens and the `dropout` setting require."""
     settings, changes = encoder.model.config, dict[str, Any]()
     size = max(*encoder.tokenizer.vocabulary.values(), *dataclasses.astuple(encoder.specials)) + 1
-    num_rows = settings.get_text_config().vocab_size
+    num_rows = encoder.num_embeddings
     if size > num_rows:
         changes["vocab_size"] = size
         run.note(

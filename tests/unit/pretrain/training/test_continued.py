@@ -274,3 +274,23 @@ def test_init_from_defaults_yield_to_explicit_settings(
     config = configure(source, length=97)
     with pytest.raises(UserError, match="96 tokens"):
         load_initial_encoder(config, Run("", config))
+
+
+def test_initial_encoder_drops_the_task_of_a_finetuned_source(
+    configure: Configure, tmp_path: Path
+) -> None:
+    source = save_model(tmp_path / "source")
+    task = {"id2label": {0: "score"}, "problem_type": "regression", "mlscale_finetuned": {}}
+    file = source / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | task))
+    config = configure(source)
+    settings = load_initial_encoder(config, Run("pretrain.run", config)).model.config
+    assert (settings.num_labels, settings.problem_type) == (2, None)
+    assert "mlscale_finetuned" not in settings.to_dict()
+
+
+def test_continued_run_rejects_its_own_output_as_source(
+    configure: Configure, tmp_path: Path
+) -> None:
+    with pytest.raises(UserError, match="is the output of this run"):
+        train(configure(tmp_path / "run" / "model"), tmp_path / "run")
