@@ -189,7 +189,8 @@ def write_tokenizer(
         TOKENIZER_CONFIG: to_json(settings) + "\n",
     }
     if tokenizer.facts:
-        spaces = "removed" if stream == "removed" else tokenizer.facts["spaces"]
+        kept_spaces = "default" if tokenizer.facts["spaces"] == "default" else "prime"
+        spaces = "removed" if stream == "removed" else kept_spaces
         metadata = tokenizer.facts | {"spaces": spaces, "lossless": False}
         files[METADATA_FILE] = to_json(metadata) + "\n"
     for name, content in files.items():

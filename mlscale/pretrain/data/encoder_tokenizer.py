@@ -67,10 +67,7 @@ def build_encoder_tokenizer(source: Tokenizer, stream: TokenStream) -> EncoderTo
     document["model"] = _read_model(source)
     document["post_processor"] = _make_template(source, backend)
     document["truncation"] = document["padding"] = None
-    if (
-        _list_steps(document["normalizer"])[:1]
-        != _make_whitespace_steps(_get_space_chars(source, stream))[:1]
-    ):
+    if not _has_whitespace_normalization(document, source, stream):
         _add_whitespace_normalization(document, source, stream)
     document["pre_tokenizer"] = _make_pre_tokenizer(document["pre_tokenizer"], source, stream)
     return read_encoder_tokenizer(to_json(document), source, stream)
@@ -166,6 +163,17 @@ def _make_whitespace_steps(spaces: str) -> list[Step]:
     """Return normalizers that collapse runs of the given characters and strip the text."""
     collapse = normalizers.Replace(Regex(f"[{_escape(spaces)}]+"), " ")
     return [_to_step(collapse), _to_step(normalizers.Strip())]
+
+
+def _has_whitespace_normalization(document: Step, source: Tokenizer, stream: TokenStream) -> bool:
+    """Return whether `_add_whitespace_normalization` was already applied for this stream."""
+    collapse, _ = _make_whitespace_steps(_get_space_chars(source, stream))
+    if _list_steps(document["normalizer"])[:1] != [collapse]:
+        return False
+    if stream == "removed" or source.marker == CONTINUATION_PREFIX:
+        return True
+    # The tokenizer of an encoder without space tokens strips the text around its special tokens.
+    return any(token["special"] and token["normalized"] for token in document["added_tokens"])
 
 
 def _add_whitespace_normalization(document: Step, source: Tokenizer, stream: TokenStream) -> None:

@@ -5,15 +5,16 @@ import random
 import numpy as np
 import pytest
 from encoder_exports import TEXTS, TOKENIZER_KINDS, is_supported, load_source_tokenizer
-from transformers import DataCollatorWithPadding
+from transformers import AutoTokenizer, DataCollatorWithPadding
 
 from mlscale.pretrain.boundaries import WordAlignment, get_boundary_method
 from mlscale.pretrain.data.corpus import write_tokenized_documents
 from mlscale.pretrain.data.encoder_tokenizer import build_encoder_tokenizer
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
-from mlscale.pretrain.export import make_transformers_tokenizer
+from mlscale.pretrain.export import make_transformers_tokenizer, write_tokenizer
 from mlscale.tokenize.encoding.reader import open_ids
 from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 CASES = [
     (kind, boundary)
@@ -119,3 +120,16 @@ def test_boundary_tokenizer_gives_the_same_ids_for_every_input_form(kind, build)
         collated = DataCollatorWithPadding(library)([library(first, second), library(second)])
         for batch in (padded, collated):
             np.testing.assert_array_equal(batch["boundary_ids"], [pair, expected])
+
+
+@pytest.mark.parametrize("kind", ["bpe", "bytes"])
+def test_export_without_spaces_can_be_reused_with_space_tokens(kind, build, tmp_path):
+    source, _, expected = build(kind, "space-token")
+    for stream in ("removed", "kept"):
+        (tmp_path / stream).mkdir()
+        write_tokenizer(source, stream, tmp_path / stream, 512)
+        source = load_tokenizer(tmp_path / stream)
+    text = "cold [MASK]  water [SEP] past"
+    library = AutoTokenizer.from_pretrained(tmp_path / "kept")
+    assert library(text)["input_ids"] == expected(text)["input_ids"]
+    assert source.spaces == "prime"
