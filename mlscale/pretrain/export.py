@@ -77,15 +77,15 @@ def export_model(
         return
     config: Any = model.config
     model_dir = run.path / MODEL_DIR_NAME
+    # A fine-tuned `finetune-only` model has a boundary embedding, which the name does not imply.
+    method = initial.boundary if initial else get_boundary_method(boundary)
     with staged_directory(model_dir) as staging_dir:
         if initial is not None and initial.library is not None:
-            method = initial.boundary
             prefix = model.base_model_prefix
             pooler = {f"{prefix}.{name}": weight for name, weight in initial.pooler.items()}
             write_model(model, staging_dir, "MaskedLM", pooler | model.state_dict())
             save_transformers_tokenizer(initial.library.tokenizer, staging_dir)
         else:
-            method = get_boundary_method(boundary)
             config.mlscale_boundary = boundary
             if hasattr(config, "classifier_pooling"):
                 config.classifier_pooling = "mean"  # pretraining does not train the [CLS] position

@@ -10,7 +10,10 @@ from safetensors import SafetensorError
 from transformers import AutoTokenizer
 
 from mlscale.core.errors import WorkFailed
-from mlscale.pretrain.export import staged_directory, write_tokenizer
+from mlscale.core.runs import open_run
+from mlscale.pretrain.export import export_model, staged_directory, write_tokenizer
+from mlscale.pretrain.trained import load_trained
+from mlscale.pretrain.training.config import RunConfig
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
@@ -75,3 +78,14 @@ def test_staged_directory_keeps_existing_model_when_disk_is_full(tmp_path: Path)
         write()
     assert [path.name for path in tmp_path.iterdir()] == ["model"]
     assert (tmp_path / "model" / "config.json").read_text() == "whole"
+
+
+def test_export_keeps_the_boundary_embedding_that_finetuning_added(
+    write_model_dir: Callable[[str], Path], tmp_path: Path
+) -> None:
+    initial = load_trained(write_model_dir("finetune-only")).for_finetuning()
+    run = open_run("pretrain.run", RunConfig(), out=tmp_path / "continued")
+    export_model(initial.model, initial.tokenizer, "removed", "finetune-only", run, initial=initial)
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "continued/model", trust_remote_code=True)
+    expected = initial.inputs(["a short text"])["boundary_ids"].tolist()
+    assert tokenizer(["a short text"])["boundary_ids"] == expected
