@@ -6,6 +6,8 @@ can come from anywhere, so a `trust` setting stored in them is never honored.
 
 from __future__ import annotations
 
+import os
+import sysconfig
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -77,13 +79,35 @@ def check_config_file_trust(
             "if you trust the files that it references, pass --trust",
         )
     for name, value in _iter_code_references(settings):
-        is_authorized = name in typed or (name == "task" and TRUST_FIELD in typed)
-        if not is_authorized and is_untrusted_reference(value, file):
+        is_authorized = name in typed or (name in ("env", "task") and TRUST_FIELD in typed)
+        is_untrusted = is_untrusted_env if name == "env" else is_untrusted_reference
+        if not is_authorized and is_untrusted(value, file):
             flag = format_shell_command([format_flag(name), value])
             raise UserError(
                 f"{file} references code in an untrusted directory: {value}",
                 f"if you trust this code, pass it on the command line: {flag}",
             )
+
+
+def is_file_reference(reference: str) -> bool:
+    """Return whether a reference has the form `FILE.py:name`."""
+    return reference.rpartition(":")[0].endswith(".py")
+
+
+def is_untrusted_env(reference: str, file: Path) -> bool:
+    """Return whether a config file may not name an environment.
+
+    The config file also supplies the keyword arguments of `FILE.py:FUNCTION`, so the function must
+    be part of the user's project: under the working directory, and not in an installed library.
+    """
+    if is_file_reference(reference):
+        source = Path(os.path.abspath(reference.rpartition(":")[0]))  # noqa: PTH100 - keeps links
+        resolved = source.resolve()
+        is_library = not {"site-packages", "dist-packages"}.isdisjoint(resolved.parts)
+        is_stdlib = resolved.is_relative_to(Path(sysconfig.get_path("stdlib")).resolve())
+        if is_library or is_stdlib or not source.is_relative_to(Path.cwd()):
+            return True
+    return is_untrusted_reference(reference, file)
 
 
 def is_untrusted_reference(reference: str, file: Path) -> bool:

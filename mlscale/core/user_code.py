@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import importlib.util
+import os
 import sys
 import traceback
 from pathlib import Path
@@ -12,11 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, find_closest_match, summarize_error
 from mlscale.core.inputs import watch_user_code
+from mlscale.core.native_output import STDOUT_FD
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from types import ModuleType
 
+STDERR_FD = 2
 LIBRARY_PATH_PREFIXES = (str(Path(__file__).parents[1]), sys.prefix, sys.base_prefix, "<")
 """Prefixes of source files that are not the user's own, for locating an error."""
 
@@ -65,16 +68,45 @@ def translate_user_errors(action: str) -> Iterator[None]:
     except UserError:
         raise
     except (Exception, SystemExit) as error:  # a script may exit when it is imported
-        frames = traceback.extract_tb(error.__traceback__)
-        user_frames = [
-            frame for frame in frames if not frame.filename.startswith(LIBRARY_PATH_PREFIXES)
-        ]
-        hint = (
-            f"raised at {user_frames[-1].filename}:{user_frames[-1].lineno}"
-            if user_frames
-            else None
-        )
+        hint = locate_user_error(error)
         raise UserError(f"{action} failed: {summarize_error(error)}", hint) from error
+
+
+def locate_user_error(error: BaseException) -> str | None:
+    """Return a hint with the last line of the user's own code in a traceback, if there is one."""
+    frames = traceback.extract_tb(error.__traceback__)
+    user_frames = [
+        frame for frame in frames if not frame.filename.startswith(LIBRARY_PATH_PREFIXES)
+    ]
+    if not user_frames:
+        return None
+    return f"raised at {user_frames[-1].filename}:{user_frames[-1].lineno}"
+
+
+@contextlib.contextmanager
+def isolate_user_output() -> Iterator[None]:
+    """Send everything that Python code, C code or a child process prints to stderr."""
+    _flush_stdout()
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # the process was started without stdout or stderr
+            saved_fd = os.dup(STDOUT_FD)
+            stack.callback(os.close, saved_fd)
+            os.dup2(STDERR_FD, STDOUT_FD)
+            stack.callback(os.dup2, saved_fd, STDOUT_FD)
+        stack.callback(_flush_stdout)
+        with contextlib.redirect_stdout(sys.stderr):
+            yield
+
+
+def _flush_stdout() -> None:
+    """Flush the stdout buffers of Python and of the C library."""
+    if sys.__stdout__ is not None:
+        with contextlib.suppress(OSError, ValueError):
+            sys.__stdout__.flush()
+    if os.name == "posix":
+        import ctypes
+
+        ctypes.CDLL(None).fflush(None)
 
 
 def import_user_module(name: str) -> ModuleType:

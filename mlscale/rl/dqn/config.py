@@ -14,6 +14,10 @@ PolicyName = Literal["random", "mbe", "oracle"]
 WeightInitName = Literal["glorot", "spread"]
 EngineName = Literal["local", "ray"]
 
+EPISODE_CAP_HELP = (
+    "Truncate episodes after this many steps. Default: 10,000 if the environment has no time limit."
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerConfig:
@@ -280,10 +284,35 @@ class RndConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AgentConfig(SeededConfig):
+class EnvConfig(SeededConfig):
+    """The environment and its success criterion."""
+
+    env: str = opt(
+        "MountainCar-v0",
+        help=(
+            "Gymnasium environment with discrete actions: a registered ID, module:ID to import the "
+            "module that registers it, or FILE.py:FUNCTION that returns it."
+        ),
+        metavar="ENV",
+    )
+    env_kwargs: dict | None = opt(  # type: ignore[type-arg]
+        None,
+        help="Keyword arguments of the environment, as a JSON object or KEY=VALUE,KEY=VALUE.",
+        flag=False,
+    )
+    success_return: float | None = opt(
+        None,
+        help=(
+            "Minimum return of a successful episode. Default: the environment's is_success info "
+            "or reward threshold."
+        ),
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentConfig(EnvConfig):
     """Environment and agent settings shared by `rl train` and `rl study`."""
 
-    env: str = opt("MountainCar-v0", help="Gymnasium environment ID.", metavar="ID")
     steps: int = opt(
         80_000, help="Total environment steps per training run.", ge=1, may_change=True
     )
@@ -371,10 +400,36 @@ class StudyConfig(AgentConfig):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EvalConfig(SeededConfig):
-    """Config of `mlscale rl eval`."""
+class StoredAgentConfig(SeededConfig):
+    """The training run and environment overrides shared by `rl eval` and `rl watch`."""
 
     run: Path = opt(help="Run directory of `mlscale rl train`.", argument=True, metavar="RUN")
+    env: str | None = opt(
+        None,
+        help="Environment as ID, module:ID or FILE.py:FUNCTION. Default: that of the run.",
+        metavar="ENV",
+    )
+    env_kwargs: dict | None = opt(  # type: ignore[type-arg]
+        None,
+        help=(
+            "Keyword arguments of the environment that override those of the run, as a JSON "
+            "object or KEY=VALUE,KEY=VALUE. {} removes all of them."
+        ),
+        flag=False,
+    )
+    success_return: float | None = opt(
+        None, help="Minimum return of a successful episode. Default: the run's criterion."
+    )
+    max_episode_steps: int | None = opt(None, help=EPISODE_CAP_HELP, ge=1)
+    trust: bool = opt(
+        False, help="Allow the run to import its environment's code from any directory."
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EvalConfig(StoredAgentConfig):
+    """Config of `mlscale rl eval`."""
+
     episodes: int = opt(100, help="Number of evaluation episodes.", ge=1)
     epsilon: float = opt(
         0.0, help="Probability of taking a random action during evaluation.", ge=0, le=1
@@ -382,13 +437,13 @@ class EvalConfig(SeededConfig):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ExplorationConfig(SeededConfig):
+class ExplorationConfig(EnvConfig):
     """Config of `mlscale rl explore`."""
 
     policies: tuple[PolicyName, ...] = opt(
         ("random", "mbe", "oracle"), help="Comma-separated exploration policies to compare."
     )
-    env: str = opt("MountainCar-v0", help="Gymnasium environment ID.", metavar="ID")
+    max_episode_steps: int | None = opt(None, help=EPISODE_CAP_HELP, ge=1)
     episodes: int = opt(50, help="Number of episodes per policy and seed.", ge=1)
     seeds: int = opt(
         3, help="Number of runs per policy, with consecutive seeds starting at --seed.", ge=1
@@ -408,10 +463,9 @@ class ExplorationConfig(SeededConfig):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WatchConfig(SeededConfig):
+class WatchConfig(StoredAgentConfig):
     """Config of `mlscale rl watch`."""
 
-    run: Path = opt(help="Run directory of `mlscale rl train`.", argument=True, metavar="RUN")
     episodes: int = opt(1, help="Number of episodes to record.", ge=1)
     max_steps: int = opt(10_000, help="Maximum number of environment steps in the video.", ge=1)
     format: Literal["mp4", "gif"] = opt("mp4", help="Video file format (requires the video extra).")

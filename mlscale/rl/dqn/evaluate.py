@@ -5,7 +5,7 @@ Shape suffixes: L environments (always one, because parallel episodes would favo
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -16,10 +16,18 @@ from mlscale.core.intervals import mean_interval
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.stored_runs import read_run
-from mlscale.core.trust import format_resume_command, is_untrusted_reference
+from mlscale.core.trust import format_resume_command
+from mlscale.core.user_code import isolate_user_output
 from mlscale.rl.dqn.config import TrainConfig
+from mlscale.rl.dqn.envs.inspection import (
+    describe_environment,
+    inspect_environment,
+    note_capped_episodes,
+    note_unknown_success,
+)
+from mlscale.rl.dqn.envs.stored import resolve_stored_env
 from mlscale.rl.dqn.learning.networks import NumpyNetwork, load_prefixed_state_dict, make_q_network
-from mlscale.rl.dqn.training.environments import VectorEnv, get_success_criterion
+from mlscale.rl.dqn.training.environments import VectorEnv
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,35 +36,71 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.core.runs import Run
-    from mlscale.rl.dqn.config import EvalConfig
-    from mlscale.rl.dqn.training.environments import FinishedEpisode, SuccessCriterion
+    from mlscale.rl.dqn.config import EvalConfig, StoredAgentConfig
+    from mlscale.rl.dqn.envs.inspection import EnvInfo
+    from mlscale.rl.dqn.training.environments import FinishedEpisode
 
 
+class StoredAgent(NamedTuple):
+    """A trained agent and the environment in which to run it.
+
+    Attributes:
+        config: The settings of the training run, with any environment overrides applied.
+        step: Environment step of the checkpoint.
+        q_network: The online Q-network.
+        env_info: Properties of the environment.
+        directory: Working directory of the environment's code, if it is not the current one.
+    """
+
+    config: TrainConfig
+    step: int
+    q_network: NumpyNetwork
+    env_info: EnvInfo
+    directory: Path | None
+
+    def describe(self, run: Run) -> dict[str, Any]:
+        """Return the protocol entries of the episodes in `run`, and note if success is unknown."""
+        is_known = any(record["success"] is not None for record in run.records)
+        if not is_known:
+            note_unknown_success(run)
+        return {
+            **describe_environment(self.config),
+            "agent": self.config.agent,
+            "trained_steps": self.step,
+            "success": self.env_info.success.describe(is_known=is_known),
+        }
+
+
+@isolate_user_output()
 def run(config: EvalConfig, run: Run) -> Result:
     """Evaluate the latest checkpoint of a training run.
 
     Raises:
-        UserError: The directory is not an `rl train` run, or it has no checkpoint.
+        UserError: The agent or its environment cannot be loaded; see `load_agent`.
+        WorkFailed: The environment failed or returned an invalid value.
     """
-    train_config, step = find_latest_checkpoint(config.run)
-    envs = VectorEnv(train_config.env, 1, derive_seed(config.seed, "eval"))
-    success = get_success_criterion(train_config.env)
+    agent = load_agent(config, run)
+    cap = agent.env_info.get_episode_cap(config.max_episode_steps)
+    seed = derive_seed(config.seed, "eval")
+    envs = VectorEnv(agent.config, 1, seed, max_episode_steps=cap, directory=agent.directory)
     run.rewind(0)
+    num_capped = 0
     try:
-        q_network = load_q_network(config.run, step, train_config, envs.obs_dim, envs.num_actions)
-        for index, ended in enumerate(_run_episodes(config, envs, q_network)):
+        for index, ended in enumerate(_run_episodes(config, envs, agent.q_network)):
+            num_capped += ended.capped
             run.log(
                 {
                     "episode": index,
                     "return": ended.episode_return,
                     "length": ended.length,
-                    "success": success(ended.episode_return, terminated=ended.terminated),
+                    "success": envs.success(ended),
                 }
             )
             run.reporter.progress(index + 1, config.episodes, f"return {ended.episode_return:g}")
     finally:
         envs.close()
-    return _build_result(config, run, train_config, step, success)
+    note_capped_episodes(run, num_capped, cap)
+    return _build_result(config, run, agent, cap)
 
 
 def _run_episodes(
@@ -74,9 +118,7 @@ def _run_episodes(
             yield ended
 
 
-def _build_result(
-    config: EvalConfig, run: Run, train_config: TrainConfig, step: int, success: SuccessCriterion
-) -> Result:
+def _build_result(config: EvalConfig, run: Run, agent: StoredAgent, cap: int | None) -> Result:
     returns_N = np.array([float(record["return"]) for record in run.records])
     num_episodes = len(returns_N)
     metrics = {
@@ -93,14 +135,26 @@ def _build_result(
     if successes:
         metrics["successes"] = Metric(sum(successes), "episodes", num_episodes)
     protocol = {
-        "env": train_config.env,
-        "agent": train_config.agent,
-        "trained_steps": step,
+        **agent.describe(run),
         "epsilon": config.epsilon,
-        "success": success.describe(),
+        **({"max_episode_steps": cap} if cap else {}),
         "interval": "95% t-interval over the evaluation episodes of one training run",
     }
     return Result(study=run.study, metrics=metrics, protocol=protocol)
+
+
+def load_agent(config: StoredAgentConfig, run: Run) -> StoredAgent:
+    """Load the latest checkpoint of a training run, and check its environment.
+
+    Raises:
+        UserError: The directory is not an `rl train` run or has no valid checkpoint, or the
+            environment requires `--trust`, is invalid or does not match the network.
+    """
+    train_config, step = find_latest_checkpoint(config.run)
+    train_config, directory = resolve_stored_env(config, train_config, run)
+    info = inspect_environment(train_config, run, directory)
+    q_network = load_q_network(config.run, step, train_config, info.obs_dim, info.num_actions)
+    return StoredAgent(train_config, step, q_network, info, directory)
 
 
 def find_latest_checkpoint(path: Path) -> tuple[TrainConfig, int]:
@@ -122,13 +176,6 @@ def find_latest_checkpoint(path: Path) -> tuple[TrainConfig, int]:
             f"resume with: {format_resume_command(path, stored.config)}",
         )
     config = from_dict(TrainConfig, stored.config, where=str(path / "config.json"))
-    if ":" in config.env and is_untrusted_reference(config.env, path / "config.json"):
-        raise UserError(
-            f"{path} uses the environment {config.env}, whose untrusted code is bundled with the "
-            "run",
-            "if you trust the code, install it as a package or move it to one of your own "
-            "directories",
-        )
     return config, steps[-1]
 
 
@@ -138,10 +185,17 @@ def load_q_network(
     """Load the online Q-network from the checkpoint at `step` in the run directory `path`.
 
     Raises:
-        UserError: The checkpoint is corrupt.
+        UserError: The checkpoint is corrupt, or its network does not match the environment.
     """
     rng = make_rng(0, "overwritten")
     network = make_q_network(obs_dim, num_actions, train_config.learn, rng)
     tensors, _ = load_checkpoint(path / "checkpoints", step)
-    load_prefixed_state_dict(network, "online", tensors)
+    try:
+        load_prefixed_state_dict(network, "online", tensors)
+    except RuntimeError:
+        raise UserError(
+            f"the Q-network in {path} does not match {train_config.env}, which has {obs_dim:,} "
+            f"observation values and {num_actions:,} actions",
+            "use an environment with the same observation and action spaces as in training",
+        ) from None
     return NumpyNetwork(network)

@@ -6,9 +6,14 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.results import Result
-from mlscale.rl.dqn.replay.buffer import warn_if_buffer_exceeds_ram
-from mlscale.rl.dqn.training.components import make_vector_obs_components
-from mlscale.rl.dqn.training.environments import get_success_criterion
+from mlscale.core.training.loop import CheckpointManager
+from mlscale.core.user_code import isolate_user_output
+from mlscale.rl.dqn.envs.inspection import (
+    describe_environment,
+    inspect_environment,
+    note_unknown_success,
+)
+from mlscale.rl.dqn.training.components import check_replay_memory, make_vector_obs_components
 from mlscale.rl.dqn.training.episodes import compute_episode_metrics
 from mlscale.rl.dqn.training.loop import TrainingBudget, train_agent
 from mlscale.rl.dqn.training.trainer import DqnTrainer
@@ -19,21 +24,27 @@ if TYPE_CHECKING:
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.config import TrainConfig
+    from mlscale.rl.dqn.envs.inspection import EnvInfo
 
 
+@isolate_user_output()
 def run(config: TrainConfig, run: Run) -> Result:
     """Train for `config.steps` environment steps, resuming from the latest checkpoint if any.
 
     Raises:
         UserError: The environment is unknown or unsupported, or the replay buffer does not fit in
             memory.
-        WorkFailed: A loss became NaN or infinite. Earlier checkpoints are kept.
+        WorkFailed: The environment failed, or a loss became NaN or infinite. Earlier checkpoints
+            are kept.
     """
     set_torch_threads()
+    info = inspect_environment(config, run)
+    check_replay_memory(config, info.obs_dim)
     components = make_vector_obs_components(config, config.agent)
-    warn_if_buffer_exceeds_ram(components.experience.buffer, config.steps, run)
     trainer = DqnTrainer(config, config.agent, components)
     run.reporter.note(describe_compute_setup("float32", run.device))
+    if info.is_custom and (steps := CheckpointManager(run).steps()):
+        run.reporter.note(f"restoring {config.env} by replaying its {steps[-1]:,} steps")
 
     budget = TrainingBudget(
         steps=config.steps,
@@ -42,22 +53,35 @@ def run(config: TrainConfig, run: Run) -> Result:
     )
 
     def make_result(status: RunStatus) -> Result:
-        return build_result(config, run, status, budget.describe(trainer.step, config.steps))
+        trained = budget.describe(trainer.step, config.steps)
+        return build_result(config, run, status, trained, info)
 
     return train_agent(trainer, budget, run, make_result)
 
 
 def build_result(
-    config: TrainConfig, run: Run, status: RunStatus, trained: Mapping[str, int]
+    config: TrainConfig,
+    run: Run,
+    status: RunStatus,
+    trained: Mapping[str, int],
+    info: EnvInfo,
 ) -> Result:
     """Build the result from the logged episodes; `trained` describes the training length."""
+    metrics = compute_episode_metrics(run.records)
+    if status == "complete" and not run.records and not info.has_time_limit:
+        run.note(
+            "no episode ended, so there are no returns; increase --steps, or give the environment "
+            "a time limit"
+        )
+    elif status == "complete" and run.records and "successes" not in metrics:
+        note_unknown_success(run)
     return Result(
         study=run.study,
-        metrics=compute_episode_metrics(run.records),
+        metrics=metrics,
         protocol={
-            "env": config.env,
+            **describe_environment(config),
             **trained,
-            "success": get_success_criterion(config.env).describe(),
+            "success": info.success.describe(is_known="successes" in metrics),
             "returns": "training episodes, including exploratory actions",
         },
         status=status,

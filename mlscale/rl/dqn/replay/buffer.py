@@ -53,6 +53,11 @@ def catch_buffer_allocation_error(
         raise error from None
 
 
+def get_transition_bytes(obs_dim: int) -> int:
+    """Return the size in bytes of one transition with float32 vector observations."""
+    return 2 * 4 * obs_dim + StepRingBuffer.BYTES_PER_STEP
+
+
 def warn_if_buffer_exceeds_ram(buffer: BaseReplayBuffer, steps: int, run: Run) -> None:
     """Add a note if the replay buffer will outgrow the machine's RAM within `steps` steps."""
     fill_fraction = min(1.0, steps / (buffer.steps.num_rows * buffer.steps.num_envs))
@@ -183,7 +188,7 @@ class ReplayBuffer(BaseReplayBuffer):
         bootstrap_at_limit: bool = True,
     ) -> None:
         with catch_buffer_allocation_error(
-            "replay buffer", capacity, 2 * 4 * obs_dim + StepRingBuffer.BYTES_PER_STEP
+            "replay buffer", capacity, get_transition_bytes(obs_dim)
         ):
             self.steps = StepRingBuffer(
                 capacity,

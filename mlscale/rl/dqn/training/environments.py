@@ -1,102 +1,35 @@
-"""Gymnasium environments: creation, vectorized stepping and success criteria.
+"""Vectorized stepping of Gymnasium environments, and success criteria.
 
-An episode is deterministic given its seed and actions. A checkpoint therefore stores only those,
-and resuming replays the actions. This works for any environment with a seeded reset, regardless of
-its internal state.
+An environment is deterministic given its seeds and actions. A checkpoint therefore stores only
+those, and resuming replays the actions. Gymnasium's own environments need only the current episode.
+A custom environment may keep state across episodes, so all of its steps are replayed.
 
 Shape suffixes: L environments; D observation dimensions.
 """
 
 from __future__ import annotations
 
-import contextlib
-import warnings
+import base64
+import zlib
+from array import array
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.errors import UserError, WorkFailed, make_unknown_name_error
-from mlscale.core.inputs import watch_user_code
+from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed
-from mlscale.rl.atari.games import find_game, is_benchmark_game
+from mlscale.rl.dqn.config import EnvConfig
+from mlscale.rl.dqn.envs.checked import CheckedEnv
+from mlscale.rl.dqn.envs.loading import EnvFactory
 
 if TYPE_CHECKING:
-    import gymnasium
+    from pathlib import Path
+
     from numpy.typing import NDArray
 
-USE_ATARI_TRAIN_HINT = "train the same agents on it with `mlscale atari train --game {game}`"
-SUPPORTED_SPACES_HINT = (
-    "mlscale rl needs discrete actions and vector observations, e.g. MountainCar-v0"
-)
-LIST_ENVS_HINT = (
-    "list the environments with `python -c 'import gymnasium; gymnasium.pprint_registry()'`"
-)
 GOAL_ENVIRONMENTS = ("MountainCar-v0", "Acrobot-v1")
 """Environments in which termination means that the goal was reached."""
-
-
-def make_environment(env_id: str, *, render_mode: str | None = None) -> gymnasium.Env[Any, Any]:
-    """Create a Gymnasium environment with discrete actions and vector observations.
-
-    Raises:
-        UserError: The ID is unknown, a required package is missing, or the action or observation
-            space is unsupported.
-    """
-    import gymnasium
-    from gymnasium.error import DependencyNotInstalled, Error
-
-    settings: dict[str, Any] = {}
-    if render_mode is not None:  # some environments do not accept render_mode at all
-        settings["render_mode"] = render_mode
-    try:
-        with warnings.catch_warnings(), _watch_environment(env_id):
-            warnings.simplefilter("ignore")  # ID warnings are harmless, or become errors below
-            env = gymnasium.make(env_id, disable_env_checker=True, **settings)
-    except DependencyNotInstalled as error:
-        text = str(error).splitlines()[0]
-        hint = "pip install 'mlscale[box2d]'" if "Box2D" in text else text
-        raise UserError(
-            f"environment {env_id} requires a package that is not installed", hint
-        ) from None
-    except (Error, ImportError):
-        _reject_atari_game(env_id)
-        raise make_unknown_name_error(
-            "environment", env_id, gymnasium.registry, listing=LIST_ENVS_HINT
-        ) from None
-    _check_spaces(env_id, env)
-    return env
-
-
-def _watch_environment(env_id: str) -> contextlib.AbstractContextManager[None]:
-    """Record the code of an environment named `module:id` as an input of the run."""
-    module, has_module, _ = env_id.partition(":")
-    return watch_user_code(module) if has_module else contextlib.nullcontext()
-
-
-def _reject_atari_game(env_id: str) -> None:
-    """Raise a UserError that points to `mlscale atari train` if the ID is an Atari game."""
-    if is_benchmark_game(env_id):
-        raise UserError(
-            f"{env_id} is an Atari game, and `mlscale rl` does not support image observations",
-            USE_ATARI_TRAIN_HINT.format(game=find_game(env_id).rom_id),
-        )
-
-
-def _check_spaces(env_id: str, env: gymnasium.Env[Any, Any]) -> None:
-    from gymnasium.spaces import Box, Discrete
-
-    actions, observations = env.action_space, env.observation_space
-    if not isinstance(actions, Discrete):
-        raise UserError(
-            f"{env_id} does not have a discrete action space: {actions}", SUPPORTED_SPACES_HINT
-        )
-    if not isinstance(observations, Box) or len(observations.shape) != 1:
-        _reject_atari_game(env_id)
-        raise UserError(
-            f"{env_id} does not have a one-dimensional Box observation space: {observations}",
-            SUPPORTED_SPACES_HINT,
-        )
 
 
 class VectorEnvStep(NamedTuple):
@@ -128,12 +61,23 @@ class VectorEnvStep(NamedTuple):
 
 
 class FinishedEpisode(NamedTuple):
-    """The environment index, return, length and termination flag of a finished episode."""
+    """The outcome of an episode.
+
+    Attributes:
+        env_index: Index of its environment.
+        episode_return: Undiscounted return.
+        length: Number of steps.
+        terminated: Whether it reached a terminal state.
+        is_success: Its last `info["is_success"]`, or None if it reported none.
+        capped: Whether the episode cap, not the environment, ended it.
+    """
 
     env_index: int
     episode_return: float
     length: int
     terminated: bool
+    is_success: bool | None = None
+    capped: bool = False
 
 
 class VectorEnv:
@@ -141,91 +85,131 @@ class VectorEnv:
 
     Each episode of each environment gets its own seed, derived from `seed`.
 
+    Args:
+        config: The environment settings.
+        num_envs: Number of copies L.
+        seed: Seed of the episodes.
+        max_episode_steps: Episode cap that applies in addition to the environment's time limit.
+        directory: Working directory of the environment's code. Default: the current directory.
+
     Attributes:
-        s_LD: (L, D) current observations.
+        s_LD: (L, D) current observations, flattened.
         num_actions: Number of discrete actions.
         obs_dim: Observation dimension D.
-        bounds: (D,) lower and (D,) upper bounds of the observation space.
+        bounds: (D,) lower and (D,) upper bounds of the observations.
+        success: Decides whether an episode succeeded.
+
+    Raises:
+        UserError: The environment is unknown or unsupported.
+        EnvError: The environment failed or returned an invalid value, here or in a later step.
     """
 
-    def __init__(self, env_id: str, num_envs: int, seed: int) -> None:
-        self._envs = [make_environment(env_id) for _ in range(num_envs)]
-        space: Any = self._envs[0].action_space
-        self.num_actions, self._first_action = int(space.n), int(space.start)
-        observations: Any = self._envs[0].observation_space
-        self.obs_dim = int(observations.shape[0])
-        self.bounds = np.asarray(observations.low), np.asarray(observations.high)
+    def __init__(
+        self,
+        config: EnvConfig | str,
+        num_envs: int,
+        seed: int,
+        *,
+        max_episode_steps: int | None = None,
+        directory: Path | None = None,
+    ) -> None:
+        if isinstance(config, str):
+            config = EnvConfig(env=config)
+        factory = EnvFactory(config, directory)
+        self._envs = [CheckedEnv(factory) for _ in range(num_envs)]
+        first = self._envs[0]
+        self.num_actions, self.obs_dim = first.num_actions, first.flattener.obs_dim
+        self.bounds = first.flattener.compute_bounds()
+        self.success = SuccessCriterion.from_env(first, config.success_return)
         self.s_LD = np.zeros((num_envs, self.obs_dim), np.float32)
         self._step = VectorEnvStep.zeros_like(self.s_LD)
-        self._seed = seed
+        self._seed, self._max_episode_steps = seed, max_episode_steps
         self._episodes = [0] * num_envs  # finished episodes per environment
         self._actions: list[list[int]] = [[] for _ in self._envs]  # of the current episodes
         self._returns = [0.0] * num_envs
+        self._history = array("i") if first.is_custom else None  # all actions, in order
+        self._checksum = 0  # of all rewards and observations, if there is a history
         for env_index in range(num_envs):
             self._reset_env(env_index)
 
     def step(self, a_L: NDArray[np.int64]) -> VectorEnvStep:
         """Step every environment with zero-based action indices (L,)."""
-        step = self._step
+        step, actions = self._step, a_L.tolist()
         step.s_tm1_LD[:] = self.s_LD
         step.ended.clear()
-        for env_index, action in enumerate(a_L.tolist()):
-            state, reward, terminated, truncated, _ = self._envs[env_index].step(
-                action + self._first_action
-            )
-            step.s_t_LD[env_index] = state
+        for env_index, action in enumerate(actions):
+            env, s_t_D = self._envs[env_index], step.s_t_LD[env_index]
+            reward, terminated, truncated = env.step(action, s_t_D)
+            capped = env.length == self._max_episode_steps and not (terminated or truncated)
             step.r_t_L[env_index] = reward
             step.terminated_L[env_index] = terminated
-            step.truncated_L[env_index] = truncated
+            step.truncated_L[env_index] = truncated or capped
             self._actions[env_index].append(action)
-            self._returns[env_index] += float(reward)
-            if terminated or truncated:
-                length = len(self._actions[env_index])
+            self._returns[env_index] += reward
+            if terminated or truncated or capped:
+                episode_return = self._returns[env_index]
                 step.ended.append(
-                    FinishedEpisode(env_index, self._returns[env_index], length, bool(terminated))
+                    FinishedEpisode(
+                        env_index, episode_return, env.length, terminated, env.is_success, capped
+                    )
                 )
                 self._episodes[env_index] += 1
                 self._reset_env(env_index)
             else:
-                self.s_LD[env_index] = state
+                self.s_LD[env_index] = s_t_D
+        if self._history is not None:
+            self._history.extend(actions)
+            self._checksum = zlib.crc32(step.s_t_LD.data, self._checksum)
+            self._checksum = zlib.crc32(step.r_t_L.data, self._checksum)
         return step
 
     def _reset_env(self, env_index: int) -> None:
         """Reset one environment with the seed of its next episode."""
         seed = derive_seed(self._seed, "env", env_index, self._episodes[env_index])
-        self.s_LD[env_index] = self._envs[env_index].reset(seed=seed)[0]
+        self._envs[env_index].reset(seed, self.s_LD[env_index])
         self._actions[env_index].clear()
         self._returns[env_index] = 0.0
 
     def state_dict(self) -> dict[str, Any]:
         """Return the episode counts and actions needed to reproduce the current states."""
-        return {
+        state: dict[str, Any] = {
             "episodes": list(self._episodes),
             "actions": [list(actions) for actions in self._actions],
             "states": self.s_LD.tolist(),
         }
+        if self._history is not None:
+            state["history"] = base64.b64encode(zlib.compress(self._history, 1)).decode()
+            state["checksum"] = self._checksum
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the current episodes by replaying their actions.
+        """Bring newly created environments to a checkpoint's state by replaying its actions.
 
         Raises:
-            WorkFailed: The replay did not reproduce the checkpoint's observations.
+            WorkFailed: The replay did not reproduce the checkpoint's observations and rewards.
         """
-        self._episodes = list(state["episodes"])
-        for env_index, actions in enumerate(state["actions"]):
-            self._reset_env(env_index)
-            for action in actions:
-                observed, reward, *_ = self._envs[env_index].step(action + self._first_action)
-                self.s_LD[env_index] = observed
-                self._returns[env_index] += float(reward)
-            self._actions[env_index] = list(actions)
-        if self.s_LD.tolist() != state["states"]:
+        if "history" in state:
+            history = np.frombuffer(zlib.decompress(base64.b64decode(state["history"])), np.intc)
+            for a_L in history.astype(np.int64).reshape(-1, len(self._envs)):
+                self.step(a_L)
+        else:
+            self._replay_current_episodes(state)
+        if self.s_LD.tolist() != state["states"] or self._checksum != state.get("checksum", 0):
             raise WorkFailed(
-                "cannot resume: replaying the actions did not reproduce the checkpoint's "
-                "environment state",
+                "cannot resume: replaying the actions did not reproduce the checkpoint's state of "
+                f"{self._envs[0].name}",
                 "the environment is not deterministic given its seed; start over in a new "
                 "directory",
             )
+
+    def _replay_current_episodes(self, state: dict[str, Any]) -> None:
+        self._episodes, self._history = list(state["episodes"]), None
+        for env_index, actions in enumerate(state["actions"]):
+            self._reset_env(env_index)
+            for action in actions:
+                reward, _, _ = self._envs[env_index].step(action, self.s_LD[env_index])
+                self._returns[env_index] += reward
+            self._actions[env_index] = list(actions)
 
     def close(self) -> None:
         """Close the environments."""
@@ -241,31 +225,52 @@ class SuccessCriterion:
         threshold: Minimum return of a successful episode; None if termination is the goal or the
             environment defines no threshold.
         is_goal: Whether reaching a terminal state is the goal.
+        uses_info: Whether `info["is_success"]` takes precedence in the episodes that report it.
     """
 
     threshold: float | None
     is_goal: bool
+    uses_info: bool = False
 
-    def __call__(self, episode_return: float, *, terminated: bool) -> bool | None:
-        """Return whether an episode succeeded, or None if the environment defines no success."""
-        if self.is_goal:
-            return terminated
-        return None if self.threshold is None else episode_return >= self.threshold
+    @classmethod
+    def from_env(cls, env: CheckedEnv, success_return: float | None) -> SuccessCriterion:
+        """Return the criterion of a created environment, unless `success_return` overrides it."""
+        if success_return is not None:
+            return cls(success_return, is_goal=False)
+        spec = env.env.spec or env.env.unwrapped.spec
+        if spec is not None and spec.id in GOAL_ENVIRONMENTS:
+            return cls(None, is_goal=True, uses_info=env.is_custom)
+        threshold = getattr(spec, "reward_threshold", None)
+        return cls(threshold, is_goal=False, uses_info=env.is_custom)
 
-    def describe(self) -> str:
-        """Describe the success criterion for reports."""
+    def __call__(
+        self, episode: FinishedEpisode | float, *, terminated: bool = False
+    ) -> bool | None:
+        """Return whether an episode succeeded, or None if that is unknown."""
+        if not isinstance(episode, FinishedEpisode):
+            episode = FinishedEpisode(0, episode, 0, terminated)
+        if self.uses_info and episode.is_success is not None:
+            return episode.is_success
         if self.is_goal:
-            return "the goal was reached"
-        if self.threshold is not None:
-            return f"the return was at least {self.threshold:g}"
-        return "not defined for this environment"
+            return episode.terminated
+        return None if self.threshold is None else bool(episode.episode_return >= self.threshold)
+
+    def describe(self, *, is_known: bool = False) -> str:
+        """Describe the criterion for reports; `is_known` is whether any episode had an outcome."""
+        if self.is_goal:
+            rule = "the goal was reached"
+        elif self.threshold is not None:
+            rule = f"the return was at least {self.threshold:g}"
+        else:
+            return 'info["is_success"] was true' if is_known else "unknown for this environment"
+        return f'info["is_success"] if reported, otherwise {rule}' if self.uses_info else rule
+
+
+def make_environment(env_id: str) -> CheckedEnv:
+    """Create an environment from its ID."""
+    return CheckedEnv(EnvFactory(EnvConfig(env=env_id)))
 
 
 def get_success_criterion(env_id: str) -> SuccessCriterion:
-    """Return an environment's success criterion: its goal, or its registered reward threshold."""
-    import gymnasium
-
-    if env_id in GOAL_ENVIRONMENTS:
-        return SuccessCriterion(None, is_goal=True)
-    spec = gymnasium.registry.get(env_id)
-    return SuccessCriterion(spec.reward_threshold if spec else None, is_goal=False)
+    """Return the success criterion of an environment ID."""
+    return SuccessCriterion.from_env(make_environment(env_id), None)

@@ -105,7 +105,7 @@ class DqnTrainer:
             episode=self._num_episodes,
             episode_return=ended.episode_return,
             length=ended.length,
-            success=self._components.success(ended.episode_return, terminated=ended.terminated),
+            success=self._components.success(ended),
             epsilon=self.epsilon,
             loss=loss,
             novelty=self._components.explorer.novelty,

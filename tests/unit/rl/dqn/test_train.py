@@ -14,11 +14,12 @@ from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.metrics_log import read_records
 from mlscale.core.runs import Run, open_run
-from mlscale.rl.dqn.config import ExploreConfig, LearnConfig, MbeConfig, TrainConfig
+from mlscale.rl.dqn.config import EnvConfig, ExploreConfig, LearnConfig, MbeConfig, TrainConfig
+from mlscale.rl.dqn.envs.inspection import inspect_environment
 from mlscale.rl.dqn.presets import TRAIN_PRESETS
 from mlscale.rl.dqn.train import run as train
 from mlscale.rl.dqn.training.components import make_vector_obs_components
-from mlscale.rl.dqn.training.environments import VectorEnv, get_success_criterion, make_environment
+from mlscale.rl.dqn.training.environments import FinishedEpisode, VectorEnv
 from mlscale.rl.dqn.training.episodes import summarize_episodes
 from mlscale.rl.dqn.training.trainer import DqnTrainer
 
@@ -217,12 +218,10 @@ def test_train_nan_loss_fails_and_keeps_last_good_checkpoint(
         ("LunarLander-v2", "unknown environment 'LunarLander-v2'", "did you mean 'LunarLander-v3'"),
         ("no such", "unknown environment 'no such'", "pprint_registry"),
         ("MountainCarContinuous-v0", "discrete action space", "discrete actions"),
-        ("FrozenLake-v1", "observation space", "discrete actions"),
-        ("Images-v0", "observation space", "discrete actions"),
         ("Missing-v0", "not installed", "mlscale[box2d]"),
     ],
 )
-def test_make_environment_rejects_unsupported_environment_with_hint(
+def test_inspect_environment_rejects_unsupported_environment_with_hint(
     env_id: str, message: str, hint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def missing() -> None:
@@ -230,16 +229,11 @@ def test_make_environment_rejects_unsupported_environment_with_hint(
 
     monkeypatch.setitem(
         gymnasium.registry,
-        "Images-v0",
-        gymnasium.envs.registration.EnvSpec(id="Images-v0", entry_point=ImageObservationEnv),
-    )
-    monkeypatch.setitem(
-        gymnasium.registry,
         "Missing-v0",
         gymnasium.envs.registration.EnvSpec(id="Missing-v0", entry_point=missing),
     )
     with pytest.raises(UserError, match=message) as caught:
-        make_environment(env_id)
+        inspect_environment(EnvConfig(env=env_id), Run("rl.train", EnvConfig()))
     assert "\n" not in caught.value.message
     assert hint in str(caught.value.hint)
 
@@ -265,13 +259,8 @@ def test_train_notes_budget_that_ends_during_exploration(
     )
 
 
-class ImageObservationEnv(gymnasium.Env):
-    action_space = gymnasium.spaces.Discrete(2)
-    observation_space = gymnasium.spaces.Box(0, 255, (8, 8, 3), np.uint8)
-
-
 def test_vector_env_returns_final_state_separately_from_reset_state() -> None:
-    envs = VectorEnv("MountainCar-v0", 2, seed=0)
+    envs = VectorEnv(EnvConfig(), 2, seed=0)
     start = envs.s_LD.copy()
     assert not np.array_equal(start[0], start[1])
     for _ in range(200):
@@ -284,7 +273,7 @@ def test_vector_env_returns_final_state_separately_from_reset_state() -> None:
 
 
 def test_vector_env_load_state_dict_rejects_irreproducible_state() -> None:
-    envs = VectorEnv("MountainCar-v0", 1, seed=0)
+    envs = VectorEnv(EnvConfig(), 1, seed=0)
     saved = envs.state_dict()
     saved["states"][0][0] += 1
     with pytest.raises(WorkFailed, match="did not reproduce"):
@@ -293,11 +282,15 @@ def test_vector_env_load_state_dict_rejects_irreproducible_state() -> None:
 
 
 def test_success_criterion_uses_goal_or_reward_threshold() -> None:
-    car, pole = get_success_criterion("MountainCar-v0"), get_success_criterion("CartPole-v1")
-    assert car(-199, terminated=True)
-    assert not car(-200, terminated=False)
-    assert pole(475, terminated=False)
-    assert not pole(474, terminated=True)
+    car, pole = (
+        VectorEnv(EnvConfig(env=name), 1, 0).success for name in ("MountainCar-v0", "CartPole-v1")
+    )
+    assert car(FinishedEpisode(0, -199, 199, terminated=True))
+    assert not car(FinishedEpisode(0, -200, 200, terminated=False))
+    assert pole(FinishedEpisode(0, 475, 475, terminated=False))
+    assert not pole(FinishedEpisode(0, 474, 474, terminated=True))
+    assert car.describe() == "the goal was reached"
+    assert pole.describe() == "the return was at least 475"
 
 
 def test_summarize_episodes_matches_known_values() -> None:

@@ -15,7 +15,15 @@ from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.core.video import VideoInfo
 from mlscale.rl.dqn import watch
-from mlscale.rl.dqn.config import EvalConfig, ExploreConfig, LearnConfig, TrainConfig, WatchConfig
+from mlscale.rl.dqn.config import (
+    EnvConfig,
+    EvalConfig,
+    ExploreConfig,
+    LearnConfig,
+    TrainConfig,
+    WatchConfig,
+)
+from mlscale.rl.dqn.envs.loading import EnvFactory
 from mlscale.rl.dqn.evaluate import run as evaluate
 from mlscale.rl.dqn.train import run as train
 
@@ -124,7 +132,7 @@ def test_watch_rejects_environment_without_rgb_array_mode(monkeypatch: pytest.Mo
     spec = gymnasium.envs.registration.EnvSpec(id="Blind-v0", entry_point=Blind)
     monkeypatch.setitem(gymnasium.registry, "Blind-v0", spec)
     with pytest.raises(UserError) as caught:
-        watch._make_renderable_env("Blind-v0")
+        watch._make_renderable_env(EnvFactory(EnvConfig(env="Blind-v0")))
     assert "Blind-v0" in caught.value.message
     assert "rgb_array" in caught.value.message
 

@@ -99,9 +99,11 @@ def test_machine_memory_size_is_plausible() -> None:
     assert number is None or number > np.zeros(1_000).nbytes
 
 
-def test_train_warns_if_replay_buffer_exceeds_ram(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(buffer_module, "get_memory_bytes", lambda: 1)
-    config = TrainConfig(steps=2, agent="dqn", learn=LearnConfig(hidden=(2,)))
-    run = Run("rl.train", config)
-    train(config, run)
-    assert "lower learn.replay_steps in a --config file" in run.notes[0]
+def test_train_rejects_replay_buffer_that_outgrows_ram(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("mlscale.rl.dqn.training.components.get_memory_bytes", lambda: 30 * 10)
+    config = TrainConfig(steps=10, agent="dqn", learn=LearnConfig(hidden=(2,)))
+    train(config, Run("rl.train", config))  # a MountainCar transition takes 30 bytes
+    config = dataclasses.replace(config, steps=11)
+    with pytest.raises(UserError, match="replay buffer of 11 transitions") as caught:
+        train(config, Run("rl.train", config))
+    assert "learn.replay_steps" in str(caught.value.hint)

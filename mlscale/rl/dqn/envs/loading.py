@@ -1,0 +1,179 @@
+"""Creation of the environment that `--env` names: `ID`, `module:ID` or `FILE.py:FUNCTION`."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import importlib
+import importlib.util
+import inspect
+import sys
+import warnings
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.seeding import seed_global_rngs
+from mlscale.core.trust import is_file_reference
+from mlscale.core.user_code import import_user_module, load_user_function, translate_user_errors
+from mlscale.rl.atari.games import find_game, is_benchmark_game
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from pathlib import Path
+
+    import gymnasium
+
+    from mlscale.rl.dqn.config import EnvConfig
+
+CONSTRUCTION_SEED = 0
+"""Seed of the global generators while an environment is imported and constructed. It is independent
+of `--seed`, so that a randomly generated layout is the same in training and in evaluation."""
+PACKAGES_BY_ID_PREFIX = {
+    "MiniGrid-": ("minigrid", "minigrid"),
+    "BabyAI-": ("minigrid", "minigrid"),
+    "MiniWorld-": ("miniworld", "miniworld"),
+    "FlappyBird-": ("flappy_bird_gymnasium", "flappy-bird-gymnasium"),
+    "highway-": ("highway_env", "highway-env"),
+}
+"""The module that registers the IDs with a prefix, and the package that provides it."""
+LIST_ENVS_HINT = (
+    "list the environments with `python -c 'import gymnasium; gymnasium.pprint_registry()'`; for "
+    "a custom one, use --env module:ID or --env FILE.py:FUNCTION"
+)
+
+
+class EnvFactory:
+    """Imports the code of an environment once, and creates instances of it.
+
+    Args:
+        config: The environment's name and keyword arguments.
+        directory: Working directory of the environment's code. Default: the current directory.
+
+    Raises:
+        UserError: The import fails, or the ID or function is not found.
+    """
+
+    def __init__(self, config: EnvConfig, directory: Path | None = None) -> None:
+        self.config, self.directory = config, directory
+        with self._loading():
+            if is_file_reference(config.env):
+                self._create = load_user_function(config.env, "--env")
+            else:
+                self._create = _load_registered(config.env)
+
+    def accepts_render_mode(self) -> bool:
+        """Return whether `render_mode` can be passed as a keyword argument."""
+        try:
+            inspect.signature(self._create).bind_partial(render_mode=None)
+        except (TypeError, ValueError):
+            return False
+        return True
+
+    def __call__(self, render_mode: str | None = None) -> gymnasium.Env[Any, Any]:
+        """Create an instance of the environment.
+
+        Raises:
+            UserError: Its constructor fails, or the result is not a Gymnasium environment.
+        """
+        import gymnasium
+        from gymnasium.error import DependencyNotInstalled
+
+        name = self.config.env
+        kwargs = copy.deepcopy(self.config.env_kwargs or {})  # an instance may modify them
+        if render_mode is not None:  # some environments do not accept render_mode at all
+            kwargs["render_mode"] = render_mode
+        with self._loading(), translate_user_errors(f"creating the environment {name}"):
+            try:
+                env = self._create(**kwargs)
+            except DependencyNotInstalled as error:
+                text = str(error).partition("\n")[0]
+                hint = "pip install 'mlscale[box2d]'" if "Box2D" in text else text
+                raise UserError(
+                    f"environment {name} requires a package that is not installed", hint
+                ) from None
+        if not isinstance(env, gymnasium.Env):
+            raise UserError(
+                f"--env {name} must return a gymnasium.Env, got {type(env).__name__}",
+                "return one environment, not a vector environment or one of the older gym package",
+            )
+        if type(env.unwrapped).__module__.startswith("ale_py") and ":" not in name:
+            _reject_frames(name, env)
+        return env
+
+    @contextlib.contextmanager
+    def _loading(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            if self.directory is not None:
+                stack.enter_context(contextlib.chdir(self.directory))
+            stack.enter_context(seed_global_rngs(CONSTRUCTION_SEED))
+            stack.enter_context(warnings.catch_warnings())
+            # Gymnasium's warnings about IDs are harmless, or are followed by an error.
+            warnings.filterwarnings("ignore", module="gymnasium")
+            yield
+
+
+def _load_registered(name: str) -> Callable[..., Any]:
+    """Import the module that registers `ID` or `module:ID`, and return the constructor."""
+    import gymnasium
+    from gymnasium.envs.registration import find_highest_version, parse_env_id
+
+    module, _, env_id = name.rpartition(":")
+    if module:
+        with translate_user_errors(f"--env {name}: importing {module}"):
+            import_user_module(module)
+    elif env_id not in gymnasium.registry:
+        _import_known_package(env_id)
+    if env_id not in gymnasium.registry:
+        try:
+            namespace, base_name, version = parse_env_id(env_id)
+            is_known = version is None and find_highest_version(namespace, base_name) is not None
+        except gymnasium.error.Error:
+            is_known = False
+        if not is_known:
+            raise _make_unknown_env_error(module, env_id)
+    return functools.partial(gymnasium.make, env_id, disable_env_checker=True)
+
+
+def _import_known_package(env_id: str) -> None:
+    for prefix, (module, package) in PACKAGES_BY_ID_PREFIX.items():
+        if env_id.startswith(prefix):
+            if module not in sys.modules and importlib.util.find_spec(module) is None:
+                raise UserError(
+                    f"environment {env_id} requires a package that is not installed",
+                    f"pip install {package}",
+                )
+            with translate_user_errors(f"--env {env_id}: importing {module}"):
+                importlib.import_module(module)
+
+
+def _make_unknown_env_error(module: str, env_id: str) -> UserError:
+    import gymnasium
+
+    if not module and env_id.endswith(".py"):
+        return UserError(f"--env {env_id} does not name a function", f"use --env {env_id}:FUNCTION")
+    if not module and is_benchmark_game(env_id):
+        return _make_atari_error(env_id)
+    if module and callable(getattr(sys.modules[module], env_id, None)):
+        file = getattr(sys.modules[module], "__file__", "FILE.py")
+        return UserError(
+            f"{module} does not register an environment with the ID {env_id!r}",
+            f"to call the function or class, use --env {file}:{env_id}",
+        )
+    return make_unknown_name_error(
+        "environment", env_id, gymnasium.registry, listing=LIST_ENVS_HINT
+    )
+
+
+def _reject_frames(env_id: str, env: gymnasium.Env[Any, Any]) -> None:
+    """Raise UserError for an Atari game with image observations, which `atari train` is for."""
+    if len(env.observation_space.shape or ()) > 1 and is_benchmark_game(env_id):
+        env.close()
+        raise _make_atari_error(env_id)
+
+
+def _make_atari_error(env_id: str) -> UserError:
+    return UserError(
+        f"{env_id} is an Atari game, and `mlscale rl` has no convolutional network",
+        f"train the same agents on it with `mlscale atari train --game {find_game(env_id).rom_id}`",
+    )

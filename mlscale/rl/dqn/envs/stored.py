@@ -1,0 +1,91 @@
+"""Locating the environment of a stored run, and deciding whether its code may be executed.
+
+A run directory can come from anywhere. Without `--trust`, it may import an installed module, or the
+user's own code if the run was started in the current working directory.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import UserError
+from mlscale.core.inputs.fingerprints import compute_fingerprint, describe_change
+from mlscale.core.run_manifest import read_manifest
+from mlscale.core.stored_runs import read_run
+from mlscale.core.trust import is_file_reference, is_untrusted_env
+
+if TYPE_CHECKING:
+    from mlscale.core.runs import Run
+    from mlscale.rl.dqn.config import StoredAgentConfig, TrainConfig
+
+
+def resolve_stored_env(
+    config: StoredAgentConfig, train_config: TrainConfig, run: Run
+) -> tuple[TrainConfig, Path | None]:
+    """Apply the environment options of `rl eval` or `rl watch` to the settings of a training run.
+
+    Returns:
+        The updated settings, and the working directory of the environment's code if it is not the
+        current one.
+
+    Raises:
+        UserError: The stored environment is code that requires `--trust`.
+    """
+    kwargs = train_config.env_kwargs
+    if config.env_kwargs is not None:
+        kwargs = {**(kwargs or {}), **config.env_kwargs} if config.env_kwargs else None
+    threshold = config.success_return
+    updated = dataclasses.replace(
+        train_config,
+        env=config.env or train_config.env,
+        env_kwargs=kwargs,
+        success_return=train_config.success_return if threshold is None else threshold,
+    )
+    if config.env or ":" not in updated.env:
+        return updated, None
+    return updated, _locate_code(config, updated.env, run)
+
+
+def _locate_code(config: StoredAgentConfig, env: str, run: Run) -> Path | None:
+    """Return the directory in which the run was started, if its code must be loaded from there."""
+    environment = read_run(config.run).result.get("environment")
+    origin = environment.get("folder") if isinstance(environment, dict) else None
+    is_at_origin = origin == str(Path.cwd())
+    directory = None
+    if isinstance(origin, str) and not is_at_origin and _contains_code(Path(origin), env):
+        directory = Path(origin)
+    is_local = directory is not None or is_file_reference(env) or _contains_code(Path.cwd(), env)
+    is_untrusted = is_untrusted_env(env, config.run / "config.json")
+    if not config.trust and (is_untrusted or (is_local and not is_at_origin)):
+        location = f" in {directory}" if directory else ""
+        raise UserError(
+            f"{config.run} imports code (--env {env}{location}), so loading it requires --trust",
+            "if you trust its source, add --trust, or name the environment with --env",
+        )
+    if is_local:
+        _note_changed_code(config.run, directory or Path.cwd(), run)
+    return directory
+
+
+def _contains_code(directory: Path, env: str) -> bool:
+    """Return whether the file or top-level module of an environment is in a directory."""
+    location = env.rpartition(":")[0]
+    try:
+        if is_file_reference(env):
+            return directory.is_dir() and (directory / location).is_file()
+        package = location.partition(".")[0]
+        return (directory / f"{package}.py").is_file() or any((directory / package).rglob("*.py"))
+    except (OSError, ValueError):
+        return False
+
+
+def _note_changed_code(path: Path, directory: Path, run: Run) -> None:
+    """Note the Python files that differ from those that the agent was trained with."""
+    manifest = read_manifest(path)
+    for stored in manifest.inputs if manifest else ():
+        if stored.name.endswith(".py"):
+            current = compute_fingerprint(directory / stored.name)
+            if current is not None and describe_change(stored, current):
+                run.note(f"{stored.name} has changed since the agent was trained")
