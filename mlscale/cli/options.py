@@ -21,6 +21,7 @@ from mlscale.core.config import (
     get_choices,
     get_display_name,
     get_field_types,
+    is_dict_option,
     is_required,
     unwrap_optional,
 )
@@ -129,7 +130,7 @@ def _build_option(
     )
     if value_type is int:
         option.parser = _parse_integer_flag
-    if choices or get_tuple_item_type(annotation) is not None:
+    if choices or is_dict_option(annotation) or get_tuple_item_type(annotation) is not None:
         value_type = str  # The dataclass validates these and suggests close matches.
     return _build_parameter(key.replace(".", "__"), Annotated[value_type | None, option])
 

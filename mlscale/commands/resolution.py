@@ -6,8 +6,11 @@ torchrun world size), configuration file, explicit options.
 
 from __future__ import annotations
 
+import ast
+import contextlib
 import dataclasses
 import json
+import re
 import typing
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -17,6 +20,7 @@ from mlscale.core.config import (
     get_choices,
     get_display_name,
     get_field_types,
+    is_dict_option,
     is_required,
     to_dict,
     unwrap_optional,
@@ -188,7 +192,7 @@ def _read_config_file(path: Path) -> dict[str, Any]:
 def _parse_strings(
     config_type: type[DataclassInstance], options: Mapping[str, Any], prefix: str = ""
 ) -> dict[str, Any]:
-    """Convert tuples and choices that are given as strings to their declared types."""
+    """Convert tuples, dictionaries and choices that are given as strings to their declared types."""
     fields = {field.name: field for field in dataclasses.fields(config_type)}
     parsed: dict[str, Any] = {}
     for name, value in options.items():
@@ -196,6 +200,8 @@ def _parse_strings(
         item_type = get_tuple_item_type(annotation)
         if isinstance(value, dict) and dataclasses.is_dataclass(annotation):
             parsed[name] = _parse_strings(annotation, value, f"{prefix}{name}.")  # type: ignore[arg-type]
+        elif isinstance(value, str) and is_dict_option(annotation):
+            parsed[name] = _parse_dict(value, get_display_name(fields[name], prefix))
         elif item_type is not None and isinstance(value, str | list):
             items = value.split(",") if isinstance(value, str) else value
             display_name = get_display_name(fields[name], prefix)
@@ -207,6 +213,37 @@ def _parse_strings(
         else:
             parsed[name] = _match_choice(value, annotation)
     return parsed
+
+
+def _parse_dict(text: str, display_name: str) -> dict[str, Any]:
+    """Parse a JSON object or comma-separated KEY=VALUE pairs."""
+    with contextlib.suppress(ValueError):
+        if isinstance(value := _parse_literal(text), dict):
+            return value
+        prefix, *parts = re.split(r"(?:^|[,\s])\s*([A-Za-z_]\w*)\s*=", text.rstrip(", "))
+        if parts and not prefix:
+            return dict(zip(parts[::2], map(_parse_literal, parts[1::2]), strict=True))
+    raise UserError(
+        f"{display_name}: expected a JSON object or KEY=VALUE pairs, got {text!r}",
+        f"""e.g. {display_name} size=8,name=maze or {display_name} '{{"size": 8}}'""",
+    )
+
+
+def _parse_literal(text: str) -> Any:
+    """Parse a JSON or Python literal, or return a plain word as a string.
+
+    Raises:
+        ValueError: The text is a malformed list, dictionary or quoted string.
+    """
+    text = text.strip()
+    if text.lower() in ("true", "false", "null"):
+        text = text.lower()
+    for parse in (json.loads, ast.literal_eval):
+        with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError):
+            return parse(text)
+    if text.startswith(("{", "[", "(", '"', "'")):
+        raise ValueError(text)
+    return text
 
 
 def _parse_item(item: Any, item_type: Any, display_name: str) -> Any:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import json
 import math
 import operator
 import reprlib
@@ -293,6 +294,11 @@ def unwrap_optional(annotation: Any) -> Any:
     return annotation
 
 
+def is_dict_option(annotation: Any) -> bool:
+    """Return whether a field is an (optional) dictionary with arbitrary keys."""
+    return typing.get_origin(unwrap_optional(annotation)) is dict
+
+
 def _coerce(value: Any, annotation: Any, where: str) -> Any:
     """Convert a JSON value to the annotated type, or raise `UserError`."""
     if value is None and type(None) in typing.get_args(annotation):
@@ -305,11 +311,21 @@ def _coerce(value: Any, annotation: Any, where: str) -> Any:
         if not isinstance(value, list | tuple):
             raise UserError(f"{where} must be a list, got {_SHORT_REPR.repr(value)}")
         return tuple(_coerce(item, args[0], where) for item in value)
+    if origin is dict:
+        return _coerce_object(value, where)
     if dataclasses.is_dataclass(annotation) and isinstance(annotation, type):
         if not isinstance(value, dict):
             raise UserError(f"{where} must be an object, got {_SHORT_REPR.repr(value)}")
         return from_dict(annotation, value, where=where)
     return _coerce_scalar(value, annotation, where)
+
+
+def _coerce_object(value: Any, where: str) -> Any:
+    """Return a free-form dictionary as it will be read back from `config.json`."""
+    if isinstance(value, dict):
+        with contextlib.suppress(TypeError, ValueError, RecursionError):
+            return json.loads(json.dumps(value, allow_nan=False))
+    raise UserError(f"{where} must be an object of JSON values, got {_SHORT_REPR.repr(value)}")
 
 
 def _coerce_scalar(value: Any, annotation: Any, where: str) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.errors import UserError
@@ -295,10 +295,10 @@ class EnvConfig(SeededConfig):
         ),
         metavar="ENV",
     )
-    env_kwargs: dict | None = opt(  # type: ignore[type-arg]
+    env_kwargs: dict[str, Any] | None = opt(
         None,
         help="Keyword arguments of the environment, as a JSON object or KEY=VALUE,KEY=VALUE.",
-        flag=False,
+        metavar="KWARGS",
     )
     success_return: float | None = opt(
         None,
@@ -409,13 +409,13 @@ class StoredAgentConfig(SeededConfig):
         help="Environment as ID, module:ID or FILE.py:FUNCTION. Default: that of the run.",
         metavar="ENV",
     )
-    env_kwargs: dict | None = opt(  # type: ignore[type-arg]
+    env_kwargs: dict[str, Any] | None = opt(
         None,
         help=(
             "Keyword arguments of the environment that override those of the run, as a JSON "
             "object or KEY=VALUE,KEY=VALUE. {} removes all of them."
         ),
-        flag=False,
+        metavar="KWARGS",
     )
     success_return: float | None = opt(
         None, help="Minimum return of a successful episode. Default: the run's criterion."

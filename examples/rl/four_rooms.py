@@ -1,0 +1,58 @@
+"""A custom Gymnasium environment with a sparse reward: cross four rooms to reach the goal.
+
+    mlscale rl explore --env examples/rl/four_rooms.py:make_env --episodes 10 --seeds 2
+    mlscale rl train --env examples/rl/four_rooms.py:make_env --env-kwargs size=7 --preset tuned \
+--steps 8000 --out runs/rooms
+    mlscale rl eval runs/rooms --episodes 10
+"""
+
+import gymnasium
+import numpy as np
+from gymnasium import spaces
+
+MOVES = np.array([(-1, 0), (0, 1), (1, 0), (0, -1)])  # up, right, down, left
+CELL_PIXELS = 32
+
+
+class FourRooms(gymnasium.Env):
+    """A square grid that two walls divide into four rooms, with one door between neighbors."""
+
+    metadata = {"render_modes": ["rgb_array"], "render_fps": 8}  # noqa: RUF012
+
+    def __init__(self, size, render_mode=None):
+        self.size, self.render_mode = size, render_mode
+        self.action_space = spaces.Discrete(len(MOVES))
+        self.observation_space = spaces.Box(0, 1, (2,), np.float32)
+        middle, doors = size // 2, [size // 4, size - 1 - size // 4]
+        self.walls = np.zeros((size, size), bool)
+        self.walls[middle, :] = self.walls[:, middle] = True
+        self.walls[middle, doors] = self.walls[doors, middle] = False
+
+    def reset(self, *, seed=None, options=None):
+        """Start at a random cell of the top left room."""
+        super().reset(seed=seed)
+        self.position = self.np_random.integers(0, self.size // 2, 2)
+        return self._observe(), {}
+
+    def step(self, action):
+        """Move one cell. Only the bottom right corner gives a reward."""
+        target = (self.position + MOVES[action]).clip(0, self.size - 1)
+        if not self.walls[tuple(target)]:
+            self.position = target
+        at_goal = bool((self.position == self.size - 1).all())
+        return self._observe(), float(at_goal), at_goal, False, {"is_success": at_goal}
+
+    def render(self):
+        """Return an RGB image of the walls, the goal and the agent, for `mlscale rl watch`."""
+        image = np.full((self.size, self.size, 3), 235, np.uint8)
+        image[self.walls], image[-1, -1] = 70, (60, 170, 90)
+        image[tuple(self.position)] = (210, 60, 50)
+        return image.repeat(CELL_PIXELS, axis=0).repeat(CELL_PIXELS, axis=1)
+
+    def _observe(self):
+        return (self.position / (self.size - 1)).astype(np.float32)
+
+
+def make_env(size=11, render_mode=None):
+    """Create the environment. `--env-kwargs` sets the parameters."""
+    return gymnasium.wrappers.TimeLimit(FourRooms(size, render_mode), max_episode_steps=200)
