@@ -1,9 +1,9 @@
 """A custom Gymnasium environment with a sparse reward: cross four rooms to reach the goal.
 
-    mlscale rl explore --env examples/rl/four_rooms.py:make_env --episodes 10 --seeds 2
-    mlscale rl train --env examples/rl/four_rooms.py:make_env --env-kwargs size=7 --preset tuned \
+mlscale rl explore --env examples/rl/four_rooms.py:make_env --episodes 10 --seeds 2
+mlscale rl train --env examples/rl/four_rooms.py:make_env --env-kwargs size=7 --preset tuned \
 --steps 8000 --out runs/rooms
-    mlscale rl eval runs/rooms --episodes 10
+mlscale rl eval runs/rooms --episodes 10
 """
 
 import gymnasium
@@ -22,7 +22,7 @@ class FourRooms(gymnasium.Env):
     def __init__(self, size, render_mode=None):
         self.size, self.render_mode = size, render_mode
         self.action_space = spaces.Discrete(len(MOVES))
-        self.observation_space = spaces.Box(0, 1, (2,), np.float32)
+        self.observation_space = spaces.MultiDiscrete([size, size])  # row, column
         middle, doors = size // 2, [size // 4, size - 1 - size // 4]
         self.walls = np.zeros((size, size), bool)
         self.walls[middle, :] = self.walls[:, middle] = True
@@ -32,7 +32,7 @@ class FourRooms(gymnasium.Env):
         """Start at a random cell of the top left room."""
         super().reset(seed=seed)
         self.position = self.np_random.integers(0, self.size // 2, 2)
-        return self._observe(), {}
+        return self.position, {}
 
     def step(self, action):
         """Move one cell. Only the bottom right corner gives a reward."""
@@ -40,7 +40,7 @@ class FourRooms(gymnasium.Env):
         if not self.walls[tuple(target)]:
             self.position = target
         at_goal = bool((self.position == self.size - 1).all())
-        return self._observe(), float(at_goal), at_goal, False, {"is_success": at_goal}
+        return self.position, float(at_goal), at_goal, False, {"is_success": at_goal}
 
     def render(self):
         """Return an RGB image of the walls, the goal and the agent, for `mlscale rl watch`."""
@@ -48,9 +48,6 @@ class FourRooms(gymnasium.Env):
         image[self.walls], image[-1, -1] = 70, (60, 170, 90)
         image[tuple(self.position)] = (210, 60, 50)
         return image.repeat(CELL_PIXELS, axis=0).repeat(CELL_PIXELS, axis=1)
-
-    def _observe(self):
-        return (self.position / (self.size - 1)).astype(np.float32)
 
 
 def make_env(size=11, render_mode=None):

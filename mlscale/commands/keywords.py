@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.commands.resolution import get_tuple_item_type, parse_count
-from mlscale.core.config import get_field_types, to_dict, unwrap_optional
+from mlscale.core.config import get_field_types, is_dict_option, to_dict, unwrap_optional
 from mlscale.core.errors import UserError, make_unknown_name_error
 
 if TYPE_CHECKING:
@@ -32,7 +32,8 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
     known_options = dict(_iter_options(command.config_type))
     options: dict[str, Any] = {}
     keyword_by_key: dict[str, str] = {}
-    for keyword, value in _flatten(keywords):
+    dict_keywords = {name for name, (_, hint, _) in known_options.items() if is_dict_option(hint)}
+    for keyword, value in _flatten(keywords, dict_keywords):
         if keyword not in known_options:
             listing = f"see `mlscale {command.name.replace('.', ' ')} --help`"
             raise make_unknown_name_error("option", keyword, known_options, listing=listing)
@@ -60,13 +61,15 @@ def _iter_options(config_type: Any, prefix: str = "") -> Iterator[tuple[str, _Op
             yield cli_name.replace("-", "_"), option
 
 
-def _flatten(keywords: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(
+    keywords: Mapping[str, Any], dict_keywords: set[str], prefix: str = ""
+) -> Iterator[tuple[str, Any]]:
     """Yield dotted keywords and their values, expanding dictionaries and nested configurations."""
     for keyword, value in keywords.items():
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            yield from _flatten(to_dict(value), f"{prefix}{keyword}.")
-        elif isinstance(value, Mapping):
-            yield from _flatten(value, f"{prefix}{keyword}.")
+            yield from _flatten(to_dict(value), dict_keywords, f"{prefix}{keyword}.")
+        elif isinstance(value, Mapping) and f"{prefix}{keyword}" not in dict_keywords:
+            yield from _flatten(value, dict_keywords, f"{prefix}{keyword}.")
         else:
             yield f"{prefix}{keyword}", value
 
@@ -77,6 +80,8 @@ def _convert_value(value: Any, annotation: Any, keyword: str) -> Any:
         value = value.tolist()
     if value is None:
         return None
+    if isinstance(value, Mapping):
+        return {key: _convert_value(item, object, keyword) for key, item in value.items()}
     is_sequence = isinstance(value, list | tuple | range)
     item_type = get_tuple_item_type(annotation)
     if item_type is not None and not isinstance(value, str):
