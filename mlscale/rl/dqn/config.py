@@ -219,12 +219,24 @@ class MbeConfig:
         "regularised",
         help=(
             "Novelty score: Mahalanobis distance (gaussian), or negative log density with "
-            "`ridge` added to the covariance."
+            "a ridge term added to the covariance."
         ),
         flag=False,
     )
-    ridge: float = opt(
-        1e-6, help="Ridge term added to the diagonal of the state covariance.", ge=0, flag=False
+    relative_ridge: float = opt(
+        1e-3,
+        help="Fraction of the covariance of all visited states that is added to the covariance.",
+        gt=0,
+        flag=False,
+    )
+    ridge: float | None = opt(
+        None,
+        help=(
+            "Ridge term in squared observation units, used instead of `relative_ridge`. It makes "
+            "novelty depend on the units."
+        ),
+        ge=0,
+        flag=False,
     )
     dynamics: Literal["direct", "difference"] = opt(
         "difference",

@@ -1,17 +1,16 @@
 """Model-based exploration (MBE): take the action whose predicted next state is most novel.
 
-Shape suffixes: L environments; A actions; D observation dimensions; F recent states; N queries.
+Shape suffixes: L environments; A actions; D observation dimensions; F recent states.
 """
 
 from __future__ import annotations
 
-import functools
-import math
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mlscale.rl.dqn.exploration.base import ExplorationStrategy
+from mlscale.rl.dqn.exploration.density import compute_novelty
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,7 +43,6 @@ class ModelBasedExplorer(ExplorationStrategy):
         self._num_actions, self._dynamics, self._config = num_actions, dynamics, config
         self._rng = rng
         self._window = RecentStateBuffer(config.window, obs_dim)
-        self._novelty_fn: NoveltyFn = make_novelty_fn(config)
         self._gate = DynamicsAccuracyGate(config.gate_mse, config.gate_every_steps)
 
     def act(self, s_LD: NDArray[np.float32]) -> NDArray[np.int64]:
@@ -61,7 +59,7 @@ class ModelBasedExplorer(ExplorationStrategy):
         """Compute the novelty (L, A) of candidate states (L, A, D) given the recent states."""
         num_envs, num_actions, width = next_LAD.shape
         next_ND = next_LAD.reshape(-1, width).astype("f8")
-        novelty_N = self._novelty_fn(self._window.states, next_ND)
+        novelty_N = compute_novelty(self._window.states, next_ND, self._dynamics.basis, self._config)
         return novelty_N.reshape(num_envs, num_actions)
 
     def observe(self, s_tm1_LD: NDArray[np.float32], s_t_LD: NDArray[np.float32]) -> None:
@@ -154,52 +152,3 @@ class RecentStateBuffer:
         states_FD = np.asarray(state["states"]).reshape(-1, self._ring_FD.shape[1])
         self._ring_FD[: len(states_FD)] = states_FD
         self._added = int(str(state["added"]))
-
-
-FloatArray: TypeAlias = "NDArray[np.float64]"
-NoveltyFn: TypeAlias = "Callable[[FloatArray, FloatArray], FloatArray]"
-"""Maps recent states (F, D) and query states (N, D) to novelty scores (N,)."""
-
-
-def compute_squared_mahalanobis(recent_FD: FloatArray, x_ND: FloatArray) -> FloatArray:
-    """Compute squared Mahalanobis distances (N,) of query states from two or more recent states.
-
-    Directions in which the recent states do not vary are ignored (pseudo-inverse).
-
-    Source: Gou and Liu 2019, section 3, which uses the ordinary inverse.
-    """
-    mean_D, covariance_DD = _compute_mean_and_covariance(recent_FD)
-    return _compute_quadratic_form(x_ND - mean_D, np.linalg.pinv(covariance_DD, hermitian=True))
-
-
-def compute_gaussian_nll(recent_FD: FloatArray, x_ND: FloatArray, *, ridge: float) -> FloatArray:
-    """Compute the negative log density (N,), in nats, of query states under a fitted Gaussian.
-
-    The Gaussian is fitted to two or more recent states. `ridge`, in squared state units, is added
-    to the diagonal of its covariance.
-    """
-    mean_D, covariance_DD = _compute_mean_and_covariance(recent_FD)
-    covariance_DD.flat[:: len(mean_D) + 1] += ridge
-    _, log_determinant = np.linalg.slogdet(covariance_DD)
-    constant = len(mean_D) * math.log(2 * math.pi) + log_determinant
-    distances_N = _compute_quadratic_form(x_ND - mean_D, np.linalg.inv(covariance_DD))
-    return np.asarray(0.5 * (distances_N + constant))
-
-
-def make_novelty_fn(config: MbeConfig) -> NoveltyFn:
-    """Create the novelty function that `config.density` selects."""
-    if config.density == "gaussian":
-        return compute_squared_mahalanobis
-    return functools.partial(compute_gaussian_nll, ridge=config.ridge)
-
-
-def _compute_mean_and_covariance(recent_FD: FloatArray) -> tuple[FloatArray, FloatArray]:
-    """Return the mean (D,) and the unbiased covariance (D, D)."""
-    mean_D = np.add.reduce(recent_FD, axis=0) / len(recent_FD)
-    centered_FD = recent_FD - mean_D
-    return mean_D, centered_FD.T @ centered_FD / (len(recent_FD) - 1)
-
-
-def _compute_quadratic_form(x_ND: FloatArray, matrix_DD: NDArray[np.floating[Any]]) -> FloatArray:
-    """Compute the quadratic form x' M x (N,) of each row x."""
-    return np.asarray(((x_ND @ matrix_DD) * x_ND).sum(axis=1))

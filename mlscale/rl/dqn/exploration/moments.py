@@ -20,6 +20,11 @@ MIN_RELATIVE_STD = 0.1
 MIN_EMA_STD = 1e-6
 
 
+def make_divisor(std_D: NDArray[Any]) -> NDArray[Any]:
+    """Replace zero standard deviations with infinity, so that constants standardize to 0."""
+    return np.where(std_D > 0, std_D, np.inf)
+
+
 class RunningMeanStd:
     """Running mean and standard deviation of D features.
 
@@ -49,8 +54,13 @@ class RunningMeanStd:
     @property
     def std(self) -> NDArray[np.float64]:
         """The standard deviation (D,), or 1 for features that have not varied yet."""
-        std_D = np.sqrt(self._squares_D / max(1, self._count))
+        std_D = self.exact_std
         return np.where(std_D > MIN_STD, std_D, 1.0)
+
+    @property
+    def exact_std(self) -> NDArray[np.float64]:
+        """The standard deviation (D,) at any scale; 0 for features that have not varied yet."""
+        return np.sqrt(self._squares_D / max(1, self._count))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the count, mean and sum of squared deviations for a checkpoint."""
