@@ -13,6 +13,7 @@ AgentName = Literal["dqn", "dqn_mbe", "dqn_rnd"]
 PolicyName = Literal["random", "mbe", "oracle"]
 WeightInitName = Literal["glorot", "spread"]
 EngineName = Literal["local", "ray"]
+DEFAULT_POLICIES: tuple[PolicyName, ...] = ("random", "mbe", "oracle")
 
 EPISODE_CAP_HELP = (
     "Truncate episodes after this many steps. Default: 10,000 if the environment has no time limit."
@@ -453,7 +454,11 @@ class ExplorationConfig(EnvConfig):
     """Config of `mlscale rl explore`."""
 
     policies: tuple[PolicyName, ...] = opt(
-        ("random", "mbe", "oracle"), help="Comma-separated exploration policies to compare."
+        DEFAULT_POLICIES,
+        help=(
+            "Comma-separated exploration policies to compare. The default omits oracle on "
+            "environments other than MountainCar-v0."
+        ),
     )
     max_episode_steps: int | None = opt(None, help=EPISODE_CAP_HELP, ge=1)
     episodes: int = opt(50, help="Number of episodes per policy and seed.", ge=1)

@@ -10,39 +10,57 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.devices import set_torch_threads
+from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import make_rng
+from mlscale.core.user_code import isolate_user_output
+from mlscale.rl.dqn.config import DEFAULT_POLICIES
+from mlscale.rl.dqn.envs.inspection import (
+    describe_environment,
+    inspect_environment,
+    note_capped_episodes,
+    note_unknown_success,
+)
 from mlscale.rl.dqn.exploration.base import UniformExplorer
-from mlscale.rl.dqn.exploration.dynamics import make_dynamics, make_oracle_dynamics
+from mlscale.rl.dqn.exploration.dynamics import ORACLE_ENV_ID, MountainCarDynamics, make_dynamics
 from mlscale.rl.dqn.exploration.mbe import ModelBasedExplorer
-from mlscale.rl.dqn.replay.buffer import ReplayBuffer
+from mlscale.rl.dqn.replay.buffer import ReplayBuffer, get_transition_bytes
 from mlscale.rl.dqn.training.components import VectorObsCollector
-from mlscale.rl.dqn.training.environments import VectorEnv, get_success_criterion
+from mlscale.rl.dqn.training.environments import VectorEnv
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from numpy.typing import NDArray
 
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.config import ExplorationConfig
+    from mlscale.rl.dqn.envs.inspection import EnvInfo
     from mlscale.rl.dqn.exploration.base import ExplorationStrategy
 
 REPLAY_BUFFER_SIZE = 200_000
+MAX_REPLAY_BYTES = 2**30
+"""Large observations get a smaller replay buffer."""
 COVERAGE_GRID_SIZE = 40
 """Number of grid cells along each of the first two observation dimensions."""
 
 
+@isolate_user_output()
 def run(config: ExplorationConfig, run: Run) -> Result:
     """Run each exploration policy with each seed that has no record yet.
 
     Raises:
-        UserError: The environment is unknown or unsupported, or it has no oracle dynamics.
+        UserError: The environment is unknown or unsupported, or --policies requests the oracle for
+            one that has none.
+        WorkFailed: The environment failed.
     """
     set_torch_threads()
+    info = inspect_environment(config, run)
+    policies = select_policies(config, info, run)
+    cap = info.get_episode_cap(config.max_episode_steps)
     pairs = [
         (policy, seed)
-        for policy in config.policies
+        for policy in policies
         for seed in range(config.seed, config.seed + config.seeds)
     ]
     done = {(record["policy"], record["seed"]) for record in run.records}
@@ -58,30 +76,53 @@ def run(config: ExplorationConfig, run: Run) -> Result:
                 {
                     "policy": policy,
                     "seed": seed,
-                    **run_exploration_policy(config, policy, seed, report_progress),
+                    **run_exploration_policy(config, policy, seed, report_progress, cap),
                 }
             )
-    return _build_result(config, run)
+    note_capped_episodes(run, sum(record.get("capped", 0) for record in run.records), cap)
+    return _build_result(config, policies, info, run)
+
+
+def select_policies(config: ExplorationConfig, info: EnvInfo, run: Run) -> tuple[str, ...]:
+    """Return the policies to run. The default list omits the oracle if the environment has none.
+
+    Raises:
+        UserError: Another list includes the oracle, and the environment has none.
+    """
+    if "oracle" not in config.policies or (info.spec_id == ORACLE_ENV_ID and not info.is_custom):
+        return config.policies
+    if config.policies != DEFAULT_POLICIES:
+        raise UserError(
+            f"the oracle policy has no exact dynamics model for {config.env}",
+            f"use --env {ORACLE_ENV_ID}, or remove oracle from --policies",
+        )
+    run.note(f"skipping the oracle policy, which is available only for {ORACLE_ENV_ID}")
+    return tuple(policy for policy in config.policies if policy != "oracle")
 
 
 def run_exploration_policy(
-    config: ExplorationConfig, policy: str, seed: int, on_episode: Callable[[int], None]
+    config: ExplorationConfig,
+    policy: str,
+    seed: int,
+    on_episode: Callable[[int], None],
+    max_episode_steps: int | None = None,
 ) -> dict[str, Any]:
     """Run one exploration policy with one seed, calling `on_episode` with the episode count.
 
     Returns:
-        `goals`, the number of successful episodes; `first_goal`, the zero-based index of the first
-        one, or None; `cells`, the number of visited grid cells, or None if the observations are
-        unbounded.
+        `goals`, the number of successful episodes, or None if unknown; `first_goal`, the zero-based
+        index of the first one, or None; `cells` and `is_discrete`, see `StateCoverage`; `capped`,
+        the number of episodes that `max_episode_steps` truncated.
     """
-    envs = VectorEnv(config.env, 1, seed)
+    envs = VectorEnv(config, 1, seed, max_episode_steps=max_episode_steps)
     try:
         explorer = _make_policy(config, policy, envs, make_rng(seed, "explore"))
-        experience = VectorObsCollector(envs, ReplayBuffer(REPLAY_BUFFER_SIZE, 1, envs.obs_dim))
-        success = get_success_criterion(config.env)
+        capacity = min(REPLAY_BUFFER_SIZE, MAX_REPLAY_BYTES // get_transition_bytes(envs.obs_dim))
+        buffer = ReplayBuffer(max(capacity, config.mbe.batch), 1, envs.obs_dim)
+        experience = VectorObsCollector(envs, buffer)
         cells = StateCoverage(*envs.bounds)
-        outcomes: list[bool] = []
-        step = 0
+        outcomes: list[bool | None] = []
+        step = num_capped = 0
         while len(outcomes) < config.episodes:
             transition = experience.step(explorer.act(envs.s_LD))
             explorer.observe(transition.s_tm1_LD, transition.s_t_LD)
@@ -89,20 +130,24 @@ def run_exploration_policy(
             explorer.learn(experience.buffer, step)
             cells.add(transition.s_t_LD[0])
             for ended in transition.ended:
-                succeeded = success(ended.episode_return, terminated=ended.terminated)
-                outcomes.append(bool(succeeded))
+                outcomes.append(envs.success(ended))
+                num_capped += ended.capped
                 on_episode(len(outcomes))
     finally:
         envs.close()
     return {
-        "goals": sum(outcomes),
+        "goals": None if set(outcomes) == {None} else outcomes.count(True),
         "first_goal": outcomes.index(True) if any(outcomes) else None,
         "cells": cells.count,
+        "is_discrete": cells.is_discrete,
+        "capped": num_capped,
     }
 
 
 class StateCoverage:
-    """Counts the visited cells of a grid over the first two observation dimensions.
+    """Counts the distinct observations if all values are integers, and grid cells otherwise.
+
+    The grid covers the first two observation dimensions whose bounds differ.
 
     Args:
         low_D: (D,) lower bounds of the observation space.
@@ -110,26 +155,35 @@ class StateCoverage:
     """
 
     def __init__(self, low_D: NDArray[np.float32], high_D: NDArray[np.float32]) -> None:
-        self._low, self._range = low_D[:2], high_D[:2] - low_D[:2]
-        self._is_bounded = bool(np.isfinite(self._range).all() and (self._range < 1e6).all())
+        self._axes = np.flatnonzero(high_D > low_D)[:2]
+        self._low, self._range = low_D[self._axes], np.zeros(len(self._axes), np.float32)
+        with np.errstate(over="ignore"):  # some spaces use the float32 limits as bounds
+            self._range[:] = high_D[self._axes] - self._low
+        self._is_bounded = bool(len(self._axes) and (self._range < 1e6).all())
         self._visited: set[tuple[int, ...]] = set()
+        self._hashes: set[int] | None = set()
 
     def add(self, s_D: NDArray[np.float32]) -> None:
-        """Mark the grid cell of a state (D,) as visited."""
+        """Mark a state (D,) as visited."""
+        if self._hashes is not None and (s_D == np.rint(s_D)).all():
+            self._hashes.add(hash(s_D.tobytes()))
+        else:
+            self._hashes = None
         if self._is_bounded:
-            fraction = (s_D[:2] - self._low) / self._range
-            self._visited.add(
-                tuple(
-                    (fraction * COVERAGE_GRID_SIZE)
-                    .astype(int)
-                    .clip(0, COVERAGE_GRID_SIZE - 1)
-                    .tolist()
-                )
-            )
+            fraction = (s_D[self._axes] - self._low) / self._range
+            cell = (fraction * COVERAGE_GRID_SIZE).clip(0, COVERAGE_GRID_SIZE - 1).astype(int)
+            self._visited.add(tuple(cell.tolist()))
+
+    @property
+    def is_discrete(self) -> bool:
+        """Whether `count` is the number of distinct observations."""
+        return bool(self._hashes)
 
     @property
     def count(self) -> int | None:
-        """The number of visited cells, or None if the observations are unbounded."""
+        """The number of visited observations or cells; None if the grid would be unbounded."""
+        if self._hashes:
+            return len(self._hashes)
         return len(self._visited) if self._is_bounded else None
 
 
@@ -140,13 +194,15 @@ def _make_policy(
     if policy == "random":
         return UniformExplorer(num_actions, rng)
     if policy == "oracle":
-        dynamics: Any = make_oracle_dynamics(config.env)
+        dynamics: Any = MountainCarDynamics()
     else:
         dynamics = make_dynamics(obs_dim, num_actions, config.mbe, rng)
     return ModelBasedExplorer(num_actions, obs_dim, dynamics, config.mbe, rng)
 
 
-def _build_result(config: ExplorationConfig, run: Run) -> Result:
+def _build_result(
+    config: ExplorationConfig, policies: Sequence[str], info: EnvInfo, run: Run
+) -> Result:
     rows: list[dict[str, Any]] = [
         {
             "policy": policy,
@@ -155,8 +211,15 @@ def _build_result(config: ExplorationConfig, run: Run) -> Result:
                 for name in ("seed", "goals", "first_goal", "cells")
             },
         }
-        for policy in config.policies
+        for policy in policies
     ]
+    is_known = any(record["goals"] is not None for record in run.records)
+    if is_known:  # an environment may report is_success only when it is true
+        for row in rows:
+            row["goals"] = [goals or 0 for goals in row["goals"]]
+    else:
+        note_unknown_success(run)
+    is_discrete = all(record.get("is_discrete") for record in run.records)
     return Result(
         study=run.study,
         metrics={
@@ -164,11 +227,13 @@ def _build_result(config: ExplorationConfig, run: Run) -> Result:
                 float(np.mean(row["goals"])), f"of {config.episodes} episodes", len(row["goals"])
             )
             for row in rows
+            if is_known
         },
         protocol={
-            "env": config.env,
+            **describe_environment(config),
             "episodes": config.episodes,
-            "success": get_success_criterion(config.env).describe(),
+            "success": info.success.describe(is_known=is_known),
+            "coverage": "observations" if is_discrete else "cells",
         },
         tables={"policies": rows},
     )

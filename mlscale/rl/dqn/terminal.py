@@ -61,10 +61,15 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
 def summarize_explore(document: Document) -> Iterator[SummaryBlock]:
     """Summarize each exploration policy's goals and state coverage, per seed."""
     protocol = document["protocol"]
-    table = plain_table("policy", "goals per seed", "first goal", "cells visited")
+    coverage = f"{protocol.get('coverage', 'cells')} visited"
+    table = plain_table("policy", "goals per seed", "first goal", coverage)
     for row in document["tables"]["policies"]:
+        is_known = None not in row["goals"]
         table.add_row(
-            row["policy"], *(_format_per_seed(row[key]) for key in ("goals", "first_goal", "cells"))
+            row["policy"],
+            _format_per_seed(row["goals"], "-") if is_known else "unknown",
+            _format_per_seed(row["first_goal"], "never") if is_known else "unknown",
+            _format_per_seed(row["cells"], "-"),
         )
     yield table
     yield f"{protocol['env']}, {protocol['episodes']} episodes per seed"
@@ -73,7 +78,12 @@ def summarize_explore(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     """Summarize each agent's metrics, then the paired differences between agents."""
-    from mlscale.rl.dqn.study.report import build_agents_table, build_differences_table
+    from mlscale.rl.dqn.study.report import (
+        build_agents_table,
+        build_differences_table,
+        describe_differences,
+        is_success_known,
+    )
 
     tables, protocol = document["tables"], document["protocol"]
     if not tables.get("agents"):
@@ -82,13 +92,18 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     if tables["differences"]:
         yield ""
         yield short_table(build_differences_table(tables["differences"]))
+        yield ""
+        for pair, verdict in describe_differences(tables["differences"]).items():
+            yield f"{pair}: {verdict}"
+        yield ""
     yield f"{protocol['env']}, {protocol['steps']:,} steps; success: {protocol['success']}"
-    yield "a seed that never succeeds counts as the full step budget"
+    if is_success_known(tables["agents"]):
+        yield "a seed that never succeeds counts as the full step budget"
     yield f"intervals: {protocol['interval']}"
 
 
-def _format_per_seed(values: list[float | None]) -> str:
-    return ", ".join("never" if value is None else f"{value:,}" for value in values)
+def _format_per_seed(values: list[float | None], missing: str) -> str:
+    return ", ".join(missing if value is None else f"{value:,}" for value in values)
 
 
 def summarize_watch(document: Document) -> Iterator[SummaryBlock]:

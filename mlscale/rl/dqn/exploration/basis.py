@@ -35,7 +35,8 @@ class ObservationBasis:
     """Selects a maximal linearly independent subset of the observation values, and whitens it.
 
     A value joins the basis once the states seen so far show that it is not an affine function of
-    the values already in it. Lower indices are preferred, and no value ever leaves. States are
+    the values already in it, and it never leaves. Values that have just stopped being constant are
+    preferred, so that a new one-hot state gets its own value, and then lower indices. States are
     buffered, and the basis and its covariance are refreshed periodically and when a constant value
     changes.
 
@@ -47,7 +48,8 @@ class ObservationBasis:
         self.columns: IndexArray = np.zeros(0, np.int64)
         self._count = 0
         self._pending: list[NDArray[np.float32]] = []
-        self._num_pending, self._has_new_value = 0, False
+        self._num_pending = 0
+        self._changed: list[int] = []  # values that were constant at the last refresh
         # The sums are over offsets from the first state, which keeps constants exactly zero.
         self._origin_D, self._max_abs_D = np.zeros(obs_dim), np.zeros(obs_dim)
         self._sums_D, self._squares_D = np.zeros(obs_dim), np.zeros(obs_dim)
@@ -68,14 +70,16 @@ class ObservationBasis:
         self._pending.append(s_ND.copy())
         self._num_pending += len(s_ND)
         if len(self._constant) and (has_changed_R := self._compare_constants(s_ND).any(0)).any():
-            self._constant, self._has_new_value = self._constant[~has_changed_R], True
+            self._changed += self._constant[has_changed_R].tolist()
+            self._constant = self._constant[~has_changed_R]
         interval = min(self._count // REFRESH_GROWTH_DIVISOR, MAX_REFRESH_INTERVAL)
-        if self._has_new_value:
+        if self._changed:
             size = min(len(self.columns), MAX_TRACKED_VALUES)
             interval = min(interval, size * size // COVARIANCE_ENTRIES_PER_STATE)
         if self._num_pending >= interval:
             self._accumulate_pending()
             self._extend_columns()
+            self._changed.clear()
 
     def compute_unseen_distance(self, s_ND: FloatArray) -> FloatArray | float:
         """Compute the squared whitened distance (N,) of states (N, D) along constant values.
@@ -112,8 +116,7 @@ class ObservationBasis:
         s_ND = np.concatenate(self._pending)
         offsets_ND = s_ND - self._origin_D
         self._count += len(s_ND)
-        self._pending, self._num_pending, self._has_new_value = [], 0, False
-        self._whitening = None
+        self._pending, self._num_pending, self._whitening = [], 0, None
         np.maximum(self._max_abs_D, np.abs(s_ND).max(axis=0), out=self._max_abs_D)
         is_new_D = self._squares_D == 0
         self._sums_D += offsets_ND.sum(axis=0)
@@ -148,11 +151,12 @@ class ObservationBasis:
         is_candidate_D[self.columns] = is_candidate_D[self._constant] = False
         noise_D = ROUNDING_TOLERANCE * self._max_abs_D / self._compute_std()
         candidates = np.flatnonzero(is_candidate_D[self._tracked])
+        indices = self._tracked[candidates]
         independent = find_independent_values(
             self._compute_correlation(),
             noise_D[self._tracked],
             np.flatnonzero(np.isin(self._tracked, self.columns)),
-            candidates[np.argsort(self._tracked[candidates])],
+            candidates[np.lexsort((indices, ~np.isin(indices, self._changed)))],
         )
         is_candidate_D[self._tracked] = False  # the remaining ones are untracked
         added = np.concatenate([self._tracked[independent], np.flatnonzero(is_candidate_D)])
@@ -172,7 +176,8 @@ class ObservationBasis:
                 [self._origin_D, self._max_abs_D, self._sums_D, self._squares_D]
             ),
             "pending": np.concatenate([no_rows_ND, *self._pending]),
-            "counters": np.array([self._count, self._has_new_value]),
+            "changed": np.array(self._changed, np.int64),
+            "count": np.array([self._count]),
         }
         return {f"basis/{name}": torch.from_numpy(array.copy()) for name, array in arrays.items()}
 
@@ -190,7 +195,7 @@ class ObservationBasis:
         self._origin_D, self._max_abs_D, self._sums_D, self._squares_D = read("statistics")
         self._pending, self._whitening = [read("pending")], None
         self._num_pending = len(self._pending[0])
-        self._count, self._has_new_value = int(read("counters")[0]), bool(read("counters")[1])
+        self._count, self._changed = int(read("count")[0]), read("changed").tolist()
         if not self._num_pending:
             self._pending.clear()
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import WorkFailed
 from mlscale.rl.dqn.exploration.basis import ObservationBasis
 from mlscale.rl.dqn.exploration.growth import (
     append_new_columns,
@@ -326,17 +326,3 @@ class MountainCarDynamics(DynamicsModel):
         next_LA = (position_L1 + velocity_LA).clip(CAR_MIN_POSITION, CAR_MAX_POSITION)
         velocity_LA = np.where((next_LA == CAR_MIN_POSITION) & (velocity_LA < 0), 0.0, velocity_LA)
         return np.stack([next_LA, velocity_LA], axis=2)
-
-
-def make_oracle_dynamics(env_id: str) -> MountainCarDynamics:
-    """Create the exact dynamics model of an environment.
-
-    Raises:
-        UserError: The environment is not MountainCar-v0, the only one with an exact model.
-    """
-    if env_id != ORACLE_ENV_ID:
-        raise UserError(
-            f"the oracle policy has no exact dynamics model for {env_id}",
-            f"use --env {ORACLE_ENV_ID}, or remove oracle from --policies",
-        )
-    return MountainCarDynamics()

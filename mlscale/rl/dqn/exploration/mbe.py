@@ -59,7 +59,9 @@ class ModelBasedExplorer(ExplorationStrategy):
         """Compute the novelty (L, A) of candidate states (L, A, D) given the recent states."""
         num_envs, num_actions, width = next_LAD.shape
         next_ND = next_LAD.reshape(-1, width).astype("f8")
-        novelty_N = compute_novelty(self._window.states, next_ND, self._dynamics.basis, self._config)
+        novelty_N = compute_novelty(
+            self._window.states, next_ND, self._dynamics.basis, self._config
+        )
         return novelty_N.reshape(num_envs, num_actions)
 
     def observe(self, s_tm1_LD: NDArray[np.float32], s_t_LD: NDArray[np.float32]) -> None:

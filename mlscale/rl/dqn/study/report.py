@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING
 
+from mlscale.core.comparison import get_interval_sign
 from mlscale.core.figures import add_legend, render_figure
 from mlscale.core.report.blocks import (
     Column,
@@ -14,7 +16,7 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
-from mlscale.core.report.numbers import format_count, format_fixed, format_summary_interval
+from mlscale.core.report.numbers import format_count, format_headline, format_interval
 from mlscale.core.sweep_report import (
     CI_BAND_CAPTION,
     make_estimate_cells,
@@ -38,11 +40,18 @@ METRIC_TITLES: dict[StudyMetricName, str] = {
     "auc": "area under the curve",
     "final_return": "final return",
 }
+VERDICT_PHRASES = {
+    1: "better in",
+    -1: "worse in",
+    0: "no significant difference in",
+    None: "no interval for",
+}
 
 
 def write_report(run: Run, result: Result) -> None:
     """Plot the learning curves and write `report.html` to the run directory."""
     rows, env = result.tables["agents"], result.protocol["env"]
+    differences = result.tables["differences"]
     svg = render_figure(
         run,
         "learning_curves",
@@ -52,14 +61,19 @@ def write_report(run: Run, result: Result) -> None:
     caption = "Mean return of the last 20 training episodes, averaged over seeds."
     if any(row["curve"]["low"] for row in rows):
         caption += CI_BAND_CAPTION
+    verdicts = KeyValueList(describe_differences(differences))
     sections = (
+        *([Section("Verdict", (verdicts,))] if differences else []),
         Section(
             "Learning curves",
             (FigureBlock(svg=svg, caption=caption, alt=f"Learning curves on {env}"),),
         ),
         Section(
             "Agents",
-            (build_agents_table(rows), build_differences_table(result.tables["differences"])),
+            (
+                build_agents_table(rows),
+                *([build_differences_table(differences)] if differences else []),
+            ),
         ),
         Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )
@@ -88,21 +102,55 @@ def plot_learning_curves(
 def _make_return_card(row: AgentMetricsRow) -> MetricCard:
     return MetricCard(
         name=f"{row['agent']}: final return",
-        value=format_fixed(row["final_return"]["mean"], 1),
-        interval=format_summary_interval(row["final_return"], 1),
+        value=format_headline(row["final_return"]["mean"]),
+        interval=format_interval(row["final_return"]["ci95"], format_headline),
         n=format_count(len(row["seeds"]), "seed"),
     )
 
 
+def _make_columns(name: str) -> list[Column]:
+    """Create the columns of an estimate, with significant digits because rewards have any scale."""
+    return [dataclasses.replace(column, kind="mixed") for column in make_estimate_columns(name)]
+
+
+def describe_differences(rows: Sequence[AgentDifferenceRow]) -> dict[str, str]:
+    """Describe in which metrics the second agent of each pair is better or worse than the first."""
+    titles_by_pair: dict[tuple[str, str], dict[int | None, list[str]]] = {}
+    for row in rows:
+        sign = get_interval_sign(row["ci95"])
+        if sign and row["measure"] != "first_success_step":  # the only one where lower is better
+            sign = -sign
+        titles = titles_by_pair.setdefault((row["first"], row["second"]), {})
+        titles.setdefault(sign, []).append(METRIC_TITLES[row["measure"]])
+    return {
+        f"{second} vs. {first}": "; ".join(
+            f"{verdict} {', '.join(titles[sign])}"
+            for sign, verdict in VERDICT_PHRASES.items()
+            if sign in titles
+        )
+        for (first, second), titles in titles_by_pair.items()
+    }
+
+
+def is_success_known(rows: Sequence[AgentMetricsRow]) -> bool:
+    """Return whether the study could count successes."""
+    return any(row["successes"] is not None for row in rows)
+
+
 def build_agents_table(rows: Sequence[AgentMetricsRow]) -> SortableTable:
     """Build the table with one row per metric and agent."""
+    remark = (
+        "A seed that never succeeds counts as the full step budget."
+        if is_success_known(rows)
+        else "The number of successes is unknown."
+    )
     return SortableTable(
-        caption="Means over seeds. A seed that never succeeds counts as the full step budget.",
+        caption=f"Means over seeds. {remark}",
         columns=(
             Column("metric", short="metric"),
             Column("agent", short="agent"),
             Column("seeds", "number", 0, short="seeds"),
-            *make_estimate_columns("mean"),
+            *_make_columns("mean"),
             Column("seeds without success", "number", 0),
         ),
         rows=tuple(
@@ -128,7 +176,7 @@ def build_differences_table(rows: Sequence[AgentDifferenceRow]) -> SortableTable
             Column("metric", short="metric"),
             Column("agent A", short="A"),
             Column("agent B", short="B"),
-            *make_estimate_columns("A - B"),
+            *_make_columns("A - B"),
         ),
         rows=tuple(
             (

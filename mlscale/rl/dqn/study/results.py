@@ -13,12 +13,11 @@ import numpy as np
 from mlscale.core.comparison import (
     INTERVAL_METHOD,
     summarize_seed_curves,
-    summarize_seeds,
     summarize_values,
 )
 from mlscale.core.results import Result
 from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
-from mlscale.rl.dqn.training.environments import get_success_criterion
+from mlscale.rl.dqn.envs.inspection import describe_environment, note_unknown_success
 from mlscale.rl.dqn.training.episodes import (
     compute_learning_curve,
     make_step_grid,
@@ -34,6 +33,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.dqn.config import StudyConfig
+    from mlscale.rl.dqn.training.environments import SuccessCriterion
 
 StudyMetricName = Literal["first_success_step", "successes", "auc", "final_return"]
 METRIC_UNITS: dict[StudyMetricName, str] = {
@@ -45,7 +45,7 @@ METRIC_UNITS: dict[StudyMetricName, str] = {
 
 
 class AgentMetricsRow(TypedDict):
-    """A row of the `agents` table. Success metrics are None if the environment has no goal."""
+    """A row of the `agents` table. Success metrics are None if success is unknown."""
 
     agent: str
     seeds: list[int]
@@ -78,13 +78,19 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_agents(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
+def compare_agents(
+    config: StudyConfig, run: Run, success: SuccessCriterion, *, status: RunStatus
+) -> Result:
     """Compare the agents over the completed training runs in `run.records`."""
+    # An environment may report is_success only when it is true, so one outcome makes all known.
+    is_known = any(record.get("success") is not None for record in run.records)
     rows = [
-        _build_row(agent, episodes, config.steps)
+        _build_row(agent, episodes, config.steps, is_success_known=is_known)
         for agent in config.agents
         if (episodes := _collect_episodes(agent, config, run))
     ]
+    if rows and not is_known:
+        note_unknown_success(run)
     return Result(
         study=run.study,
         metrics={
@@ -94,10 +100,10 @@ def compare_agents(config: StudyConfig, run: Run, *, status: RunStatus) -> Resul
             if (summary := row[name]) is not None
         },
         protocol={
-            "env": config.env,
+            **describe_environment(config),
             "steps": config.steps,
             "seeds": config.seeds,
-            "success": get_success_criterion(config.env).describe(),
+            "success": success.describe(is_known=is_known),
             "returns": "training episodes, including exploratory actions",
             "interval": INTERVAL_METHOD,
         },
@@ -110,7 +116,9 @@ def compare_agents(config: StudyConfig, run: Run, *, status: RunStatus) -> Resul
     )
 
 
-def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentMetricsRow:
+def _build_row(
+    agent: str, runs: RecordsBySeed, budget: int, *, is_success_known: bool
+) -> AgentMetricsRow:
     """Summarize an agent's metrics and learning curve over seeds."""
     grid_K = make_step_grid(budget)
     curves_RK = np.array([compute_learning_curve(episodes, grid_K) for episodes in runs.values()])
@@ -118,8 +126,9 @@ def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentMetricsRow:
     first_steps = [summary["first_success_step"] for summary in summaries]
     # Every run has at least one episode, so its final return is defined.
     final_returns = [cast("float", summary["final_return"]) for summary in summaries]
-    num_censored, first_success = None, None
-    if summaries[0]["successes"] is not None:
+    num_censored, first_success, successes = None, None, None
+    if is_success_known:
+        successes = summarize_values(summary["successes"] or 0 for summary in summaries)
         num_censored = sum(step is None for step in first_steps)
         first_success = summarize_values(step or budget for step in first_steps)
         if num_censored == len(runs):
@@ -129,7 +138,7 @@ def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentMetricsRow:
         "seeds": list(runs),
         "never_succeeded": num_censored,
         "first_success_step": first_success,
-        "successes": summarize_seeds([summary["successes"] for summary in summaries]),
+        "successes": successes,
         "auc": summarize_values(curves_RK.mean(axis=1)),
         "final_return": summarize_values(final_returns),
         "curve": summarize_seed_curves(curves_RK),

@@ -6,18 +6,21 @@ interrupted job restarts from scratch, reproduces the same episodes and logs the
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
+from mlscale.core.environment import get_default_num_workers
 from mlscale.core.sweep import run_sweep
+from mlscale.core.user_code import isolate_user_output
 from mlscale.rl.dqn.config import AgentConfig
+from mlscale.rl.dqn.envs.inspection import inspect_environment
 from mlscale.rl.dqn.study.report import write_report
 from mlscale.rl.dqn.study.results import compare_agents, make_sweep
-from mlscale.rl.dqn.training.components import make_vector_obs_components
-from mlscale.rl.dqn.training.environments import make_environment
+from mlscale.rl.dqn.training.components import check_replay_memory, make_vector_obs_components
 from mlscale.rl.dqn.training.trainer import DqnTrainer
 
 if TYPE_CHECKING:
@@ -29,17 +32,24 @@ if TYPE_CHECKING:
 
 JOB_FUNCTION_PATH = "mlscale.rl.dqn.study.run:train_job"
 PROGRESS_INTERVAL_STEPS = 200
-AGENT_CONFIG_FIELDS = ("env", "steps", "lanes", "learn", "explore", "mbe", "rnd")
+AGENT_CONFIG_FIELDS = tuple(field.name for field in dataclasses.fields(AgentConfig))
 
 
+@isolate_user_output()
 def run(config: StudyConfig, run: Run) -> Result:
     """Run the unfinished DQN training jobs and compare the agents over seeds.
 
     Raises:
-        UserError: The environment is unknown or unsupported.
+        UserError: The environment is unknown or unsupported, or the replay buffers do not fit in
+            memory.
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
-    make_environment(config.env).close()  # fail here rather than in every job
+    info = inspect_environment(config, run)  # fail here rather than in every job
+    if config.engine == "local":
+        num_workers = config.workers or get_default_num_workers(1)
+        num_jobs = len(config.agents) * config.seeds
+        check_replay_memory(config, info.obs_dim, num_runs=min(num_workers, num_jobs))
+    _note_exploration_only(config, run)
     grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     engine = make_engine(
         config.engine,
@@ -49,10 +59,26 @@ def run(config: StudyConfig, run: Run) -> Result:
         preload=("torch", "gymnasium"),
     )
     outcome = run_sweep(run, grid, engine, unit="step", job_size=config.steps)
-    result = compare_agents(config, run, status=outcome.status)
+    result = compare_agents(config, run, info.success, status=outcome.status)
     if config.report and run.path is not None and result.tables["agents"]:
         write_report(run, result)
     return outcome.raise_on_failure(result)
+
+
+def _note_exploration_only(config: StudyConfig, run: Run) -> None:
+    """Add a note if the budget ends before learning starts or before a learned policy is used."""
+    only_steps = config.explore.get_exploration_only_steps
+    if agents := [agent for agent in config.agents if config.steps <= only_steps(agent)]:
+        run.note(
+            f"training is all exploration for {', '.join(agents)}: the learned policy is not used "
+            f"before {config.explore.only_steps:,} steps; increase --steps or lower "
+            "--explore.only-steps"
+        )
+    elif config.steps < (start_step := max(config.learn.start_steps, config.learn.batch)):
+        run.note(
+            f"training is all exploration: learning does not start before {start_step:,} steps; "
+            "increase --steps or lower learn.start_steps in a --config file"
+        )
 
 
 def make_jobs(config: StudyConfig) -> list[Job]:

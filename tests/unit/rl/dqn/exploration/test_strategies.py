@@ -7,22 +7,19 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.core.errors import UserError
 from mlscale.rl.dqn.config import MbeConfig, RndConfig
+from mlscale.rl.dqn.exploration.density import compute_gaussian_nll, compute_squared_mahalanobis
 from mlscale.rl.dqn.exploration.dynamics import (
     DifferenceDynamics,
     DirectDynamics,
     DynamicsModel,
     MlpRegressor,
     MountainCarDynamics,
-    make_oracle_dynamics,
 )
 from mlscale.rl.dqn.exploration.mbe import (
     DynamicsAccuracyGate,
     ModelBasedExplorer,
     RecentStateBuffer,
-    compute_gaussian_nll,
-    compute_squared_mahalanobis,
 )
 from mlscale.rl.dqn.exploration.moments import RunningMeanStd
 from mlscale.rl.dqn.exploration.rnd import RndExplorer
@@ -63,23 +60,20 @@ def test_constant_direction_is_ignored_by_pseudo_inverse_but_not_by_ridge() -> N
     assert compute_gaussian_nll(recent, x, ridge=1e-6).argmax() == 1
 
 
-class ConstantDynamics:
+class ConstantDynamics(DynamicsModel):
     """A dynamics model that predicts the same next states for every input."""
 
-    is_fitted = True
-
     def __init__(self, next_AD: np.ndarray) -> None:
+        super().__init__(next_AD.shape[1])
         self.next_AD = next_AD
 
     def predict(self, s_LD: np.ndarray) -> np.ndarray:
         return np.broadcast_to(self.next_AD, (len(s_LD), *self.next_AD.shape))
 
-    def observe(self, s_tm1_LD: np.ndarray, s_t_LD: np.ndarray) -> None: ...
-
 
 def test_mbe_explorer_chooses_least_likely_next_state_in_each_env() -> None:
     model = ConstantDynamics(np.array([[0.0, 0.1], [0.0, -5.0], [1.0, 0.0]]))
-    explorer = ModelBasedExplorer(3, 2, model, MbeConfig(), make_rng())  # type: ignore[arg-type]
+    explorer = ModelBasedExplorer(3, 2, model, MbeConfig(), make_rng())
     for _ in range(50):
         s = make_rng(1).normal(size=(2, 2)).astype(np.float32)
         explorer.observe(s, s)
@@ -112,11 +106,6 @@ def test_mountain_car_dynamics_match_gymnasium() -> None:
     env.state = (-1.19, -0.05)
     hit, *_ = env.step(0)
     np.testing.assert_allclose(oracle.predict(np.array([[-1.19, -0.05]]))[0, 0], hit, atol=1e-6)
-
-
-def test_make_oracle_dynamics_rejects_other_environments() -> None:
-    with pytest.raises(UserError, match="CartPole-v1"):
-        make_oracle_dynamics("CartPole-v1")
 
 
 def sample_transitions(count: int, seed: int = 0) -> TransitionBatch:

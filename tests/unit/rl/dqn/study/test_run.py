@@ -21,13 +21,21 @@ from mlscale.rl.dqn.config import (
 )
 from mlscale.rl.dqn.explore import StateCoverage
 from mlscale.rl.dqn.study import run as study
-from mlscale.rl.dqn.study.report import build_agents_table, build_differences_table, write_report
+from mlscale.rl.dqn.study.report import (
+    build_agents_table,
+    build_differences_table,
+    describe_differences,
+    write_report,
+)
 from mlscale.rl.dqn.study.results import compare_agents
+from mlscale.rl.dqn.terminal import summarize_study
 from mlscale.rl.dqn.train import run as train
+from mlscale.rl.dqn.training.environments import SuccessCriterion
 from mlscale.rl.dqn.training.episodes import compute_learning_curve, make_step_grid
 
 LEARN = LearnConfig(hidden=(8,), batch=16, start_steps=16)
 EXPLORE = ExploreConfig(only_steps=100)
+GOAL = SuccessCriterion(None, is_goal=True)
 
 
 def test_learning_curve_matches_known_values() -> None:
@@ -55,7 +63,7 @@ def compute_comparison(seeds: int = 3) -> dict:
     for seed in range(seeds):
         run.records += make_records("dqn", seed, None if seed == 0 else 4)
         run.records += make_records("dqn_mbe", seed, 1)
-    return dataclasses.asdict(compare_agents(config, run, status="complete"))
+    return dataclasses.asdict(compare_agents(config, run, GOAL, status="complete"))
 
 
 def test_compare_agents_matches_known_values() -> None:
@@ -86,7 +94,7 @@ def test_report_formats_thousands_separator(tmp_path: Path) -> None:
     config = StudyConfig(agents=("dqn",), seeds=1, steps=1000)
     run = Run("rl.study", config, tmp_path)
     run.records += make_records("dqn", 0, 1)
-    write_report(run, compare_agents(config, run, status="complete"))
+    write_report(run, compare_agents(config, run, GOAL, status="complete"))
     html = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "<dt>steps</dt><dd>1,000</dd>" in html
 
@@ -99,7 +107,7 @@ def test_compare_agents_confidence_intervals_match_scipy() -> None:
         episodes = make_records("dqn", seed, dqn_first)
         curves.append(compute_learning_curve(episodes[:-1], make_step_grid(1000)))
         run.records += [*episodes, *make_records("dqn_mbe", seed, mbe_first)]
-    result = compare_agents(config, run, status="complete")
+    result = compare_agents(config, run, GOAL, status="complete")
     dqn, mbe = result.tables["agents"]
     assert len(result.tables["differences"]) == 4
     for row in result.tables["differences"]:
@@ -117,7 +125,7 @@ def test_compare_agents_omits_ci_if_no_seed_succeeds() -> None:
     run = Run("rl.study", config)
     for seed in range(8):
         run.records += [*make_records("dqn", seed, None), *make_records("dqn_rnd", seed, None)]
-    result = compare_agents(config, run, status="complete")
+    result = compare_agents(config, run, GOAL, status="complete")
     assert result.metrics["dqn/first_success_step"].ci95 is None
     assert result.tables["differences"][0]["ci95"] is None
 
@@ -126,8 +134,78 @@ def test_compare_agents_excludes_incomplete_training_run() -> None:
     config = StudyConfig(agents=("dqn",), seeds=2, steps=1000)
     run = Run("rl.study", config)
     run.records += [*make_records("dqn", 0, 1), *make_records("dqn", 1, 1)[:-1]]
-    result = compare_agents(config, run, status="failed")
+    result = compare_agents(config, run, GOAL, status="failed")
     assert result.tables["agents"][0]["seeds"] == [0]
+
+
+def test_study_shows_small_returns_and_unknown_successes(tmp_path: Path) -> None:
+    config = StudyConfig(agents=("dqn", "dqn_mbe"), seeds=1, steps=1000)
+    run = Run("rl.study", config, tmp_path)
+    for agent, value in (("dqn", 0.04), ("dqn_mbe", 0.0412)):
+        *episodes, end = make_records(agent, 0, None)
+        run.records += [*({**row, "return": value, "success": None} for row in episodes), end]
+    result = compare_agents(config, run, SuccessCriterion(None, is_goal=False), status="complete")
+    assert result.protocol["success"].startswith("unknown")
+    assert "dqn/successes" not in result.metrics
+    assert "--success-return" in run.notes[0]
+    write_report(run, result)
+    terminal = str(list(summarize_study(dataclasses.asdict(result))))
+    for text in (terminal, (tmp_path / "report.html").read_text(encoding="utf-8")):
+        assert "0.04120" in text
+        assert "0.001200" in text
+        assert "never succeeds" not in text
+
+
+def test_compare_agents_counts_unreported_success_as_failure_if_any_is_reported() -> None:
+    config = StudyConfig(agents=("dqn",), seeds=2, steps=1000)
+    run = Run("rl.study", config)
+    for record in [*make_records("dqn", 0, None), *make_records("dqn", 1, 3)]:
+        run.records.append({**record, "success": record.get("success") or None})
+    (row,) = compare_agents(config, run, GOAL, status="complete").tables["agents"]
+    assert (row["successes"]["values"], row["never_succeeded"]) == ([0, 2], 1)
+
+
+def test_describe_differences_follows_direction_of_each_metric() -> None:
+    intervals = {"first_success_step": (1, 2), "successes": (1, 2), "auc": (-1, 1)}
+    rows = [
+        {"first": "dqn", "second": "dqn_mbe", "measure": name, "ci95": ci95}
+        for name, ci95 in {**intervals, "final_return": (-2, -1)}.items()
+    ]
+    assert describe_differences(rows) == {
+        "dqn_mbe vs. dqn": "better in steps to first success, final return; worse in successes; "
+        "no significant difference in area under the curve"
+    }
+
+
+@pytest.mark.parametrize(
+    ("steps", "schedule", "note"),
+    [
+        (100, EXPLORE, "all exploration for dqn, dqn_mbe:"),
+        (100, ExploreConfig(baselines_too=False), "all exploration for dqn_mbe:"),
+        (10, ExploreConfig(only_steps=0), "learning does not start before 64 steps"),
+        (101, EXPLORE, None),
+    ],
+)
+def test_study_notes_budget_within_exploration_only_phase(
+    steps: int, schedule: ExploreConfig, note: str | None
+) -> None:
+    config = StudyConfig(
+        agents=("dqn", "dqn_mbe"), seeds=1, steps=steps, explore=schedule, report=False
+    )
+    run = Run("rl.study", config)
+    run.records += [*make_records("dqn", 0, 1), *make_records("dqn_mbe", 0, 1)]
+    study.run(config, run)
+    notes = [text for text in run.notes if "all exploration" in text]
+    assert [note in text for text in notes] == ([True] if note else [])
+
+
+def test_train_job_uses_env_kwargs_and_success_return() -> None:
+    env_kwargs = {"desc": ["GG", "GS"], "is_slippery": False, "max_episode_steps": 1}
+    config = StudyConfig(
+        env="FrozenLake-v1", env_kwargs=env_kwargs, success_return=-1, steps=5, seeds=1
+    )
+    *episodes, _ = study.train_job(study.make_jobs(config)[0].payload, [])
+    assert [(episode["length"], episode["success"]) for episode in episodes] == [(1, True)] * 5
 
 
 def test_train_job_yields_only_missing_episodes_on_resume() -> None:
@@ -160,7 +238,7 @@ def test_compare_agents_notes_run_without_finished_episode() -> None:
     config = StudyConfig(agents=("dqn",), seeds=1, steps=100)
     run = Run("rl.study", config)
     run.records.append({"agent": "dqn", "seed": 0, "trained_steps": 100})
-    assert compare_agents(config, run, status="complete").metrics == {}
+    assert compare_agents(config, run, GOAL, status="complete").metrics == {}
     assert run.notes == ["dqn/0: excluded because no episode ended within 100 steps"]
 
 
