@@ -9,7 +9,7 @@ Shape suffixes: F recent states; N queries; D observation dimensions; K basis va
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -93,6 +93,6 @@ def _center(recent_FK: FloatArray, x_NK: FloatArray) -> tuple[FloatArray, FloatA
     return recent_FK - mean_K, x_NK - mean_K
 
 
-def _compute_quadratic_form(x_NK: FloatArray, matrix_KK: FloatArray) -> FloatArray:
+def _compute_quadratic_form(x_NK: FloatArray, matrix_KK: NDArray[np.floating[Any]]) -> FloatArray:
     """Compute the quadratic form x' M x (N,) of each row x."""
     return np.asarray(((x_NK @ matrix_KK) * x_NK).sum(axis=1))
