@@ -1,10 +1,14 @@
 """A custom Gymnasium environment with a sparse reward: cross four rooms to reach the goal.
 
-mlscale rl explore --env examples/rl/four_rooms.py:make_env --episodes 10 --seeds 2
-mlscale rl train --env examples/rl/four_rooms.py:make_env --env-kwargs size=7 --preset tuned \
---steps 8000 --out runs/rooms
-mlscale rl eval runs/rooms --episodes 10
+Explore it, then train and evaluate an agent on a smaller grid:
+
+    mlscale rl explore --env examples/rl/four_rooms.py:make_env --episodes 10 --seeds 2
+    mlscale rl train --env examples/rl/four_rooms.py:make_env --env-kwargs size=7 \
+        --steps 8000 --explore.only-steps 2000 --gamma 0.9 --out runs/rooms
+    mlscale rl eval runs/rooms --episodes 10
 """
+
+from typing import Any
 
 import gymnasium
 import numpy as np
@@ -19,7 +23,7 @@ class FourRooms(gymnasium.Env):
 
     metadata = {"render_modes": ["rgb_array"], "render_fps": 8}  # noqa: RUF012
 
-    def __init__(self, size, render_mode=None):
+    def __init__(self, size: int, render_mode: str | None = None) -> None:
         self.size, self.render_mode = size, render_mode
         self.action_space = spaces.Discrete(len(MOVES))
         self.observation_space = spaces.MultiDiscrete([size, size])  # row, column
@@ -28,13 +32,13 @@ class FourRooms(gymnasium.Env):
         self.walls[middle, :] = self.walls[:, middle] = True
         self.walls[middle, doors] = self.walls[doors, middle] = False
 
-    def reset(self, *, seed=None, options=None):
+    def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[np.ndarray, dict]:
         """Start at a random cell of the top left room."""
         super().reset(seed=seed)
         self.position = self.np_random.integers(0, self.size // 2, 2)
         return self.position, {}
 
-    def step(self, action):
+    def step(self, action: int) -> tuple[np.ndarray, float, bool, bool, dict]:
         """Move one cell. Only the bottom right corner gives a reward."""
         target = (self.position + MOVES[action]).clip(0, self.size - 1)
         if not self.walls[tuple(target)]:
@@ -42,7 +46,7 @@ class FourRooms(gymnasium.Env):
         at_goal = bool((self.position == self.size - 1).all())
         return self.position, float(at_goal), at_goal, False, {"is_success": at_goal}
 
-    def render(self):
+    def render(self) -> np.ndarray:
         """Return an RGB image of the walls, the goal and the agent, for `mlscale rl watch`."""
         image = np.full((self.size, self.size, 3), 235, np.uint8)
         image[self.walls], image[-1, -1] = 70, (60, 170, 90)
@@ -50,6 +54,6 @@ class FourRooms(gymnasium.Env):
         return image.repeat(CELL_PIXELS, axis=0).repeat(CELL_PIXELS, axis=1)
 
 
-def make_env(size=11, render_mode=None):
+def make_env(size: int = 11, render_mode: str | None = None) -> gymnasium.Env:
     """Create the environment. `--env-kwargs` sets the parameters."""
     return gymnasium.wrappers.TimeLimit(FourRooms(size, render_mode), max_episode_steps=200)

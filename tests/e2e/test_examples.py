@@ -21,7 +21,8 @@ LAUNCHERS = {
 
 def read_commands(script):
     docstring = ast.get_docstring(ast.parse(script.read_text("utf-8")))
-    return re.findall(rf"^\s*((?:{'|'.join(LAUNCHERS)}) .*examples/.*)$", docstring, re.MULTILINE)
+    pattern = rf"^\s*((?:{'|'.join(LAUNCHERS)}) .*(?:examples|runs)/.*)$"
+    return re.findall(pattern, docstring, re.MULTILINE)
 
 
 @pytest.mark.parametrize("script", sorted(EXAMPLES_DIR.rglob("*.py")), ids=lambda path: path.name)
@@ -36,5 +37,8 @@ def test_example_commands_succeed(script, tmp_path):
         assert completed.returncode == 0, completed.stderr
         assert completed.stdout
         assert "nan" not in completed.stdout.lower().split()
-        if json_flag:  # An untrained model's loss is about 1.4 on regression and 0.7 on tagging.
+        if arguments[0] == "rl":  # Each command reaches the goal, which an untrained agent cannot.
+            metrics = json.loads(completed.stdout)["metrics"]
+            assert (metrics.get("successes") or metrics["mbe/goals"])["value"] > 0, command
+        elif json_flag:  # An untrained model's loss is about 1.4 on regression and 0.7 on tagging.
             assert json.loads(completed.stdout)["metrics"]["test_loss"]["value"] < 0.4, command

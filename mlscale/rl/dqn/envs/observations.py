@@ -192,4 +192,4 @@ def _write_one_hot(
 def _write_with_gymnasium(space: Any, value: Any, out: NDArray[np.float32]) -> None:
     from gymnasium.spaces import flatten
 
-    out[:] = flatten(space, value)
+    out[:] = np.asarray(flatten(space, value))
