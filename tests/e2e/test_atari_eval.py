@@ -168,10 +168,10 @@ class OutOfRangeAgent(NoopAgent):
 @pytest.mark.parametrize(
     ("agent", "message"),
     [
-        ("RaisingAgent", "breakout/0: the agent raised KeyError: 'left'"),
+        ("RaisingAgent", "breakout/0: agent 'bad:RaisingAgent' raised KeyError: 'left'"),
         ("HangingAgent", "5 s"),
         ("ExitingAgent", "breakout/0"),
-        ("OutOfRangeAgent", "the agent returned action 18; expected 0 to 17"),
+        ("OutOfRangeAgent", "agent 'bad:OutOfRangeAgent' returned action 18; expected 0 to 17"),
     ],
 )
 def test_eval_completes_other_games_when_agent_fails_on_one(agent, message, tmp_path):
@@ -193,7 +193,10 @@ def test_eval_completes_other_games_when_agent_fails_on_one(agent, message, tmp_
     assert [episode[0] for episode in read_episodes(tmp_path / "run")] == ["pong"] * 4
     result = json.loads((tmp_path / "run" / "result.json").read_text())
     assert result["status"] == "failed"
-    assert [row["game"] for row in result["tables"]["agents"][0]["games"]] == ["pong"]
+    if agent == "OutOfRangeAgent":
+        assert not result["tables"]
+    else:
+        assert [row["game"] for row in result["tables"]["agents"][0]["games"]] == ["pong"]
 
 
 def test_eval_debug_flag_prints_agent_traceback(tmp_path):
@@ -278,3 +281,41 @@ def test_eval_on_ray_matches_local_scores(uninterrupted_run, tmp_path):
     assert completed.returncode == 0, completed.stderr
     assert read_episodes(tmp_path / "run") == read_episodes(uninterrupted_run)
     assert {json.loads(line)["event"] for line in log.read_text().splitlines()} == {"start"}
+
+
+DECLARING_AGENT = """
+import os
+import numpy as np
+
+class Agent:
+    observation = os.environ["AGENT_OBSERVATION"]
+
+    def reset(self, num_lanes):
+        pass
+
+    def act(self, observations):
+        assert observations.shape[1:] == (2, 128)
+        return observations[:, -1, 0] % 4
+
+def make(task):
+    return Agent()
+"""
+
+
+def test_agent_instance_declares_observation_in_workers_and_watch(tmp_path, monkeypatch):
+    (tmp_path / "declaring.py").write_text(DECLARING_AGENT)
+    monkeypatch.setenv("AGENT_OBSERVATION", "ram:2x128")
+    common = ["--agent", "declaring:make", "--max-frames", "80", "--json"]
+    arguments = [*common, "--games", "pong", "--episodes", "1", "--no-report", "--out", "run"]
+    for completed in (
+        run_eval(*arguments, cwd=tmp_path),
+        run_mlscale("atari", "watch", *common, "--game", "pong", "--format", "gif", cwd=tmp_path),
+    ):
+        assert completed.returncode == 0, completed.stderr
+        assert json.loads(completed.stdout)["protocol"]["observation"] == "ram:2x128"
+
+    monkeypatch.setenv("AGENT_OBSERVATION", "rgb")
+    completed = run_eval(*arguments, "--seeds", "2", cwd=tmp_path)
+    assert completed.returncode == 2
+    assert "started with the observation ram:2x128" in completed.stderr
+    assert len(read_episodes(tmp_path / "run")) == 1

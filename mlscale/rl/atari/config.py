@@ -9,6 +9,7 @@ from typing import Literal
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+from mlscale.rl.atari.observations import parse_observation
 
 MetricChoice = Literal["hwr", "hns", "saber", "all"]
 SaberClipChoice = Literal["upper", "both"]
@@ -29,6 +30,10 @@ AGENT_HELP = (
 PROTOCOL_HELP = "Evaluation protocol, which sets sticky actions, the action set and episode limits."
 FIRE_OPTION_HELP = (
     "Press FIRE for the agent after each reset and lost life. Default: match the agent's training."
+)
+OBSERVATION_HELP = (
+    "The agent's input: grayscale, rgb or ram, optionally with its shape, e.g. rgb:3x64x64. "
+    "Default: declared by the agent or inferred from its file, otherwise grayscale:4x84x84."
 )
 DETERMINISTIC_HELP = "Use greedy actions for a Stable-Baselines3 or CleanRL policy."
 TRUST_OPTION_HELP = "Allow loading agent files that can execute arbitrary code."
@@ -156,6 +161,7 @@ class EvalConfig(ScoringOptions):
         may_change=True,  # weights are identified by their hash, not their path
         section="Agent",
     )
+    observation: str = opt("", help=OBSERVATION_HELP, metavar="KIND[:SHAPE]", section="Agent")
     games: str = opt(
         "",
         help=(
@@ -224,6 +230,7 @@ class EvalConfig(ScoringOptions):
         """Validate the fields and require an agent or a checkpoint."""
         validate_fields(self)
         check_device_name(self.device)
+        parse_observation(self.observation)
         if not self.agent and not self.ckpt:
             raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")
 
@@ -244,6 +251,7 @@ class WatchConfig(SeededConfig):
     ckpt: Path | None = opt(
         None, help="Training run directory whose latest checkpoint is used.", metavar="RUN"
     )
+    observation: str = opt("", help=OBSERVATION_HELP, metavar="KIND[:SHAPE]")
     game: str = opt("", help="Game to play. Optional if the agent supports only one game.")
     protocol: ProtocolName = opt("saber", help=PROTOCOL_HELP)
     fire: bool | None = opt(None, help=FIRE_OPTION_HELP)
@@ -257,5 +265,6 @@ class WatchConfig(SeededConfig):
     def __post_init__(self) -> None:
         """Validate the fields and require an agent or a checkpoint."""
         validate_fields(self)
+        parse_observation(self.observation)
         if not self.agent and not self.ckpt:
             raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")

@@ -24,12 +24,9 @@ from mlscale.core.files import to_json
 from mlscale.core.grid import JobGrid, run_grid
 from mlscale.core.report.exports import ExportTable, to_csv
 from mlscale.core.results import Result
-from mlscale.rl.atari.agents.registry import (
-    CLEANRL_SUFFIX,
-    SB3_SUFFIX,
-    check_games_supported,
-    find_agent,
-)
+from mlscale.rl.atari.agents.base import PolicyOutputError
+from mlscale.rl.atari.agents.files import CLEANRL_SUFFIX, SB3_SUFFIX
+from mlscale.rl.atari.agents.registry import check_games_supported, choose_observation, find_agent
 from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game, parse_games
@@ -43,6 +40,8 @@ from mlscale.rl.atari.play.fire import resolve_fire_reset
 from mlscale.rl.atari.play.jobs import (
     EVAL_JOB_FUNCTION,
     THREADS_PER_WORKER,
+    check_observation_unchanged,
+    get_recorded_observation,
     make_eval_jobs,
     resolve_protocol,
 )
@@ -76,7 +75,8 @@ def run(config: EvalConfig, run: Run) -> Result:
 
     Raises:
         UserError: The agent, game or record list is unknown, or the run directory is corrupt.
-        WorkFailed: A job failed. `partial` holds the result of the completed jobs.
+        WorkFailed: A job failed. `partial` holds the result of the completed jobs, unless the
+            policy returned non-finite values or invalid actions.
     """
     reference = resolve_reference_scores(config.records)
     if is_published_agent(config.agent) and not config.ckpt:
@@ -89,7 +89,12 @@ def run(config: EvalConfig, run: Run) -> Result:
         trust=config.trust,
         checkpoints=config.ckpt,
         deterministic=config.deterministic,
+        observation=config.observation,
     )
+    observation = choose_observation(entry, config.observation)
+    recorded_observation = get_recorded_observation(run.records)
+    if entry.observation:  # otherwise the workers check the agent instance's declaration
+        check_observation_unchanged(recorded_observation, observation)
     games = _choose_games(config, entry.games) or _infer_games_from_filename(config.agent, run)
     check_games_supported(games, entry.games, entry.name, entry.other_games)
     weights = {game: entry.weights[game] for game in games if game in entry.weights}
@@ -100,7 +105,9 @@ def run(config: EvalConfig, run: Run) -> Result:
     fire = resolve_fire_reset(config.fire, entry, games, run)
     grid = JobGrid(
         work=EVAL_JOB_FUNCTION,
-        jobs=make_eval_jobs(config, games, entry.checkpoints, fire=fire),
+        jobs=make_eval_jobs(
+            config, games, entry.checkpoints, fire=fire, recorded_observation=recorded_observation
+        ),
         get_job_key=_get_job_key,
         is_done=lambda _, records: len(_index_episodes(records, config)) == config.episodes,
         job_label="jobs",
@@ -123,8 +130,16 @@ def run(config: EvalConfig, run: Run) -> Result:
 
     # Score both new and previously recorded episodes
     protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
+    if used_observation := get_recorded_observation(run.records):
+        protocol["observation"] = used_observation
     protocol |= {"choice": entry.choice} if entry.choice else {}
     protocol |= {"weights": weights} if weights else {}
+    invalid = [item for item in grid_result.failures if isinstance(item.error, PolicyOutputError)]
+    if invalid:  # scoring the other jobs would keep only the episodes in which the policy worked
+        others = [item for item in grid_result.failures if item not in invalid]
+        return dataclasses.replace(grid_result, failures=invalid + others).raise_on_failure(
+            Result(study=run.study, protocol=protocol, status="failed")
+        )
     return grid_result.raise_on_failure(
         _score_evaluation(config, run, grid, reference, entry, protocol, grid_result.status)
     )
@@ -296,6 +311,11 @@ def _summarize_episodes(seeds: Sequence[Sequence[Record]]) -> EpisodeStats:
 def _score_published(config: EvalConfig, run: Run, reference: ReferenceScores) -> Result:
     """Score a published agent from its built-in score table, without running episodes."""
     published = find_published_agent(config.agent)
+    if config.observation:
+        raise UserError(
+            f"--observation does not apply to {published.display_name}, which is a score table",
+            "omit --observation",
+        )
     runs = load_published_runs(published)
     chosen = _choose_games(config, list(runs.scores))
     check_games_supported(chosen, list(runs.scores), config.agent)

@@ -16,6 +16,7 @@ from mlscale.core.summary import (
     short_table,
     to_plain_text,
 )
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.report.figure_games import rank_games
 from mlscale.rl.atari.report.labels import describe_scored_games, shorten_agent_labels
 from mlscale.rl.atari.report.tables import (
@@ -174,6 +175,8 @@ def _summarize_protocol(
         if protocol["stuck_frames"]:
             limit += f", or {protocol['stuck_frames']:,} frames without a reward"
         yield limit
+        if protocol.get("observation", str(DEFAULT_OBSERVATION)) != str(DEFAULT_OBSERVATION):
+            yield f"observation: {protocol['observation']}"
     clip = "capped at 200%" if protocol["saber_clip"] == "upper" else "clipped to 0-200%"
     ties = "count as broken" if protocol["ties"] == "count" else "do not count"
     yield f"world records: {protocol['records']} (ties {ties}); SABER {clip}"

@@ -1,19 +1,20 @@
 """The `mlscale atari watch` command: record a video of one episode.
 
-The emulator returns either downscaled grayscale frames or the RGB screen, not both. Two emulators
+The emulator returns either the agent's observation or the RGB screen, not both. Two emulators
 therefore run the episode in lockstep, with the same seed and actions, and are compared at every
 step.
 
-Shape suffixes: F stacked frames, H height, W width, C color channels.
+Shape suffixes: H height, W width, C color channels.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import functools
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
 
 from mlscale.core.engine.work import limit_threads
 from mlscale.core.errors import UserError
@@ -21,11 +22,17 @@ from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed
 from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
 from mlscale.rl.atari.agents.actions import get_protocol_actions
-from mlscale.rl.atari.agents.base import EpisodicAgent, Task
-from mlscale.rl.atari.agents.registry import check_games_supported, find_agent, make_agent
+from mlscale.rl.atari.agents.base import Task
+from mlscale.rl.atari.agents.registry import (
+    check_games_supported,
+    choose_observation,
+    find_agent,
+    make_agent,
+)
 from mlscale.rl.atari.games import find_game
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, SCREEN_OBSERVATION
 from mlscale.rl.atari.play.async_env import AsyncAtariEnv
-from mlscale.rl.atari.play.episodes import call_agent, check_actions
+from mlscale.rl.atari.play.checked_agent import CheckedAgent
 from mlscale.rl.atari.play.fire import resolve_fire_reset
 from mlscale.rl.atari.play.jobs import POLICY_THREADS, derive_episode_seeds
 from mlscale.rl.atari.play.protocols import ATARI_FPS, EVAL_PROTOCOLS
@@ -34,13 +41,13 @@ from mlscale.rl.atari.published import find_published_agent, is_published_agent
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    import numpy as np
     from numpy.typing import NDArray
 
     from mlscale.core.runs import Run
     from mlscale.rl.atari.agents.base import Agent, AgentEntry
     from mlscale.rl.atari.config import WatchConfig
     from mlscale.rl.atari.games import Game
+    from mlscale.rl.atari.observations import ObservationSpec
     from mlscale.rl.atari.play.async_env import Episode, EpisodeSeeds
     from mlscale.rl.atari.play.protocols import EvalProtocol
 
@@ -69,11 +76,14 @@ def run(config: WatchConfig, run: Run) -> Result:
     action_ids = get_protocol_actions(game.rom_id, protocol)
     seed = derive_seed(config.seed, "group", game.rom_id, 0)
     agent = make_agent(entry.factory, Task(game=game.rom_id, action_ids=action_ids, seed=seed))
+    observation = choose_observation(entry, config.observation, agent)
     start = derive_episode_seeds(game.rom_id, config.seed, 0)
 
     # Run and record the episode
     run.rewind(0)
-    video_frames = record_episode(game.rom_id, protocol, start, agent, len(action_ids))
+    video_frames = record_episode(
+        game.rom_id, protocol, start, agent, len(action_ids), observation, entry.name
+    )
     fps = ATARI_FPS / protocol.frame_skip
     caption = VideoCaption(game.display_name, f"{entry.name}, {config.protocol}", fps)
     video = save_run_video(
@@ -90,7 +100,7 @@ def run(config: WatchConfig, run: Run) -> Result:
             "frames": Metric(episode["frames"], "frames", 1),
         },
         protocol=dataclasses.asdict(protocol)
-        | {"game": game.rom_id, "agent": entry.name}
+        | {"game": game.rom_id, "agent": entry.name, "observation": str(observation)}
         | ({"choice": entry.choice} if entry.choice else {})
         | ({"weights": entry.weights[game.rom_id]} if game.rom_id in entry.weights else {}),
         tables={"episodes": run.records, "film": video.to_result_dict(fps)},
@@ -110,6 +120,7 @@ def _find_runnable_agent(config: WatchConfig) -> AgentEntry:
         trust=config.trust,
         checkpoints=checkpoints,
         deterministic=config.deterministic,
+        observation=config.observation,
     )
 
 
@@ -190,37 +201,39 @@ class VideoFrame(NamedTuple):
 
 
 def record_episode(
-    game: str, protocol: EvalProtocol, start: EpisodeSeeds, agent: Agent, num_actions: int
+    game: str,
+    protocol: EvalProtocol,
+    start: EpisodeSeeds,
+    agent: Agent,
+    num_actions: int,
+    observation: ObservationSpec = DEFAULT_OBSERVATION,
+    agent_name: str = "",
 ) -> Iterator[VideoFrame]:
     """Reset the agent and run one episode of a game (ROM ID), yielding a video frame per step.
 
     Raises:
-        WorkFailed: The agent raised an exception or returned an invalid action.
+        WorkFailed: The agent raised an exception or returned invalid outputs.
     """
     with ThreadPoolExecutor(max_workers=2, thread_name_prefix="reset") as reset_pool:
-        agent_env = AsyncAtariEnv(game, protocol, reset_pool)
-        render_env = AsyncAtariEnv(game, protocol, reset_pool, rgb=True)
+        agent_env = AsyncAtariEnv(game, protocol, reset_pool, observation)
+        render_env = AsyncAtariEnv(game, protocol, reset_pool, SCREEN_OBSERVATION)
         for env in (agent_env, render_env):
             env.start_chunk([start])
-        observation_FHW = agent_env.first_observation()
-        yield VideoFrame(render_env.first_observation()[0], 0, 0, None)
-        _start_agent_episode(agent, start)
+        inputs = agent_env.first_observation()
+        yield VideoFrame(render_env.first_observation(), 0, 0, None)
+        checked = CheckedAgent(agent, agent_name, num_actions, batch_size=1)
+        checked.begin(0, start.agent_seed)
         episode = None
         while episode is None:
-            output = call_agent(functools.partial(agent.act, observation_FHW[None]))
-            action = int(check_actions(output, 1, num_actions)[0])
+            if checked.is_recurrent and agent_env.take_life_start():
+                checked.begin_life(0)
+            (action,) = checked.act(np.ascontiguousarray(inputs)[None])
             for env in (agent_env, render_env):
                 env.send(action)
-            observation_FHW, episode = agent_env.receive()
-            screen_1HWC, rendered_episode = render_env.receive()
+            inputs, episode = agent_env.receive()
+            screen_HWC, rendered_episode = render_env.receive()
             _check_in_sync(agent_env, render_env, episode == rendered_episode)
-            yield VideoFrame(screen_1HWC[0], agent_env.score, agent_env.frames, episode)
-
-
-def _start_agent_episode(agent: Agent, start: EpisodeSeeds) -> None:
-    call_agent(lambda: agent.reset(1))
-    if isinstance(agent, EpisodicAgent):
-        call_agent(lambda: agent.begin(0, start.agent_seed))
+            yield VideoFrame(screen_HWC, agent_env.score, agent_env.frames, episode)
 
 
 def _check_in_sync(

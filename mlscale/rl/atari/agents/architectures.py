@@ -55,6 +55,26 @@ def build_nature_cnn(
     return nn.Sequential(*modules, nn.Flatten(), *_build_mlp_layers(linear))
 
 
+def build_nature_encoder(
+    layers: Sequence[LayerWeights], norms: Sequence[LayerWeights] = ()
+) -> nn.Sequential:
+    """Build the Nature CNN without its output layer, so that it ends with a ReLU.
+
+    Args:
+        layers: Weights of the three convolutions and the hidden linear layer.
+        norms: Weights of the layer normalization after each of them, if any.
+    """
+    *convolutions, hidden = layers
+    blocks = [
+        [_build_conv(layer, stride)]
+        for layer, stride in zip(convolutions, NATURE_CNN_STRIDES, strict=True)
+    ]
+    blocks.append([nn.Flatten(), build_linear(hidden)])
+    for block, norm in zip(blocks, norms, strict=False):
+        block.append(_load_weights(nn.LayerNorm(norm.weight.shape), norm))
+    return nn.Sequential(*(module for block in blocks for module in (*block, nn.ReLU())))
+
+
 def build_impala_cnn(
     stages: Sequence[ImpalaStageWeights], linear: Sequence[LayerWeights], *, same_padding: bool
 ) -> nn.Sequential:
@@ -94,12 +114,14 @@ class CategoricalQNetwork(nn.Module):
         return values_NA
 
 
+def build_linear(layer: LayerWeights) -> nn.Module:
+    """Build a linear layer from its weights."""
+    num_outputs, num_inputs = layer.weight.shape
+    return _load_weights(nn.Linear(num_inputs, num_outputs), layer)
+
+
 def _build_mlp_layers(layers: Sequence[LayerWeights]) -> list[nn.Module]:
-    modules: list[nn.Module] = []
-    for layer in layers:
-        num_outputs, num_inputs = layer.weight.shape
-        modules += [_load_weights(nn.Linear(num_inputs, num_outputs), layer), nn.ReLU()]
-    return modules[:-1]
+    return [module for layer in layers for module in (build_linear(layer), nn.ReLU())][:-1]
 
 
 def _build_conv(layer: LayerWeights, stride: int = 1, padding: int = 0) -> nn.Module:

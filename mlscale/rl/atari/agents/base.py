@@ -12,14 +12,24 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
+from mlscale.core.errors import WorkFailed
+
 if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
 
+class PolicyOutputError(WorkFailed):
+    """A policy returned non-finite values or invalid actions, so it cannot be scored."""
+
+
 @runtime_checkable
 class Agent(Protocol):
-    """An Atari agent that acts in a batch of parallel environments, one per row."""
+    """An Atari agent that acts in a batch of parallel environments, one per row.
+
+    An optional attribute `observation`, such as "ram" or "rgb:3x64x64", declares its input (see
+    `mlscale.rl.atari.observations`).
+    """
 
     def reset(self, num_lanes: int) -> None:
         """Prepare to act in `num_lanes` parallel environments. Called first, and only once."""
@@ -28,8 +38,9 @@ class Agent(Protocol):
         """Return one action per environment.
 
         Args:
-            observations_NFHW: (N, 4, 84, 84) grayscale frames in [0, 255], oldest first. The array
-                is reused between calls, so copy anything that must persist.
+            observations_NFHW: The declared observations. Default: (N, 4, 84, 84) grayscale frames
+                in [0, 255], oldest first. The array is reused between calls, so copy anything that
+                must persist.
 
         Returns:
             (N,) indices into the task's `action_ids`. Rows of idle environments hold stale frames,
@@ -47,6 +58,14 @@ class EpisodicAgent(Agent, Protocol):
 
     def begin(self, lane: int, seed: int) -> None:
         """Start a new episode in the environment with index `lane`, seeding its randomness."""
+
+
+@runtime_checkable
+class RecurrentAgent(Agent, Protocol):
+    """An agent whose memory spans one life, as in training with `EpisodicLifeEnv`."""
+
+    def begin_life(self, lane: int) -> None:
+        """Start a life in an environment. Called after any automatic FIRE, before `act`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +106,8 @@ class AgentEntry:
         train_frames: Training budget in emulator frames, if known.
         uses_torch: Whether the agent uses torch, so that workers can preload it.
         fire: Whether training wrappers pressed FIRE after resets and lost lives.
+        observation: The agent's input, e.g. "ram" or "rgb:3x64x64". Default: the `observation`
+            attribute of the agent, then `--observation`, then "grayscale:4x84x84".
         choice: Description of the action selection, if it depends on `deterministic`.
         note: Message shown once before evaluation, e.g. that only some games are supported.
         other_games: Hint shown in the error for an unsupported game.
@@ -102,6 +123,7 @@ class AgentEntry:
     train_frames: int | None = None
     uses_torch: bool = False
     fire: bool = False
+    observation: str = ""
     choice: str = ""
     note: str = ""
     other_games: str = ""

@@ -4,21 +4,18 @@ The architecture is inferred from the parameter names. PyTorch files are loaded 
 `weights_only=True`. Flax files are decoded only to arrays, strings, lists and dicts. Neither can
 execute code.
 
-Sources: the MessagePack specification; flax/serialization.py for arrays (extension type 1) and
-scalars (extension type 3).
-
 Shape suffixes: O outputs, I inputs, P pixels, C channels.
 """
 
 from __future__ import annotations
 
 import re
-import struct
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.rl.atari.agents.flax_checkpoint import decode_flax_checkpoint
 from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
 
 if TYPE_CHECKING:
@@ -35,30 +32,31 @@ CLEANRL_EVAL_EPSILON = 0.01  # final exploration rate of CleanRL's value-based a
 NATURE_CONV_INDICES = (0, 2, 4)  # indices in `nn.Sequential`; the first linear layer is at 7
 IMPALA_STAGE_INDICES = (0, 1, 2)  # indices in `nn.Sequential`; the first linear layer is at 5
 SUPPORTED_MODELS_HINT = (
-    "supported CleanRL scripts: dqn_atari, c51_atari, ppo_atari, qdagger_dqn_atari_impalacnn and "
-    "their JAX versions"
+    "supported CleanRL scripts: dqn_atari, c51_atari, ppo_atari, qdagger_dqn_atari_impalacnn, "
+    "their JAX versions, ppo_atari_lstm and pqn_atari_envpool_lstm"
 )
-MAX_MSGPACK_DEPTH = 32
-FLAX_EXT_ARRAY, FLAX_EXT_SCALAR = 1, 3  # Flax's MessagePack extension types
-FLAX_ARRAY_DTYPES = ("float16", "float32", "float64", "int32", "int64", "uint8", "uint32", "bool")
-# MessagePack type byte -> `struct` format of the value, or of the payload length.
-MSGPACK_NUMBER_FORMATS = {
-    0xCA: ">f", 0xCB: ">d", 0xCC: ">B", 0xCD: ">H", 0xCE: ">I", 0xCF: ">Q",
-    0xD0: ">b", 0xD1: ">h", 0xD2: ">i", 0xD3: ">q",
-}  # fmt: skip
-MSGPACK_BIN_FORMATS = {0xC4: ">B", 0xC5: ">H", 0xC6: ">I"}
-MSGPACK_STR_FORMATS = {0xD9: ">B", 0xDA: ">H", 0xDB: ">I"}
-MSGPACK_ARRAY_FORMATS = {0xDC: ">H", 0xDD: ">I"}
-MSGPACK_MAP_FORMATS = {0xDE: ">H", 0xDF: ">I"}
-MSGPACK_EXT_FORMATS = {0xC7: ">B", 0xC8: ">H", 0xC9: ">I"}
-MSGPACK_CONSTANTS = {0xC0: None, 0xC2: False, 0xC3: True}
+FEEDFORWARD_PARAMETERS = r"network\.(\d\.(conv|res_block[01]\.conv[01])|[024579])|actor|critic"
+LSTM_PARAMETERS = r"lstm\.(weight|bias)_(ih|hh)_l\d"
 
 
-def load_cleanrl_policy(path: Path) -> SavedPolicy:
-    """Load the policy from a CleanRL model file.
+class LstmLayout(NamedTuple):
+    """The indices of a recurrent script's encoder layers in its `nn.Sequential`."""
+
+    layers: tuple[int, ...]
+    norms: tuple[int, ...] = ()
+
+
+LSTM_LAYOUTS_BY_HEAD = {
+    "actor": LstmLayout((0, 2, 4, 7)),  # ppo_atari_lstm
+    "q_func": LstmLayout((0, 3, 6, 10), (1, 4, 7, 11)),  # pqn_atari_envpool_lstm
+}
+
+
+def load_cleanrl_policy(path: Path, observation: str = "") -> SavedPolicy:
+    """Load the policy from a CleanRL model file. `observation` is the value of `--observation`.
 
     Raises:
-        UserError: The file is corrupt or has an unsupported architecture.
+        UserError: The file is corrupt, has an unsupported architecture or takes another input.
     """
     try:
         data = path.read_bytes()
@@ -66,13 +64,13 @@ def load_cleanrl_policy(path: Path) -> SavedPolicy:
         raise UserError(f"cannot read {path}: {error.strerror}") from None
     # A MessagePack map starts with 0x81-0x8F. PyTorch files start with "PK", or 0x80 if legacy.
     return (
-        _load_flax_policy(path, data)
+        _load_flax_policy(path, data, observation)
         if data[:1] and 0x81 <= data[0] < 0x90
-        else _load_torch_policy(path, data)
+        else _load_torch_policy(path, data, observation)
     )
 
 
-def _load_torch_policy(path: Path, data: bytes) -> SavedPolicy:
+def _load_torch_policy(path: Path, data: bytes, observation: str) -> SavedPolicy:
     import io
 
     import torch
@@ -91,6 +89,7 @@ def _load_torch_policy(path: Path, data: bytes) -> SavedPolicy:
     return build_saved_policy(
         lambda: _wrap_if_categorical(_build_torch_network(weights), settings),
         path,
+        observation=observation,
         outputs_logits=is_actor,
         epsilon=CLEANRL_EVAL_EPSILON,
     )
@@ -98,11 +97,20 @@ def _load_torch_policy(path: Path, data: bytes) -> SavedPolicy:
 
 def _is_supported_state_dict(weights: Mapping[str, Tensor]) -> bool:
     """Return whether every parameter name belongs to a supported CleanRL architecture."""
-    known = r"network\.(\d\.(conv|res_block[01]\.conv[01])|[024579])|actor|critic"
+    known = rf"({FEEDFORWARD_PARAMETERS})\.(weight|bias)"
+    if head := _find_lstm_head(weights):
+        layout = LSTM_LAYOUTS_BY_HEAD[head]
+        indices = "|".join(map(str, layout.layers + layout.norms))
+        known = rf"(network\.({indices})|{head}|critic)\.(weight|bias)|{LSTM_PARAMETERS}"
     names = [name for name in weights if name != "atoms"]
-    return bool(names) and all(
-        re.fullmatch(rf"({known})\.(weight|bias)", str(name)) for name in names
-    )
+    return bool(names) and all(re.fullmatch(known, str(name)) for name in names)
+
+
+def _find_lstm_head(weights: Mapping[str, Tensor]) -> str | None:
+    """Return the name of a recurrent network's output layer, or None for any other network."""
+    if "lstm.weight_ih_l0" not in weights:
+        return None
+    return next((head for head in LSTM_LAYOUTS_BY_HEAD if f"{head}.weight" in weights), None)
 
 
 def _build_torch_network(weights: Mapping[str, Tensor]) -> nn.Module:
@@ -110,8 +118,11 @@ def _build_torch_network(weights: Mapping[str, Tensor]) -> nn.Module:
         ImpalaStageWeights,
         LayerWeights,
         build_impala_cnn,
+        build_linear,
         build_nature_cnn,
+        build_nature_encoder,
     )
+    from mlscale.rl.atari.agents.recurrent import LstmNetwork
 
     def layer(name: str) -> LayerWeights:
         return LayerWeights(weights[f"{name}.weight"], weights[f"{name}.bias"])
@@ -120,6 +131,14 @@ def _build_torch_network(weights: Mapping[str, Tensor]) -> nn.Module:
         name = f"network.{stage_index}.res_block{block_index}"
         return layer(f"{name}.conv0"), layer(f"{name}.conv1")
 
+    if lstm_head := _find_lstm_head(weights):
+        layers, norms = (
+            [layer(f"network.{index}") for index in indices]
+            for indices in LSTM_LAYOUTS_BY_HEAD[lstm_head]
+        )
+        lstm = {name[5:]: part for name, part in weights.items() if name.startswith("lstm.")}
+        encoder = build_nature_encoder(layers, norms)
+        return LstmNetwork(encoder, lstm, build_linear(layer(lstm_head)))
     head = "actor" if "actor.weight" in weights else None
     if "network.0.conv.weight" in weights:
         stages = [
@@ -135,7 +154,7 @@ def _build_torch_network(weights: Mapping[str, Tensor]) -> nn.Module:
     return build_nature_cnn(convolutions, [layer("network.7"), layer(head or "network.9")])
 
 
-def _load_flax_policy(path: Path, data: bytes) -> SavedPolicy:
+def _load_flax_policy(path: Path, data: bytes, observation: str) -> SavedPolicy:
     try:
         saved = decode_flax_checkpoint(data)
     except ValueError as error:
@@ -155,6 +174,7 @@ def _load_flax_policy(path: Path, data: bytes) -> SavedPolicy:
             _build_flax_network(layers, head, is_actor=actor is not None), settings
         ),
         path,
+        observation=observation,
         outputs_logits=actor is not None,
         epsilon=CLEANRL_EVAL_EPSILON,
     )
@@ -215,102 +235,3 @@ def _wrap_if_categorical(network: nn.Module, settings: Tree | None) -> nn.Module
         return network
     low, high, num_atoms = (settings[name] for name in ("v_min", "v_max", "n_atoms"))
     return CategoricalQNetwork(network, float(low), float(high), int(num_atoms))
-
-
-def decode_flax_checkpoint(data: bytes) -> Any:
-    """Decode a Flax MessagePack checkpoint to nested dicts of NumPy arrays.
-
-    Raises:
-        ValueError: The data is truncated, is nested too deeply, or has an unsupported type.
-    """
-    reader = _MsgpackReader(data)
-    value = reader.read_value(MAX_MSGPACK_DEPTH)
-    if reader.offset != len(data):
-        raise ValueError(f"{len(data) - reader.offset} trailing bytes after the MessagePack value")
-    return value
-
-
-class _MsgpackReader:
-    """Sequential MessagePack decoder."""
-
-    def __init__(self, data: bytes) -> None:
-        self._data, self.offset = data, 0
-
-    def read_value(self, depth: int) -> Any:
-        """Decode the next MessagePack value, allowing at most `depth` levels of nesting."""
-        if depth == 0:
-            raise ValueError("MessagePack data is nested too deeply")
-        type_byte = self._read_number(">B")
-        if type_byte < 0x80 or type_byte >= 0xE0:
-            return type_byte if type_byte < 0x80 else type_byte - 0x100
-        if type_byte in MSGPACK_CONSTANTS:
-            return MSGPACK_CONSTANTS[type_byte]
-        if type_byte in MSGPACK_NUMBER_FORMATS:
-            return self._read_number(MSGPACK_NUMBER_FORMATS[type_byte])
-        if type_byte in MSGPACK_BIN_FORMATS:
-            return self._read_bytes(self._read_number(MSGPACK_BIN_FORMATS[type_byte]))
-        return self._read_container(type_byte, depth)
-
-    def _read_container(self, type_byte: int, depth: int) -> Any:
-        """Decode a string, list, map or Flax extension value, given its type byte."""
-        if type_byte in MSGPACK_STR_FORMATS or 0xA0 <= type_byte < 0xC0:
-            length = (
-                self._read_number(MSGPACK_STR_FORMATS[type_byte])
-                if type_byte in MSGPACK_STR_FORMATS
-                else type_byte & 0x1F
-            )
-            return self._read_bytes(length).decode()
-        if type_byte in MSGPACK_ARRAY_FORMATS or 0x90 <= type_byte < 0xA0:
-            length = (
-                self._read_number(MSGPACK_ARRAY_FORMATS[type_byte])
-                if type_byte in MSGPACK_ARRAY_FORMATS
-                else type_byte & 0x0F
-            )
-            return [self.read_value(depth - 1) for _ in range(length)]
-        if type_byte in MSGPACK_MAP_FORMATS or 0x80 <= type_byte < 0x90:
-            length = (
-                self._read_number(MSGPACK_MAP_FORMATS[type_byte])
-                if type_byte in MSGPACK_MAP_FORMATS
-                else type_byte & 0x0F
-            )
-            return {self._read_key(depth): self.read_value(depth - 1) for _ in range(length)}
-        if type_byte in MSGPACK_EXT_FORMATS or 0xD4 <= type_byte < 0xD9:
-            length = (
-                self._read_number(MSGPACK_EXT_FORMATS[type_byte])
-                if type_byte in MSGPACK_EXT_FORMATS
-                else 1 << type_byte - 0xD4
-            )
-            return _decode_flax_extension(
-                self._read_number(">b"), self._read_bytes(length), depth - 1
-            )
-        raise ValueError(f"invalid MessagePack type byte {type_byte:#x}")
-
-    def _read_key(self, depth: int) -> str:
-        key = self.read_value(depth - 1)
-        if not isinstance(key, str):
-            raise ValueError(f"expected a string as map key, got {type(key).__name__}")
-        return key
-
-    def _read_number(self, struct_format: str) -> Any:
-        return struct.unpack(struct_format, self._read_bytes(struct.calcsize(struct_format)))[0]
-
-    def _read_bytes(self, length: int) -> bytes:
-        chunk = self._data[self.offset : self.offset + length]
-        if len(chunk) < length:
-            raise ValueError("MessagePack data is truncated")
-        self.offset += length
-        return chunk
-
-
-def _decode_flax_extension(kind: int, content: bytes, depth: int) -> Any:
-    """Decode a Flax array or scalar, stored as the list [shape, dtype name, bytes]."""
-    parts = (
-        _MsgpackReader(content).read_value(depth)
-        if kind in (FLAX_EXT_ARRAY, FLAX_EXT_SCALAR)
-        else None
-    )
-    match parts:
-        case [list(shape), str(dtype), bytes(numbers)] if dtype in FLAX_ARRAY_DTYPES:
-            array = np.frombuffer(numbers, dtype).reshape([int(size) for size in shape])
-            return array.item() if kind == FLAX_EXT_SCALAR else array
-    raise ValueError(f"MessagePack extension type {kind} is not a numeric array")

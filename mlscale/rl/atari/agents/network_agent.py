@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.rl.atari.agents.actions import map_policy_outputs
+from mlscale.rl.atari.agents.base import PolicyOutputError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -29,8 +30,10 @@ RNG_BLOCK_STEPS = 1024  # sampling in blocks is 100x cheaper than sampling per s
 class NetworkAgent:
     """Greedy agent that takes the legal action with the highest Q-value or logit.
 
+    An output of -inf masks its action. Any other non-finite output is an error.
+
     Args:
-        network: Maps (N, 4, 84, 84) uint8 frames to (N, A) values on the task's device.
+        network: Maps a batch of uint8 observations to (N, A) values on the task's device.
         policy_ids: ALE action ID of each of the A outputs.
         task: The game, action set and device.
     """
@@ -45,6 +48,7 @@ class NetworkAgent:
         legal, indices = map_policy_outputs(policy_ids, task)
         self._legal_L = None if len(legal) == len(policy_ids) else torch.tensor(legal)
         self._task_index_L = torch.tensor(indices)
+        self._allows_masks = True
 
     def reset(self, num_lanes: int) -> None:
         """Do nothing, since the greedy agent is stateless."""
@@ -56,19 +60,29 @@ class NetworkAgent:
         return actions_N
 
     def _compute_values(self, observations_NFHW: NDArray[np.uint8]) -> Tensor:
-        """Return the network's (N, L) outputs for the legal actions."""
+        """Return the network's (N, L) outputs for the legal actions.
+
+        Raises:
+            PolicyOutputError: An output is not finite and is not a valid action mask.
+        """
         import torch
 
         with torch.inference_mode():
             values_NA = self._network(torch.from_numpy(observations_NFHW).to(self._device)).cpu()
-            return values_NA if self._legal_L is None else values_NA[:, self._legal_L]
+            if values_NA.dtype == torch.bfloat16:  # NumPy has no bfloat16
+                values_NA = values_NA.float()
+            values_NL = values_NA if self._legal_L is None else values_NA[:, self._legal_L]
+            if not np.isfinite(values_NA.detach().numpy()).all():
+                check_policy_outputs(values_NA, allow_masks=self._allows_masks)
+                check_policy_outputs(values_NL, allow_masks=self._allows_masks)
+            return values_NL
 
 
 class SamplingAgent(NetworkAgent):
     """Stochastic agent that samples from a softmax policy or acts epsilon-greedily.
 
     Args:
-        network: Maps (N, 4, 84, 84) uint8 frames to (N, A) logits or values on the task's device.
+        network: Maps a batch of uint8 observations to (N, A) logits or values on the task's device.
         policy_ids: ALE action ID of each of the A outputs.
         task: The game, action set and device.
         epsilon: Probability of a random action. If None, sample from the softmax of the outputs.
@@ -83,6 +97,7 @@ class SamplingAgent(NetworkAgent):
     ) -> None:
         super().__init__(network, policy_ids, task)
         self._epsilon = epsilon
+        self._allows_masks = not epsilon  # a random action would ignore the mask
 
     def reset(self, num_lanes: int) -> None:
         """Create one random number stream per parallel environment."""
@@ -141,6 +156,30 @@ class PerEpisodeRng:
         return samples_N
 
 
+def check_policy_outputs(values_NA: Tensor, *, allow_masks: bool = True) -> None:
+    """Check that (N, A) logits or Q-values define an action in every row.
+
+    Raises:
+        PolicyOutputError: A value is NaN or +inf, or a whole row is -inf. Without `allow_masks`,
+            any value is -inf.
+    """
+    masked_NA = values_NA.isneginf()
+    if values_NA.isnan().any():
+        problem = "NaN"
+    elif values_NA.isposinf().any():
+        problem = "inf"
+    elif masked_NA.all(dim=1).any():
+        problem = "-inf for every available action"
+    elif masked_NA.any() and not allow_masks:
+        problem = "-inf"
+    else:
+        return
+    raise PolicyOutputError(
+        f"the policy's outputs are not finite ({problem})",
+        "check its weights, its dtype and how it scales observations (uint8, 0 to 255)",
+    )
+
+
 def select_epsilon_greedy(
     greedy_N: NDArray[np.integer[Any]],
     uniform_N: NDArray[np.float64],
@@ -161,7 +200,7 @@ def select_epsilon_greedy(
 def sample_categorical(
     logits_NA: NDArray[np.floating[Any]], uniform_N: NDArray[np.float64]
 ) -> NDArray[np.integer[Any]]:
-    """Sample (N,) actions from the softmax of finite (N, A) logits, given (N,) uniform samples."""
+    """Sample (N,) actions from the softmax of (N, A) logits, given (N,) uniform samples."""
     weights_NA = np.exp(logits_NA.astype(np.float64) - logits_NA.max(axis=1, keepdims=True))
     cumulative_NA = weights_NA.cumsum(axis=1)
     chosen_N = (cumulative_NA <= uniform_N[:, None] * cumulative_NA[:, -1:]).sum(axis=1)

@@ -17,16 +17,23 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.errors import UserError, make_unknown_name_error, summarize_error
-from mlscale.core.inputs import track_input, watch_user_code
+from mlscale.core.inputs import watch_user_code
 from mlscale.core.stored_runs import read_run
 from mlscale.core.user_code import import_user_module
 from mlscale.rl.atari.agents.base import Agent, AgentEntry, AgentFactory, Task
+from mlscale.rl.atari.agents.files import (
+    AGENT_FILE_SUFFIXES,
+    CLEANRL_SUFFIX,
+    SB3_SUFFIX,
+    load_agent_file,
+)
+from mlscale.rl.atari.observations import resolve_observation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from importlib.metadata import EntryPoint
 
-    from mlscale.rl.atari.agents.saved_policy import SavedPolicy
+    from mlscale.rl.atari.observations import ObservationSpec
 
     RunsLoader = Callable[[Sequence[Path]], AgentEntry]
 
@@ -100,6 +107,7 @@ def find_agent(
     trust: bool = False,
     checkpoints: Sequence[Path] = (),
     deterministic: bool = False,
+    observation: str = "",
 ) -> AgentEntry:
     """Resolve an agent name, file or training run to its registry entry.
 
@@ -110,6 +118,7 @@ def find_agent(
         checkpoints: Training runs or checkpoints to use instead of the built-in weights. If given,
             `name` may be empty.
         deterministic: Use greedy actions for a Stable-Baselines3 or CleanRL policy.
+        observation: The value of `--observation`, which completes a policy file's input shape.
 
     Raises:
         UserError: The agent is unknown or cannot be loaded.
@@ -130,7 +139,9 @@ def find_agent(
         )
     path = Path(name)
     if path.suffix in AGENT_FILE_SUFFIXES:
-        return load_agent_file(path, trust=trust, deterministic=deterministic)
+        return load_agent_file(
+            path, trust=trust, deterministic=deterministic, observation=observation
+        )
     if is_run_or_checkpoint(path):
         return load_agent_from_runs([path])
     if path.exists():
@@ -193,6 +204,7 @@ def _to_agent_entry(name: str, loaded: Any) -> AgentEntry:
         factory=loaded,
         description="custom agent",
         uses_torch="torch" in sys.modules,
+        observation=get_declared_observation(loaded),
     )
 
 
@@ -238,54 +250,38 @@ def make_agent(factory: AgentFactory, task: Task) -> Agent:
     return agent
 
 
-TORCH_EXPORT_SUFFIX, SB3_SUFFIX, CLEANRL_SUFFIX = ".pt2", ".zip", ".cleanrl_model"
-AGENT_FILE_SUFFIXES = (TORCH_EXPORT_SUFFIX, SB3_SUFFIX, CLEANRL_SUFFIX)
+def get_declared_observation(declarer: object) -> str:
+    """Return the `observation` attribute of an agent or factory, or "" if it declares none.
+
+    A shape is accepted in place of a string. Other values, such as a stored frame, are ignored.
+    """
+    declared = getattr(declarer, "observation", None)
+    if isinstance(declared, tuple | list) and all(type(size) is int for size in declared):
+        return "x".join(map(str, declared))
+    return declared if isinstance(declared, str) else ""
 
 
-def load_agent_file(path: Path, *, trust: bool, deterministic: bool) -> AgentEntry:
-    """Load an agent from a `.pt2`, `.zip` or `.cleanrl_model` file.
+def choose_observation(
+    entry: AgentEntry, requested: str, agent: Agent | None = None
+) -> ObservationSpec:
+    """Return the observation that an agent receives.
+
+    Args:
+        entry: The agent's registry entry.
+        requested: The value of `--observation`, if any.
+        agent: An instance of the agent, whose own declaration is used if the entry has none.
 
     Raises:
-        UserError: The file is missing or unreadable, or needs pickle and `trust` is false.
+        UserError: The declarations conflict, or the observation is ambiguous or not supported.
     """
-    if not path.is_file():
-        raise UserError(f"{path}: no such file")
-    track_input(path)
-    if path.suffix == TORCH_EXPORT_SUFFIX:
-        if not trust:
-            raise UserError(
-                f"loading {path} uses pickle and can execute arbitrary code",
-                "add --trust if you trust the file's source",
-            )
-        factory = functools.partial(_load_exported, path)
-        return AgentEntry(
-            name=path.stem, factory=factory, description=f"from {path.name}", uses_torch=True
+    source, own = f"agent {entry.name!r}", get_declared_observation(agent)
+    spec = resolve_observation(source, requested, entry.observation or own)
+    if own and resolve_observation(source, requested, own) != spec:
+        raise UserError(
+            f"{source} declares the observation {own}, but its factory declares {spec}",
+            "declare the observation in one place",
         )
-    policy = _read_policy(path, trust=trust)
-    return AgentEntry(
-        name=path.stem,
-        factory=functools.partial(policy.make_agent, deterministic=deterministic),
-        description=f"from {path.name}",
-        uses_torch=True,
-        fire=True,  # both libraries train with FireResetEnv
-        choice=policy.describe_action_choice(deterministic),
-    )
-
-
-def _load_exported(path: Path, task: Task) -> Agent:
-    from mlscale.rl.atari.agents.exported import load_exported_agent
-
-    return load_exported_agent(path, task)
-
-
-def _read_policy(path: Path, *, trust: bool) -> SavedPolicy:
-    if path.suffix == SB3_SUFFIX:
-        from mlscale.rl.atari.agents.sb3 import load_sb3_policy
-
-        return load_sb3_policy(path, trust=trust)
-    from mlscale.rl.atari.agents.cleanrl import load_cleanrl_policy
-
-    return load_cleanrl_policy(path)
+    return spec
 
 
 def is_run_or_checkpoint(path: Path) -> bool:

@@ -1,4 +1,4 @@
-"""Load Stable-Baselines3 policies (`model.save` zips) trained on four stacked 84x84 frames.
+"""Load Stable-Baselines3 policies (`model.save` zips) trained on Atari frames or RAM.
 
 A zip contains weights and pickled settings. Default `CnnPolicy` networks are rebuilt from the
 weights only, for any library version. Custom networks are loaded by Stable-Baselines3 itself, which
@@ -10,15 +10,14 @@ from __future__ import annotations
 import importlib
 import io
 import json
+import re
 import zipfile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.rl.atari.agents.saved_policy import (
-    STACKED_FRAMES_SHAPE,
-    SavedPolicy,
-    build_saved_policy,
-)
+from mlscale.rl.atari.agents.network_agent import check_policy_outputs
+from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, resolve_observation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -84,31 +83,36 @@ SB3_ALGORITHMS = {
 }
 
 
-def load_sb3_policy(path: Path, *, trust: bool) -> SavedPolicy:
+def load_sb3_policy(path: Path, *, trust: bool, observation: str = "") -> SavedPolicy:
     """Load the policy from a Stable-Baselines3 zip. Custom networks require `trust`.
 
     Raises:
-        UserError: The policy is not an Atari frame policy, or it has a custom network and `trust`
-            is false.
+        UserError: The policy does not take an Atari observation, it conflicts with `observation`
+            (the value of `--observation`), or it has a custom network and `trust` is false.
     """
     data, weights = _read_zip(path)
     name = _infer_algorithm(path, data)
     _check_spaces(path, data)
+    spec = resolve_observation(str(path), observation, _get_observation_shape(data))
     epsilon = float(data.get("exploration_rate") or 0.0)
     if _is_default_cnn_policy(name, data, weights):
         return build_saved_policy(
             lambda: _build_default_network(name, data, weights),
             path,
+            observation=observation,
+            input_shape=spec.shape,
             outputs_logits=name not in VALUE_BASED_ALGORITHMS,
             epsilon=epsilon,
         )
     if not trust:
         raise UserError(
-            f"{path} has a custom network, and loading it can execute arbitrary code",
+            f"{path} has a custom network or an MlpPolicy, and loading it can execute "
+            "arbitrary code",
             "add --trust if you trust the file's source",
         )
     return SavedPolicy(
         load_network=lambda device: _load_with_library(path, name, data, device),
+        observation=spec,
         num_actions=_get_num_actions(data),
         outputs_logits=name not in VALUE_BASED_ALGORITHMS,
         epsilon=epsilon,
@@ -152,15 +156,23 @@ def _infer_algorithm(path: Path, data: Mapping[str, Any]) -> str:
 def _check_spaces(path: Path, data: Mapping[str, Any]) -> None:
     """Validate the observation and action spaces using the zip's plain-text metadata."""
     observations, actions = data.get("observation_space") or {}, data.get("action_space") or {}
-    shape = observations.get("_shape", observations.get("shape"))
-    if shape is not None and tuple(shape) != STACKED_FRAMES_SHAPE:
+    kind = str(observations.get(":type:", "")).strip("<>")
+    if re.search(r"\.(Dict|Tuple|Discrete|MultiDiscrete|MultiBinary)'", kind):
+        raise UserError(f"{path} must have a Box observation space, got {kind}")
+    dtype = observations.get("dtype", "uint8")
+    if dtype != "uint8" and not re.match(r"[\[\s]*255\b", str(observations.get("high"))):
         raise UserError(
-            f"{path} expects observations of shape {tuple(shape)}, not {STACKED_FRAMES_SHAPE}",
-            "train the policy with AtariWrapper and four stacked frames",
+            f"{path} expects {dtype} observations that are not in the range 0 to 255",
+            "scale the uint8 observations in a custom agent (--agent module:factory)",
         )
     if not str(actions.get("n", "")).isdecimal():
         kind = str(actions.get(":type:", "unknown")).strip("<>")
         raise UserError(f"{path} must have a discrete action space, got {kind}")
+
+
+def _get_observation_shape(data: Mapping[str, Any]) -> tuple[int, ...]:
+    space = data.get("observation_space") or {}
+    return tuple(space.get("_shape", space.get("shape")) or DEFAULT_OBSERVATION.shape)
 
 
 def _get_num_actions(data: Mapping[str, Any]) -> int:
@@ -222,12 +234,12 @@ def _load_with_library(
             f"{path} has a custom network, which requires {package}",
             f"pip install '{PIP_REQUIREMENT_BY_PACKAGE[package]}'",
         ) from None
-    import numpy as np
     from gymnasium.spaces import Box, Discrete
 
     # Inference does not need these objects, which may fail to unpickle across versions.
+    dtype = (data.get("observation_space") or {}).get("dtype", "uint8")
     replaced = {
-        "observation_space": Box(0, 255, STACKED_FRAMES_SHAPE, dtype=np.uint8),
+        "observation_space": Box(0, 255, _get_observation_shape(data), dtype=dtype),
         "action_space": Discrete(_get_num_actions(data)),
         "learning_rate": 0.0,
         **dict.fromkeys(("lr_schedule", "clip_range", "exploration_schedule"), _zero_schedule),
@@ -244,6 +256,8 @@ def _load_with_library(
         return lambda frames: policy.q_net(frames)
     if name == "QRDQN":
         return lambda frames: policy.quantile_net(frames).mean(dim=1)
+    # The action distribution would otherwise reject NaN logits with a less specific error.
+    policy.action_net.register_forward_hook(lambda _, __, logits: check_policy_outputs(logits))
     return lambda frames: policy.get_distribution(frames).distribution.logits
 
 

@@ -26,20 +26,22 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.play.episode_score import EpisodeScore
 from mlscale.rl.atari.play.fire import FireResetOverride
+from mlscale.rl.atari.play.ram_emulator import RamEmulator
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor, Future
 
     from numpy.typing import NDArray
 
+    from mlscale.rl.atari.observations import ObservationSpec
     from mlscale.rl.atari.play.protocols import EvalProtocol
 
 MAX_CHUNK_FRAMES = 20_000
 MAX_CHUNK_EPISODES = 8
 MIN_EPISODE_CHUNKS = 16  # enough to keep the parallel environments busy
-SCREEN_SHAPE = (210, 160)  # (H, W) px, the same in all 57 games
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,13 +103,18 @@ class AsyncAtariEnv:
         game: ALE ROM ID.
         protocol: Evaluation protocol.
         resetter: Executor that runs resets off the main thread.
-        rgb: Return full-size RGB screens instead of agent observations (see `make_emulator`).
+        observation: The kind and layout of observations. It does not affect the episodes.
     """
 
     def __init__(
-        self, game: str, protocol: EvalProtocol, resetter: Executor, *, rgb: bool = False
+        self,
+        game: str,
+        protocol: EvalProtocol,
+        resetter: Executor,
+        observation: ObservationSpec = DEFAULT_OBSERVATION,
     ) -> None:
-        self._env = make_emulator(game, protocol, rgb=rgb)
+        self._env = make_emulator(game, protocol, observation)
+        self._observation = observation
         self._score = EpisodeScore(game, protocol)
         self._fire = FireResetOverride(game, protocol)
         self._reset_pool = resetter
@@ -157,16 +164,19 @@ class AsyncAtariEnv:
         return self._reset
 
     def first_observation(self) -> NDArray[np.uint8]:
-        """Wait for the reset and return the episode's first (F, H, W) observation."""
+        """Wait for the reset and return the episode's first observation."""
         if self._reset is None:
             raise RuntimeError("first_observation() called without a pending reset")
-        observation_1FHW, info = self._reset.result()
+        stacks, info = self._reset.result()
         self._reset = None
         self.playing = True
         self._score.begin()
         self._fire.begin(int(info["lives"][0]))
-        first_FHW: NDArray[np.uint8] = observation_1FHW[0]
-        return first_FHW
+        return self._observation.arrange(stacks[0])
+
+    def take_life_start(self) -> bool:
+        """Return True once per life, when the agent's next action is the first that it controls."""
+        return self._fire.take_life_start()
 
     def send(self, action: int) -> None:
         """Start one agent step asynchronously. A queued FIRE action overrides `action`."""
@@ -184,8 +194,8 @@ class AsyncAtariEnv:
         return self._score.score
 
     def receive(self) -> tuple[NDArray[np.uint8], Episode | None]:
-        """Wait for the step and return the (F, H, W) observation, and the episode if it ended."""
-        observation_1FHW, reward_1, terminated_1, truncated_1, info = self._env.recv()
+        """Wait for the step and return the observation, and the episode if it ended."""
+        stacks, reward_1, terminated_1, truncated_1, info = self._env.recv()
         self._score.update(int(reward_1[0]), int(info["episode_frame_number"][0]))
         self._fire.update(int(info["lives"][0]))
         end: EpisodeEndReason | None = None
@@ -195,7 +205,7 @@ class AsyncAtariEnv:
             end = "frame cap"
         elif self._score.is_stuck:
             end = "stuck"
-        return observation_1FHW[0], self._finish(end) if end else None
+        return self._observation.arrange(stacks[0]), self._finish(end) if end else None
 
     def _finish(self, end: EpisodeEndReason) -> Episode:
         if self.start is None:
@@ -205,40 +215,23 @@ class AsyncAtariEnv:
 
 
 def make_emulator(
-    game: str,
-    protocol: EvalProtocol,
-    num_envs: int = 1,
-    num_threads: int = 1,
-    *,
-    rgb: bool = False,
+    game: str, protocol: EvalProtocol, observation: ObservationSpec = DEFAULT_OBSERVATION
 ) -> Any:
-    """Create an ale-py vector environment configured for an evaluation protocol.
+    """Create a single-instance vector environment for a game (ROM ID) and evaluation protocol.
 
-    ale-py enables reward clipping and fire-on-reset by default. Both change scores and are
+    Its observations are (1, F, H, W) grayscale frames, (1, F, H, W, 3) RGB frames or (1, F, 128)
+    RAM. ale-py enables reward clipping and fire-on-reset by default. Both change scores and are
     disabled.
-
-    Args:
-        game: ALE ROM ID.
-        protocol: Evaluation protocol.
-        num_envs: Number of parallel environments, N.
-        num_threads: Number of emulator threads.
-        rgb: Return the latest RGB screen, (N, 1, 210, 160, 3), instead of four stacked grayscale
-            frames, (N, 4, 84, 84).
     """
     from ale_py.vector_env import AtariVectorEnv
 
-    height, width = SCREEN_SHAPE
-    rgb_kwargs: dict[str, Any] = {
-        "grayscale": False,
-        "stack_num": 1,
-        "img_height": height,
-        "img_width": width,
-    }
-
+    if observation.kind == "ram":
+        return RamEmulator(game, protocol, observation.num_frames)
+    height, width = observation.frame_size
     return AtariVectorEnv(
         game,
-        num_envs,
-        num_threads=num_threads,
+        1,
+        num_threads=1,
         max_num_frames_per_episode=protocol.max_frames,
         repeat_action_probability=protocol.sticky_prob,
         full_action_space=protocol.full_actions,
@@ -247,5 +240,8 @@ def make_emulator(
         reward_clipping=False,
         use_fire_reset=False,
         episodic_life=False,
-        **(rgb_kwargs if rgb else {}),
+        grayscale=observation.kind == "grayscale",
+        stack_num=observation.num_frames,
+        img_height=height,
+        img_width=width,
     )

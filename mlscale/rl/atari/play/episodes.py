@@ -3,8 +3,6 @@
 A group's batch size stays constant even when some environments are idle. A network's outputs change
 in the last bits with the batch size (measured for a float32 Nature CNN), and an episode must not
 depend on which other episodes are still running.
-
-Shape suffixes: N environments in a group, F stacked frames, H height, W width.
 """
 
 from __future__ import annotations
@@ -17,20 +15,18 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
-from mlscale.rl.atari.agents.base import EpisodicAgent
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.play.async_env import AsyncAtariEnv, Episode
+from mlscale.rl.atari.play.checked_agent import CheckedAgent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from numpy.typing import NDArray
-
     from mlscale.rl.atari.agents.base import Agent
+    from mlscale.rl.atari.observations import ObservationSpec
     from mlscale.rl.atari.play.async_env import EpisodeChunk
     from mlscale.rl.atari.play.protocols import EvalProtocol
 
-OBSERVATION_SHAPE = (4, 84, 84)
 HEARTBEAT_INTERVAL_S = 1.0
 
 
@@ -53,6 +49,8 @@ def play_episodes(
     *,
     num_actions: int,
     max_envs: int,
+    observation: ObservationSpec = DEFAULT_OBSERVATION,
+    agent_name: str = "",
 ) -> Iterator[Episode | RolloutHeartbeat]:
     """Run episodes of one game, yielding completed episodes and about one heartbeat per second.
 
@@ -64,6 +62,8 @@ def play_episodes(
         num_actions: Number of available actions.
         max_envs: Maximum number of parallel environments. The agent's batch size is always half of
             this, rounded up.
+        observation: The observation that the agent receives.
+        agent_name: Name of the agent in error messages.
 
     Raises:
         WorkFailed: The agent raised an exception or returned invalid actions.
@@ -76,11 +76,15 @@ def play_episodes(
         # Creating an emulator holds the GIL but seeding does not, so the two can overlap.
         envs = []
         for _ in range(num_envs):
-            envs.append(AsyncAtariEnv(game, protocol, reset_pool))
+            envs.append(AsyncAtariEnv(game, protocol, reset_pool, observation))
             envs[-1].start_chunk(queue.popleft())
         batch_size, middle = -(-max_envs // 2), -(-num_envs // 2)
         groups = [
-            EnvGroup(half, make_agent(group_index), num_actions, batch_size)
+            EnvGroup(
+                half,
+                CheckedAgent(make_agent(group_index), agent_name, num_actions, batch_size),
+                (batch_size, *observation.shape),
+            )
             for group_index, half in enumerate((envs[:middle], envs[middle:]))
             if half
         ]
@@ -107,22 +111,23 @@ def _step_groups(
 class EnvGroup:
     """A batch of parallel environments controlled by one agent.
 
+    Idle rows repeat an observation that the agent has acted on. Some policies return NaN for a
+    blank input, which must not count as an error.
+
     Args:
         envs: The environments, one per batch row.
-        agent: The agent, which is reset here.
-        num_actions: Number of available actions.
-        batch_size: Rows per batch, at least the number of environments. Extra rows are zero-padded.
+        agent: The agent.
+        batch_shape: Shape of a batch of observations, with at least one row per environment.
     """
 
     def __init__(
-        self, envs: list[AsyncAtariEnv], agent: Agent, num_actions: int, batch_size: int
+        self, envs: list[AsyncAtariEnv], agent: CheckedAgent, batch_shape: tuple[int, ...]
     ) -> None:
         self._envs = envs
         self._agent = agent
-        self._num_actions = num_actions
-        self._observations_NFHW = np.zeros((batch_size, *OBSERVATION_SHAPE), dtype=np.uint8)
+        self._observations = np.zeros(batch_shape, dtype=np.uint8)
+        self._has_started = False
         self._finished_frames = 0
-        call_agent(lambda: agent.reset(batch_size))
 
     @property
     def playing(self) -> bool:
@@ -149,76 +154,35 @@ class EnvGroup:
         completed = []
         for row, env in enumerate(self._envs):
             if env.playing:
-                self._observations_NFHW[row], episode = env.receive()
+                observation, episode = env.receive()
                 if remaining := env.release_remaining():
                     queue.append(remaining)
-                if episode is not None:
+                if episode is None:
+                    self._observations[row] = observation
+                else:
                     self._finished_frames += episode.frames
                     completed += env.end_episode(episode)
             elif env.resetting is not None and env.resetting.done():
-                self._observations_NFHW[row] = env.first_observation()
-                self._start_agent_episode(row, env)
+                self._start_episode(row, env)
             if queue and not env.playing and env.resetting is None:
                 env.start_chunk(queue.popleft())
         return completed
 
-    def _start_agent_episode(self, row: int, env: AsyncAtariEnv) -> None:
-        agent = self._agent
-        if isinstance(agent, EpisodicAgent) and env.start is not None:
-            seed = env.start.agent_seed
-            call_agent(lambda: agent.begin(row, seed))
+    def _start_episode(self, row: int, env: AsyncAtariEnv) -> None:
+        rows = row if self._has_started else slice(None)
+        self._observations[rows] = env.first_observation()
+        self._has_started = True
+        if env.start is not None:
+            self._agent.begin(row, env.start.agent_seed)
 
     def send(self) -> None:
         """Query the agent for actions and start the next step in every active environment."""
         if not self.playing:
             return
-        output = call_agent(lambda: self._agent.act(self._observations_NFHW))
-        batch_size = len(self._observations_NFHW)
-        actions_N = check_actions(output, batch_size, self._num_actions)
-        for action, env in zip(actions_N.tolist(), self._envs, strict=False):
+        if self._agent.is_recurrent:
+            for row, env in enumerate(self._envs):
+                if env.playing and env.take_life_start():
+                    self._agent.begin_life(row)
+        for action, env in zip(self._agent.act(self._observations), self._envs, strict=False):
             if env.playing:
                 env.send(action)
-
-
-def call_agent(method: Callable[[], Any]) -> Any:
-    """Call an agent method and return its result.
-
-    Raises:
-        WorkFailed: The agent raised an exception.
-    """
-    try:
-        return method()
-    except MlscaleError:
-        raise
-    except Exception as error:
-        raise WorkFailed(
-            f"the agent raised {summarize_error(error)}", "rerun with --debug for the traceback"
-        ) from error
-
-
-def check_actions(output: Any, num_envs: int, num_actions: int) -> NDArray[np.integer[Any]]:
-    """Validate an agent's output and return it as an array of action indices.
-
-    This must run before stepping, because the emulator hangs on an invalid action.
-
-    Raises:
-        WorkFailed: The output has the wrong shape or dtype, or an action is out of range.
-    """
-    actions_N: NDArray[np.integer[Any]] = np.asarray(output)
-    if actions_N.shape != (num_envs,):
-        raise WorkFailed(
-            f"the agent returned actions of shape {actions_N.shape}, not ({num_envs},)",
-            "act() must return one action per observation",
-        )
-    if not np.issubdtype(actions_N.dtype, np.integer):
-        raise WorkFailed(
-            f"the agent returned actions of type {actions_N.dtype}, not integers",
-            "act() must return action indices",
-        )
-    if actions_N.min() < 0 or actions_N.max() >= num_actions:
-        invalid = actions_N[(actions_N < 0) | (actions_N >= num_actions)][0]
-        raise WorkFailed(
-            f"the agent returned action {invalid}; expected 0 to {num_actions - 1}",
-            "task.action_ids lists the actions of the game and protocol",
-        )
-    return actions_N

@@ -45,17 +45,27 @@ class FireResetOverride:
         self._after_life = [offered.index(NOOP_ACTION), *self._first] if pressed else []
         self._pending: deque[int] = deque()
         self._lives = 0
+        self._is_new_life = False
 
     def begin(self, lives: int) -> None:
         """Queue the FIRE sequence at the start of an episode."""
         self._pending = deque(self._first)
+        self._is_new_life = True
         self._lives = lives
 
     def update(self, lives: int) -> None:
         """Track the remaining lives after a step, and queue the FIRE sequence if one was lost."""
         if 0 < lives < self._lives:  # zero lives means game over
             self._pending = deque(self._after_life)
+            self._is_new_life = True
         self._lives = lives
+
+    def take_life_start(self) -> bool:
+        """Return True once per life, as soon as no forced action is queued."""
+        if self._pending or not self._is_new_life:
+            return False
+        self._is_new_life = False
+        return True
 
     def override(self, action: int) -> int:
         """Return the next forced action if one is queued, otherwise the agent's `action`."""

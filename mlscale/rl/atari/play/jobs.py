@@ -7,16 +7,19 @@ timing. A job can therefore resume after its last record and loses only the epis
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.work import limit_threads
+from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
-from mlscale.rl.atari.agents.registry import find_agent, make_agent
+from mlscale.rl.atari.agents.registry import choose_observation, find_agent, make_agent
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.play.async_env import EpisodeSeeds, split_into_chunks
 from mlscale.rl.atari.play.episodes import RolloutHeartbeat, play_episodes
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
 
     from mlscale.rl.atari.agents.base import Agent
     from mlscale.rl.atari.config import EvalConfig
+    from mlscale.rl.atari.observations import ObservationSpec
 
 EVAL_JOB_FUNCTION = "mlscale.rl.atari.play.jobs:run_eval_job"
 THREADS_PER_WORKER = 2  # one emulates while the other acts
@@ -38,6 +42,7 @@ def make_eval_jobs(
     checkpoints: Mapping[str, Path] | None = None,
     *,
     fire: bool = False,
+    recorded_observation: str = "",
 ) -> list[Job]:
     """Create one evaluation job per game and seed.
 
@@ -47,6 +52,7 @@ def make_eval_jobs(
         checkpoints: Checkpoint path by game. Each path pins a step, because a newer checkpoint may
             be saved before the job starts.
         fire: Whether to press FIRE for the agent.
+        recorded_observation: The observation of the episodes that are already recorded, if any.
     """
     protocol = resolve_protocol(config, fire=fire)
     seeds = range(config.seed, config.seed + config.seeds)
@@ -61,6 +67,8 @@ def make_eval_jobs(
                 "checkpoints": checkpoints_by_game.get(game, []),
                 "trust": config.trust,
                 "deterministic": config.deterministic,
+                "observation": config.observation,
+                "recorded_observation": recorded_observation,
                 "game": game,
                 "seed": seed,
                 "episodes": config.episodes,
@@ -79,6 +87,34 @@ def resolve_protocol(config: EvalConfig, *, fire: bool = False) -> EvalProtocol:
         return protocol
     name = f"{protocol.name}, cap {config.max_frames}"
     return dataclasses.replace(protocol, name=name, max_frames=config.max_frames)
+
+
+def get_recorded_observation(records: Sequence[Record]) -> str:
+    """Return the observation of an evaluation's episodes, or "" if there are none.
+
+    Raises:
+        UserError: The episodes used different observations.
+    """
+    used = sorted({str(record.get("observation", DEFAULT_OBSERVATION)) for record in records})
+    if len(used) > 1:
+        raise UserError(
+            f"the episodes used different observations: {', '.join(used)}",
+            "an agent must declare the same observation for every game and seed",
+        )
+    return used[0] if used else ""
+
+
+def check_observation_unchanged(recorded: str, observation: ObservationSpec) -> None:
+    """Check that a resumed evaluation uses the observation of its recorded episodes, if any.
+
+    Raises:
+        UserError: The observations differ.
+    """
+    if recorded and recorded != str(observation):
+        raise UserError(
+            f"the evaluation was started with the observation {recorded}, not {observation}",
+            "restore the agent's observation, or restart with --overwrite",
+        )
 
 
 def derive_episode_seeds(game: str, seed: int, episode: int) -> EpisodeSeeds:
@@ -104,10 +140,12 @@ def run_eval_job(
         trust=payload["trust"],
         checkpoints=checkpoints,
         deterministic=payload["deterministic"],
+        observation=payload["observation"],
     )
     limit_threads(POLICY_THREADS)
     action_ids = get_protocol_actions(game, protocol)
 
+    @functools.cache
     def make_group_agent(group: int) -> Agent:
         task = Task(
             game=game,
@@ -118,10 +156,18 @@ def run_eval_job(
         return make_agent(entry.factory, task)
 
     # Episode seeds depend only on the episode index, so completed episodes can be skipped.
-    extra_fields = {"fire": protocol.fire} if entry.choice else {}
     recorded = {record["episode"] for record in finished}
     remaining = [episode for episode in range(payload["episodes"]) if episode not in recorded]
     starts = [derive_episode_seeds(game, seed, episode) for episode in remaining]
+    if not starts:
+        return
+
+    # The agent instance may declare the observation. Records omit the default one.
+    observation = choose_observation(entry, payload["observation"], make_group_agent(0))
+    check_observation_unchanged(payload["recorded_observation"], observation)
+    extra_fields: dict[str, Any] = {"fire": protocol.fire} if entry.choice else {}
+    if observation != DEFAULT_OBSERVATION:
+        extra_fields["observation"] = str(observation)
     events = play_episodes(
         game,
         protocol,
@@ -129,6 +175,8 @@ def run_eval_job(
         make_group_agent,
         num_actions=len(action_ids),
         max_envs=min(payload["lanes"], payload["episodes"]),
+        observation=observation,
+        agent_name=entry.name,
     )
 
     # Emit a record per episode, with heartbeats in between.

@@ -13,6 +13,7 @@ from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.stored_runs import read_run
 from mlscale.rl.atari.games import is_benchmark_game
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.scores.columns import is_score_name
 from mlscale.rl.atari.scores.names import ParsedRunPath, get_env_variant, parse_score_path
 
@@ -228,7 +229,7 @@ def _read_evaluation(
         skipped.setdefault("the run has no evaluation episodes", []).append(directory)
         return
     protocol = stored.result.get("protocol", {})
-    settings = {"protocol": protocol.get("name")}
+    settings = {"protocol": protocol.get("name"), "observation": str(DEFAULT_OBSERVATION)}
     settings |= {key: value for key, value in protocol.items() if key not in _CONVENTIONS}
     settings |= {key: stored.config.get(key) for key in ("episodes", "deterministic")}
     if "weights" not in protocol:

@@ -16,7 +16,7 @@ import numpy as np
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.rl.atari.agents.actions import get_protocol_actions
-from mlscale.rl.atari.play.async_env import SCREEN_SHAPE
+from mlscale.rl.atari.observations import SCREEN_SHAPE
 from mlscale.rl.atari.play.episode_score import EpisodeScore
 from mlscale.rl.dqn.training.environments import FinishedEpisode
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import AgentEntry
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -76,6 +77,7 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
         ),
         train_frames=frames[0] if len(frames) == 1 else None,
         uses_torch=True,
+        observation=str(DEFAULT_OBSERVATION),
         note=f"{name} has bundled weights for {coverage}, trained on {budget} frames each: "
         f"{', '.join(games)}{_describe_builds(games)}"
         if games

@@ -13,6 +13,7 @@ from mlscale.core.stored_runs import read_run
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import CHECKPOINTS_DIR, find_checkpoint
 from mlscale.rl.atari.games import find_game
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.agent import compute_sha256, deserialize_weights, serialize_weights
 
@@ -112,6 +113,7 @@ def make_agent_from_runs(paths: Sequence[Path]) -> AgentEntry:
         description=f"from {', '.join(str(checkpoint.run) for checkpoint in checkpoints)}",
         train_frames=frames.pop() if len(frames) == 1 else None,
         uses_torch=True,
+        observation=str(DEFAULT_OBSERVATION),
         note=(
             f"{agent} uses the checkpoints for {summary}; weights are rounded to float16, like "
             "the bundled ones"

@@ -14,7 +14,7 @@ from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.atari import evaluate
-from mlscale.rl.atari.agents.base import AgentEntry
+from mlscale.rl.atari.agents.base import AgentEntry, PolicyOutputError
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.jobs import EVAL_JOB_FUNCTION
@@ -165,6 +165,29 @@ def test_eval_resume_keeps_legacy_sb3_action_settings(
         assert (deterministic_args.pop(), result.protocol["fire"]) == expected
         assert result.protocol["choice"] == "as it likes"
         run.finish(result)
+
+
+def test_eval_records_observation_and_rejects_resume_with_another(
+    monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run]
+) -> None:
+    entry = dataclasses.replace(BUILTIN_AGENTS["noop"], observation="ram")
+    monkeypatch.setattr(evaluate, "find_agent", lambda *_, **__: entry)
+    settings = make_config(games="pong", episodes=1)
+    run = reopen_run(settings, [make_record("pong", 0, 0, observation="ram:128")])
+    result = run_evaluation(monkeypatch, ScriptedEngine(), settings, run)
+    assert result.protocol["observation"] == "ram:128"
+    run.finish(result)
+    run = reopen_run(settings, [make_record("pong", 0, 0)])
+    with pytest.raises(UserError, match="observation grayscale:4x84x84, not ram:128"):
+        run_evaluation(monkeypatch, ScriptedEngine(), settings, run)
+
+
+def test_eval_scores_no_game_after_invalid_policy_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = ScriptedEngine(alien__0=[PolicyOutputError("NaN")])
+    with pytest.raises(WorkFailed, match="alien/0: NaN") as caught:
+        run_evaluation(monkeypatch, engine, make_config(), Run("atari.eval", make_config()))
+    assert caught.value.partial is not None
+    assert (caught.value.partial.status, caught.value.partial.tables) == ("failed", {})
 
 
 def test_eval_ignores_records_outside_requested_games_seeds_and_episodes(

@@ -12,12 +12,12 @@ from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.actions import get_action_sets
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.exported import load_exported_agent
+from mlscale.rl.atari.agents.registry import choose_observation, find_agent
 
 PONG = (0, 1, 3, 4, 11, 12)
 MINIMAL_TASK = Task(game="pong", action_ids=PONG)
 FULL_TASK = Task(game="pong", action_ids=tuple(range(18)))
 FRAMES = torch.zeros((2, 4, 84, 84), dtype=torch.uint8)
-INPUT_HINT = "export it with torch.zeros((2, 4, 84, 84), dtype=torch.uint8)"
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 
@@ -129,12 +129,10 @@ def get_load_error(path: Path) -> tuple[str, str | None]:
     "inputs",
     [
         (FRAMES.float(),),
-        (torch.zeros((2, 84, 84, 4), dtype=torch.uint8),),
-        (torch.zeros((4, 84, 84), dtype=torch.uint8),),
         (FRAMES, torch.tensor(2.0)),
         (FRAMES, 2.0),
     ],
-    ids=["dtype", "channels last", "no batch", "two tensors", "a tensor and a number"],
+    ids=["dtype", "two tensors", "a tensor and a number"],
 )
 def test_load_exported_agent_rejects_wrong_input_signature(
     tmp_path: Path, inputs: tuple[object, ...]
@@ -144,10 +142,48 @@ def test_load_exported_agent_rejects_wrong_input_signature(
             return frames.float().flatten(1)[:, :6] * scale
 
     path = export_policy(tmp_path / "p.pt2", Any(), *inputs)
-    assert get_load_error(path) == (
-        "p.pt2 must take one input of (N, 4, 84, 84) uint8 frames",
-        INPUT_HINT,
-    )
+    message, hint = get_load_error(path)
+    assert message == "p.pt2 must take one batch of uint8 observations as its only input"
+    assert "dtype=torch.uint8" in str(hint)
+
+
+class FirstValues(nn.Module):
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs.flatten(1)[:, :6].float()
+
+
+@pytest.mark.parametrize(
+    ("shape", "dynamic", "expected"),
+    [((3, 64, 64), False, "rgb:3x64x64"), ((128,), True, "ram:128")],
+)
+def test_exported_program_declares_observation_from_input_shape(
+    tmp_path: Path, shape: tuple[int, ...], dynamic: bool, expected: str
+) -> None:
+    example = torch.zeros((2, *shape), dtype=torch.uint8)
+    path = export_policy(tmp_path / "p.pt2", FirstValues(), example, dynamic=dynamic)
+    entry = find_agent(str(path), trust=True)
+    agent = entry.factory(MINIMAL_TASK)
+    assert entry.observation == str(choose_observation(entry, "", agent)) == expected
+    inputs = np.zeros((3, *shape), np.uint8)
+    inputs.reshape(3, -1)[range(3), [5, 1, 3]] = 1
+    assert agent.act(inputs).tolist() == [5, 1, 3]
+    with pytest.raises(UserError, match="grayscale:4x84x84 conflicts with"):
+        find_agent(str(path), trust=True, observation="grayscale:4x84x84")
+
+
+def test_exported_program_with_dynamic_frame_size_follows_option(tmp_path: Path) -> None:
+    class Pooled(nn.Module):
+        def forward(self, frames: Tensor) -> Tensor:
+            return frames.float().mean(dim=(2, 3))
+
+    auto = torch.export.Dim.AUTO
+    example = torch.zeros((2, 4, 64, 48), dtype=torch.uint8)
+    program = torch.export.export(Pooled(), (example,), dynamic_shapes=({2: auto, 3: auto},))
+    torch.export.save(program, tmp_path / "p.pt2")
+    task = Task(game="breakout", action_ids=(0, 1, 3, 4))
+    for option, expected in (("", "grayscale:4x64x48"), ("4x32x32", "grayscale:4x32x32")):
+        entry = find_agent(str(tmp_path / "p.pt2"), trust=True, observation=option)
+        assert str(choose_observation(entry, option, entry.factory(task))) == expected
 
 
 @pytest.mark.parametrize("dynamic", [True, False])

@@ -5,12 +5,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from mlscale.rl.atari.agents.base import EpisodicAgent, Task
+from mlscale.rl.atari.agents.base import EpisodicAgent, PolicyOutputError, Task
 from mlscale.rl.atari.agents.network_agent import (
     NetworkAgent,
+    SamplingAgent,
     sample_categorical,
     select_epsilon_greedy,
 )
+from mlscale.rl.atari.play.checked_agent import CheckedAgent
 
 ALL_ACTIONS = tuple(range(18))
 PONG_ACTIONS = (0, 1, 3, 4, 11, 12)
@@ -127,3 +129,38 @@ def test_sample_categorical_frequencies_match_softmax() -> None:
     probabilities = np.exp(logits[0]) / np.exp(logits[0]).sum()
     assert counts / 10_000 == pytest.approx(probabilities, abs=1e-4)
     assert counts[2] == 0
+
+
+NAN, INF = float("nan"), float("inf")
+
+
+def make_agent(values: list[float], kind: str, dtype: torch.dtype = torch.float32) -> CheckedAgent:
+    """Return an agent with 18 outputs in Pong's minimal action set. Its first row is finite."""
+    values_NA = torch.tensor([[0.0] * 18, values], dtype=dtype)
+    arguments = (lambda _: values_NA, ALL_ACTIONS, Task(game="pong", action_ids=PONG_ACTIONS))
+    epsilon = {"sampled": None, "epsilon": 0.01}.get(kind)
+    agent = NetworkAgent(*arguments) if kind == "greedy" else SamplingAgent(*arguments, epsilon)
+    return CheckedAgent(agent, "mine", num_actions=6, batch_size=2)
+
+
+@pytest.mark.parametrize("kind", ["greedy", "sampled", "epsilon"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
+def test_network_agent_rejects_non_finite_outputs(kind: str, dtype: torch.dtype) -> None:
+    for values, problem in (
+        ([NAN] * 18, "NaN"),
+        (make_values({2: NAN}), "NaN"),  # of an action that is not available
+        (make_values({1: INF}), "inf"),
+        ([-INF] * 18, "-inf"),
+        (make_values(dict.fromkeys(PONG_ACTIONS, -INF)), "-inf"),
+    ):
+        with pytest.raises(PolicyOutputError, match=rf"agent 'mine': .* not finite \({problem}"):
+            make_agent(values, kind, dtype).act(np.zeros((2, 128), np.uint8))
+
+
+def test_network_agent_treats_negative_infinity_as_mask_unless_epsilon_greedy() -> None:
+    values, inputs = [-INF] * 11 + [-5.0] + [-INF] * 6, np.zeros((2, 128), np.uint8)
+    for kind in ("greedy", "sampled"):
+        agent = make_agent(values, kind)
+        assert {agent.act(inputs)[1] for _ in range(20)} == {PONG_ACTIONS.index(11)}
+    with pytest.raises(PolicyOutputError, match="not finite"):
+        make_agent(values, "epsilon").act(inputs)

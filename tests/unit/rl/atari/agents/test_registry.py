@@ -239,7 +239,7 @@ def test_trusted_exported_program_is_loaded_lazily(
 ) -> None:
     loaded = []
 
-    def load(path: Path, task: Task) -> NoopAgent:
+    def load(path: Path, task: Task, observation: str) -> NoopAgent:
         loaded.append((str(path), task))
         return NoopAgent(task)
 

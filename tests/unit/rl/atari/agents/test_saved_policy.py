@@ -14,14 +14,14 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import MlscaleError, UserError
 from mlscale.rl.atari.agents.architectures import (
     ImpalaStageWeights,
     LayerWeights,
     build_impala_cnn,
 )
 from mlscale.rl.atari.agents.base import Task
-from mlscale.rl.atari.agents.registry import load_agent_file
+from mlscale.rl.atari.agents.files import load_agent_file
 
 FRAMES_NFHW = np.random.default_rng(0).integers(256, size=(3, 4, 84, 84), dtype=np.uint8)
 SHAPES = ((3, 4, 8, 8), (2, 3, 4, 4), (2, 2, 3, 3), (5, 98))  # three convolutions, a hidden layer
@@ -181,7 +181,19 @@ def test_sb3_policy_samples_reproducibly_from_softmax(workdir: Path) -> None:
         ),
         (
             {**DQN, "observation_space": make_pickled_space(_shape=[1, 84, 84])},
-            "p.zip expects observations of shape (1, 84, 84), not (4, 84, 84)",
+            "p.zip does not contain a policy for grayscale:1x84x84 observations",
+        ),
+        (
+            {**DQN, "observation_space": make_pickled_space(_shape=[4])},
+            "p.zip: shape (4,) is not a supported Atari observation",
+        ),
+        (
+            {**DQN, "observation_space": make_pickled_space(dtype="float32", high="[1. 1.]")},
+            "p.zip expects float32 observations that are not in the range 0 to 255",
+        ),
+        (
+            {**DQN, "observation_space": {":type:": "<class 'gymnasium.spaces.dict.Dict'>"}},
+            "p.zip must have a Box observation space",
         ),
         (
             {**PPO, "action_space": make_pickled_space()},
@@ -235,6 +247,47 @@ def test_sb3_policy_matches_library_predictions(workdir: Path, kind: str, truste
     model.save(workdir / "p.zip")
     expected, _ = model.predict(FRAMES_NFHW, deterministic=True)
     assert load_and_act(workdir / "p.zip", trust=trusted)[0] == expected.tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("kind", "policy", "shape", "option", "expected"),
+    [
+        ("PPO", "CnnPolicy", (64, 48, 3), "", "rgb:3x64x48"),
+        ("DQN", "CnnPolicy", (40, 40, 6), "rgb", "rgb:6x40x40"),
+        ("PPO", "MlpPolicy", (128,), "", "ram:128"),
+        ("DQN", "MlpPolicy", (512,), "ram", "ram:512"),
+    ],
+)
+def test_sb3_policy_infers_observation_and_rejects_nan(
+    workdir: Path, kind: str, policy: str, shape: tuple[int, ...], option: str, expected: str
+) -> None:
+    library = pytest.importorskip("stable_baselines3")
+    import gymnasium
+
+    class Dummy(gymnasium.Env[Any, Any]):
+        observation_space = gymnasium.spaces.Box(0, 255, shape, np.uint8)
+        action_space = gymnasium.spaces.Discrete(4)
+
+    settings = {"buffer_size": 1} if kind == "DQN" else {}
+    model = getattr(library, kind)(policy, Dummy(), device="cpu", seed=1, **settings)
+    inputs = np.random.default_rng(0).integers(256, size=(16, *shape), dtype=np.uint8)
+    predicted, _ = model.predict(inputs, deterministic=True)
+    inputs = np.moveaxis(inputs, -1, 1).copy()  # Stable-Baselines3 transposes images
+
+    def act() -> list[int]:
+        model.save(workdir / "p.zip")
+        entry = load_agent_file(
+            workdir / "p.zip", trust=policy == "MlpPolicy", deterministic=True, observation=option
+        )
+        assert entry.observation == expected
+        return entry.factory(TASK).act(inputs).tolist()
+
+    assert act() == predicted.tolist()
+    next(model.policy.parameters()).data.fill_(torch.nan)
+    with pytest.raises(MlscaleError, match="NaN"):
+        act()
 
 
 # CleanRL
@@ -345,6 +398,17 @@ def test_cleanrl_policy_matches_reference_network(kind: str, workdir: Path) -> N
     assert load_and_act(path, deterministic=False)[1] == expected_choice
 
 
+def test_cleanrl_policy_takes_frame_size_from_option(workdir: Path) -> None:
+    path = workdir / "p.cleanrl_model"
+    layers = {"network.0.weight": torch.ones(3, 2, 8, 8), "network.7.weight": torch.ones(5, 32)}
+    torch.save(CLEANRL_CASES["dqn_atari"][0] | layers, path)
+    with pytest.raises(UserError, match="policy for grayscale:2x84x84") as caught:
+        load_agent_file(path, trust=False, deterministic=False)
+    assert "--observation" in str(caught.value.hint)
+    entry = load_agent_file(path, trust=False, deterministic=False, observation="2x64x64")
+    assert entry.observation == "grayscale:2x64x64"
+
+
 @pytest.mark.parametrize(
     ("model", "message"),
     [
@@ -356,6 +420,10 @@ def test_cleanrl_policy_matches_reference_network(kind: str, workdir: Path) -> N
             "supported CleanRL network",
         ),
         ({"network.0.weight": OUTPUT_LAYER[0]}, "missing weights 'network.0.bias'"),
+        (
+            CLEANRL_CASES["dqn_atari"][0] | {"network.9.bias": torch.full((4,), -torch.inf)},
+            "p.cleanrl_model has non-finite weights",
+        ),
         ([1], "supported CleanRL network"),
     ],
 )

@@ -10,7 +10,8 @@ from mlscale.rl.atari.agents.actions import get_action_sets, get_protocol_action
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.baselines import NoopAgent, RandomAgent
 from mlscale.rl.atari.play.async_env import Episode, EpisodeSeeds, make_emulator
-from mlscale.rl.atari.play.episodes import check_actions, play_episodes
+from mlscale.rl.atari.play.checked_agent import check_actions
+from mlscale.rl.atari.play.episodes import play_episodes
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 
 SABER = EVAL_PROTOCOLS["saber"]
@@ -185,6 +186,9 @@ class PatternAgent:
         (np.array([0]), r"actions of shape \(1,\), not \(2,\)"),
         (np.array([[0, 1]]), r"actions of shape \(1, 2\), not \(2,\)"),
         (np.array([0.0, 1.0]), "of type float64, not integers"),
+        (np.array([0.0, np.nan]), r"non-finite actions \(nan\)"),
+        (np.array([True, False]), "of type bool, not integers"),
+        ([0, [1]], "not an array"),
         (None, r"actions of shape \(\), not \(2,\)"),
     ],
 )
@@ -215,6 +219,16 @@ class OutOfRangeAgent(NoopAgent):
 def test_play_episodes_rejects_out_of_range_action_before_stepping():
     with pytest.raises(WorkFailed, match="returned action 99"):
         run_episodes("pong", SABER, make_seeds(0), agent=OutOfRangeAgent)
+
+
+def test_play_episodes_never_passes_blank_padding_rows():
+    class Normalizing(NoopAgent):
+        def act(self, observations_NFHW):
+            assert observations_NFHW.any(axis=(1, 2, 3)).all()
+            return super().act(observations_NFHW)
+
+    capped = dataclasses.replace(SABER, max_frames=8)
+    assert len(run_episodes("pong", capped, make_seeds(0), agent=Normalizing, max_envs=4)) == 1
 
 
 class SeedRecordingAgent(NoopAgent):

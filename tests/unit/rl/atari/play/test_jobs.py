@@ -35,6 +35,8 @@ def test_make_eval_jobs_creates_json_payload_per_game_and_seed() -> None:
         "episodes": 2,
         "lanes": 4,
         "deterministic": False,
+        "observation": "",
+        "recorded_observation": "",
     }
     assert payload["protocol"]["max_frames"] == 400
     assert payload["protocol"]["stuck_frames"] == 18_000
@@ -145,9 +147,8 @@ def test_job_gives_each_env_group_a_distinct_agent_seed(
 ) -> None:
     tasks = []
     monkeypatch.setattr(jobs, "make_agent", lambda factory, task: tasks.append(task))
-    make_agent = inspect_job(make_payload(seed=6, protocol="v5"))["make_agent"]
-    for group in (0, 1, 0):
-        make_agent(group)
+    inspect_job(make_payload(seed=6, protocol="v5"))["make_agent"](1)  # the job creates group 0
+    inspect_job(make_payload(seed=6, protocol="v5"))
     assert [(task.game, task.num_actions, task.device) for task in tasks] == [
         ("pong", 6, "cpu")
     ] * 3

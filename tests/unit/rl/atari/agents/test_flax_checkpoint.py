@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from mlscale.rl.atari.agents.cleanrl import decode_flax_checkpoint
+from mlscale.rl.atari.agents.flax_checkpoint import decode_flax_checkpoint
 
 FLAX_CHECKPOINT = (
     b"\x83\xa1w\xc7\x16\x01\x93\x92\x01\x02\xa7float32\xc4\x08\x00\x00\xc0?\x00\x00\x00\xc0"

@@ -1,0 +1,87 @@
+"""Load agents from policy files: `torch.export` programs, Stable-Baselines3 and CleanRL models."""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_input
+from mlscale.rl.atari.agents.base import AgentEntry
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, resolve_observation
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from mlscale.rl.atari.agents.saved_policy import SavedPolicy
+    from mlscale.rl.atari.observations import ObservationSpec
+
+TORCH_EXPORT_SUFFIX, SB3_SUFFIX, CLEANRL_SUFFIX = ".pt2", ".zip", ".cleanrl_model"
+AGENT_FILE_SUFFIXES = (TORCH_EXPORT_SUFFIX, SB3_SUFFIX, CLEANRL_SUFFIX)
+
+
+def load_agent_file(
+    path: Path, *, trust: bool, deterministic: bool, observation: str = ""
+) -> AgentEntry:
+    """Load an agent from a `.pt2`, `.zip` or `.cleanrl_model` file.
+
+    Raises:
+        UserError: The file is missing or unreadable, needs pickle and `trust` is false, or has an
+            input that is unsupported, ambiguous or in conflict with `observation`.
+    """
+    if not path.is_file():
+        raise UserError(f"{path}: no such file")
+    track_input(path)
+    if path.suffix == TORCH_EXPORT_SUFFIX:
+        return _make_exported_entry(path, observation, trust=trust)
+    policy = _read_policy(path, observation, trust=trust)
+    return AgentEntry(
+        name=path.stem,
+        factory=functools.partial(policy.make_agent, deterministic=deterministic),
+        description=f"from {path.name}",
+        uses_torch=True,
+        fire=True,  # both libraries train with FireResetEnv
+        observation=str(policy.observation),
+        choice=policy.describe_action_choice(deterministic),
+        note="" if observation else _describe_inference(path, policy.observation),
+    )
+
+
+def _make_exported_entry(path: Path, observation: str, *, trust: bool) -> AgentEntry:
+    from mlscale.rl.atari.agents.exported import load_exported_agent, read_input_shape
+
+    if not trust:
+        raise UserError(
+            f"loading {path} uses pickle and can execute arbitrary code",
+            "add --trust if you trust the file's source",
+        )
+    shape = read_input_shape(path)
+    spec = resolve_observation(str(path), observation, shape) if shape else None
+    return AgentEntry(
+        name=path.stem,
+        factory=functools.partial(load_exported_agent, path, observation=observation),
+        description=f"from {path.name}",
+        uses_torch=True,
+        observation=str(spec or ""),
+        note="" if observation or spec is None else _describe_inference(path, spec),
+    )
+
+
+def _read_policy(path: Path, observation: str, *, trust: bool) -> SavedPolicy:
+    if path.suffix == SB3_SUFFIX:
+        from mlscale.rl.atari.agents.sb3 import load_sb3_policy
+
+        return load_sb3_policy(path, trust=trust, observation=observation)
+    from mlscale.rl.atari.agents.cleanrl import load_cleanrl_policy
+
+    return load_cleanrl_policy(path, observation)
+
+
+def _describe_inference(path: Path, spec: ObservationSpec) -> str:
+    """Return the note about an observation that was inferred from a file; "" for the default."""
+    if spec == DEFAULT_OBSERVATION:
+        return ""
+    note = f"inferred the observation {spec} from {path.name}"
+    if spec.kind == "rgb" and len(spec.shape) == 3:
+        return f"{note}; for three stacked frames, use --observation grayscale"
+    return note
