@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
     from mlscale.rl.dqn.envs.loading import EnvFactory
 
+SEQUENCE_TYPES = (tuple, list)
 MAX_REWARD = float(np.finfo(np.float32).max)
+OBSERVATION_HINT = "observations must be finite and match the environment's observation_space"
 RESET_API_HINT = "define reset(self, *, seed=None, options=None) and return (observation, info)"
 STEP_API_HINT = "return (observation, reward, terminated, truncated, info), as Gymnasium requires"
 
@@ -101,9 +103,13 @@ class CheckedEnv:
             self._seed_other_generators(seed)
         self.length, self.is_success = 0, None
         result = self._call("reset", lambda: self.env.reset(seed=seed))
-        if not (_has_length(result, 2) and isinstance(result[1], dict | None)):
+        is_pair = isinstance(result, SEQUENCE_TYPES) and len(result) == 2
+        if not is_pair or not isinstance(result[1], dict | None):
             raise self._make_error("reset", reprlib.repr(result), RESET_API_HINT)
-        self._write_observation("reset", result[0], out_D)
+        try:
+            self.flattener.write(result[0], out_D)
+        except InvalidObservationError as error:
+            raise self._make_error("reset", str(error), OBSERVATION_HINT) from None
 
     def _seed_other_generators(self, seed: int) -> None:
         """Seed the generators that an environment may use without seeding them in `reset`."""
@@ -130,12 +136,15 @@ class CheckedEnv:
         """
         self.length += 1
         result = self._call("step", self.env.step, action + self._first_action)
-        if not _has_length(result, 5):
-            is_sequence = isinstance(result, tuple | list)
+        if not isinstance(result, SEQUENCE_TYPES) or len(result) != 5:
+            is_sequence = isinstance(result, SEQUENCE_TYPES)
             returned = f"{len(result)} values" if is_sequence else reprlib.repr(result)
             raise self._make_error("step", returned, STEP_API_HINT)
         observation, reward, terminated, truncated, info = result
-        self._write_observation("step", observation, out_D)
+        try:
+            self.flattener.write(observation, out_D)
+        except InvalidObservationError as error:
+            raise self._make_error("step", str(error), OBSERVATION_HINT) from None
         if type(reward) is not float:
             reward = float(self._to_scalar(reward, "a reward"))
         if not abs(reward) <= MAX_REWARD:
@@ -183,13 +192,6 @@ class CheckedEnv:
                 f"{self._describe_call(method)} failed: {summarize_error(error)}", hint
             ) from error
 
-    def _write_observation(self, method: str, value: Any, out_D: NDArray[np.float32]) -> None:
-        try:
-            self.flattener.write(value, out_D)
-        except InvalidObservationError as error:
-            hint = "observations must be finite and match the environment's observation_space"
-            raise self._make_error(method, str(error), hint) from None
-
     def _to_scalar(self, value: Any, description: str) -> float:
         with contextlib.suppress(TypeError, ValueError, RuntimeError):
             scalar = np.asarray(value).item()
@@ -209,7 +211,3 @@ class CheckedEnv:
 
     def _make_error(self, method: str, returned: str, hint: str | None = None) -> EnvError:
         return EnvError(f"{self._describe_call(method)} returned {returned}", hint)
-
-
-def _has_length(result: Any, length: int) -> bool:
-    return isinstance(result, (tuple, list)) and len(result) == length

@@ -9,6 +9,7 @@ Shape suffixes: D observation dimensions.
 from __future__ import annotations
 
 import functools
+import math
 import reprlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     EntryPath = tuple[Any, ...]
 
 MAX_OBS_DIM = 2**24
+MAX_SHORT_VECTOR_DIM = 64
+"""Up to this size, summing Python floats detects a non-finite value faster than NumPy does."""
 SUPPORTED_SPACES_HINT = (
     "use a wrapper that returns Box, Discrete, MultiDiscrete or MultiBinary observations, or a "
     "Tuple or Dict of them"
@@ -60,11 +63,17 @@ class ObservationFlattener:
     """
 
     def __init__(self, space: Space[Any], name: str) -> None:
-        from gymnasium.spaces import flatdim
+        from gymnasium.spaces import Box, flatdim
 
         self.obs_dim = 0
         self.dropped: list[str] = []
         self._entries: list[_Entry] = []
+        is_short_vector = (
+            isinstance(space, Box)
+            and len(space.shape) == 1
+            and space.shape[0] <= MAX_SHORT_VECTOR_DIM
+        )
+        self._short_vector_shape = space.shape if is_short_vector else None
         for path, leaf in _iter_leaves(space, ()):
             if leaf.dtype is not None and leaf.dtype.kind in "US":  # Text, MiniGrid's MissionSpace
                 self.dropped.append(_format_path(path))
@@ -107,6 +116,14 @@ class ObservationFlattener:
         Raises:
             InvalidObservationError: An entry is missing, does not match its space or is not finite.
         """
+        if (
+            type(observation) is np.ndarray
+            and observation.shape == self._short_vector_shape
+            and observation.dtype is out_D.dtype
+            and math.isfinite(sum(observation.tolist()))
+        ):
+            out_D[...] = observation
+            return
         for path, _, columns, write in self._entries:
             value = observation
             try:
@@ -125,7 +142,7 @@ class ObservationFlattener:
                     f"an {_format_path(path)} that is not a numeric array "
                     f"({summarize_error(error)})"
                 ) from None
-        if 0 in np.isfinite(out_D).tobytes():  # several times faster than `all` on short vectors
+        if not np.isfinite(out_D).all():
             index = int(np.isfinite(out_D).argmin())
             entry = next(entry for entry in self._entries if index < entry.columns.stop)
             raise InvalidObservationError(

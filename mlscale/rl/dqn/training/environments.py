@@ -19,7 +19,6 @@ import numpy as np
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed
-from mlscale.rl.dqn.config import EnvConfig
 from mlscale.rl.dqn.envs.checked import CheckedEnv
 from mlscale.rl.dqn.envs.loading import EnvFactory
 
@@ -27,6 +26,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from numpy.typing import NDArray
+
+    from mlscale.rl.dqn.config import EnvConfig
 
 GOAL_ENVIRONMENTS = ("MountainCar-v0", "Acrobot-v1")
 """Environments in which termination means that the goal was reached."""
@@ -106,15 +107,13 @@ class VectorEnv:
 
     def __init__(
         self,
-        config: EnvConfig | str,
+        config: EnvConfig,
         num_envs: int,
         seed: int,
         *,
         max_episode_steps: int | None = None,
         directory: Path | None = None,
     ) -> None:
-        if isinstance(config, str):
-            config = EnvConfig(env=config)
         factory = EnvFactory(config, directory)
         self._envs = [CheckedEnv(factory) for _ in range(num_envs)]
         first = self._envs[0]
@@ -123,6 +122,7 @@ class VectorEnv:
         self.success = SuccessCriterion.from_env(first, config.success_return)
         self.s_LD = np.zeros((num_envs, self.obs_dim), np.float32)
         self._step = VectorEnvStep.zeros_like(self.s_LD)
+        self._next_state_rows = list(self._step.s_t_LD)  # views, which are slow to create per step
         self._seed, self._max_episode_steps = seed, max_episode_steps
         self._episodes = [0] * num_envs  # finished episodes per environment
         self._actions: list[list[int]] = [[] for _ in self._envs]  # of the current episodes
@@ -138,7 +138,7 @@ class VectorEnv:
         step.s_tm1_LD[:] = self.s_LD
         step.ended.clear()
         for env_index, action in enumerate(actions):
-            env, s_t_D = self._envs[env_index], step.s_t_LD[env_index]
+            env, s_t_D = self._envs[env_index], self._next_state_rows[env_index]
             reward, terminated, truncated = env.step(action, s_t_D)
             capped = env.length == self._max_episode_steps and not (terminated or truncated)
             step.r_t_L[env_index] = reward
@@ -243,12 +243,8 @@ class SuccessCriterion:
         threshold = getattr(spec, "reward_threshold", None)
         return cls(threshold, is_goal=False, uses_info=env.is_custom)
 
-    def __call__(
-        self, episode: FinishedEpisode | float, *, terminated: bool = False
-    ) -> bool | None:
+    def __call__(self, episode: FinishedEpisode) -> bool | None:
         """Return whether an episode succeeded, or None if that is unknown."""
-        if not isinstance(episode, FinishedEpisode):
-            episode = FinishedEpisode(0, episode, 0, terminated)
         if self.uses_info and episode.is_success is not None:
             return episode.is_success
         if self.is_goal:
@@ -264,13 +260,3 @@ class SuccessCriterion:
         else:
             return 'info["is_success"] was true' if is_known else "unknown for this environment"
         return f'info["is_success"] if reported, otherwise {rule}' if self.uses_info else rule
-
-
-def make_environment(env_id: str) -> CheckedEnv:
-    """Create an environment from its ID."""
-    return CheckedEnv(EnvFactory(EnvConfig(env=env_id)))
-
-
-def get_success_criterion(env_id: str) -> SuccessCriterion:
-    """Return the success criterion of an environment ID."""
-    return SuccessCriterion.from_env(make_environment(env_id), None)
