@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from numpy.typing import NDArray
+    from torch import Tensor
 
     from mlscale.rl.dqn.envs.loading import EnvFactory
 
@@ -60,6 +61,7 @@ class CheckedEnv:
         core = self.env.unwrapped
         self.is_custom = ":" in self.name or not type(core).__module__.startswith("gymnasium.")
         self._has_own_rng = getattr(core, "_np_random", None) is not None
+        self._torch_rng_state: Tensor | None = None
         self.length = 0
         self.is_success: bool | None = None
         try:
@@ -117,7 +119,7 @@ class CheckedEnv:
 
         random.seed(seed)
         np.random.seed(seed)  # noqa: NPY002
-        torch.default_generator.manual_seed(seed)
+        self._torch_rng_state = torch.Generator().manual_seed(seed).get_state()
         core = self.env.unwrapped
         if not self._has_own_rng:
             core.np_random = np.random.default_rng(seed)
@@ -177,10 +179,7 @@ class CheckedEnv:
 
     def _call(self, method: str, function: Callable[..., Any], *args: Any) -> Any:
         try:
-            if self._directory is None:
-                return function(*args)
-            with contextlib.chdir(self._directory):
-                return function(*args)
+            return self._call_custom(function, *args) if self.is_custom else function(*args)
         except (Exception, SystemExit) as error:
             hint = locate_user_error(error)
             # Gymnasium's wrappers fail on the old Gym API before its return values can be checked.
@@ -191,6 +190,23 @@ class CheckedEnv:
             raise EnvError(
                 f"{self._describe_call(method)} failed: {summarize_error(error)}", hint
             ) from error
+
+    def _call_custom(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Call user code in its working directory, with its own state of torch's generator.
+
+        Creating a network advances the global generator, and a resumed run does so at other times.
+        """
+        import torch
+
+        if self._torch_rng_state is not None:
+            torch.default_generator.set_state(self._torch_rng_state)
+        if self._directory is None:
+            result = function(*args)
+        else:
+            with contextlib.chdir(self._directory):
+                result = function(*args)
+        self._torch_rng_state = torch.default_generator.get_state()
+        return result
 
     def _to_scalar(self, value: Any, description: str) -> float:
         with contextlib.suppress(TypeError, ValueError, RuntimeError):

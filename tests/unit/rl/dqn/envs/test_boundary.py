@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run
@@ -135,6 +136,7 @@ def test_vector_env_reproduces_and_resumes_exactly(reward: str, note: str) -> No
     config = EnvConfig(env="lab.py:make", env_kwargs=kwargs)
     expected = play(VectorEnv(config, 3, 0), 0, 30)
     envs = VectorEnv(config, 3, 0)
+    torch.nn.Linear(2, 2)  # advances the global generator, as creating a network does
     assert play(envs, 0, 14) == expected[:14]
     state = json.loads(json.dumps(envs.state_dict()))
     resumed = VectorEnv(config, 3, 0)

@@ -92,6 +92,15 @@ def test_watch_records_the_capped_episodes_of_eval() -> None:
     assert watched.notes == evaluated.notes
 
 
+def test_train_resumes_exactly_with_global_generators() -> None:
+    step = "s, random.random() + np.random.randn() + torch.rand(()).item(), t == a, False, {}"
+    options = {"env_kwargs": {"step": step}, "agent": "dqn_mbe", "num_envs": 2}
+    train(steps=40, out="whole", **options)
+    train(steps=18, **options)
+    train(steps=40, **options)
+    assert read_records(Path("run/metrics.jsonl")) == read_records(Path("whole/metrics.jsonl"))
+
+
 def test_train_blames_late_nan_on_the_observation() -> None:
     kwargs = {"step": "s * (np.nan if total == 70 else 1), 0.0, False, False, {}"}
     with pytest.raises(WorkFailed, match=r"lab:Task-v0.*non-finite observation") as caught:
