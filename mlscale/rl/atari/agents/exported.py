@@ -136,7 +136,7 @@ def _with_dynamic_batch(
 
     def network(inputs: Tensor) -> Tensor:
         padding = inputs[:1].expand(-len(inputs) % size, *inputs.shape[1:])
-        chunks = torch.cat([inputs, padding]).split(size)
+        chunks = torch.split(torch.cat([inputs, padding]), size)
         return torch.cat([module(chunk) for chunk in chunks])[: len(inputs)]
 
     return network

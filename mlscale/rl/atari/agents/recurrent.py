@@ -99,7 +99,7 @@ class LstmAgent:
 
     def _step(self, frames_NFHW: Tensor) -> Tensor:
         outputs = []
-        for row, frames_1FHW in enumerate(frames_NFHW.split(1)):
+        for row, frames_1FHW in enumerate(torch.split(frames_NFHW, 1)):
             outputs_1A, self._states[row] = self._network.step(frames_1FHW / 255, self._states[row])
             outputs.append(outputs_1A)
         return torch.cat(outputs)
