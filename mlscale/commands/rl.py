@@ -16,7 +16,10 @@ from mlscale.rl.dqn.presets import EXPLORE_PRESETS, STUDY_PRESETS, TRAIN_PRESETS
 RL_TRAIN_COMMAND = Command(
     name="rl.train",
     summary="Train a DQN agent on a Gymnasium environment.",
-    examples=("mlscale rl train --agent dqn_mbe --preset tuned --out runs/car", "mlscale rl train --env maze.py:make_env --env-kwargs size=8"),
+    examples=(
+        "mlscale rl train --agent dqn_mbe --preset tuned --out runs/car",
+        "mlscale rl train --env maze.py:make_env --env-kwargs size=8",
+    ),
     config_type=TrainConfig,
     run="mlscale.rl.dqn.train:run",
     summarize="mlscale.rl.dqn.terminal:summarize_train",
