@@ -192,7 +192,7 @@ def _read_config_file(path: Path) -> dict[str, Any]:
 def _parse_strings(
     config_type: type[DataclassInstance], options: Mapping[str, Any], prefix: str = ""
 ) -> dict[str, Any]:
-    """Convert tuples, dictionaries and choices that are given as strings to their declared types."""
+    """Convert tuples, dictionaries and choices given as strings to their declared types."""
     fields = {field.name: field for field in dataclasses.fields(config_type)}
     parsed: dict[str, Any] = {}
     for name, value in options.items():
