@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.commands.base import Command, import_reference
 from mlscale.commands.memory_hints import get_memory_hint
 from mlscale.commands.registry import get_command
-from mlscale.core.config import to_dict
+from mlscale.core.config import inherit_stored_values, to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError
 from mlscale.core.inputs import record_inputs
 from mlscale.core.interrupts import defer_interrupts
@@ -142,6 +142,10 @@ def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Ru
     use_tensorboard = getattr(config, "tensorboard", False)
     if use_tensorboard:
         check_tensorboard()
+    replace = _get_overwritten_policy(invocation)
+    if invocation.out is not None and replace is None:
+        with contextlib.suppress(UserError):  # a new run, or an error that `open_run` reports
+            config = inherit_stored_values(config, read_run(invocation.out).config)
     run = open_run(
         command.name,
         config,
@@ -149,7 +153,7 @@ def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Ru
         name=label,
         reporter=reporter,
         policy=command.policy,
-        replace=_get_overwritten_policy(invocation),
+        replace=replace,
     )
     if use_tensorboard and run.path is not None:
         run.listeners.append(TensorBoardListener(run.path))

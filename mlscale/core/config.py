@@ -47,6 +47,7 @@ def opt(
     cli_name: str | None = None,
     section: str | None = None,
     may_change: bool = False,
+    inherit: bool = False,
     flag: bool = True,
     detect: Callable[[], Any] | None = None,
 ) -> Any:
@@ -63,6 +64,7 @@ def opt(
         cli_name: Flag name shown in help, e.g. "batch-size". The field name remains an alias.
         section: Heading under which `--help` lists the flag.
         may_change: Whether the value may differ when a run is resumed, e.g. a budget or a device.
+        inherit: Whether None means the stored value when a run is resumed, e.g. an earlier default.
         flag: Whether the field has a flag. If not, only presets and `--config` can set it.
         detect: Detects the value in the environment, or returns None. A detected value overrides
             presets, but not explicit options.
@@ -77,6 +79,7 @@ def opt(
         "cli_name": cli_name,
         "section": section,
         "may_change": may_change,
+        "inherit": inherit,
         "flag": flag,
         "found": detect,
     }
@@ -239,6 +242,20 @@ def fill_missing_defaults(config_type: type, values: typing.Mapping[str, Any]) -
             default = _to_json_value(field.default)
             filled[field.name] = _merge_over_default(default, filled.get(field.name, default))
     return filled
+
+
+def inherit_stored_values(config: T, stored: typing.Mapping[str, Any]) -> T:
+    """Return `config` with the stored value of each `inherit` field that is None, recursively."""
+    changes = {}
+    for field in dataclasses.fields(config):
+        value, stored_value = getattr(config, field.name), stored.get(field.name)
+        if field.metadata.get("inherit") and value is None and stored_value is not None:
+            changes[field.name] = stored_value
+        elif dataclasses.is_dataclass(value) and isinstance(stored_value, dict):
+            nested: Any = inherit_stored_values(typing.cast("Any", value), stored_value)
+            if nested is not value:
+                changes[field.name] = nested
+    return dataclasses.replace(config, **changes) if changes else config
 
 
 def _merge_over_default(default: Any, value: Any) -> Any:

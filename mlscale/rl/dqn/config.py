@@ -234,9 +234,10 @@ class MbeConfig:
         None,
         help=(
             "Ridge term in squared observation units, used instead of `relative_ridge`. It makes "
-            "novelty depend on the units."
+            "novelty depend on the units. A resumed run keeps its value."
         ),
         ge=0,
+        inherit=True,
         flag=False,
     )
     dynamics: Literal["direct", "difference"] = opt(

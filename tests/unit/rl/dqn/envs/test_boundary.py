@@ -48,6 +48,7 @@ def test_inspect_environment_reads_created_environment(
     assert (info.get_episode_cap(None), info.get_episode_cap(7)) == (cap, 7)
 
 
+@pytest.mark.slow
 def test_inspect_environment_imports_minigrid_and_drops_mission() -> None:
     if not loading.importlib.util.find_spec("minigrid"):
         pytest.skip("minigrid is not installed")

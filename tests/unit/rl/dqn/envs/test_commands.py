@@ -172,3 +172,12 @@ def test_environment_output_never_reaches_stdout() -> None:
         assert done.returncode == 0, done.stderr
         assert json.loads(done.stdout)["metrics"][metric]["value"] == 5
         assert all(word in done.stderr for word in ("python", "original", "descriptor", "native"))
+
+
+def test_train_extends_run_with_its_stored_ridge(tmp_path: Path) -> None:
+    options = {"env": "CartPole-v1", "out": tmp_path / "run"}
+    (tmp_path / "released.json").write_text('{"mbe": {"ridge": 1e-6}}')
+    mlscale.run("rl.train", steps=20, config=tmp_path / "released.json", **options)
+    for overwrite, ridge in ((False, 1e-6), (True, None)):
+        mlscale.run("rl.train", steps=40, overwrite=overwrite, **options)
+        assert json.loads((tmp_path / "run" / "config.json").read_text())["mbe"]["ridge"] == ridge
