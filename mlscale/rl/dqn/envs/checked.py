@@ -170,7 +170,10 @@ class CheckedEnv:
             raise self._make_error(
                 "render", f"shape {frame_HWC.shape}", "return a uint8 array (height, width, 3)"
             )
-        return frame_HWC[..., :3].astype(np.uint8, copy=False)
+        frame_HWC = frame_HWC[..., :3]
+        if frame_HWC.dtype.kind in "bf" and frame_HWC.max(initial=0) <= 1:
+            frame_HWC = frame_HWC * 255  # Matplotlib's convention for float images is [0, 1]
+        return frame_HWC.astype(np.uint8, copy=False)
 
     def close(self) -> None:
         """Close the environment. A failure to do so does not discard results or hide an error."""

@@ -156,10 +156,13 @@ def _make_unknown_env_error(module: str, env_id: str) -> UserError:
         return _make_atari_error(env_id)
     if module and callable(getattr(sys.modules[module], env_id, None)):
         file = getattr(sys.modules[module], "__file__", "FILE.py")
-        return UserError(
-            f"{module} does not register an environment with the ID {env_id!r}",
-            f"to call the function or class, use --env {file}:{env_id}",
-        )
+        hint = f"to call the function or class, use --env {file}:{env_id}"
+        if sys.modules[module].__package__:  # its relative imports would fail in a script
+            hint = (
+                f"to call the function or class, write `from {module} import {env_id}` in a new "
+                f"file, e.g. my_env.py, and use --env my_env.py:{env_id}"
+            )
+        return UserError(f"{module} does not register an environment with the ID {env_id!r}", hint)
     return make_unknown_name_error(
         "environment", env_id, gymnasium.registry, listing=LIST_ENVS_HINT
     )

@@ -36,6 +36,12 @@ def resolve_stored_env(
     kwargs = train_config.env_kwargs
     if config.env_kwargs is not None:
         kwargs = {**(kwargs or {}), **config.env_kwargs} if config.env_kwargs else None
+    inherited = [key for key in kwargs or () if key not in (config.env_kwargs or ())]
+    if inherited and config.env and config.env != train_config.env:
+        run.note(
+            f"{config.env} is created with the training run's value of {', '.join(inherited)}; "
+            "to omit the run's keyword arguments, pass --env-kwargs '{}'"
+        )
     threshold = config.success_return
     updated = dataclasses.replace(
         train_config,

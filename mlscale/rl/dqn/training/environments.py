@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.seeding import derive_seed
 from mlscale.rl.dqn.envs.checked import CheckedEnv
 from mlscale.rl.dqn.envs.loading import EnvFactory
@@ -116,6 +116,11 @@ class VectorEnv:
     ) -> None:
         factory = EnvFactory(config, directory)
         self._envs = [CheckedEnv(factory) for _ in range(num_envs)]
+        if len({id(env.env.unwrapped) for env in self._envs}) < num_envs:
+            raise UserError(
+                f"--env {config.env} returns the same instance for all parallel environments",
+                "create a new environment in every call of the function",
+            )
         first = self._envs[0]
         self.num_actions, self.obs_dim = first.num_actions, first.flattener.obs_dim
         self.bounds = first.flattener.compute_bounds()

@@ -11,9 +11,11 @@ import torch
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run
-from mlscale.rl.dqn.config import EnvConfig
+from mlscale.rl.dqn.config import EnvConfig, EvalConfig, TrainConfig
 from mlscale.rl.dqn.envs import loading
+from mlscale.rl.dqn.envs.checked import CheckedEnv
 from mlscale.rl.dqn.envs.inspection import EnvInfo, inspect_environment
+from mlscale.rl.dqn.envs.stored import resolve_stored_env
 from mlscale.rl.dqn.training.environments import VectorEnv
 
 pytestmark = pytest.mark.usefixtures("lab")
@@ -65,6 +67,7 @@ def test_inspect_environment_imports_minigrid_and_drops_mission() -> None:
         ("Absent-Room-v0", {}, "not installed.*pip install absent-rooms"),
         ("lab:Tsak-v0", {}, "did you mean 'Task-v0'"),
         ("lab:make", {}, "does not register.*lab.py:make"),
+        ("gymnasium.envs.toy_text.taxi:TaxiEnv", {}, "taxi import TaxiEnv`.*my_env.py:TaxiEnv"),
         ("lab.py", {}, "lab.py:FUNCTION"),
         ("lab.py:Discrete", {"n": 2}, "must return a gymnasium.Env, got Discrete"),
         ("lab.py:make", {"sise": 2}, "lab.py:make failed.*'sise'"),
@@ -87,6 +90,32 @@ def test_inspect_environment_explains_fault(
     with pytest.raises(UserError) as caught:
         inspect(env, **kwargs)
     assert re.search(message, f"{caught.value.message} {caught.value.hint}")
+
+
+def test_vector_env_rejects_shared_instance() -> None:
+    Path("shared.py").write_text("import lab\nENV = lab.Task()\nmake = lambda: ENV\n")
+    with pytest.raises(UserError, match="same instance"):
+        VectorEnv(EnvConfig(env="shared.py:make"), 2, 0)
+
+
+@pytest.mark.parametrize(("value", "expected"), [(0.5, 127), (True, 255), (200.0, 200), (1, 1)])
+def test_checked_env_render_scales_unit_range(value: float, expected: int) -> None:
+    env = CheckedEnv(loading.EnvFactory(EnvConfig(env="lab.py:make")))
+    env.env.render = lambda: np.full((1, 1, 4), value)
+    assert env.render().tolist() == [[[expected] * 3]]
+
+
+@pytest.mark.parametrize(
+    ("env", "kwargs", "num_notes"),
+    [("FrozenLake8x8-v1", None, 1), ("FrozenLake8x8-v1", {}, 0), ("FrozenLake-v1", None, 0)],
+)
+def test_resolve_stored_env_notes_kwargs_inherited_by_another_environment(
+    env: str, kwargs: dict[str, Any] | None, num_notes: int
+) -> None:
+    config = EvalConfig(run=Path("run"), env=env, env_kwargs=kwargs)
+    run = Run("rl.eval", config)
+    resolve_stored_env(config, TrainConfig(env="FrozenLake-v1", env_kwargs={"desc": ["SG"]}), run)
+    assert ["value of desc" in note for note in run.notes] == [True] * num_notes
 
 
 def test_vector_env_offsets_actions_and_copies_reused_buffer() -> None:
