@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from mlscale.core.errors import UserError
@@ -114,7 +115,9 @@ def _flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, An
     """Flatten a nested config into dotted keys, as used by command-line flags."""
     flat: dict[str, Any] = {}
     for name, value in config.items():
-        if isinstance(value, dict):
+        if isinstance(value, dict) and name.endswith("_kwargs"):  # its keys differ between runs
+            flat[f"{prefix}{name}"] = json.dumps(value, sort_keys=True)
+        elif isinstance(value, dict):
             flat |= _flatten_config(value, f"{prefix}{name}.")
         else:
             flat[f"{prefix}{name}"] = value

@@ -7,6 +7,7 @@ from mlscale.core.config import SeededConfig, opt
 from mlscale.core.report.compared_runs import compare_runs
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
+from mlscale.rl.dqn.config import TrainConfig
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +28,7 @@ class Config(SeededConfig):
     optim: Optim = opt(Optim(), help="Optimizer.")
 
 
-def write_run(path: Path, config: Config, **metrics: float) -> Path:
+def write_run(path: Path, config: SeededConfig, **metrics: float) -> Path:
     """Write a finished run that logs multiples of the given metrics for two steps."""
     run = open_run("t.study", config, out=path)
     for step in (1, 2):
@@ -65,6 +66,15 @@ def test_compare_runs_lists_differing_nested_settings_with_dotted_names(tmp_path
         'optim.betas,"0.9, 0.99","0.9, 0.5"',
         "optim.warmup.steps,10,20",
     ]
+
+
+def test_compare_runs_lists_keyword_arguments_that_one_run_lacks(tmp_path: Path) -> None:
+    paths = [
+        write_run(tmp_path / name, TrainConfig(env_kwargs=kwargs), loss=1.0)
+        for name, kwargs in (("a", {}), ("b", {"size": 7}))
+    ]
+    result = compare_runs(open_run("runs.compare", SeededConfig(), out=tmp_path / "c"), paths, None)
+    assert [row["settings"]["env_kwargs"] for row in result.tables["runs"]] == ["{}", '{"size": 7}']
 
 
 def test_compare_runs_plots_all_curves_if_none_are_shared(tmp_path: Path) -> None:
