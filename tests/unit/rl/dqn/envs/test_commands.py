@@ -119,6 +119,7 @@ def test_run_from_another_directory_requires_trust(
     monkeypatch.chdir(lab.parent)
     Path("lab.py").write_text("raise SystemExit('another file of the same name')")
     sys.modules.pop("lab", None)
+    monkeypatch.setattr("mlscale.rl.dqn.watch.check_video_format", lambda _: None)  # needs an extra
     for command in ("rl.eval", "rl.watch", "runs.resume"):
         with pytest.raises(UserError, match="requires --trust"):
             mlscale.run(command, run="project/run")
