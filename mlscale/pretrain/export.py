@@ -8,7 +8,7 @@ import re
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from safetensors import SafetensorError
 from transformers import PreTrainedTokenizerFast
@@ -41,13 +41,29 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.boundaries import BoundaryEmbedding
+    from mlscale.pretrain.boundaries import BoundaryEmbedding, BoundaryMethod
     from mlscale.pretrain.data.encoder_tokenizer import EncoderTokenizer
+    from mlscale.pretrain.data.model_inputs import TransformersTokenizer
     from mlscale.pretrain.model.build import ModelHead
-    from mlscale.pretrain.trained import LoadedEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 MODEL_DIR_NAME = "model"
+
+
+class InitialEncoder(Protocol):
+    """The parts of a `LoadedEncoder` that are exported again after continued pretraining."""
+
+    @property
+    def boundary(self) -> BoundaryMethod:
+        """The word-boundary method."""
+
+    @property
+    def library(self) -> TransformersTokenizer | None:
+        """The tokenizer of a third-party model, or None."""
+
+    @property
+    def pooler(self) -> dict[str, Tensor]:
+        """Pooler weights by name."""
 
 
 def export_model(
@@ -57,7 +73,7 @@ def export_model(
     boundary: str,
     run: Run,
     *,
-    initial: LoadedEncoder | None = None,
+    initial: InitialEncoder | None = None,
 ) -> None:
     """Save a pretrained model and its tokenizer to the run's `model/` directory, if it has one.
 

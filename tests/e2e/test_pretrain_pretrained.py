@@ -9,6 +9,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModel, AutoTokenizer, pipeline
 
+from mlscale.core.tokenizer_files import load_transformers_tokenizer
 from mlscale.pretrain.data.model_inputs import TransformersTokenizer
 
 pytestmark = pytest.mark.slow
@@ -27,7 +28,7 @@ def test_text_pair_encoding_matches_transformers_tokenizer(
     with torch.device("meta"):
         model = AutoModel.from_config(AutoConfig.from_pretrained(directory))
     adapter, reference = (
-        TransformersTokenizer(directory, model),
+        TransformersTokenizer(load_transformers_tokenizer(directory), model),
         AutoTokenizer.from_pretrained(directory),
     )
     for length in (512, 21, 20):

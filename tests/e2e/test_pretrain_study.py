@@ -1,6 +1,7 @@
 """`mlscale pretrain study` end to end: a small grid that is then extended by one method."""
 
 import json
+import random
 from pathlib import Path
 
 import pytest
@@ -18,8 +19,8 @@ def run_study(*arguments: object) -> dict[str, object]:
 
 def test_study_command_extends_grid_and_writes_report(tmp_path: Path) -> None:
     words, table, settings = (tmp_path / name for name in ("text.txt", "task.csv", "c.json"))
-    text = "".join(f"to {verb} is to {verb} again\n" for verb in ("read", "write", "count"))
-    words.write_text(text * 1_000)
+    rng, verbs = random.Random(0), ("to read", "to write", "to count", "is", "again")
+    words.write_text("".join(" ".join(rng.choices(verbs, k=20)) + "\n" for _ in range(600)))
     table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
     settings.write_text('{"vocab_size": 150, "batch_chars": 16000, "num_validations": 2}')
     grid = (

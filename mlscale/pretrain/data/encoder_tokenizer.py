@@ -67,9 +67,12 @@ def build_encoder_tokenizer(source: Tokenizer, stream: TokenStream) -> EncoderTo
     document["model"] = _read_model(source)
     document["post_processor"] = _make_template(source, backend)
     document["truncation"] = document["padding"] = None
-    if not _has_whitespace_normalization(document, source, stream):
+    is_derived = _has_whitespace_normalization(document, source, stream)
+    if not is_derived:
         _add_whitespace_normalization(document, source, stream)
-    document["pre_tokenizer"] = _make_pre_tokenizer(document["pre_tokenizer"], source, stream)
+    drops_spaces = is_derived and None not in source.encode("a b", stream="kept").word_ids
+    if not (stream == "removed" and drops_spaces):
+        document["pre_tokenizer"] = _make_pre_tokenizer(document["pre_tokenizer"], source, stream)
     return read_encoder_tokenizer(to_json(document), source, stream)
 
 
