@@ -17,7 +17,7 @@ from mlscale.pretrain.model.batches import (
 )
 from mlscale.pretrain.model.build import enable_activation_checkpointing
 from mlscale.pretrain.model.objective import move_batch_to_device
-from mlscale.pretrain.model.third_party import PACKED_MODEL_TYPES, make_third_party_objective
+from mlscale.pretrain.model.third_party import make_third_party_objective
 
 SPECIALS = SpecialTokenIds(pad=1, begin=2, end=3, mask=4)
 TEXT_IDS = np.arange(5, 60)
@@ -50,6 +50,10 @@ SETTINGS_BY_TYPE: dict[str, dict[str, Any]] = {
     "modernbert": {"local_attention": 24},
 }
 COMMON_TYPES = ("bert", "distilbert", "roberta", "mpnet")
+PACKED_TYPES = (
+    *("albert", "bert", "camembert", "data2vec-text", "distilbert", "electra", "ernie"),
+    *("modernbert", "roberta", "roberta-prelayernorm", "xlm-roberta", "xlm-roberta-xl"),
+)
 PADDED_TYPES = (
     *("convbert", "deberta", "deberta-v2", "esm", "fnet", "longformer", "luke", "megatron-bert"),
     *("mobilebert", "mpnet", "roformer", "xlm"),
@@ -107,12 +111,12 @@ def check_against_plain_forward(model: Any, specials: SpecialTokenIds = SPECIALS
     "model_type",
     [
         pytest.param(name, marks=() if name in COMMON_TYPES else pytest.mark.slow)
-        for name in (*PACKED_MODEL_TYPES, *PADDED_TYPES)
+        for name in (*PACKED_TYPES, *PADDED_TYPES)
     ],
 )
 def test_objective_matches_plain_loss_and_gradients(model_type: str) -> None:
     objective = check_against_plain_forward(make_model(model_type))
-    assert objective.plan.is_packed == (model_type in PACKED_MODEL_TYPES)
+    assert objective.plan.is_packed == (model_type in PACKED_TYPES)
     assert objective.plan.selects_masked or model_type in ("luke", "longformer")
 
 
