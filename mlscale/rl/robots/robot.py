@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
-    from mujoco import MjModel  # noqa: TC004 - the annotation is not evaluated
+    from mujoco import MjData, MjModel  # noqa: TC004 - the annotation is not evaluated
     from numpy.typing import NDArray
 
     Floats = NDArray[np.float64]
@@ -25,6 +25,8 @@ CONTROL_STEP_S = 0.02
 """Time between policy actions, in seconds."""
 FALLEN_HEIGHT_FRACTION = 0.5
 """A robot has fallen if its base is below this fraction of its standing height."""
+DIFFERENCE_TEXT_PREFIX = "mlscale_difference_"
+"""Name prefix of the MJCF `<text>` elements that store `Robot.differences`."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -38,8 +40,10 @@ class Robot:
         feet: Names of the feet, in touch sensor order.
         home_19: Standing pose as `qpos`: base position (3), quaternion (4), joint angles (12).
         stiffness_12: Proportional gains, in N m/rad.
-        damping_12: Derivative gains, in N m s/rad.
-        torque_12: Torque limits, in N m.
+        damping_12: Derivative gains, in N m s/rad, excluding passive joint damping.
+        torque_12: Torque limits, in N m; the smaller magnitude if a limit is asymmetric.
+        foot_radius_4: Height of each foot geom's center above its lowest point in the home pose.
+        differences: How an imported robot differs from its original file, one line each.
     """
 
     xml: str
@@ -50,11 +54,18 @@ class Robot:
     stiffness_12: Floats
     damping_12: Floats
     torque_12: Floats
+    foot_radius_4: Floats
+    differences: tuple[str, ...] = ()
 
     @property
     def home_12(self) -> Floats:
         """Joint angles of the standing pose."""
         return self.home_19[7:]
+
+    @property
+    def passive_damping_12(self) -> Floats:
+        """Viscous friction of the joints, in N m s/rad, which the torque limits do not bound."""
+        return np.array(self.model.dof_damping[6:])
 
     @property
     def fallen_height(self) -> float:
@@ -89,13 +100,55 @@ def parse_robot(xml: str) -> Robot:
 
     model = mujoco.MjModel.from_xml_string(xml)
     unlimited = ~model.actuator_forcelimited.astype(bool)
+    feet = tuple(model.sensor(k).name for k in range(NUM_FEET))
+    data = mujoco.MjData(model)
+    data.qpos[:] = model.key("home").qpos
+    mujoco.mj_kinematics(model, data)
     return Robot(
         xml=xml,
         model=model,
         joints=tuple(model.joint(int(k)).name for k in model.actuator_trnid[:, 0]),
-        feet=tuple(model.sensor(k).name for k in range(NUM_FEET)),
+        feet=feet,
         home_19=model.key("home").qpos.copy(),
         stiffness_12=model.actuator_gainprm[:, 0].copy(),
         damping_12=-model.actuator_biasprm[:, 2],
-        torque_12=np.where(unlimited, np.inf, model.actuator_forcerange[:, 1]),
+        torque_12=np.where(unlimited, np.inf, np.abs(model.actuator_forcerange).min(axis=1)),
+        foot_radius_4=np.array([compute_geom_depth(model, data, model.geom(n).id) for n in feet]),
+        differences=_read_differences(model),
     )
+
+
+def compute_geom_depth(model: MjModel, data: MjData, geom: int) -> float:
+    """Compute the height of a geom's center above its lowest point, in the pose of `data`."""
+    import mujoco
+
+    kind, size_3 = mujoco.mjtGeom(model.geom_type[geom]), model.geom_size[geom]
+    up_3 = data.geom_xmat[geom, 6:]  # the world's z axis in the geom's frame
+    if kind == mujoco.mjtGeom.mjGEOM_SPHERE:
+        return float(size_3[0])
+    if kind == mujoco.mjtGeom.mjGEOM_CAPSULE:
+        return float(size_3[0] + size_3[1] * abs(up_3[2]))
+    if kind == mujoco.mjtGeom.mjGEOM_CYLINDER:
+        return float(size_3[0] * np.hypot(*up_3[:2]) + size_3[1] * abs(up_3[2]))
+    if kind == mujoco.mjtGeom.mjGEOM_ELLIPSOID:
+        return float(np.linalg.norm(size_3 * up_3))
+    if kind == mujoco.mjtGeom.mjGEOM_BOX:
+        return float(size_3 @ np.abs(up_3))
+    return float(-(get_mesh_vertices(model, geom) @ up_3).min())
+
+
+def get_mesh_vertices(model: MjModel, geom: int) -> Floats:
+    """Return the (V, 3) vertices of a mesh geom, in the geom's frame."""
+    mesh = model.geom_dataid[geom]
+    start = model.mesh_vertadr[mesh]
+    return np.array(model.mesh_vert[start : start + model.mesh_vertnum[mesh]], np.float64)
+
+
+def _read_differences(model: MjModel) -> tuple[str, ...]:
+    import mujoco
+
+    lines = []
+    for k, (start, size) in enumerate(zip(model.text_adr, model.text_size, strict=True)):
+        if mujoco.mj_id2name(model, mujoco.mjtObj.mjOBJ_TEXT, k).startswith(DIFFERENCE_TEXT_PREFIX):
+            lines.append(bytes(model.text_data[start : start + size - 1]).decode())
+    return tuple(lines)
