@@ -5,22 +5,28 @@ from __future__ import annotations
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command
 from mlscale.core.run_files import RunPolicy
 from mlscale.rl.walk.config import EvalConfig, ExportConfig, StudyConfig, TrainConfig, WatchConfig
-from mlscale.rl.walk.presets import STUDY_PRESETS, TRAIN_PRESETS
+from mlscale.rl.walk.presets import STUDY_PRESETS, TRAIN_PRESETS, select_default_preset
 
 
 def _get_train_label(config: TrainConfig) -> str:
     label = config.robot.stem if config.robot else config.commands
+    if config.terrain != "flat":
+        return f"{label}-{config.terrain}"
     return f"{label}-slopes" if config.slopes else label
 
 
 WALK_TRAIN_COMMAND = Command(
     name="walk.train",
     summary="Train a locomotion policy with PPO.",
-    examples=("mlscale walk train --out runs/walk",),
+    examples=(
+        "mlscale walk train --out runs/walk",
+        "mlscale walk train --preset rough --out runs/rough",
+    ),
     config_type=TrainConfig,
     run="mlscale.rl.walk.train:run",
     summarize="mlscale.rl.walk.terminal:summarize_train",
     presets=TRAIN_PRESETS,
+    default_preset=select_default_preset,
     label=_get_train_label,
     policy=RunPolicy(copies_inputs=True),
 )

@@ -48,6 +48,7 @@ def opt(
     section: str | None = None,
     may_change: bool = False,
     inherit: bool = False,
+    legacy: Any = REQUIRED,
     flag: bool = True,
     detect: Callable[[], Any] | None = None,
 ) -> Any:
@@ -65,6 +66,8 @@ def opt(
         section: Heading under which `--help` lists the flag.
         may_change: Whether the value may differ when a run is resumed, e.g. a budget or a device.
         inherit: Whether None means the stored value when a run is resumed, e.g. an earlier default.
+        legacy: Value that reproduces the runs stored before the field existed, if the default
+            does not. Those runs keep it when they are loaded or resumed.
         flag: Whether the field has a flag. If not, only presets and `--config` can set it.
         detect: Detects the value in the environment, or returns None. A detected value overrides
             presets, but not explicit options.
@@ -80,6 +83,7 @@ def opt(
         "section": section,
         "may_change": may_change,
         "inherit": inherit,
+        "legacy": legacy,
         "flag": flag,
         "found": detect,
     }
@@ -234,14 +238,42 @@ def fill_missing_defaults(config_type: type, values: typing.Mapping[str, Any]) -
     """Fill in the default of every field that a stored configuration lacks, recursively.
 
     A run stored by an older version has no value for fields that were added later, and it behaved
-    as their defaults do.
+    as their `legacy` values do, or otherwise as their defaults.
     """
     filled = dict(values)
     for field in dataclasses.fields(config_type):
         if field.default is not REQUIRED:
-            default = _to_json_value(field.default)
+            default = _get_legacy_default(field, field.default)
             filled[field.name] = _merge_over_default(default, filled.get(field.name, default))
     return filled
+
+
+def _get_legacy_default(field: dataclasses.Field[Any], default: Any) -> Any:
+    """Return the JSON value that a field has in a stored configuration that lacks it."""
+    if dataclasses.is_dataclass(default):
+        return {
+            nested.name: _get_legacy_default(nested, getattr(default, nested.name))
+            for nested in dataclasses.fields(default)
+        }
+    legacy = field.metadata.get("legacy", REQUIRED)
+    return _to_json_value(default if legacy is REQUIRED else legacy)
+
+
+def apply_legacy_values(config: T, stored: typing.Mapping[str, Any]) -> T:
+    """Return `config` with defaults replaced by the `legacy` values that a stored run used."""
+    changes = {}
+    for field in dataclasses.fields(config):
+        value, legacy = getattr(config, field.name), field.metadata.get("legacy", REQUIRED)
+        if legacy is not REQUIRED:
+            if value == field.default and stored.get(field.name, legacy) == legacy:
+                changes[field.name] = legacy
+        elif dataclasses.is_dataclass(value):
+            stored_value = stored.get(field.name, {})
+            if isinstance(stored_value, dict):
+                nested: Any = apply_legacy_values(typing.cast("Any", value), stored_value)
+                if nested is not value:
+                    changes[field.name] = nested
+    return dataclasses.replace(config, **changes) if changes else config
 
 
 def inherit_stored_values(config: T, stored: typing.Mapping[str, Any]) -> T:

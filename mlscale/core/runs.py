@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core import environment
-from mlscale.core.config import fill_missing_defaults, to_dict
+from mlscale.core.config import apply_legacy_values, fill_missing_defaults, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.files import from_json, to_json, translate_write_errors, write_atomic
 from mlscale.core.inputs import InputRecorder
@@ -286,6 +286,8 @@ def open_run(
             with MetricsLog(path / "metrics.jsonl"):  # fails if the run is still active
                 set_aside_run(path, replace)
         elif path.exists():
+            with contextlib.suppress(UserError):  # a new run, or an error that is reported next
+                config = apply_legacy_values(config, read_run(path).config)
             _check_same_run(path, study, config)
             discard_replaced_run(path)
         path.mkdir(parents=True, exist_ok=True)

@@ -4,6 +4,8 @@
 - `prepare`: conversion of a third-party quadruped's MJCF to the supported form.
 - `physics`: the batched physics interface and its MuJoCo CPU backend.
 - `warp_physics`: the MuJoCo Warp GPU backend.
+- `terrain`: stairs, rough ground and obstacles as a table of column heights.
+- `terrain_model`: the MuJoCo model with terrain boxes and gait sensors.
 - `backends`: backend selection by device.
 - `observations`: velocities and gravity in the body frame, and fall detection.
 - `motion`: recorded motions for the player in HTML reports.

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
+from mlscale.rl.robots.robot import NUM_FEET
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -80,6 +82,12 @@ class PhysicsBackend(Protocol):
     def push(self, ids_K: NDArray[np.int64], velocity_K2: NDArray[np.float64]) -> None:
         """Add a world-frame (x, y) velocity to the bases of the given robots."""
 
+    def set_mocap_positions(self, positions_NB3: Tensor) -> None:
+        """Move each robot's B mocap bodies, which represent its terrain."""
+
+    def read_sensors(self) -> Tensor:
+        """Return the (N, S) readings of all of the model's sensors in the last physics substep."""
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return the tensors needed to continue the simulation exactly."""
 
@@ -97,9 +105,10 @@ class CpuPhysics:
         mujoco.set_mju_user_warning(_ignore_warning)  # count divergence instead of logging it
         self._robot = robot
         self._batch = Batch(robot.model, num_robots, threads or 0)
-        self._qpos, self._qvel, self._targets, self._forces = (
+        self._qpos, self._qvel, self._targets, self._sensors = (
             self._batch.bind(name) for name in ("qpos", "qvel", "ctrl", "sensordata")
         )
+        self._forces = self._sensors[:, :NUM_FEET]
         warnings = (
             mujoco.mjtWarning.mjWARN_BADQPOS,
             mujoco.mjtWarning.mjWARN_BADQVEL,
@@ -151,6 +160,16 @@ class CpuPhysics:
         """Add a horizontal velocity to the bases of the given robots."""
         self._qvel[ids_K, :2] += velocity_K2
 
+    def set_mocap_positions(self, positions_NB3: Tensor) -> None:
+        """Move each robot's mocap bodies."""
+        self._batch.bind("mocap_pos")[:] = positions_NB3.numpy()
+
+    def read_sensors(self) -> Tensor:
+        """Return the sensor readings of the last physics substep."""
+        import torch
+
+        return torch.from_numpy(self._sensors.astype(np.float32))
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return the simulation state, including the solver warm start and per-robot fields."""
         import torch
@@ -191,16 +210,18 @@ class CpuPhysics:
 
 
 def get_friction_geoms(robot: Robot) -> list[int]:
-    """Return the IDs of the geoms whose friction is randomized: the feet and the floor.
+    """Return the IDs of the geoms whose friction is randomized: the feet and the ground.
 
-    MuJoCo uses the larger friction of two geoms in contact, so the floor must match the feet.
+    MuJoCo uses the larger friction of two geoms in contact, so the ground must match the feet.
     """
     import mujoco
 
     model = robot.model
     feet = [int(model.geom(name).id) for name in robot.feet]
-    floor: list[int] = np.flatnonzero(model.geom_type == mujoco.mjtGeom.mjGEOM_PLANE).tolist()
-    return feet + floor
+    is_ground = model.geom_type == mujoco.mjtGeom.mjGEOM_PLANE
+    is_ground |= model.body_mocapid[model.geom_bodyid] >= 0
+    ground: list[int] = np.flatnonzero(is_ground).tolist()
+    return feet + ground
 
 
 def compute_base_mass_and_inertia(robot: Robot, added_mass_N: Floats) -> tuple[Floats, Floats]:

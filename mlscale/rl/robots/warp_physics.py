@@ -23,6 +23,7 @@ from mlscale.rl.robots.physics import (
     compute_gravity_direction,
     get_friction_geoms,
 )
+from mlscale.rl.robots.robot import NUM_FEET
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 MAX_VELOCITY = 1e10
 """Velocities above this value count as divergence, as in MuJoCo."""
+MAX_BOXES_PER_GEOM = 4
 PER_ROBOT_MODEL_FIELDS = tuple(name for name in PER_ROBOT_FIELDS if name != "opt.gravity")
 MASS_DERIVED_FIELDS = ("body_subtreemass", "body_invweight0", "dof_invweight0", "actuator_acc0")
 """Model fields that MuJoCo derives from body masses, so they also differ between robots."""
@@ -71,10 +73,11 @@ class WarpPhysics:
             name: warp.to_torch(getattr(self._model, name)) for name in PER_ROBOT_MODEL_FIELDS
         }
         self._per_robot["opt.gravity"] = warp.to_torch(self._model.opt.gravity)
-        self._qpos, self._qvel, self._targets, self._forces, self._warm_start, self._overflow = (
+        self._qpos, self._qvel, self._targets, self._sensors, self._warm_start, self._overflow = (
             warp.to_torch(getattr(self._data, name))
             for name in ("qpos", "qvel", "ctrl", "sensordata", "qacc_warmstart", "overflow")
         )
+        self._forces = self._sensors[:, :NUM_FEET]
         self._qpos[:] = self._tensor(robot.home_19)
         self._start_19 = self._tensor(robot.model.qpos0)
         self.states = self._view(self._forces > CONTACT_FORCE_THRESHOLD_N)
@@ -202,6 +205,15 @@ class WarpPhysics:
         if len(ids_K):
             self._qvel[self._ids(ids_K), :2] += self._tensor(velocity_K2)
 
+    def set_mocap_positions(self, positions_NB3: Tensor) -> None:
+        """Move each robot's mocap bodies."""
+        self._warp.to_torch(self._data.mocap_pos).copy_(positions_NB3)
+
+    def read_sensors(self) -> Tensor:
+        """Return the sensor readings of the last physics substep, as a view of Warp's memory."""
+        sensors_NS: Tensor = self._sensors
+        return sensors_NS
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return the simulation state, including the solver warm start and per-robot fields."""
         with self._scope():
@@ -242,13 +254,16 @@ def compute_contact_capacity(model: Any) -> tuple[int, int]:
 
     Contacts beyond the allocated capacity are dropped, which lets feet sink into the floor. The
     capacity therefore covers all collidable pairs at once and every joint at its limit: 28 contacts
-    for a box, eight capsules and four spheres, or 4 if only the feet collide.
+    for a box, eight capsules and four spheres, or 4 if only the feet collide. On terrain, a geom
+    can touch the four boxes that meet at a corner.
     """
     import mujoco
 
     max_contacts = {int(mujoco.mjtGeom.mjGEOM_SPHERE): 1, int(mujoco.mjtGeom.mjGEOM_CAPSULE): 2}
     num_contacts = 0
-    for a, b in itertools.combinations(range(model.ngeom), 2):
+    is_terrain = model.body_mocapid[model.geom_bodyid] >= 0
+    geoms = [*np.flatnonzero(~is_terrain), *np.flatnonzero(is_terrain)[:MAX_BOXES_PER_GEOM]]
+    for a, b in itertools.combinations(geoms, 2):
         is_same_body = model.geom_bodyid[a] == model.geom_bodyid[b]
         collides = model.geom_contype[a] & model.geom_conaffinity[b]
         collides |= model.geom_contype[b] & model.geom_conaffinity[a]

@@ -12,7 +12,10 @@ from mlscale.core.errors import UserError
 
 CommandMode = Literal["forward", "any"]
 RandomizationName = Literal["friction", "mass", "pushes", "noise"]
+TerrainName = Literal["flat", "rough", "stairs", "obstacles", "mixed"]
 EngineName = Literal["local", "ray"]
+
+MAX_SCAN_GRID_SIDE = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +50,12 @@ class PpoConfig:
     first_noise: float = opt(
         1.0, help="Initial standard deviation of the action noise.", gt=0, flag=False
     )
+    warm_start_noise: float = opt(
+        0.5,
+        help="Initial standard deviation of the action noise with --init-from.",
+        gt=0,
+        flag=False,
+    )
 
     def __post_init__(self) -> None:
         """Validate the field ranges."""
@@ -72,10 +81,59 @@ class RewardConfig:
     )
     strides: float = opt(0.5, help="Reward weight for foot air time in excess of `stride_s`.")
     stride_s: float = opt(0.15, help="Foot air time, in seconds, that earns zero reward.", ge=0)
+    clearance: float = opt(
+        -0.2, help="Reward weight for moving a foot below `clearance_target`.", legacy=0.0
+    )
+    clearance_target: float = opt(
+        0.2, help="Target foot height during a swing, as a fraction of the standing height.", gt=0
+    )
+    slip: float = opt(
+        -0.1, help="Reward weight for the squared speed of feet on the ground.", legacy=0.0
+    )
+    base_height: float = opt(
+        -3.0, help="Reward weight for the squared relative error of the base height.", legacy=0.0
+    )
+    base_height_target: float = opt(
+        0.95, help="Target base height, as a fraction of the standing height.", gt=0
+    )
+    collisions: float = opt(
+        -1.0, help="Reward weight for ground contact of any part but the feet.", legacy=0.0
+    )
 
     def __post_init__(self) -> None:
         """Validate the field ranges."""
         validate_fields(self)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroundConfig:
+    """Dimensions of the terrain and of the height scan, in meters."""
+
+    max_step_height: float = opt(
+        0.125, help="Height of stairs and obstacles at the top curriculum level.", gt=0, le=1
+    )
+    tread_depth: float = opt(
+        0.31, help="Depth of a stair tread, and cell size of all terrains.", ge=0.15, le=2
+    )
+    height_scan: bool = opt(True, help="Whether the policy observes the terrain's heights.")
+    scan_x: tuple[float, ...] = opt(
+        (-0.3, -0.2, -0.1, 0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7),
+        help="Forward coordinates of the height scan grid, relative to the base.",
+    )
+    scan_y: tuple[float, ...] = opt(
+        (-0.2, -0.1, 0.0, 0.1, 0.2),
+        help="Leftward coordinates of the height scan grid, relative to the base.",
+    )
+
+    def __post_init__(self) -> None:
+        """Validate the field ranges and the scan grid."""
+        validate_fields(self)
+        for name, values in (("scan_x", self.scan_x), ("scan_y", self.scan_y)):
+            if not 0 < len(values) <= MAX_SCAN_GRID_SIDE or list(values) != sorted(set(values)):
+                raise UserError(
+                    f"ground.{name} requires 1 to {MAX_SCAN_GRID_SIDE} increasing coordinates",
+                    "to train without a height scan, set ground.height_scan to false",
+                )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,6 +162,20 @@ class LocomotionConfig(SeededConfig):
     slopes: bool = opt(
         False, help="Train with a slope curriculum that gets steeper as each robot improves."
     )
+    terrain: TerrainName = opt(
+        "flat",
+        help=(
+            "Ground to train on; mixed combines the others with slopes. Uneven terrain makes "
+            "rough the default preset."
+        ),
+    )
+    curriculum: bool = opt(
+        True,
+        help="Raise each robot's terrain level as it improves, instead of sampling all levels.",
+    )
+    asymmetric: bool = opt(
+        False, help="Hide the base linear velocity from the actor; only the critic observes it."
+    )
     randomise: tuple[RandomizationName, ...] = opt(
         (),
         help="Comma-separated domain randomizations: friction, mass, pushes, noise.",
@@ -111,17 +183,32 @@ class LocomotionConfig(SeededConfig):
     )
     learn: PpoConfig = opt(PpoConfig(), help="PPO hyperparameters.")
     reward: RewardConfig = opt(RewardConfig(), help="Weights of the reward terms.", flag=False)
+    ground: GroundConfig = opt(GroundConfig(), help="Terrain dimensions.", flag=False)
+
+    def __post_init__(self) -> None:
+        """Validate the field ranges and the terrain options."""
+        validate_fields(self)
+        if self.slopes and self.terrain != "flat":
+            raise UserError(
+                f"--slopes cannot be combined with --terrain {self.terrain}",
+                "--terrain mixed already includes slopes",
+            )
+        if not self.curriculum and self.terrain == "flat":
+            raise UserError("--no-curriculum requires uneven terrain", "add --terrain mixed")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainConfig(LocomotionConfig):
     """Configuration of `mlscale walk train`."""
 
+    init_from: Path | None = opt(
+        None,
+        help="Initialize the policy from another run of the same robot; observations may differ.",
+        metavar="RUN",
+    )
     robot: Path | None = opt(
         None,
-        help=(
-            "MJCF file of a custom quadruped with 12 actuated joints. Default: the built-in robot."
-        ),
+        help="MJCF or URDF file of a quadruped with 12 joints. Default: the built-in robot.",
         metavar="FILE",
         section="Custom robot",
     )
@@ -130,6 +217,14 @@ class TrainConfig(LocomotionConfig):
         help=(
             "Comma-separated names of the custom robot's four foot geoms. Default: the lowest "
             "sphere of each leg."
+        ),
+        section="Custom robot",
+    )
+    home_pose: tuple[float, ...] = opt(
+        (),
+        help=(
+            "Comma-separated joint angles of the standing pose, in radians: three for every leg, "
+            "or all twelve. Default: the file's keyframe."
         ),
         section="Custom robot",
     )
@@ -173,15 +268,17 @@ class TrainConfig(LocomotionConfig):
 
     def __post_init__(self) -> None:
         """Validate the device and the custom robot options."""
-        validate_fields(self)
+        LocomotionConfig.__post_init__(self)
         check_device_name(self.device)
         if self.device == "mps":
             raise UserError(
                 "robot simulation does not support --device mps",
                 "use --device cpu or --device cuda",
             )
-        if self.robot is None and (self.feet or self.stiffness or self.damping):
-            raise UserError("--feet, --stiffness and --damping require a custom --robot")
+        if self.robot is None and (self.feet or self.home_pose or self.stiffness or self.damping):
+            raise UserError(
+                "--feet, --home-pose, --stiffness and --damping require a custom --robot"
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -245,6 +342,7 @@ class StudyConfig(SeededConfig):
         help="Velocity commands to train on: forward only, or any direction with turning.",
     )
     learn: PpoConfig = opt(PpoConfig(), help="PPO hyperparameters.", flag=False)
+    reward: RewardConfig = opt(RewardConfig(), help="Weights of the reward terms.", flag=False)
     engine: EngineName = opt(
         "local",
         help="Execution engine for the training runs: local processes or Ray.",

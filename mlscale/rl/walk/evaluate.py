@@ -22,9 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import EvalConfig
-    from mlscale.rl.walk.rollouts import Policy
+    from mlscale.rl.walk.trained import TrainedPolicy
 
 FLAT_EPISODE_S, SLOPE_EPISODE_S = 10.0, 8.0
 MAX_SLOPE_DEGREES, SLOPE_STEP_DEGREES = 30.0, 2.5
@@ -53,7 +52,7 @@ def run(config: EvalConfig, run: Run) -> Result:
 
     # On flat ground
     run.reporter.progress(0, None, "flat ground")
-    robots = spawn_robots(trained.robot, config.robots, [0.0], config.seed)
+    robots = spawn_robots(trained.robot, config.robots, [0.0], config.seed, layout=trained.layout)
     stats = evaluate_tracking(robots, trained.policy, command)
     metrics = {
         "speed": Metric(finite_mean(stats.speed_N), "m/s", config.robots),
@@ -65,7 +64,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     rows: list[SlopeResultRow] = []
     if config.slopes:
         run.reporter.progress(0, None, "slopes")
-        rows = evaluate_slopes(trained.robot, trained.policy, config.speed, config.seed)
+        rows = evaluate_slopes(trained, config.speed, config.seed)
         for name, sign in (("steepest_up", 1), ("steepest_down", -1)):
             metrics[name] = Metric(
                 find_steepest_slope(rows, sign, config.speed), "degrees", ROBOTS_PER_SLOPE
@@ -86,14 +85,20 @@ def run(config: EvalConfig, run: Run) -> Result:
     return Result(study=run.study, metrics=metrics, protocol=protocol, tables={"slopes": rows})
 
 
-def evaluate_slopes(robot: Robot, policy: Policy, speed: float, seed: int) -> list[SlopeResultRow]:
+def evaluate_slopes(trained: TrainedPolicy, speed: float, seed: int) -> list[SlopeResultRow]:
     """Measure speed and fall rate on each slope, from steepest downhill to steepest uphill."""
     slopes = np.arange(
         -MAX_SLOPE_DEGREES, MAX_SLOPE_DEGREES + SLOPE_STEP_DEGREES / 2, SLOPE_STEP_DEGREES
     )
-    robots = spawn_robots(robot, ROBOTS_PER_SLOPE * len(slopes), np.radians(slopes).tolist(), seed)
+    robots = spawn_robots(
+        trained.robot,
+        ROBOTS_PER_SLOPE * len(slopes),
+        np.radians(slopes).tolist(),
+        seed,
+        layout=trained.layout,
+    )
     command = VelocityCommand(text="", velocity_3=(speed, 0, 0), length_s=SLOPE_EPISODE_S)
-    stats = evaluate_tracking(robots, policy, command)
+    stats = evaluate_tracking(robots, trained.policy, command)
     speeds, fell = (values.reshape(len(slopes), -1) for values in (stats.speed_N, stats.fell_N))
     return [
         {

@@ -12,19 +12,13 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.rl.walk.policy import NUM_ACTIONS
-from mlscale.rl.walk.robot_batch import (
-    ACTION_SCALE,
-    NUM_OBSERVATIONS,
-    OBSERVATION_TERMS,
-    get_observation_scales,
-)
+from mlscale.rl.walk.robot_batch import ACTION_SCALE
 from mlscale.rl.walk.trained import load_trained_policy
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from mlscale.core.runs import Run
-    from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import ExportConfig
     from mlscale.rl.walk.trained import TrainedPolicy
 
@@ -45,7 +39,7 @@ def run(config: ExportConfig, run: Run) -> Result:
             "exporting a policy requires the 'onnx' extra", "pip install 'mlscale[onnx]'"
         )
     trained = load_trained_policy(config.run)
-    metadata = build_onnx_metadata(trained.robot)
+    metadata = build_onnx_metadata(trained)
     run.write(ONNX_FILE, policy_to_onnx(trained, metadata))
     return Result(
         study=run.study,
@@ -54,8 +48,9 @@ def run(config: ExportConfig, run: Run) -> Result:
     )
 
 
-def build_onnx_metadata(robot: Robot) -> dict[str, str]:
+def build_onnx_metadata(trained: TrainedPolicy) -> dict[str, str]:
     """Build the ONNX metadata: joint order, PD gains, default pose and observation layout."""
+    robot, terms = trained.robot, trained.layout.actor_terms
     return {
         "joint_names": ",".join(robot.joints),
         "joint_stiffness": _join_floats(robot.stiffness_12),
@@ -63,9 +58,9 @@ def build_onnx_metadata(robot: Robot) -> dict[str, str]:
         "default_joint_pos": _join_floats(robot.home_12),
         "action_scale": _join_floats([ACTION_SCALE] * NUM_ACTIONS),
         "command_names": "velocity",
-        "observation_names": ",".join(part.name for part in OBSERVATION_TERMS),
+        "observation_names": ",".join(part.name for part in terms),
         # The graph scales observations itself, so the caller must not scale them.
-        "observation_terms_scale": _join_floats([1.0] * len(OBSERVATION_TERMS)),
+        "observation_terms_scale": _join_floats([1.0] * len(terms)),
     }
 
 
@@ -80,7 +75,8 @@ def policy_to_onnx(trained: TrainedPolicy, metadata: dict[str, str]) -> bytes:
     from onnx import helper, numpy_helper
     from torch import nn
 
-    weights = [numpy_helper.from_array(np.array(get_observation_scales(), np.float32), "scales")]
+    scales = [scale for term in trained.layout.actor_terms for scale in term.element_scales]
+    weights = [numpy_helper.from_array(np.array(scales, np.float32), "scales")]
     nodes: list[Any] = [helper.make_node("Mul", ["observation", "scales"], ["scaled"])]
     last, name = len(trained.policy) - 1, "scaled"
     for k, layer in enumerate(trained.policy):
@@ -99,7 +95,7 @@ def policy_to_onnx(trained: TrainedPolicy, metadata: dict[str, str]) -> bytes:
     graph = helper.make_graph(
         nodes,
         "walk",
-        [helper.make_tensor_value_info("observation", dtype, ["batch", NUM_OBSERVATIONS])],
+        [helper.make_tensor_value_info("observation", dtype, ["batch", len(scales)])],
         [helper.make_tensor_value_info("action", dtype, ["batch", NUM_ACTIONS])],
         weights,
     )

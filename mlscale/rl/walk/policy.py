@@ -5,14 +5,13 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.rl.walk.robot_batch import NUM_OBSERVATIONS
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from torch import Tensor, nn
 
     from mlscale.rl.walk.config import PpoConfig
+    from mlscale.rl.walk.observations import ObservationLayout
 
 NUM_ACTIONS = 12
 OUTPUT_INIT_SCALE = 0.1
@@ -23,8 +22,8 @@ class ActorCritic(NamedTuple):
     """Trainable networks of the Gaussian PPO policy.
 
     Attributes:
-        actor: Maps observations (N, 48) to action means (N, 12).
-        critic: Maps observations to values (N, 1).
+        actor: Maps its part of the observations to action means (N, 12).
+        critic: Maps all observations to values (N, 1).
         log_std_12: Log standard deviation of the action noise, which keeps the deviation positive.
     """
 
@@ -39,15 +38,17 @@ class ActorCritic(NamedTuple):
         return {**named, "log_std": self.log_std_12}
 
 
-def make_actor_critic(learn: PpoConfig, seed: int, device: str = "cpu") -> ActorCritic:
+def make_actor_critic(
+    learn: PpoConfig, layout: ObservationLayout, seed: int, device: str = "cpu"
+) -> ActorCritic:
     """Initialize the actor and critic; a seed gives the same weights on every device."""
     import torch
     from torch import nn
 
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        actor = build_mlp(NUM_OBSERVATIONS, learn.hidden, NUM_ACTIONS)
-        critic = build_mlp(NUM_OBSERVATIONS, learn.hidden, 1)
+        actor = build_mlp(layout.num_actor_observations, learn.hidden, NUM_ACTIONS)
+        critic = build_mlp(layout.num_observations, learn.hidden, 1)
     with torch.no_grad():
         last_weight, _ = [*actor.parameters()][-2:]
         last_weight.mul_(OUTPUT_INIT_SCALE)

@@ -1,13 +1,13 @@
-"""Presets for `mlscale walk train` and `mlscale walk study`; the default is `forward`."""
+"""Presets for `mlscale walk train` and `mlscale walk study`."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from mlscale.rl.walk.config import PpoConfig, StudyConfig, TrainConfig
+from mlscale.rl.walk.config import PpoConfig, RewardConfig, StudyConfig, TrainConfig
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 
 def make_omni_preset() -> TrainConfig:
@@ -18,6 +18,15 @@ def make_omni_preset() -> TrainConfig:
 def make_slopes_preset() -> TrainConfig:
     """Return the slope curriculum preset, which trains longer to reach the steeper levels."""
     return TrainConfig(samples=4_915_200, slopes=True)
+
+
+def make_rough_preset() -> TrainConfig:
+    """Return the preset for mixed terrain, which tolerates more tilt and vertical motion."""
+    return TrainConfig(
+        samples=7_372_800,
+        terrain="mixed",
+        reward=RewardConfig(tilt=-0.5, bouncing=-1.0, strides=1.0),
+    )
 
 
 def make_paper_preset() -> TrainConfig:
@@ -35,10 +44,16 @@ def make_tiny_preset() -> TrainConfig:
     return TrainConfig(robots=64, samples=3 * 64 * 24)
 
 
+def select_default_preset(options: Mapping[str, Any]) -> str:
+    """Return the preset to use without `--preset`: `rough` on uneven terrain, else `forward`."""
+    return "forward" if options.get("terrain", "flat") == "flat" else "rough"
+
+
 TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {
     "forward": TrainConfig,
     "omni": make_omni_preset,
     "slopes": make_slopes_preset,
+    "rough": make_rough_preset,
     "paper": make_paper_preset,
     "tiny": make_tiny_preset,
 }

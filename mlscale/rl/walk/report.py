@@ -10,12 +10,13 @@ from mlscale.core.config import to_dict
 from mlscale.core.report.blocks import CodeSnippet, KeyValueList, MetricCard, Section
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
-from mlscale.core.report.numbers import format_fixed
 from mlscale.core.report.panels import Panel
 from mlscale.core.report.units import format_unit
 from mlscale.core.safe_text import format_shell_command
 from mlscale.core.trust import format_resume_command
 from mlscale.rl.robots.motion import build_motion_widget
+from mlscale.rl.walk.metrics import METRIC_TITLES, format_metric
+from mlscale.rl.walk.observations import ObservationLayout
 from mlscale.rl.walk.rollouts import DEMO_COMMANDS, VelocityCommand, record_motion
 
 if TYPE_CHECKING:
@@ -44,14 +45,6 @@ CURVE_PANELS = (
     Panel("Standard deviation of the action noise", {"noise": "noise"}),
     Panel("Learning rate", {"lr": "learning rate"}),
 )
-METRIC_TITLES = {
-    "tracking": "velocity tracking",
-    "slope_level": "slope level",
-    "speed_at_0.5": "speed at 0.5 m/s command",
-    "fell": "falls",
-    "steepest_up": "steepest uphill slope",
-    "steepest_down": "steepest downhill slope",
-}
 DEMO_SLOPES = {"10 degrees uphill": 10, "10 degrees downhill": -10}
 SLOPE_DEMO_COMMANDS = (
     VelocityCommand(text="forward at 0.5 m/s", velocity_3=(0.5, 0, 0), length_s=8),
@@ -64,10 +57,15 @@ def write_report(
     """Write `report.html` for a complete or interrupted run; do nothing without a run directory."""
     if run.path is None:
         return
-    motions = {"flat ground": record_motion(robot, policy, DEMO_COMMANDS[config.commands])}
+    layout = ObservationLayout.from_config(config)
+    motions = {
+        "flat ground": record_motion(robot, policy, DEMO_COMMANDS[config.commands], layout=layout)
+    }
     if config.slopes:
         for title, slope in DEMO_SLOPES.items():
-            motions[title] = record_motion(robot, policy, SLOPE_DEMO_COMMANDS, math.radians(slope))
+            motions[title] = record_motion(
+                robot, policy, SLOPE_DEMO_COMMANDS, math.radians(slope), layout=layout
+            )
     sections = [Section("Trained policy", (build_motion_widget("walk", motions),))]
     sections += _build_curves_section(run)
     sections += [
@@ -86,11 +84,6 @@ def write_report(
     write_html_report(
         run, build_report(run, result, title=title, cards=cards, sections=tuple(sections))
     )
-
-
-def format_metric(value: float | None) -> str:
-    """Format a metric value: integers without decimals, other values with three."""
-    return format_fixed(value, 0 if value is not None and value == round(value) else 3)
 
 
 def _build_curves_section(run: Run) -> list[Section]:

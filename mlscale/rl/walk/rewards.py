@@ -20,6 +20,8 @@ TRACKING_SIGMA = 0.25
 """Squared velocity error at which the tracking reward drops to 1/e."""
 MIN_COMMAND_SPEED_M_S = 0.1
 """Commands slower than this mean standing still, so foot air time is not rewarded."""
+MAX_CLEARANCE_DEFICIT = 1.5
+"""Limit of a foot's distance below its target height, relative to that height."""
 
 
 class RewardInputs(NamedTuple):
@@ -37,6 +39,15 @@ class RewardInputs(NamedTuple):
     """Air time of each foot in seconds; only counted for feet that landed in this step."""
     landed_N4: Tensor
     """Whether each foot landed in this step."""
+    contacts_N4: Tensor
+    foot_speeds_N4: Tensor
+    """Horizontal speed of each foot, in m/s."""
+    foot_heights_N4: Tensor
+    """Height of each foot above the ground that it approaches, in standing heights."""
+    base_height_N: Tensor
+    """Height of the base above the ground, in standing heights."""
+    collisions_N: Tensor
+    """Whether any part other than a foot touches the ground."""
 
 
 def compute_tracking_reward(error_N: Tensor) -> Tensor:
@@ -44,10 +55,13 @@ def compute_tracking_reward(error_N: Tensor) -> Tensor:
     return (-error_N / TRACKING_SIGMA).exp()
 
 
-def compute_reward_terms(step: RewardInputs, stride_s: float) -> dict[str, Tensor]:
+def compute_reward_terms(step: RewardInputs, config: RewardConfig) -> dict[str, Tensor]:
     """Compute the unweighted (N,) reward terms, keyed by their `RewardConfig` field names."""
     body, commands_N3 = step.body_frame, step.commands_N3
     is_moving_N = commands_N3[:, :2].norm(dim=1) > MIN_COMMAND_SPEED_M_S
+    deficit_N4 = (1 - step.foot_heights_N4 / config.clearance_target).clamp(
+        0, MAX_CLEARANCE_DEFICIT
+    )
     return {
         "tracking": compute_tracking_reward(
             _squared_norm(commands_N3[:, :2] - body.velocity_N3[:, :2])
@@ -61,7 +75,11 @@ def compute_reward_terms(step: RewardInputs, stride_s: float) -> dict[str, Tenso
         "jerks": _squared_norm(step.joint_accelerations_N12),
         "changes": _squared_norm(step.action_changes_N12),
         "torques": _squared_norm(step.torques_N12),
-        "strides": ((step.air_N4 - stride_s) * step.landed_N4).sum(dim=1) * is_moving_N,
+        "strides": ((step.air_N4 - config.stride_s) * step.landed_N4).sum(dim=1) * is_moving_N,
+        "clearance": (deficit_N4.square() * step.foot_speeds_N4).sum(dim=1),
+        "slip": (step.foot_speeds_N4.square() * step.contacts_N4).sum(dim=1),
+        "base_height": (step.base_height_N - config.base_height_target).square(),
+        "collisions": step.collisions_N.float(),
     }
 
 

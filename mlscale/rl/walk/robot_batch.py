@@ -1,156 +1,192 @@
 """Observation and action interface between a policy and a batch of simulated robots.
 
-An observation has 48 values, ordered as in `OBSERVATION_TERMS`. An action is each joint's target
-offset from the standing pose.
+An `ObservationLayout` determines the observations. An action is each joint's target offset from the
+standing pose.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from mlscale.rl.robots.backends import make_physics
-from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen
+from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen, scan_heights
 from mlscale.rl.robots.physics import GRAVITY, compute_gravity_direction
+from mlscale.rl.robots.terrain_model import (
+    build_simulated_robot,
+    make_terrain_window,
+    parse_gait_sensors,
+)
+from mlscale.rl.walk.observations import (
+    FLAT_LAYOUT,
+    MAX_OBSERVATION,
+    MAX_SCAN_HEIGHT_M,
+    ObservationLayout,
+)
+from mlscale.rl.walk.terrains import MAX_START_OFFSET_M
 
 if TYPE_CHECKING:
     import torch
-    from numpy.typing import NDArray
+    from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
 
     from mlscale.rl.robots.observations import BodyFrameState
-    from mlscale.rl.robots.robot import Robot
+    from mlscale.rl.robots.robot import Floats, Robot
+    from mlscale.rl.robots.terrain import Terrain
+    from mlscale.rl.robots.terrain_model import GaitSensors
 
 ACTION_SCALE = 0.3
 """Joint target offset per unit of action, in radians."""
 MAX_ACTION = 5.0
-MAX_OBSERVATION = 20.0
-
-
-class ObservationTerm(NamedTuple):
-    """One named slice of the observation vector."""
-
-    name: str
-    """Name of the term in mjlab's exported policy metadata."""
-    size: int
-    scales: tuple[float, ...]
-    """Scale applied before the policy: a single value, or one per element."""
-    noise: float
-    """Maximum magnitude of the uniform sensor noise, before scaling."""
-
-
-OBSERVATION_TERMS = (
-    ObservationTerm("base_lin_vel", 3, (2.0,), 0.1),
-    ObservationTerm("base_ang_vel", 3, (0.25,), 0.2),
-    ObservationTerm("projected_gravity", 3, (1.0,), 0.05),
-    ObservationTerm("command", 3, (2.0, 2.0, 0.25), 0.0),
-    ObservationTerm("joint_pos", 12, (1.0,), 0.01),
-    ObservationTerm("joint_vel", 12, (0.05,), 1.5),
-    ObservationTerm("actions", 12, (1.0,), 0.0),
-)
-NUM_OBSERVATIONS = sum(part.size for part in OBSERVATION_TERMS)
-
-
-def get_observation_scales() -> list[float]:
-    """Return the scale of each of the 48 observation values."""
-    return [
-        scale
-        for term in OBSERVATION_TERMS
-        for scale in (term.scales * term.size if len(term.scales) == 1 else term.scales)
-    ]
-
-
-def get_observation_noise_scales() -> list[float]:
-    """Return the maximum sensor noise of each of the 48 observation values, before scaling."""
-    return [term.noise for term in OBSERVATION_TERMS for _ in range(term.size)]
+GROUND_SAMPLE_OFFSETS = ((-0.5, 0.0), (0.5, 0.0), (0.0, -0.5), (0.0, 0.5))
+"""Points around the base, in standing heights, whose mean height is the ground level."""
 
 
 class RobotBatch:
     """Batch of simulated robots that produces observations and applies policy actions.
 
     `threads` is the number of CPU physics threads (None uses all cores). `device` is "cpu" or a
-    CUDA device, and also selects the physics backend.
+    CUDA device, and also selects the physics backend. Without `terrain`, the ground is a plane.
 
     Attributes:
         commands_N3: Commanded forward velocity, leftward velocity and yaw rate.
         actions_N12: Most recent actions.
         body_frame: Current velocities and gravity in the body frame.
+        base_height_N: Current height of the base above the ground around it.
         fallen_N: Whether each robot has fallen or its simulation has diverged.
         diverged_N: Whether each robot's simulation has diverged.
     """
 
     def __init__(
-        self, robot: Robot, num_robots: int, threads: int | None = None, device: str = "cpu"
+        self,
+        robot: Robot,
+        num_robots: int,
+        threads: int | None = None,
+        device: str = "cpu",
+        *,
+        layout: ObservationLayout = FLAT_LAYOUT,
+        terrain: Terrain | None = None,
     ) -> None:
         import torch
 
-        self.robot, self.device = robot, device
-        self.physics = make_physics(robot, num_robots, device, threads)
-        self._scales_48 = torch.tensor(get_observation_scales(), device=device)
-        self._noises_48 = torch.tensor(get_observation_noise_scales(), device=device)
+        self.robot, self.device, self.layout, self.terrain = robot, device, layout, terrain
+        simulated_robot = build_simulated_robot(robot, terrain.shape if terrain else None)
+        self.physics = make_physics(simulated_robot, num_robots, device, threads)
+        terms = layout.terms
+        self._scales_D = self._to_tensor([scale for term in terms for scale in term.element_scales])
+        self._noises_D = self._to_tensor([term.noise for term in terms for _ in range(term.size)])
+        self._scan_points_P2 = None
+        if layout.scan_points_P2 is not None:
+            self._scan_points_P2 = self._to_tensor(layout.scan_points_P2)
+        if terrain is not None:
+            window = make_terrain_window(robot, terrain.shape)
+            self._window_offsets_B2 = self._to_tensor(window.offsets_B2)
+            self._box_half_depth = window.half_depth
+        self.standing_height = float(robot.home_19[2])
+        self._ground_offsets_P2 = self.standing_height * self._to_tensor(GROUND_SAMPLE_OFFSETS)
+        self._foot_radius_4 = self._to_tensor(robot.foot_radius_4)
         self._home_12, self._stiffness_12, self._damping_12, self._torque_12 = (
-            torch.from_numpy(array).float().to(device)
+            self._to_tensor(array)
             for array in (robot.home_12, robot.stiffness_12, robot.damping_12, robot.torque_12)
         )
-        self._weight_times_height = robot.mass * GRAVITY * float(robot.home_19[2])
+        self._weight_times_height = robot.mass * GRAVITY * self.standing_height
         self.commands_N3 = torch.zeros(num_robots, 3, device=device)
         self.actions_N12 = torch.zeros(num_robots, 12, device=device)
         self.gravity_N3 = torch.tensor([0.0, 0.0, -1.0], device=device).repeat(num_robots, 1)
         self.diverged_N = torch.zeros(num_robots, dtype=torch.bool, device=device)
         self.refresh()
 
+    def _to_tensor(self, values: ArrayLike) -> Tensor:
+        import torch
+
+        return torch.from_numpy(np.array(values, np.float32)).to(self.device)
+
     def refresh(self) -> None:
-        """Recompute the body-frame state and fall flags, e.g. after a reset."""
+        """Recompute the body-frame state, base heights and fall flags, e.g. after a reset."""
         states = self.physics.states
         self.body_frame: BodyFrameState = compute_body_frame_state(states, self.gravity_N3)
+        ground_N: Tensor | float = 0.0
+        if self.terrain is not None:
+            points_NP2 = states.position_N3[:, None, :2] + self._ground_offsets_P2
+            ground_N = self.terrain.get_heights(*points_NP2.unbind(dim=2)).mean(dim=1)
+        self.base_height_N = states.position_N3[:, 2] - ground_N
         self.fallen_N = (
-            has_fallen(states, self.body_frame, self.robot.fallen_height) | self.diverged_N
+            has_fallen(states, self.body_frame, ground_N + self.robot.fallen_height)
+            | self.diverged_N
         )
 
     def step(self, actions_N12: Tensor) -> None:
         """Apply clipped actions and advance one control step."""
         self.actions_N12 = actions_N12.clamp(-MAX_ACTION, MAX_ACTION)
+        if self.terrain is not None:
+            position_N3 = self.physics.states.position_N3
+            boxes_NB3 = self.terrain.get_column_tops(position_N3, self._window_offsets_B2)
+            boxes_NB3[:, :, 2] -= self._box_half_depth
+            self.physics.set_mocap_positions(boxes_NB3)
         self.diverged_N = self.physics.step(self._targets())
         self.refresh()
+
+    def read_gait_sensors(self) -> GaitSensors:
+        """Return the foot kinematics and collisions of the last step; a reset invalidates them."""
+        return parse_gait_sensors(self.physics.read_sensors())
+
+    def compute_foot_heights(self, positions_N43: Tensor) -> Tensor:
+        """Return the (N, 4) heights of the soles above the ground, given the foot centers."""
+        heights_N4 = positions_N43[:, :, 2] - self._foot_radius_4
+        if self.terrain is None:
+            return heights_N4
+        return heights_N4 - self.terrain.get_heights(positions_N43[:, :, 0], positions_N43[:, :, 1])
 
     def _targets(self) -> Tensor:
         return self._home_12 + ACTION_SCALE * self.actions_N12
 
+    def compute_pd_torques(self, joints_N12: Tensor, joint_velocities_N12: Tensor) -> Tensor:
+        """Compute the (N, 12) torques, in N m, that the current action gives in a joint state."""
+        torques_N12 = self._stiffness_12 * (self._targets() - joints_N12)
+        torques_N12 = torques_N12 - self._damping_12 * joint_velocities_N12
+        return torques_N12.clamp(-self._torque_12, self._torque_12)
+
     def torques(self) -> Tensor:
         """Compute the (N, 12) PD torques, normalized by the robot's weight times its height."""
         states = self.physics.states
-        torques_N12 = self._stiffness_12 * (self._targets() - states.joints_N12)
-        torques_N12 = torques_N12 - self._damping_12 * states.joint_velocities_N12
-        limited_N12 = torques_N12.clamp(-self._torque_12, self._torque_12)
-        return limited_N12 / self._weight_times_height
+        torques_N12 = self.compute_pd_torques(states.joints_N12, states.joint_velocities_N12)
+        return torques_N12 / self._weight_times_height
 
-    def observe(self, noise_generator: torch.Generator | None = None) -> Tensor:
-        """Build the scaled (N, 48) observations, adding sensor noise if a generator is given."""
+    def observe(self) -> Tensor:
+        """Build the actor's scaled observations, without sensor noise."""
+        return self.layout.select_actor_observations(self.observe_all())
+
+    def observe_all(self, noise_generator: torch.Generator | None = None) -> Tensor:
+        """Build all scaled (N, D) observations, adding sensor noise if a generator is given."""
         import torch
 
         states, body = self.physics.states, self.body_frame
-        raw_N48 = torch.cat(
-            [
-                body.velocity_N3,
-                body.angular_velocity_N3,
-                body.gravity_N3,
-                self.commands_N3,
-                states.joints_N12 - self._home_12,
-                states.joint_velocities_N12,
-                self.actions_N12,
-            ],
-            dim=1,
-        )
+        terms = [
+            body.velocity_N3,
+            body.angular_velocity_N3,
+            body.gravity_N3,
+            self.commands_N3,
+            states.joints_N12 - self._home_12,
+            states.joint_velocities_N12,
+            self.actions_N12,
+        ]
+        if self._scan_points_P2 is not None:
+            heights_NP = scan_heights(states, self.gravity_N3, self._scan_points_P2, self.terrain)
+            errors_NP = heights_NP.sub_(self.standing_height)
+            terms.append(errors_NP.clamp_(-MAX_SCAN_HEIGHT_M, MAX_SCAN_HEIGHT_M))
+        raw_ND = torch.cat(terms, dim=1)
         if noise_generator is not None:
-            uniform_N48 = torch.rand(raw_N48.shape, generator=noise_generator, device=self.device)
-            errors_N48 = 2 * uniform_N48 - 1
-            raw_N48 = raw_N48 + self._noises_48 * errors_N48
-        scaled_N48 = self._scales_48 * raw_N48
-        return scaled_N48.nan_to_num_().clamp_(-MAX_OBSERVATION, MAX_OBSERVATION)
+            uniform_ND = torch.rand(raw_ND.shape, generator=noise_generator, device=self.device)
+            raw_ND = raw_ND + self._noises_D * (2 * uniform_ND - 1)
+        scaled_ND = self._scales_D * raw_ND
+        return scaled_ND.nan_to_num_().clamp_(-MAX_OBSERVATION, MAX_OBSERVATION)
 
     def reset(self, ids_K: NDArray[np.int64], rng: np.random.Generator | None = None) -> None:
-        """Reset the given robots to the standing pose, randomly perturbed if `rng` is given."""
+        """Reset the given robots to the standing pose, randomly perturbed if `rng` is given.
+
+        On terrain, the start position and the heading are random too.
+        """
         if len(ids_K) == 0:
             return
         qpos_K19 = np.repeat(self.robot.home_19[None], len(ids_K), axis=0)
@@ -158,6 +194,11 @@ class RobotBatch:
         if rng is not None:
             qpos_K19[:, 7:] *= rng.uniform(0.7, 1.3, (len(ids_K), 12))
             qvel_K18[:, :6] = rng.uniform(-0.3, 0.3, (len(ids_K), 6))
+            if self.terrain is not None:
+                qpos_K19[:, :2] = MAX_START_OFFSET_M * rng.uniform(-1, 1, (len(ids_K), 2))
+                qpos_K19[:, 3:7] = rotate_about_z(
+                    self.robot.home_19[3:7], rng.uniform(-np.pi, np.pi, len(ids_K))
+                )
         self.physics.reset(ids_K, qpos_K19, qvel_K18)
         index_K = self.to_index_tensor(ids_K)
         self.actions_N12[index_K] = 0
@@ -176,3 +217,11 @@ class RobotBatch:
         import torch
 
         return torch.from_numpy(ids_K).to(self.device)
+
+
+def rotate_about_z(quaternion_4: Floats, angles_K: Floats) -> Floats:
+    """Return the (K, 4) wxyz quaternions of one orientation, turned about the world's z axis."""
+    w, x, y, z = quaternion_4
+    cos_K1, sin_K1 = np.cos(angles_K / 2)[:, None], np.sin(angles_K / 2)[:, None]
+    rotated_K4: Floats = cos_K1 * quaternion_4 + sin_K1 * np.array([-z, -y, x, w])
+    return rotated_K4

@@ -13,6 +13,7 @@ import numpy as np
 
 from mlscale.rl.robots.motion import pack_motion
 from mlscale.rl.robots.robot import CONTROL_STEP_S
+from mlscale.rl.walk.observations import FLAT_LAYOUT, ObservationLayout
 from mlscale.rl.walk.robot_batch import RobotBatch
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.robots.robot import Robot
+    from mlscale.rl.robots.terrain import Terrain
     from mlscale.rl.walk.config import CommandMode
 
     Policy = Callable[[Tensor], Tensor]
@@ -81,13 +83,18 @@ def follow_commands(
 
 
 def record_motion(
-    robot: Robot, policy: Policy, commands: Sequence[VelocityCommand], slope: float = 0.0
+    robot: Robot,
+    policy: Policy,
+    commands: Sequence[VelocityCommand],
+    slope: float = 0.0,
+    *,
+    layout: ObservationLayout = FLAT_LAYOUT,
 ) -> dict[str, Any]:
     """Record one robot following a sequence of commands, serialized with `pack_motion`.
 
     `slope` is in radians, uphill along x.
     """
-    robots = spawn_robots(robot, 1, [slope])
+    robots = spawn_robots(robot, 1, [slope], layout=layout)
     positions: list[NDArray[np.float64]] = []
     contacts: list[NDArray[np.bool_]] = []
     captions: dict[int, str] = {}
@@ -110,10 +117,17 @@ def record_motion(
 
 
 def spawn_robots(
-    robot: Robot, num_robots: int, slopes: Sequence[float], seed: int = 0
+    robot: Robot,
+    num_robots: int,
+    slopes: Sequence[float],
+    seed: int = 0,
+    *,
+    layout: ObservationLayout = FLAT_LAYOUT,
+    terrain: Terrain | None = None,
+    threads: int | None = None,
 ) -> RobotBatch:
     """Create standing robots with perturbed initial poses, divided evenly among the slopes."""
-    robots = RobotBatch(robot, num_robots)
+    robots = RobotBatch(robot, num_robots, threads, layout=layout, terrain=terrain)
     all_ids = np.arange(num_robots)
     robots.set_slopes(all_ids, np.repeat(np.asarray(slopes, np.float64), num_robots // len(slopes)))
     robots.reset(all_ids, np.random.default_rng(seed) if num_robots > 1 else None)

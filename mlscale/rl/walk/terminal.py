@@ -60,6 +60,6 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
 
 
 def _summarize_metrics(document: Document) -> Iterator[SummaryBlock]:
-    from mlscale.rl.walk.report import METRIC_TITLES, format_metric
+    from mlscale.rl.walk.metrics import METRIC_TITLES, format_metric
 
     yield metrics_table(document["metrics"], format_metric, labels=METRIC_TITLES)

@@ -8,21 +8,22 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
-from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.evaluate import finite_mean
 from mlscale.rl.walk.report import write_report
+from mlscale.rl.walk.robot_source import load_robot
 from mlscale.rl.walk.rollouts import (
     SETTLING_TIME_S,
     VelocityCommand,
     evaluate_tracking,
     spawn_robots,
 )
-from mlscale.rl.walk.trained import ROBOT_FILE, load_saved_robot
 from mlscale.rl.walk.trainer import PpoTrainer
+from mlscale.rl.walk.warm_start import copy_networks, load_warm_start
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -47,8 +48,12 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: The simulation diverged or the loss became NaN; earlier checkpoints are kept.
     """
     set_torch_threads()
+    config = apply_legacy_values(config, to_dict(run.config))
     run.device = resolve_sim_device(config.device)
     robot = load_robot(config, run)
+    source = None
+    if config.init_from is not None and not CheckpointManager(run).steps():
+        source = load_warm_start(config.init_from, config, robot)
 
     # Round the budget up to a whole number of updates.
     per_update = config.robots * config.steps
@@ -59,6 +64,8 @@ def run(config: TrainConfig, run: Run) -> Result:
             0, last_step, "compiling physics kernels (first run on this GPU only)"
         )
     trainer = PpoTrainer(config, robot, run.log, config.threads, run.device)
+    if source is not None:
+        copy_networks(source, trainer.networks, config)
     run.reporter.note(describe_compute_setup("float32", run.device))
     reporting = ProgressReportingTrainer(trainer, run, last_step)
     try:
@@ -78,7 +85,9 @@ def run(config: TrainConfig, run: Run) -> Result:
     # Evaluate the final policy without exploration noise.
     policy = trainer.policy()
     stats = evaluate_tracking(
-        spawn_robots(robot, NUM_EVAL_ROBOTS, [0.0]), policy, EVAL_VELOCITY_COMMAND
+        spawn_robots(robot, NUM_EVAL_ROBOTS, [0.0], layout=trainer.layout, threads=config.threads),
+        policy,
+        EVAL_VELOCITY_COMMAND,
     )
     metrics = {
         "speed_at_0.5": Metric(finite_mean(stats.speed_N), "m/s", NUM_EVAL_ROBOTS),
@@ -104,20 +113,6 @@ def resolve_sim_device(name: str) -> str:
             "simulating robots on a GPU requires the 'gpu' extra", "pip install 'mlscale[gpu]'"
         )
     return device
-
-
-def load_robot(config: TrainConfig, run: Run) -> Robot:
-    """Load the run's robot, saving its MJCF in the run directory for later commands."""
-    if run.path is not None and CheckpointManager(run).steps():
-        return load_saved_robot(run.path)
-    robot = load_default_robot()
-    if config.robot is not None:
-        from mlscale.rl.robots.prepare import PdGains, prepare_robot
-
-        gains = PdGains(stiffness=config.stiffness, damping=config.damping)
-        robot = prepare_robot(config.robot, feet=config.feet, gains=gains)
-    run.write(ROBOT_FILE, robot.xml)
-    return robot
 
 
 def _check_budget(last_step: int, run: Run) -> None:
@@ -163,8 +158,9 @@ class ProgressReportingTrainer:
             f"{self._trainer.samples_per_s():,.0f} steps/s, tracking {last['tracking']:.2f}, "
             f"{last['falls']:.2g} falls per 10 s"
         )
-        if "slope_level" in last:
-            text += f", slope level {last['slope_level']:.1f}"
+        for name in ("slope_level", "terrain_level"):
+            if name in last:
+                text += f", level {last[name]:.1f}"
         self._run.reporter.progress(self.step, self._last_step, text)
 
 
@@ -179,7 +175,8 @@ def build_train_result(
     """Build the run's result from its last log records and the final evaluation metrics."""
     last = run.records[-NUM_AVERAGED_UPDATES:]
     averages = {}
-    for name, unit in {"tracking": "of 1, exploring", "slope_level": "of 10"}.items():
+    units = {"tracking": "of 1, exploring", "slope_level": "of 10", "terrain_level": "of 10"}
+    for name, unit in units.items():
         values = [record[name] for record in last if record.get(name) is not None]
         if values:
             averages[name] = Metric(float(np.mean(values)), unit, len(values))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
-from mlscale.core.config import from_dict
+from mlscale.core.config import fill_missing_defaults, from_dict
 from mlscale.core.errors import UserError
 from mlscale.core.stored_runs import read_run
 from mlscale.core.training.loop import CHECKPOINTS_DIR
@@ -13,6 +13,7 @@ from mlscale.core.training.optimizers import PARAMETER_KEY_PREFIX
 from mlscale.core.trust import format_resume_command
 from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import TrainConfig
+from mlscale.rl.walk.observations import ObservationLayout
 from mlscale.rl.walk.policy import make_actor_critic
 
 if TYPE_CHECKING:
@@ -26,12 +27,18 @@ ROBOT_FILE = "robot.xml"
 
 
 class TrainedPolicy(NamedTuple):
-    """Trained actor network with its config, robot and number of training samples."""
+    """Trained actor (`policy`) and critic, with their config, robot and sample count."""
 
     config: TrainConfig
     samples: int
     robot: Robot
     policy: nn.Sequential
+    critic: nn.Sequential
+
+    @property
+    def layout(self) -> ObservationLayout:
+        """The observations that the networks were trained on."""
+        return ObservationLayout.from_config(self.config)
 
 
 def load_trained_policy(path: Path) -> TrainedPolicy:
@@ -54,9 +61,10 @@ def load_trained_policy(path: Path) -> TrainedPolicy:
             f"{path} has no checkpoint yet",
             f"resume with: {format_resume_command(path, stored.config)}",
         )
-    config = from_dict(TrainConfig, stored.config, where=str(path / "config.json"))
+    values = fill_missing_defaults(TrainConfig, stored.config)
+    config = from_dict(TrainConfig, values, where=str(path / "config.json"))
     robot = load_saved_robot(path)
-    networks = make_actor_critic(config.learn, 0)
+    networks = make_actor_critic(config.learn, ObservationLayout.from_config(config), 0)
     tensors, _ = load_checkpoint(path / CHECKPOINTS_DIR, steps[-1])
     try:
         with torch.no_grad():
@@ -66,7 +74,7 @@ def load_trained_policy(path: Path) -> TrainedPolicy:
         raise UserError(
             f"{path}: the checkpoint does not match the network in config.json"
         ) from None
-    return TrainedPolicy(config, steps[-1], robot, networks.actor)
+    return TrainedPolicy(config, steps[-1], robot, networks.actor, networks.critic)
 
 
 def load_saved_robot(path: Path) -> Robot:

@@ -51,8 +51,9 @@ class PpoTrainer:
         self.step = 0
         self._config, self._log, self._lr = config, log, config.learn.lr
         self.environment = LocomotionEnv(config, robot, threads, device)
+        self.layout = self.environment.robots.layout
         self.networks = make_actor_critic(
-            config.learn, derive_seed(config.seed, "networks"), device
+            config.learn, self.layout, derive_seed(config.seed, "networks"), device
         )
         self._parameters = self.networks.parameters()
         self._optimizer = eager.Adam(self._parameters.values(), lr=self._lr, fused=True)
@@ -80,18 +81,18 @@ class PpoTrainer:
         with torch.no_grad():
             std_A = networks.log_std_12.exp()
             for _ in range(self._config.steps):
-                observations_N48 = environment.observations_N48
-                means_NA = networks.actor(observations_N48)
+                observations_ND = environment.observations_ND
+                means_NA = networks.actor(self.layout.select_actor_observations(observations_ND))
                 noise_NA = torch.randn(
                     means_NA.shape, generator=self._generator, device=means_NA.device
                 )
                 actions_NA = means_NA + std_A * noise_NA
-                values_N = networks.critic(observations_N48)[:, 0]
+                values_N = networks.critic(observations_ND)[:, 0]
                 step = environment.step(actions_NA)
                 log_probabilities_N = ppo.gaussian_log_prob(
                     means_NA, networks.log_std_12, actions_NA
                 )
-                transitions.append((observations_N48, actions_NA, log_probabilities_N, means_NA))
+                transitions.append((observations_ND, actions_NA, log_probabilities_N, means_NA))
                 values.append(values_N)
                 rewards.append(
                     ppo.bootstrap_time_outs(
@@ -104,7 +105,7 @@ class PpoTrainer:
                 torch.stack(rewards),
                 torch.stack([step.done_N for step in results]),
                 values_TN,
-                networks.critic(environment.observations_N48)[:, 0],
+                networks.critic(environment.observations_ND)[:, 0],
                 gamma=learn.discount,
                 gae_lambda=learn.trace,
             )
@@ -135,7 +136,9 @@ class PpoTrainer:
             )
             for indices in order_B.chunk(learn.minibatches):
                 minibatch = batch.select(indices)
-                means_BA = networks.actor(minibatch.observations_BD)
+                means_BA = networks.actor(
+                    self.layout.select_actor_observations(minibatch.observations_BD)
+                )
                 values_B = networks.critic(minibatch.observations_BD)[:, 0]
                 with torch.no_grad():
                     kl = ppo.gaussian_kl(
@@ -171,8 +174,7 @@ class PpoTrainer:
             "falls": sum(result.falls for result in results) / spans_of_10_s,
             "reward": sum(rewards) / num / CONTROL_STEP_S,
         }
-        if self._config.slopes:
-            record["slope_level"] = float(self.environment.levels_N.mean())
+        record |= self.environment.get_mean_levels()
         for name, mean in means.items():
             if name != "tracking":
                 record[name] = getattr(self._config.reward, name) * mean

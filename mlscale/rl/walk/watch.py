@@ -37,7 +37,7 @@ def run(config: WatchConfig, run: Run) -> Result:
     trained = load_trained_policy(config.run)
     slope, commands = math.radians(config.slope), DEMO_COMMANDS[trained.config.commands]
     num_steps = sum(command.steps for command in commands)
-    robots = spawn_robots(trained.robot, 1, [slope])
+    robots = spawn_robots(trained.robot, 1, [slope], layout=trained.layout)
     captions, speeds = [], []
 
     def positions() -> Iterator[NDArray[np.float64]]:

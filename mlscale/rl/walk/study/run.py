@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import from_dict, to_dict
+from mlscale.core.config import apply_legacy_values, from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
@@ -39,6 +39,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     Raises:
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
+    config = apply_legacy_values(config, to_dict(run.config))
     grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     engine = make_engine(
         config.engine, num_workers=config.workers, threads_per_worker=1, preload=("torch", "mujoco")
@@ -52,7 +53,7 @@ def run(config: StudyConfig, run: Run) -> Result:
 
 def make_jobs(config: StudyConfig) -> list[Job]:
     """Create one training job per seed and number of environments."""
-    shared = {name: to_dict(config)[name] for name in ("samples", "commands", "learn")}
+    shared = {name: to_dict(config)[name] for name in ("samples", "commands", "learn", "reward")}
 
     def make_payload(robots: int, seed: int) -> dict[str, Any]:
         return {**shared, "robots": robots, "steps": config.batch // robots, "seed": seed}
