@@ -32,7 +32,7 @@ WALK_TRAIN_COMMAND = Command(
 )
 WALK_EVAL_COMMAND = Command(
     name="walk.eval",
-    summary="Evaluate a policy's velocity tracking, falls and slope climbing.",
+    summary="Evaluate a policy's tracking, gait and success on slopes and terrain.",
     examples=("mlscale walk eval runs/walk",),
     config_type=EvalConfig,
     run="mlscale.rl.walk.evaluate:run",

@@ -297,6 +297,28 @@ class EvalConfig(SeededConfig):
     slopes: bool = opt(
         True, help="Also find the steepest uphill and downhill slopes that the policy can walk."
     )
+    terrain: bool | None = opt(
+        None,
+        help=(
+            "Also measure success on stairs, rough ground and obstacles. Default: only for a "
+            "policy that was trained on terrain."
+        ),
+    )
+    step_heights: tuple[float, ...] = opt(
+        (0.025, 0.05, 0.075, 0.1),
+        help="Comma-separated step heights of the terrain evaluation, in meters.",
+        gt=0,
+        le=1,
+    )
+    terrain_envs: int = opt(
+        64, help="Number of robots per terrain type and step height.", ge=1, le=65_536
+    )
+
+    def __post_init__(self) -> None:
+        """Validate the field ranges and the step heights."""
+        validate_fields(self)
+        if not self.step_heights:
+            raise UserError("--step-heights requires at least one value", "or pass --no-terrain")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

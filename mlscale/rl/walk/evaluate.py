@@ -1,7 +1,8 @@
-"""`mlscale walk eval`: evaluate a trained policy on flat ground and on slopes."""
+"""`mlscale walk eval`: evaluate a trained policy on flat ground, slopes and uneven terrain."""
 
 from __future__ import annotations
 
+import itertools
 import math
 from typing import TYPE_CHECKING, Any, TypedDict
 
@@ -10,6 +11,7 @@ import numpy as np
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.results import Metric, Result
+from mlscale.rl.walk.metrics import TERRAIN_TITLES
 from mlscale.rl.walk.rollouts import (
     SETTLING_TIME_S,
     VelocityCommand,
@@ -17,12 +19,20 @@ from mlscale.rl.walk.rollouts import (
     spawn_robots,
 )
 from mlscale.rl.walk.trained import load_trained_policy
+from mlscale.rl.walk.traversal import (
+    STEPPED_TERRAIN_TYPES,
+    SUCCESS_CRITERION,
+    TerrainResultRow,
+    build_success_metrics,
+    evaluate_traversal,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.runs import Run
     from mlscale.rl.walk.config import EvalConfig
+    from mlscale.rl.walk.gait import GaitMetrics
     from mlscale.rl.walk.trained import TrainedPolicy
 
 FLAT_EPISODE_S, SLOPE_EPISODE_S = 10.0, 8.0
@@ -41,7 +51,7 @@ class SlopeResultRow(TypedDict):
 
 
 def run(config: EvalConfig, run: Run) -> Result:
-    """Evaluate tracking of a forward velocity command on flat ground, then on slopes.
+    """Evaluate tracking of a forward velocity command on flat ground, slopes and terrain.
 
     Raises:
         UserError: The directory is not a `walk train` run, or has no checkpoint yet.
@@ -58,7 +68,13 @@ def run(config: EvalConfig, run: Run) -> Result:
         "speed": Metric(finite_mean(stats.speed_N), "m/s", config.robots),
         "tracking": Metric(float(stats.tracking_N.mean()), "of 1", config.robots),
         "fell": Metric(float(stats.fell_N.mean()), "share of robots", config.robots),
+        **build_gait_metrics(stats.gait, int((~stats.fell_N).sum())),
     }
+    clearances = stats.gait.foot_clearance_4 if stats.gait else [None] * len(trained.robot.feet)
+    feet = [
+        {"foot": name, "clearance_m": clearance}
+        for name, clearance in zip(trained.robot.feet, clearances, strict=True)
+    ]
 
     # On slopes
     rows: list[SlopeResultRow] = []
@@ -69,6 +85,10 @@ def run(config: EvalConfig, run: Run) -> Result:
             metrics[name] = Metric(
                 find_steepest_slope(rows, sign, config.speed), "degrees", ROBOTS_PER_SLOPE
             )
+
+    # On uneven terrain
+    terrain_rows = evaluate_terrains(config, trained, run)
+    metrics |= build_success_metrics(terrain_rows)
     protocol = {
         "asked_speed": config.speed,
         "samples": trained.samples,
@@ -82,7 +102,44 @@ def run(config: EvalConfig, run: Run) -> Result:
             "slopes"
         ),
     }
-    return Result(study=run.study, metrics=metrics, protocol=protocol, tables={"slopes": rows})
+    if terrain_rows:
+        protocol["terrain_success"] = SUCCESS_CRITERION
+    tables = {"slopes": rows, "feet": feet, "terrain": terrain_rows}
+    return Result(study=run.study, metrics=metrics, protocol=protocol, tables=tables)
+
+
+def build_gait_metrics(gait: GaitMetrics | None, num_robots: int) -> dict[str, Metric]:
+    """Convert the gait of the robots that did not fall to result metrics."""
+    return {
+        "foot_clearance": Metric(min(gait.foot_clearance_4) if gait else None, "m", num_robots),
+        "foot_slip": Metric(gait.foot_slip if gait else None, "m/s", num_robots),
+        "base_height": Metric(gait.base_height if gait else None, "m", num_robots),
+        "cost_of_transport": Metric(gait.cost_of_transport if gait else None, "", num_robots),
+    }
+
+
+def evaluate_terrains(
+    config: EvalConfig, trained: TrainedPolicy, run: Run
+) -> list[TerrainResultRow]:
+    """Measure the success rate of each terrain type and step height, if that is requested."""
+    if config.terrain is False or (config.terrain is None and trained.config.terrain == "flat"):
+        return []
+    cases = list(itertools.product(STEPPED_TERRAIN_TYPES, sorted(set(config.step_heights))))
+    rows = []
+    for index, (terrain_type, step_height) in enumerate(cases):
+        text = f"{TERRAIN_TITLES[terrain_type]}, {100 * step_height:g} cm"
+        run.reporter.progress(index, len(cases), text)
+        rows.append(
+            evaluate_traversal(
+                trained,
+                terrain_type,
+                step_height,
+                num_robots=config.terrain_envs,
+                speed=config.speed,
+                seed=config.seed,
+            )
+        )
+    return rows
 
 
 def evaluate_slopes(trained: TrainedPolicy, speed: float, seed: int) -> list[SlopeResultRow]:

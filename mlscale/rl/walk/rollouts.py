@@ -13,6 +13,7 @@ import numpy as np
 
 from mlscale.rl.robots.motion import pack_motion
 from mlscale.rl.robots.robot import CONTROL_STEP_S
+from mlscale.rl.walk.gait import GaitMetrics, GaitRecorder
 from mlscale.rl.walk.observations import FLAT_LAYOUT, ObservationLayout
 from mlscale.rl.walk.robot_batch import RobotBatch
 
@@ -143,25 +144,31 @@ class TrackingStats:
         speed_N: Mean forward speed in m/s after the settling time; NaN for robots that fell.
         tracking_N: Mean velocity tracking reward (at most 1); 0 for robots that fell.
         fell_N: Whether each robot fell.
+        gait: Gait of the robots that did not fall; None if all fell.
     """
 
     speed_N: NDArray[np.float64]
     tracking_N: NDArray[np.float64]
     fell_N: NDArray[np.bool_]
+    gait: GaitMetrics | None
 
 
 def evaluate_tracking(
     robots: RobotBatch, policy: Policy, command: VelocityCommand
 ) -> TrackingStats:
-    """Roll out the policy on a forward command and measure speed, tracking reward and falls."""
+    """Roll out the policy on a forward command and measure speed, tracking, falls and gait."""
     from mlscale.rl.walk.rewards import compute_tracking_reward
 
     num = len(robots.commands_N3)
     speed_sum_N, tracking_N, fell_N = np.zeros(num), np.zeros(num), np.zeros(num, bool)
     first_step = round(SETTLING_TIME_S / CONTROL_STEP_S)
+    recorder = GaitRecorder(robots)
     for step, _ in enumerate(follow_commands(robots, policy, [command])):
         fell_N |= robots.fallen_N.numpy()
+        if step == first_step - 1:
+            recorder = GaitRecorder(robots)
         if step >= first_step:
+            recorder.record_step()
             velocity_N2 = robots.body_frame.velocity_N3[:, :2]
             error_N = (robots.commands_N3[:, :2] - velocity_N2).square().sum(dim=1)
             speed_sum_N += velocity_N2[:, 0].double().numpy()
@@ -171,4 +178,5 @@ def evaluate_tracking(
         speed_N=np.where(fell_N, np.nan, speed_sum_N / num_steps),
         tracking_N=np.where(fell_N, 0.0, tracking_N / num_steps),
         fell_N=fell_N,
+        gait=recorder.compute_metrics(~fell_N),
     )

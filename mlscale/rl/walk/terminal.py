@@ -27,8 +27,9 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
 
 
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize an evaluation, with one row per slope."""
+    """Summarize an evaluation, with one row per slope and per terrain type and step height."""
     from mlscale.rl.walk.evaluate import build_slopes_table
+    from mlscale.rl.walk.traversal import build_terrain_table
 
     yield from _summarize_metrics(document)
     rows, protocol = document["tables"].get("slopes"), document["protocol"]
@@ -36,6 +37,10 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
         yield ""
         yield short_table(build_slopes_table(rows))
         yield f"a slope passes if {protocol['managed_slopes']}"
+    if terrain_rows := document["tables"].get("terrain"):
+        yield ""
+        yield short_table(build_terrain_table(terrain_rows))
+        yield f"a robot succeeds if it {protocol['terrain_success']}"
 
 
 def summarize_watch(document: Document) -> Iterator[SummaryBlock]:

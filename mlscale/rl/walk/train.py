@@ -13,7 +13,7 @@ from mlscale.core.devices import describe_compute_setup, resolve_device, set_tor
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
-from mlscale.rl.walk.evaluate import finite_mean
+from mlscale.rl.walk.evaluate import build_gait_metrics, finite_mean
 from mlscale.rl.walk.report import write_report
 from mlscale.rl.walk.robot_source import load_robot
 from mlscale.rl.walk.rollouts import (
@@ -22,7 +22,14 @@ from mlscale.rl.walk.rollouts import (
     evaluate_tracking,
     spawn_robots,
 )
+from mlscale.rl.walk.terrains import TERRAIN_PROPORTIONS
+from mlscale.rl.walk.trained import TrainedPolicy
 from mlscale.rl.walk.trainer import PpoTrainer
+from mlscale.rl.walk.traversal import (
+    STEPPED_TERRAIN_TYPES,
+    build_success_metrics,
+    evaluate_traversal,
+)
 from mlscale.rl.walk.warm_start import copy_networks, load_warm_start
 
 if TYPE_CHECKING:
@@ -34,6 +41,9 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.config import TrainConfig
 
 NUM_AVERAGED_UPDATES = 10
+NUM_TERRAIN_EVAL_ROBOTS = 32
+EVAL_STEP_HEIGHT_FRACTION = 0.8
+"""Step height of the final evaluation, relative to the top curriculum level: 10 cm by default."""
 NUM_EVAL_ROBOTS, EVAL_VELOCITY_COMMAND = (
     64,
     VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0),
@@ -63,6 +73,8 @@ def run(config: TrainConfig, run: Run) -> Result:
         run.reporter.progress(
             0, last_step, "compiling physics kernels (first run on this GPU only)"
         )
+    for difference in robot.differences:
+        run.reporter.note(f"robot import: {difference}")
     trainer = PpoTrainer(config, robot, run.log, config.threads, run.device)
     if source is not None:
         copy_networks(source, trainer.networks, config)
@@ -82,20 +94,41 @@ def run(config: TrainConfig, run: Run) -> Result:
         raise
     cpu_s = reporting.cpu_s()
 
-    # Evaluate the final policy without exploration noise.
     policy = trainer.policy()
-    stats = evaluate_tracking(
-        spawn_robots(robot, NUM_EVAL_ROBOTS, [0.0], layout=trainer.layout, threads=config.threads),
-        policy,
-        EVAL_VELOCITY_COMMAND,
-    )
-    metrics = {
-        "speed_at_0.5": Metric(finite_mean(stats.speed_N), "m/s", NUM_EVAL_ROBOTS),
-        "fell": Metric(float(stats.fell_N.sum()), f"of {NUM_EVAL_ROBOTS} in 10 s", NUM_EVAL_ROBOTS),
-    }
+    trained = TrainedPolicy(config, trainer.step, robot, policy, trainer.networks.critic)
+    metrics = evaluate_final_policy(trained)
     result = build_train_result(config, run, robot, "complete", cpu_s, metrics)
     write_report(run, result, robot, policy, config)
     return result
+
+
+def evaluate_final_policy(trained: TrainedPolicy) -> dict[str, Metric]:
+    """Evaluate a few robots without exploration noise, on flat ground and the training terrains."""
+    config = trained.config
+    robots = spawn_robots(
+        trained.robot, NUM_EVAL_ROBOTS, [0.0], layout=trained.layout, threads=config.threads
+    )
+    stats = evaluate_tracking(robots, trained.policy, EVAL_VELOCITY_COMMAND)
+    gait_metrics = build_gait_metrics(stats.gait, int((~stats.fell_N).sum()))
+    rows = [
+        evaluate_traversal(
+            trained,
+            terrain_type,
+            EVAL_STEP_HEIGHT_FRACTION * config.ground.max_step_height,
+            num_robots=NUM_TERRAIN_EVAL_ROBOTS,
+            speed=EVAL_VELOCITY_COMMAND.velocity_3[0],
+            seed=0,
+            threads=config.threads,
+        )
+        for terrain_type in STEPPED_TERRAIN_TYPES
+        if terrain_type in TERRAIN_PROPORTIONS[config.terrain]
+    ]
+    return {
+        "speed_at_0.5": Metric(finite_mean(stats.speed_N), "m/s", NUM_EVAL_ROBOTS),
+        "fell": Metric(float(stats.fell_N.sum()), f"of {NUM_EVAL_ROBOTS} in 10 s", NUM_EVAL_ROBOTS),
+        "foot_clearance": gait_metrics["foot_clearance"],
+        **build_success_metrics(rows),
+    }
 
 
 def resolve_sim_device(name: str) -> str:
@@ -188,6 +221,10 @@ def build_train_result(
         "cpu_s": round(cpu_s, 1),
         "speeds": f"measured without action noise, after the first {SETTLING_TIME_S:g} s",
     }
+    if config.terrain != "flat":
+        protocol["terrain"] = config.terrain
+    if robot.differences:
+        protocol["robot_differences"] = list(robot.differences)
     return Result(
         study=run.study, metrics={**averages, **(metrics or {})}, protocol=protocol, status=status
     )
