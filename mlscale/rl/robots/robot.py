@@ -41,7 +41,7 @@ class Robot:
         home_19: Standing pose as `qpos`: base position (3), quaternion (4), joint angles (12).
         stiffness_12: Proportional gains, in N m/rad.
         damping_12: Derivative gains, in N m s/rad, excluding passive joint damping.
-        torque_12: Torque limits, in N m; the smaller magnitude if a limit is asymmetric.
+        torque_12: Torque limits, in N m; the upper one if a range is asymmetric.
         foot_radius_4: Height of each foot geom's center above its lowest point in the home pose.
         differences: How an imported robot differs from its original file, one line each.
     """
@@ -112,7 +112,7 @@ def parse_robot(xml: str) -> Robot:
         home_19=model.key("home").qpos.copy(),
         stiffness_12=model.actuator_gainprm[:, 0].copy(),
         damping_12=-model.actuator_biasprm[:, 2],
-        torque_12=np.where(unlimited, np.inf, np.abs(model.actuator_forcerange).min(axis=1)),
+        torque_12=np.where(unlimited, np.inf, model.actuator_forcerange[:, 1]),
         foot_radius_4=np.array([compute_geom_depth(model, data, model.geom(n).id) for n in feet]),
         differences=_read_differences(model),
     )
