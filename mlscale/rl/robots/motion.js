@@ -1,27 +1,55 @@
-// Plays recorded robot motions on a canvas. See motion.py for the data format.
+// Plays recorded robot motions on a canvas. See motion.py for the data format and motion_scene.js
+// for the drawing.
 
-const VIEW_M = 1.5; // width of the view in meters
-const TILE_M = 0.25;
-const LEGS = [0, 1, 2, 3];
+const NUM_KEYPOINTS = 17;
+const CAMERA_SMOOTHING_S = 0.6;
+const FLAT_TERRAIN = { cell: 0.25, origin: [0, 0], shape: [1, 1], heights: "AAA=" };
+
+// Decodes base64 little-endian int16 millimeters to meters.
+function decodeLengths(text) {
+  const view = new DataView(Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0)).buffer);
+  return Array.from({ length: view.byteLength / 2 }, (_, k) => view.getInt16(2 * k, true) / 1000);
+}
+
+function unpackTerrain({ cell, origin, shape, heights }) {
+  const values = decodeLengths(heights);
+  const clamp = (index, axis) => Math.min(shape[axis] - 1, Math.max(0, index));
+  const heightOf = (i, j) => values[clamp(i, 0) * shape[1] + clamp(j, 1)];
+  const cellAt = (x, y) => [x, y].map((value, c) => Math.floor((value - origin[c]) / cell));
+  return { cell, origin, heightOf, cellAt, isFlat: values.every((value) => value === values[0]) };
+}
 
 function unpack(motion) {
-  const bytes = Uint8Array.from(atob(motion.points), (letter) => letter.charCodeAt(0));
-  const view = new DataView(bytes.buffer);
-  const valuesPerFrame = bytes.length / 2 / motion.num;
-  const [cos, sin] = [Math.cos(motion.slope), Math.sin(motion.slope)];
-  const at = (t, k) => {
-    const [x, y, z] = [0, 1, 2].map((c) => view.getInt16(2 * (t * valuesPerFrame + 3 * k + c), true) / 1000);
-    return [x, y, z, cos, sin];
-  };
+  const values = decodeLengths(motion.points);
+  const pointAt = (t, k) => values.slice(3 * (t * NUM_KEYPOINTS + k), 3 * (t * NUM_KEYPOINTS + k + 1));
+  const pointsAt = (t) => Array.from({ length: NUM_KEYPOINTS }, (_, k) => pointAt(t, k));
   const isDown = (t, leg) => (parseInt(motion.down[t], 16) >> leg) & 1;
-  return { ...motion, at, isDown };
+  const terrain = unpackTerrain(motion.terrain ?? FLAT_TERRAIN);
+  // The camera follows a triangular moving average of the ground height below the base.
+  const below = Array.from({ length: motion.num }, (_, t) => terrain.heightOf(...terrain.cellAt(...pointAt(t, 0))));
+  const span = Math.ceil(CAMERA_SMOOTHING_S * motion.fps);
+  const groundHeights = below.map((_, t) => {
+    let sum = 0;
+    for (let by = -span; by <= span; by += 1) {
+      sum += (span - Math.abs(by)) * below[Math.min(motion.num - 1, Math.max(0, t + by))];
+    }
+    return sum / span ** 2;
+  });
+  // Risers face downhill, so a descent is viewed from the front and anything else from behind.
+  const azimuth = below.at(-1) < below[0] - 0.1 ? 0.6 : -0.45;
+  return { ...motion, pointsAt, isDown, terrain, groundHeights, azimuth };
 }
 
 function colors(element) {
   const style = getComputedStyle(element);
   const named = (name) => style.getPropertyValue(name).trim();
-  return { page: named("--page"), tile: named("--raised"), line: named("--line"), ink: named("--ink"),
-    muted: named("--muted"), accent: named("--accent"), warn: named("--warn") };
+  const [page, ink] = ["--page", "--ink"].map((name) => named(name).match(/\w\w/g).map((hex) => parseInt(hex, 16)));
+  // In both themes, the ground is lit from above: risers are darker than tops.
+  const isDark = page[1] < ink[1];
+  const [topA, topB, riserX, riserY, edge] = (isDark ? [0.15, 0.18, 0.03, 0.075, 0.36] : [0.03, 0.065, 0.28, 0.18, 0.42])
+    .map((fraction) => lerp(page, ink, fraction));
+  return { page: named("--page"), ink: named("--ink"), muted: named("--muted"), accent: named("--accent"), warn: named("--warn"),
+    ground: { page, tops: [topA, topB], risers: [riserX, riserY], edge, shadowOpacity: isDark ? 0.45 : 0.2 } };
 }
 
 function resizeCanvas(canvas, height) {
@@ -35,84 +63,6 @@ function resizeCanvas(canvas, height) {
   const ctx = canvas.getContext("2d");
   ctx.setTransform(scale, 0, 0, scale, 0, 0);
   return [ctx, width];
-}
-
-// Returns a projection from floor coordinates to [x, y, depth] in pixels that tracks the base.
-function camera(base, angle, width, height) {
-  const scale = width / VIEW_M;
-  const [turnCos, turnSin, lift] = [Math.cos(angle), Math.sin(angle), 0.32];
-  const tilted = ([x, y, z, cos, sin]) => [x * cos - z * sin, y, x * sin + z * cos];
-  const center = tilted([base[0], base[1], 0.16, base[3], base[4]]);
-  return (point) => {
-    const [x, y, z] = tilted([...point.slice(0, 3), base[3], base[4]]).map((value, c) => value - center[c]);
-    const across = x * turnCos + y * turnSin;
-    const away = -x * turnSin + y * turnCos;
-    const zoom = scale / (1 + 0.12 * away);
-    return [width / 2 + zoom * across, height / 2 - zoom * (z * Math.cos(lift) + away * Math.sin(lift)), away];
-  };
-}
-
-function drawFloor(ctx, project, base, color) {
-  const [left, near] = [base[0], base[1]].map((value) => Math.floor(value / TILE_M));
-  ctx.fillStyle = color.tile;
-  for (let i = left - 5; i <= left + 6; i += 1) {
-    for (let j = near - 5; j <= near + 6; j += 1) {
-      if ((i + j) % 2) continue;
-      const corners = [[i, j], [i + 1, j], [i + 1, j + 1], [i, j + 1]];
-      ctx.beginPath();
-      for (const [a, b] of corners) ctx.lineTo(...project([a * TILE_M, b * TILE_M, 0]).slice(0, 2));
-      ctx.fill();
-    }
-  }
-}
-
-function drawRobot(ctx, project, motion, t, color, width) {
-  const points = Array.from({ length: 17 }, (_, k) => motion.at(t, k));
-  const projected = points.map(project);
-  const unit = width / VIEW_M;
-  const stroke = (indices, thickness, shade) => {
-    ctx.strokeStyle = shade;
-    ctx.lineWidth = thickness * unit;
-    ctx.beginPath();
-    for (const k of indices) ctx.lineTo(projected[k][0], projected[k][1]);
-    ctx.stroke();
-  };
-  ctx.lineCap = ctx.lineJoin = "round";
-  ctx.fillStyle = color.line;
-  for (const leg of LEGS) { // shadows indicate foot height
-    const [x, y] = project([points[4 + 4 * leg][0], points[4 + 4 * leg][1], 0]);
-    ctx.beginPath();
-    ctx.ellipse(x, y, 0.04 * unit, 0.018 * unit, 0, 0, 7);
-    ctx.fill();
-  }
-  const parts = LEGS.map((leg) => [projected[2 + 4 * leg][2], () => {
-    const first = 1 + 4 * leg;
-    stroke([first, first + 1], 0.05, color.muted);
-    stroke([first + 1, first + 2], 0.045, color.muted);
-    stroke([first + 2, first + 3], 0.028, color.muted);
-    ctx.fillStyle = motion.isDown(t, leg) ? color.warn : color.muted;
-    ctx.beginPath();
-    ctx.arc(projected[first + 3][0], projected[first + 3][1], 0.026 * unit, 0, 7);
-    ctx.fill();
-  }]);
-  parts.push([projected[0][2], () => {
-    // Draw the torso between the hips and mark its front.
-    const front = [0, 1, 2].map((c) => (points[1][c] + points[5][c]) / 2);
-    const nose = front.map((value, c) => value + 0.25 * (value - points[0][c]));
-    const [x, y] = project(nose);
-    ctx.fillStyle = ctx.strokeStyle = color.accent;
-    ctx.lineWidth = 0.09 * unit;
-    ctx.beginPath();
-    for (const k of [1, 5, 13, 9]) ctx.lineTo(projected[k][0], projected[k][1]);
-    ctx.closePath();
-    ctx.fill();
-    ctx.stroke();
-    ctx.fillStyle = color.ink;
-    ctx.beginPath();
-    ctx.arc(x, y, 0.028 * unit, 0, 7);
-    ctx.fill();
-  }]);
-  for (const [, paint] of parts.sort((a, b) => b[0] - a[0])) paint();
 }
 
 function drawGait(canvas, motion, t, color) {
@@ -147,7 +97,7 @@ function robotPlayer(element) {
   const button = make("button", controls, { type: "button" });
   const text = make("output", controls);
   const gait = make("canvas", element, { className: "gait" });
-  let [motion, shown, angle, time, last, frameAt] = [null, {}, -0.45, 0, null, null];
+  let [motion, shown, angle, time, last, frameAt] = [null, {}, 0, 0, null, null];
   let isPlaying = !window.matchMedia("(prefers-reduced-motion: reduce)").matches;
 
   const draw = () => {
@@ -156,14 +106,7 @@ function robotPlayer(element) {
     const t = Math.floor(time * motion.fps) % motion.num;
     const height = Math.min(420, Math.max(200, 0.5 * view.clientWidth));
     const [ctx, width] = resizeCanvas(view, height);
-    ctx.fillStyle = color.page;
-    ctx.fillRect(0, 0, width, height);
-    const base = motion.at(t, 0);
-    const across = Math.min(width, 1.9 * height);
-    const centered = camera(base, angle, across, height);
-    const project = (point) => { const [x, y, away] = centered(point); return [x + (width - across) / 2, y, away]; };
-    drawFloor(ctx, project, base, color);
-    drawRobot(ctx, project, motion, t, color, across);
+    drawScene(ctx, motion, t, angle + motion.azimuth, color, width, height);
     const starts = Object.keys(motion.texts).map(Number).filter((start) => start <= t);
     const caption = starts.length ? motion.texts[Math.max(...starts)] : "";
     const clock = `${(t / motion.fps).toFixed(1)} s`;

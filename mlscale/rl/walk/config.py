@@ -326,8 +326,39 @@ class WatchConfig(SeededConfig):
     """Configuration of `mlscale walk watch`."""
 
     run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
+    terrain: Literal["flat", "stairs-up", "stairs-down", "rough", "obstacles"] | None = opt(
+        None,
+        help=(
+            "Ground to walk on; --seed selects the layout. Default: a terrain that the policy was "
+            "trained on, or flat with --slope."
+        ),
+    )
+    step_height: float | None = opt(
+        None,
+        help=(
+            "Step height of the terrain, in meters. Default: 0.1, or 80% of the run's "
+            "ground.max_step_height if that was changed."
+        ),
+        gt=0,
+        le=1,
+    )
     slope: float = opt(0.0, help="Ground slope in degrees; positive is uphill.", ge=-45, le=45)
     format: Literal["mp4", "gif"] = opt("mp4", help="Video format (requires the 'video' extra).")
+
+    def __post_init__(self) -> None:
+        """Validate the field ranges and that the options describe a single ground."""
+        validate_fields(self)
+        if self.slope and self.terrain not in (None, "flat"):
+            raise UserError(
+                f"--slope cannot be combined with --terrain {self.terrain}",
+                "a slope is a tilted plane; omit one of the two options",
+            )
+        if self.step_height is not None and (self.slope or self.terrain == "flat"):
+            option = "--slope" if self.slope else "--terrain flat"
+            raise UserError(
+                f"--step-height cannot be combined with {option}",
+                "a plane has no steps; omit one of the two options",
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -15,9 +14,8 @@ from mlscale.core.report.units import format_unit
 from mlscale.core.safe_text import format_shell_command
 from mlscale.core.trust import format_resume_command
 from mlscale.rl.robots.motion import build_motion_widget
-from mlscale.rl.walk.metrics import METRIC_TITLES, format_metric
-from mlscale.rl.walk.observations import ObservationLayout
-from mlscale.rl.walk.rollouts import DEMO_COMMANDS, VelocityCommand, record_motion
+from mlscale.rl.walk.demos import record_motion, select_report_grounds
+from mlscale.rl.walk.metrics import METRIC_TITLES, TERRAIN_TITLES, format_metric
 
 if TYPE_CHECKING:
     from mlscale.core.results import Result
@@ -35,6 +33,13 @@ CURVE_PANELS = (
     ),
     Panel("Mean slope curriculum level", {"slope_level": "level"}),
     Panel(
+        "Mean terrain curriculum level",
+        {
+            "terrain_level": "all",
+            **{f"terrain_level/{name}": title for name, title in TERRAIN_TITLES.items()},
+        },
+    ),
+    Panel(
         "Base motion penalties, per second",
         {"bouncing": "vertical velocity", "rolling": "roll and pitch rate", "tilt": "tilt"},
     ),
@@ -42,12 +47,17 @@ CURVE_PANELS = (
         "Joint penalties, per second",
         {"jerks": "acceleration", "changes": "action rate", "torques": "torque"},
     ),
+    Panel(
+        "Gait penalties, per second",
+        {
+            "clearance": "foot clearance",
+            "slip": "foot slip",
+            "base_height": "base height",
+            "collisions": "collisions",
+        },
+    ),
     Panel("Standard deviation of the action noise", {"noise": "noise"}),
     Panel("Learning rate", {"lr": "learning rate"}),
-)
-DEMO_SLOPES = {"10 degrees uphill": 10, "10 degrees downhill": -10}
-SLOPE_DEMO_COMMANDS = (
-    VelocityCommand(text="forward at 0.5 m/s", velocity_3=(0.5, 0, 0), length_s=8),
 )
 
 
@@ -57,15 +67,8 @@ def write_report(
     """Write `report.html` for a complete or interrupted run; do nothing without a run directory."""
     if run.path is None:
         return
-    layout = ObservationLayout.from_config(config)
-    motions = {
-        "flat ground": record_motion(robot, policy, DEMO_COMMANDS[config.commands], layout=layout)
-    }
-    if config.slopes:
-        for title, slope in DEMO_SLOPES.items():
-            motions[title] = record_motion(
-                robot, policy, SLOPE_DEMO_COMMANDS, math.radians(slope), layout=layout
-            )
+    grounds = select_report_grounds(config, run.records[-1] if run.records else {}, result.metrics)
+    motions = {ground.title: record_motion(robot, policy, config, ground) for ground in grounds}
     sections = [Section("Trained policy", (build_motion_widget("walk", motions),))]
     sections += _build_curves_section(run)
     sections += [

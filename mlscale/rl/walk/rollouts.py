@@ -1,17 +1,15 @@
 """Rollouts of a trained policy on scripted commands, for evaluation and report animations.
 
-Actions are the policy's means, so only the initial poses are random. Shape suffixes: N robots; T
-frames.
+Actions are the policy's means, so only the initial poses are random. Shape suffixes: N robots.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.rl.robots.motion import pack_motion
 from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.walk.gait import GaitMetrics, GaitRecorder
 from mlscale.rl.walk.observations import FLAT_LAYOUT, ObservationLayout
@@ -25,12 +23,9 @@ if TYPE_CHECKING:
 
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.robots.terrain import Terrain
-    from mlscale.rl.walk.config import CommandMode
 
     Policy = Callable[[Tensor], Tensor]
 
-STEPS_PER_FRAME = 2
-"""Control steps between two recorded frames."""
 SETTLING_TIME_S = 2.0
 """Seconds to wait after the start of a rollout before measuring speeds."""
 
@@ -55,20 +50,6 @@ class VelocityCommand:
         return round(self.length_s / CONTROL_STEP_S)
 
 
-DEMO_COMMANDS: dict[CommandMode, tuple[VelocityCommand, ...]] = {
-    "forward": (
-        VelocityCommand(text="forward at 0.4 m/s", velocity_3=(0.4, 0, 0)),
-        VelocityCommand(text="forward at 0.7 m/s", velocity_3=(0.7, 0, 0)),
-        VelocityCommand(text="forward at 1 m/s", velocity_3=(1.0, 0, 0)),
-    ),
-    "any": (
-        VelocityCommand(text="forward at 0.8 m/s", velocity_3=(0.8, 0, 0)),
-        VelocityCommand(text="to the left at 0.5 m/s", velocity_3=(0, 0.5, 0)),
-        VelocityCommand(text="turn at 1 rad/s, forward at 0.4 m/s", velocity_3=(0.4, 0, 1.0)),
-    ),
-}
-
-
 def follow_commands(
     robots: RobotBatch, policy: Policy, commands: Sequence[VelocityCommand]
 ) -> Iterator[VelocityCommand]:
@@ -81,40 +62,6 @@ def follow_commands(
             with torch.no_grad():
                 robots.step(policy(robots.observe()))
             yield command
-
-
-def record_motion(
-    robot: Robot,
-    policy: Policy,
-    commands: Sequence[VelocityCommand],
-    slope: float = 0.0,
-    *,
-    layout: ObservationLayout = FLAT_LAYOUT,
-) -> dict[str, Any]:
-    """Record one robot following a sequence of commands, serialized with `pack_motion`.
-
-    `slope` is in radians, uphill along x.
-    """
-    robots = spawn_robots(robot, 1, [slope], layout=layout)
-    positions: list[NDArray[np.float64]] = []
-    contacts: list[NDArray[np.bool_]] = []
-    captions: dict[int, str] = {}
-    last = None
-    for step, command in enumerate(follow_commands(robots, policy, commands)):
-        if step % STEPS_PER_FRAME:
-            continue
-        if command is not last:
-            captions[len(positions)], last = command.text, command
-        positions.append(robots.physics.states.qpos()[0].double().numpy())
-        contacts.append(robots.physics.states.contacts_N4[0].numpy())
-    return pack_motion(
-        robot,
-        np.array(positions),
-        np.array(contacts),
-        fps=1 / (STEPS_PER_FRAME * CONTROL_STEP_S),
-        slope=slope,
-        captions=captions,
-    )
 
 
 def spawn_robots(

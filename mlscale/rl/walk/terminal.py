@@ -44,9 +44,16 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
 
 
 def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the recorded video's file name and duration."""
-    video = document["tables"]["film"]
+    """Summarize the recorded video's file name and duration, its terrain, and any fall."""
+    from mlscale.rl.walk.metrics import TERRAIN_TITLES
+
+    video, protocol = document["tables"]["film"], document["protocol"]
     yield f"{document['artifacts'][0]}: {video['length_s']:.1f} s"
+    if "terrain" in protocol:
+        title = TERRAIN_TITLES[protocol["terrain"]]
+        yield f"terrain: {title}, {100 * protocol['step_height_m']:.3g} cm"
+    if document["metrics"]["fell"]["value"]:
+        yield "the robot fell"
 
 
 def summarize_export(document: Document) -> Iterator[SummaryBlock]:

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.devices import set_torch_threads
+from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
-from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.robots.video import configure_opengl, render_frames
-from mlscale.rl.walk.rollouts import DEMO_COMMANDS, STEPS_PER_FRAME, follow_commands, spawn_robots
+from mlscale.rl.walk.demos import (
+    DEMO_COMMANDS,
+    DEMO_FPS,
+    MAX_DEMO_LEVEL,
+    TRAVERSAL_COMMANDS,
+    DemoGround,
+    compute_step_height,
+    get_stepped_terrain_types,
+    record_demo,
+)
 from mlscale.rl.walk.trained import load_trained_policy
 
 if TYPE_CHECKING:
@@ -20,45 +28,63 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.core.runs import Run
-    from mlscale.rl.walk.config import WatchConfig
+    from mlscale.rl.robots.terrain import TerrainType
+    from mlscale.rl.walk.config import TrainConfig, WatchConfig
 
 
 def run(config: WatchConfig, run: Run) -> Result:
-    """Record a video of the same command sequence that the training report animates.
+    """Record a video of one robot on flat ground, a slope or uneven terrain.
 
     Raises:
-        UserError: The source is not a `walk train` run or has no checkpoint, the `video` extra is
-            not installed, or OpenGL is unavailable.
+        UserError: The source is not a `walk train` run or has no checkpoint, there is no terrain
+            for the step height, the `video` extra is not installed, or OpenGL is unavailable.
         WorkFailed: The video could not be written.
     """
     configure_opengl()
     check_video_format(config.format)
     set_torch_threads()
     trained = load_trained_policy(config.run)
-    slope, commands = math.radians(config.slope), DEMO_COMMANDS[trained.config.commands]
-    num_steps = sum(command.steps for command in commands)
-    robots = spawn_robots(trained.robot, 1, [slope], layout=trained.layout)
-    captions, speeds = [], []
-
-    def positions() -> Iterator[NDArray[np.float64]]:
-        for step, command in enumerate(follow_commands(robots, trained.policy, commands)):
-            if step % STEPS_PER_FRAME == 0:
-                captions.append(command.text)
-                speeds.append(float(robots.body_frame.velocity_N3[0, :2].norm()))
-                run.reporter.progress(step, num_steps, command.text)
-                yield robots.physics.states.qpos()[0].double().numpy()
+    ground = resolve_ground(config, trained.config)
+    commands = TRAVERSAL_COMMANDS if ground.terrain else DEMO_COMMANDS[trained.config.commands]
+    demo = record_demo(trained.robot, trained.policy, trained.config, ground, commands, config.seed)
 
     def frames() -> Iterator[NDArray[np.uint8]]:
-        slope_label = f"{config.slope:g} degrees " + ("uphill" if config.slope > 0 else "downhill")
-        for frame in render_frames(trained.robot, positions(), slope):
-            ground = slope_label.replace("-", "") if slope else "flat ground"
-            yield add_frame_caption(frame, [(captions[-1], f"{speeds[-1]:.1f} m/s"), (ground, "")])
+        rendered = render_frames(trained.robot, demo.qpos_T19, ground.slope, demo.tile)
+        for t, frame in enumerate(rendered):
+            run.reporter.progress(t, len(demo.captions), demo.captions[t])
+            rows = [(demo.captions[t], f"{demo.speed_T[t]:.1f} m/s"), (ground.title, "")]
+            yield add_frame_caption(frame, rows)
 
-    fps = 1 / (STEPS_PER_FRAME * CONTROL_STEP_S)
-    video = save_run_video(run, frames(), config.format, fps)
+    video = save_run_video(run, frames(), config.format, DEMO_FPS)
+    protocol: dict[str, Any] = {"samples": trained.samples, "slope_degrees": config.slope}
+    if ground.terrain is not None:
+        protocol |= {"terrain": ground.terrain, "step_height_m": ground.step_height}
     return Result(
         study=run.study,
-        metrics={"fell": Metric(float(robots.fallen_N[0]), "of 1", 1)},
-        protocol={"samples": trained.samples, "slope_degrees": config.slope},
-        tables={"film": video.to_result_dict(fps)},
+        metrics={"fell": Metric(float(demo.fall_time_s is not None), "of 1", 1)},
+        protocol=protocol,
+        tables={"film": video.to_result_dict(DEMO_FPS)},
     )
+
+
+def resolve_ground(config: WatchConfig, train_config: TrainConfig) -> DemoGround:
+    """Select the ground of the video, by default the first terrain type that the run trained on.
+
+    Raises:
+        UserError: A step height is given, but the ground defaults to flat.
+    """
+    if config.slope or config.terrain == "flat":
+        return DemoGround(slope_degrees=config.slope)
+    if config.terrain is not None:
+        terrain = cast("TerrainType", config.terrain.replace("-", "_"))
+    elif trained_types := get_stepped_terrain_types(train_config):
+        terrain = trained_types[0]
+    elif config.step_height is None:
+        return DemoGround()
+    else:
+        raise UserError(
+            f"--step-height requires uneven terrain, but {config.run} was trained without it",
+            "add --terrain stairs-up, stairs-down, rough or obstacles",
+        )
+    step_height = config.step_height or compute_step_height(train_config, MAX_DEMO_LEVEL)
+    return DemoGround(terrain=terrain, step_height=step_height)
