@@ -120,9 +120,10 @@ function robotPlayer(element) {
   };
   const tick = (now) => {
     if (isPlaying && motion && element.isConnected) {
+      const previousFrame = Math.floor(time * motion.fps);
       if (last !== null) time += Math.min(0.1, (now - last) / 1000);
       last = now;
-      draw();
+      if (Math.floor(time * motion.fps) !== previousFrame) draw();
     }
     requestAnimationFrame(tick);
   };
@@ -146,6 +147,7 @@ function robotPlayer(element) {
   gait.addEventListener("pointerdown", scrub);
   gait.addEventListener("pointermove", scrub);
   new ResizeObserver(draw).observe(view);
+  window.matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
   setPlaying(isPlaying);
   requestAnimationFrame(tick);
   return {
