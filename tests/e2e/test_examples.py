@@ -40,5 +40,7 @@ def test_example_commands_succeed(script, tmp_path):
         if arguments[0] == "rl":  # Each command reaches the goal, which an untrained agent cannot.
             metrics = json.loads(completed.stdout)["metrics"]
             assert (metrics.get("successes") or metrics["mbe/goals"])["value"] > 0, command
+        elif arguments[0] == "walk":  # tests/unit/rl/walk/test_run_policy.py checks the results.
+            assert json.loads(completed.stdout)["status"] == "complete", command
         elif json_flag:  # An untrained model's loss is about 1.4 on regression and 0.7 on tagging.
             assert json.loads(completed.stdout)["metrics"]["test_loss"]["value"] < 0.4, command

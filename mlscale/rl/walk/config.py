@@ -14,6 +14,7 @@ CommandMode = Literal["forward", "any"]
 RandomizationName = Literal["friction", "mass", "pushes", "noise"]
 TerrainName = Literal["flat", "rough", "stairs", "obstacles", "mixed"]
 EngineName = Literal["local", "ray"]
+ExportLayout = Literal["mlscale", "mjlab"]
 
 MAX_SCAN_GRID_SIDE = 64
 
@@ -366,6 +367,10 @@ class ExportConfig(SeededConfig):
     """Configuration of `mlscale walk export`."""
 
     run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
+    layout: ExportLayout = opt(
+        "mlscale",
+        help="Convention for the ONNX tensor names, observation order and height scan.",
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.summary import (
     Document,
-    StyledText,
     SummaryBlock,
     metrics_table,
     short_table,
@@ -57,9 +56,27 @@ def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
 
 
 def summarize_export(document: Document) -> Iterator[SummaryBlock]:
-    """List the controller metadata of the exported ONNX policy."""
-    for name, text in document["tables"]["metadata"].items():
-        yield StyledText(f"{name}: {text}", wrap=False)
+    """Summarize an exported policy's tensors and joint controllers."""
+    protocol, metadata = document["protocol"], document["tables"]["metadata"]
+    names = metadata["observation_names"].split(",")
+    # Stored exports may lack the term sizes, the torque limits and the control period.
+    if sizes := metadata.get("observation_terms_size"):
+        names = [f"{name}[{size}]" for name, size in zip(names, sizes.split(","), strict=True)]
+    yield f"input '{protocol['input']}': {', '.join(names)}"
+    yield f"output '{protocol['output']}': {metadata['joint_names'].replace(',', ', ')}"
+    for key, unit in (
+        ("joint_stiffness", "N m/rad"),
+        ("joint_damping", "N m s/rad"),
+        ("joint_passive_damping", "N m s/rad"),
+        ("joint_torque_max", "N m"),
+        ("action_scale", "rad"),
+        ("control_dt", "s"),
+    ):
+        if key in metadata:
+            values = [float(value) for value in metadata[key].split(",")]
+            bounds = dict.fromkeys(f"{value:.4g}" for value in (min(values), max(values)))
+            yield f"{key}: {' to '.join(bounds)} {unit}"
+    yield "all controller settings are in the ONNX metadata and in result.json"
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
