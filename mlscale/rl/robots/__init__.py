@@ -1,7 +1,7 @@
 """Quadruped simulation shared by `mlscale walk` and `mlscale qd`.
 
 - `robot`: the robot model and its properties; `load_default_robot()` is the built-in quadruped.
-- `prepare`: conversion of a third-party quadruped's MJCF to the supported form.
+- `prepare`: import of a third-party quadruped's MJCF or URDF; `importer` holds its steps.
 - `physics`: the batched physics interface and its MuJoCo CPU backend.
 - `warp_physics`: the MuJoCo Warp GPU backend.
 - `terrain`: stairs, rough ground and obstacles as a table of column heights.

@@ -43,7 +43,7 @@ def prepare_robot(
     path: Path,
     *,
     feet: tuple[str, ...] = (),
-    gains: PdGains = PdGains(),
+    gains: PdGains | None = None,
     home_pose: tuple[float, ...] = (),
 ) -> Robot:
     """Import a quadruped from an MJCF or URDF file.
@@ -51,7 +51,7 @@ def prepare_robot(
     Args:
         path: Path of the robot's file, or of a scene that includes it.
         feet: Names of the foot geoms or links. Default: the lowest geom of each leg.
-        gains: PD gains applied to all joints.
+        gains: PD gains applied to all joints. Default: the file's, or derived from the mass.
         home_pose: Standing joint angles in radians, three for every leg or all twelve. Default:
             the file's `home` keyframe.
 
@@ -67,7 +67,7 @@ def prepare_robot(
         raise UserError(f"robot file not found: {path}")
     mujoco.set_mju_user_warning(lambda _: None)  # avoids a log file in the working directory
     try:
-        return _import_robot(path, feet, gains, home_pose)
+        return _import_robot(path, feet, gains or PdGains(), home_pose)
     except UserError as error:
         raise UserError(f"{path}: {error.message}", error.hint) from None
 
@@ -134,7 +134,8 @@ def _check_standing(robot: Robot, data: MjData, *, is_stable: bool) -> None:
     if is_upright:
         names = format_names(model.geom(geom).name for geom in data.contact.geom[:, 1])
         raise UserError(
-            f"the robot rests on {names or 'nothing'} instead of its feet, {format_names(robot.feet)}",
+            f"the robot rests on {names or 'nothing'} instead of its feet, "
+            f"{format_names(robot.feet)}",
             f"check --feet and --home-pose, or adjust {gains}",
         )
     is_saturated_12 = np.abs(data.actuator_force) >= robot.torque_12

@@ -23,6 +23,8 @@ def load_robot(config: TrainConfig, run: Run) -> Robot:
         from mlscale.rl.robots.prepare import PdGains, prepare_robot
 
         gains = PdGains(stiffness=config.stiffness, damping=config.damping)
-        robot = prepare_robot(config.robot, feet=config.feet, gains=gains)
+        robot = prepare_robot(
+            config.robot, feet=config.feet, gains=gains, home_pose=config.home_pose
+        )
     run.write(ROBOT_FILE, robot.xml)
     return robot

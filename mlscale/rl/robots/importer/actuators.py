@@ -71,7 +71,7 @@ def convert_actuators(
         raise UserError(
             f"the robot has {NUM_JOINTS - len(passive)} actuated hinge joints; no joint actuator "
             f"drives {format_names(passive)}",
-            f"a quadruped needs an actuator on each of its {NUM_JOINTS} leg joints, or none at all; "
+            f"a quadruped needs an actuator on each of its {NUM_JOINTS} leg joints, or none; "
             "tendon and site transmissions are not supported",
         )
     default_stiffness = (

@@ -14,10 +14,10 @@ from mlscale.rl.robots.robot import NUM_FEET, NUM_JOINTS, compute_geom_depth
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from mujoco import MjData, MjModel
+    from mujoco import MjData, MjModel  # noqa: TC004 - the annotation is not evaluated
 
     from mlscale.rl.robots.importer.source import Keyframe, SourceModel
-    from mlscale.rl.robots.robot import Floats
+    from mlscale.rl.robots.robot import Floats  # noqa: TC004 - defined only for type checking
 
 JOINTS_PER_LEG = NUM_JOINTS // NUM_FEET
 HOME_KEYFRAME_NAMES = ("home", "stand", "standing")
@@ -81,8 +81,7 @@ def find_anatomy(
     base_7 = data.qpos[start : start + 7]
     if keyframe is not None:
         for joint in joints + locked:
-            if model.jnt_type[joint] != mujoco.mjtJoint.mjJNT_BALL:
-                data.qpos[model.jnt_qposadr[joint]] = keyframe.joints[model.joint(joint).name]
+            data.joint(joint).qpos[:] = keyframe.joints[model.joint(joint).name]
         if keyframe.base_7 is not None:
             base_7[:] = keyframe.base_7
     if home_pose:
@@ -94,8 +93,8 @@ def find_anatomy(
     height = -min(compute_geom_bottom(model, data, foot) for foot in foot_geoms)
     if data.geom_xpos[foot_geoms, 2].max() >= data.xanchor[joints[::JOINTS_PER_LEG], 2].min():
         raise UserError(
-            "the feet are not below the hips in the home pose",
-            "check the angles of --home-pose or the keyframe, and that the base's z axis points up",
+            f"the feet are not below the hips in {'--home-pose' if home_pose else 'its keyframe'}",
+            f"check that the base's z axis points up, and {HOME_POSE_HINT}",
         )
 
     differences = []
@@ -216,7 +215,7 @@ def _find_feet(
     for knee, shank in zip(knees, shanks, strict=True):
         if not shank:
             raise UserError(
-                f"no foot found: the link of joint {model.joint(knee).name!r} has no collision geom",
+                f"no foot found: there is no collision geom below joint {model.joint(knee).name}",
                 "add a collision sphere at the end of each leg",
             )
     if names:

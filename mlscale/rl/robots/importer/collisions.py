@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from mlscale.rl.robots.importer.anatomy import Anatomy
     from mlscale.rl.robots.importer.source import SourceModel
-    from mlscale.rl.robots.robot import Floats
+    from mlscale.rl.robots.robot import Floats  # noqa: TC004 - defined only for type checking
 
     Contact = dict[str, Floats]
     """Contact parameters, under the names of MuJoCo's geom attributes."""

@@ -100,7 +100,11 @@ def _check_format(text: str) -> None:
 def list_mesh_files(spec: MjSpec) -> list[Path]:
     """List the paths at which MuJoCo looks for the mesh files."""
     return [
-        Path(spec.modelfiledir, mesh.compiler.meshdir, mesh.file)
+        Path(
+            spec.modelfiledir,
+            mesh.compiler.meshdir,
+            Path(mesh.file).name if spec.strippath else mesh.file,
+        )
         for mesh in spec.meshes
         if mesh.file
     ]
@@ -121,6 +125,7 @@ def locate_meshes(spec: MjSpec) -> list[str]:
         name = PurePosixPath(re.sub(r"^\w+://", "", mesh.file.replace("\\", "/")))
         is_supported = name.suffix.lower() in MESH_SUFFIXES or bool(mesh.content_type)
         if is_supported and expected.is_file():
+            mesh.file = str(expected)
             continue
         names = [name] if is_supported else [name.with_suffix(end) for end in MESH_SUFFIXES]
         files = (_find_file(Path(spec.modelfiledir), candidate) for candidate in names)
@@ -139,7 +144,7 @@ def locate_meshes(spec: MjSpec) -> list[str]:
         if not is_supported:
             replaced.append(name.name)
         mesh.file = str(file)
-        spec.strippath = False
+    spec.strippath = False
     return replaced
 
 

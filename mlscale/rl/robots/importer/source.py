@@ -17,15 +17,17 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-    from mujoco import MjModel, MjSpec
+    from mujoco import MjModel, MjSpec  # noqa: TC004 - the annotation is not evaluated
 
-    from mlscale.rl.robots.robot import Floats
+    from mlscale.rl.robots.robot import Floats  # noqa: TC004 - defined only for type checking
 
 FLOOR_NAME_PATTERN = re.compile("floor|ground|terrain", re.IGNORECASE)
 ALL_CONTACT_BITS = 2**31 - 1
 MIN_BASE_MASS_FRACTION = 0.25
 """A base with less of the mass of the bodies welded to it is a placeholder, and absorbs them."""
 MAX_LISTED_NAMES = 3
+MIN_INERTIA_RATIO = 1e-6
+"""Principal moments below this fraction of the largest one count as impossible."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +35,7 @@ class Keyframe:
     """A keyframe's base pose (None if the file's base is not floating) and joint positions."""
 
     base_7: Floats | None
-    joints: dict[str, float]
+    joints: dict[str, Floats]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -289,17 +291,34 @@ def _compile(spec: MjSpec, differences: list[str]) -> MjModel:
     except ValueError:
         if replaced := locate_meshes(spec):
             differences.append(f"read STL or OBJ files in place of {format_names(replaced)}")
-        try:
-            model = spec.compile()
-        except ValueError as error:
-            if "balanceinertia" not in str(error):
-                raise
-            spec.compiler.balanceinertia = True
-            model = spec.compile()
-            name = re.search(r"name '([^']*)'", str(error))
-            differences.append(f"balanced impossible inertias, e.g. of {name[1] if name else '?'}")
+        if balanced := _balance_inertias(spec):
+            differences.append(f"balanced the impossible inertias of {format_names(balanced)}")
+        model = spec.compile()
     track_inputs(list_mesh_files(spec))
     return model
+
+
+def _balance_inertias(spec: MjSpec) -> list[str]:
+    """Replace inertias that no rigid body can have with spherical ones of the same trace.
+
+    This extends MuJoCo's `balanceinertia` to singular tensors, which are common in URDF files.
+
+    Returns:
+        The names of the changed bodies.
+    """
+    names = []
+    for body in spec.bodies[1:]:
+        is_full = not np.isnan(body.fullinertia[0])
+        tensor_33 = np.diag(body.inertia)
+        if is_full:
+            tensor_33 = body.fullinertia[np.array([[0, 3, 4], [3, 1, 5], [4, 5, 2]])]
+        if not np.isfinite(tensor_33).all() or tensor_33.trace() <= 0:
+            continue
+        low, middle, high = np.linalg.eigvalsh(tensor_33)
+        if low + middle < high or (is_full and low < MIN_INERTIA_RATIO * high):
+            body.fullinertia, body.inertia = [np.nan] * 6, [tensor_33.trace() / 3] * 3
+            names.append(body.name)
+    return names
 
 
 def _read_keyframes(model: MjModel, floating_base: str | None) -> dict[str, Keyframe]:
@@ -308,7 +327,7 @@ def _read_keyframes(model: MjModel, floating_base: str | None) -> dict[str, Keyf
     return {
         model.key(k).name or f"#{k}": Keyframe(
             base_7=None if start is None else qpos[start : start + 7].copy(),
-            joints=dict(zip(names, qpos[model.jnt_qposadr].tolist(), strict=True)),
+            joints=dict(zip(names, np.split(qpos.copy(), model.jnt_qposadr[1:]), strict=True)),
         )
         for k, qpos in enumerate(model.key_qpos)
     }
