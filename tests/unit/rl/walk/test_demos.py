@@ -9,10 +9,12 @@ import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric
-from mlscale.rl.walk import demos
+from mlscale.core.runs import open_run
+from mlscale.rl.walk import demos, watch
 from mlscale.rl.walk.config import GroundConfig, TrainConfig, WatchConfig
 from mlscale.rl.walk.demos import DemoGround, record_demo, record_motion, select_report_grounds
 from mlscale.rl.walk.rollouts import VelocityCommand
+from mlscale.rl.walk.trained import TrainedPolicy
 from mlscale.rl.walk.watch import resolve_ground
 
 SHORT_COMMANDS = (VelocityCommand(text="stand", velocity_3=(0, 0, 0), length_s=0.4),)
@@ -101,3 +103,26 @@ def test_resolve_ground_defaults_to_training_terrain(training, options, title):
 def test_watch_rejects_conflicting_ground_options(options, message):
     with pytest.raises(UserError, match=message):
         resolve_ground(WatchConfig(run=Path("run"), **options), TrainConfig())
+
+
+def test_watch_renders_requested_terrain_and_records_it_in_result(robot, monkeypatch, tmp_path):
+    tiles = []
+
+    def render_frames(robot, qpos_T19, slope, tile):
+        tiles.append(tile)
+        return iter(np.zeros((len(qpos_T19), 2, 480, 3), np.uint8))
+
+    trained = TrainedPolicy(TrainConfig(), 0, robot, stand_still, None)
+    monkeypatch.setattr(watch, "load_trained_policy", lambda _: trained)
+    monkeypatch.setattr(watch, "configure_opengl", lambda: None)
+    monkeypatch.setattr(watch, "render_frames", render_frames)
+    monkeypatch.setattr(watch, "TRAVERSAL_COMMANDS", SHORT_COMMANDS)
+    for seed in (0, 1):
+        config = WatchConfig(run=tmp_path, terrain="obstacles", format="gif", seed=seed)
+        run = open_run("walk.watch", config, out=tmp_path / str(seed))
+        result = watch.run(config, run)
+        run.finish(result)
+    assert (result.protocol["terrain"], result.protocol["step_height_m"]) == ("obstacles", 0.1)
+    assert result.metrics["fell"].value == 0
+    assert np.unique(tiles[0].heights_XY) == pytest.approx([0, 0.1])
+    assert not np.array_equal(tiles[0].heights_XY, tiles[1].heights_XY)
