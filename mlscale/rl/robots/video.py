@@ -30,8 +30,8 @@ VISIBLE_RADIUS_M = 4.0
 """Distance from the built-in robot's path up to which the terrain is rendered."""
 BODY_RGBA, FOOT_RGBA = (0.25, 0.32, 0.42, 1.0), (0.85, 0.37, 0.0, 1.0)
 GROUND_RGBS = ((0.82, 0.84, 0.87), (0.78, 0.8, 0.84))
-LINK_RADII_M = (0.03, 0.02, 0.02, 0.012)
-"""Radii of the capsules that stand in for a missing trunk, hip, thigh and shank."""
+LINK_RADII_M = (0.025, 0.018, 0.015, 0.009)
+"""Radii of the capsules along the trunk, hip, thigh and shank."""
 SKY_RGB = (0.9, 0.93, 0.97)
 LIGHT_DIRECTION = (0.0, 0.2, -1.0)
 
@@ -140,9 +140,9 @@ class VideoScene:
 
 
 def _style_robot(spec: Any, robot: Robot, scale: float) -> None:
-    """Make all geoms opaque and visible, and add a capsule for each link that has no geom.
+    """Make all geoms opaque and visible, and connect the joints with thin capsules.
 
-    Imported robots keep only their collision geoms, which robot files usually hide.
+    Imported robots keep only their collision geoms, which are often hidden and leave gaps.
     """
     import mujoco
 
@@ -154,7 +154,6 @@ def _style_robot(spec: Any, robot: Robot, scale: float) -> None:
     for site in spec.sites:
         site.group = 4  # hidden
     feet = [model.geom(name).id for name in robot.feet]
-    is_limb_G = ~np.isin(np.arange(model.ngeom), feet)
     data = mujoco.MjData(model)
     mujoco.mj_kinematics(model, data)
     joints_43 = model.actuator_trnid[:, 0].reshape(NUM_FEET, 3)
@@ -163,8 +162,7 @@ def _style_robot(spec: Any, robot: Robot, scale: float) -> None:
         points_53 = np.vstack([data.xpos[1], data.xanchor[joints_3], data.geom_xpos[foot]])
         for k, body in enumerate([1, *model.jnt_bodyid[joints_3]]):
             ends_23 = (points_53[k : k + 2] - data.xpos[body]) @ data.xmat[body].reshape(3, 3)
-            has_geom = np.any(is_limb_G & (model.body_weldid[model.geom_bodyid] == body))
-            if not has_geom and np.linalg.norm(ends_23[1] - ends_23[0]) > 1e-3:
+            if np.linalg.norm(ends_23[1] - ends_23[0]) > 1e-3:
                 bodies[body].add_geom(
                     type=mujoco.mjtGeom.mjGEOM_CAPSULE,
                     fromto=ends_23.ravel(),
