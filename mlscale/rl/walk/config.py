@@ -254,7 +254,7 @@ class TrainConfig(LocomotionConfig):
     )
     threads: int | None = opt(
         None,
-        help="Number of CPU threads for the physics simulation. Default: all cores.",
+        help="Number of CPU threads for simulation and training. Default: all cores.",
         ge=1,
         may_change=True,
     )

@@ -97,10 +97,10 @@ class RolloutBatch(NamedTuple):
         return RolloutBatch(*(field[indices] for field in self))
 
 
-def compute_ppo_loss(
-    batch: RolloutBatch, means_BA: Tensor, log_std_A: Tensor, values_B: Tensor, learn: PpoConfig
+def compute_policy_loss(
+    batch: RolloutBatch, means_BA: Tensor, log_std_A: Tensor, learn: PpoConfig
 ) -> Tensor:
-    """Compute the PPO loss: clipped surrogate loss + clipped value loss - entropy bonus."""
+    """Compute the actor's loss: clipped surrogate loss - entropy bonus."""
     import torch
 
     ratio_B = (
@@ -108,8 +108,15 @@ def compute_ppo_loss(
     ).exp()
     clipped_B = ratio_B.clamp(1 - learn.clip, 1 + learn.clip)
     surrogate_B = torch.min(ratio_B * batch.advantages_B, clipped_B * batch.advantages_B)
+    return -surrogate_B.mean() - learn.entropy * log_std_A.sum()
+
+
+def compute_value_loss(batch: RolloutBatch, values_B: Tensor, learn: PpoConfig) -> Tensor:
+    """Compute the critic's clipped value loss."""
+    import torch
+
     clipped_values_B = batch.values_B + (values_B - batch.values_B).clamp(-learn.clip, learn.clip)
     value_loss_B = torch.max(
         (values_B - batch.returns_B).square(), (clipped_values_B - batch.returns_B).square()
     )
-    return value_loss_B.mean() - surrogate_B.mean() - learn.entropy * log_std_A.sum()
+    return value_loss_B.mean()

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import copy
 import time
+from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.environment import count_usable_cpus
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed, restore_rng_state
 from mlscale.core.training.optimizers import collect_training_state, load_training_state
@@ -32,8 +34,8 @@ if TYPE_CHECKING:
 class PpoTrainer:
     """PPO trainer for the locomotion environment; its `step` counts samples.
 
-    `log` receives one record per update. `threads` is the number of CPU physics threads (None uses
-    all cores). The simulation and the networks both run on `device`.
+    `log` receives one record per update. `threads` is the number of CPU threads (None uses all
+    cores). The simulation and the networks both run on `device`.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class PpoTrainer:
         self.step = 0
         self._config, self._log, self._lr = config, log, config.learn.lr
         self.environment = LocomotionEnv(config, robot, threads, device)
+        self._uses_critic_thread = device == "cpu" and (threads or count_usable_cpus()) > 1
         self.layout = self.environment.robots.layout
         self.networks = make_actor_critic(
             config.learn, self.layout, derive_seed(config.seed, "networks"), device
@@ -128,34 +131,63 @@ class PpoTrainer:
         """Run the PPO epochs over a rollout batch, with one optimizer step per minibatch."""
         import torch
 
-        learn, networks = self._config.learn, self.networks
-        old_log_std_A = networks.log_std_12.detach().clone()
-        for _ in range(learn.epochs):
-            order_B = torch.randperm(
-                len(batch.values_B), generator=self._generator, device=batch.values_B.device
-            )
-            for indices in order_B.chunk(learn.minibatches):
-                minibatch = batch.select(indices)
-                means_BA = networks.actor(
-                    self.layout.select_actor_observations(minibatch.observations_BD)
+        learn = self._config.learn
+        old_log_std_A = self.networks.log_std_12.detach().clone()
+        with ThreadPoolExecutor(max_workers=1) as executor:
+            for _ in range(learn.epochs):
+                order_B = torch.randperm(
+                    len(batch.values_B), generator=self._generator, device=batch.values_B.device
                 )
-                values_B = networks.critic(minibatch.observations_BD)[:, 0]
-                with torch.no_grad():
-                    kl = ppo.gaussian_kl(
-                        minibatch.means_BA, old_log_std_A, means_BA, networks.log_std_12
-                    )
-                self._lr = ppo.adapt_lr(self._lr, float(kl), learn.kl)
-                for group in self._optimizer.param_groups:
-                    group["lr"] = self._lr
-                loss = ppo.compute_ppo_loss(
-                    minibatch, means_BA, networks.log_std_12, values_B, learn
-                )
-                if not torch.isfinite(loss):
-                    raise WorkFailed("the PPO loss is NaN or infinite", "try a lower --lr")
-                self._optimizer.zero_grad()
-                loss.backward()  # type: ignore[no-untyped-call]
-                torch.nn.utils.clip_grad_norm_(self._parameters.values(), learn.max_grad_norm)
-                self._optimizer.step()
+                for indices in order_B.chunk(learn.minibatches):
+                    self._update_on_minibatch(batch.select(indices), old_log_std_A, executor)
+
+    def _update_on_minibatch(
+        self, minibatch: ppo.RolloutBatch, old_log_std_A: Tensor, executor: Executor
+    ) -> None:
+        """Take one optimizer step.
+
+        The actor and critic share no parameters, so computing their gradients on two threads gives
+        the same result as on one. Splitting each matrix product between threads would not.
+        """
+        import torch
+
+        learn = self._config.learn
+        self._optimizer.zero_grad()
+        critic_future = None
+        if self._uses_critic_thread:
+            critic_future = executor.submit(self._backpropagate_critic, minibatch)
+        policy_loss, kl = self._backpropagate_actor(minibatch, old_log_std_A)
+        value_loss = (
+            critic_future.result() if critic_future else self._backpropagate_critic(minibatch)
+        )
+        if not torch.isfinite(policy_loss + value_loss):
+            raise WorkFailed("the PPO loss is NaN or infinite", "try a lower --lr")
+        self._lr = ppo.adapt_lr(self._lr, float(kl), learn.kl)
+        for group in self._optimizer.param_groups:
+            group["lr"] = self._lr
+        torch.nn.utils.clip_grad_norm_(self._parameters.values(), learn.max_grad_norm)
+        self._optimizer.step()
+
+    def _backpropagate_actor(
+        self, minibatch: ppo.RolloutBatch, old_log_std_A: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Compute the actor's gradients; return its loss and its KL divergence from the rollout."""
+        log_std_A = self.networks.log_std_12
+        observations_BD = self.layout.select_actor_observations(minibatch.observations_BD)
+        means_BA = self.networks.actor(observations_BD)
+        kl = ppo.gaussian_kl(
+            minibatch.means_BA, old_log_std_A, means_BA.detach(), log_std_A.detach()
+        )
+        loss = ppo.compute_policy_loss(minibatch, means_BA, log_std_A, self._config.learn)
+        loss.backward()  # type: ignore[no-untyped-call]
+        return loss.detach(), kl
+
+    def _backpropagate_critic(self, minibatch: ppo.RolloutBatch) -> Tensor:
+        """Compute the critic's gradients and return its loss."""
+        values_B = self.networks.critic(minibatch.observations_BD)[:, 0]
+        loss = ppo.compute_value_loss(minibatch, values_B, self._config.learn)
+        loss.backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
 
     def _build_record(self, results: list[LocomotionStepResult]) -> Record:
         """Build the log record of one update: tracking, fall rate and weighted reward terms."""
