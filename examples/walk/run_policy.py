@@ -28,14 +28,16 @@ TERRAIN_GROUP_MASK = np.array([1, 0, 0, 0, 0, 0], np.uint8)
 CONTACT_FIELDS = (
     "contype", "conaffinity", "condim", "priority", "friction", "solref", "solimp", "margin", "gap",
 )  # fmt: skip
+EMPTY_SPEC = mujoco.MjSpec()
+"""Provides MuJoCo's defaults for added elements, which would otherwise inherit the file's."""
 
 
 class Policy:
     """An exported policy and its metadata, in either layout."""
 
     def __init__(self, path: Path) -> None:
-        if not path.is_file():
-            raise ValueError(f"{path} not found; create it with `mlscale walk export`")
+        if not path.is_file() or path.suffix != ".onnx":
+            raise ValueError(f"no ONNX file at {path}; create one with `mlscale walk export`")
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = 1
         self.session = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"])
@@ -141,13 +143,20 @@ def build_model(policy: Policy, path: Path, step_height: float = 0.0) -> mujoco.
     missing = [name for name in policy.joint_names if spec.joint(name) is None]
     if missing:
         raise ValueError(f"joints not found in {path}: {', '.join(missing)}")
+    for actuator in spec.actuators:  # Keep the rotor inertia and damping of the file's actuators.
+        if actuator.target in policy.joint_names:
+            joint, gear = spec.joint(actuator.target), actuator.gear[0]
+            joint.armature += gear**2 * actuator.armature
+            joint.damping += gear**2 * actuator.damping
     for element in [*spec.keys, *spec.sensors, *spec.actuators]:
         spec.delete(element)
     base = spec.joint(policy.joint_names[0]).parent
-    while base.parent.name != "world":
+    while base.parent.name != "world" and not has_free_joint(base):
         base = base.parent
     if not base.joints:
         base.add_freejoint()
+    if not has_free_joint(base):
+        raise ValueError(f"the root body in {path} must have a free joint, or no joint")
     add_pd_actuators(spec, policy)
     add_terrain(spec, step_height)
     # As in training, integrate the D term implicitly. The timestep must divide the control period.
@@ -157,7 +166,8 @@ def build_model(policy: Policy, path: Path, step_height: float = 0.0) -> mujoco.
     model = spec.compile()
 
     # Rays must hit only the terrain: make it the only member of geom group 0.
-    is_robot = model.body_rootid[model.geom_bodyid] == base.id
+    root_id = model.body_rootid[model.joint(policy.joint_names[0]).bodyid[0]]
+    is_robot = model.body_rootid[model.geom_bodyid] == root_id
     collides = (model.geom_contype | model.geom_conaffinity) != 0
     collides[[*model.pair_geom1, *model.pair_geom2]] = True
     model.geom_group[model.geom_group == 0] = 1
@@ -166,18 +176,19 @@ def build_model(policy: Policy, path: Path, step_height: float = 0.0) -> mujoco.
     return model
 
 
+def has_free_joint(body: mujoco.MjsBody) -> bool:
+    """Return whether a body is a floating base."""
+    return any(joint.type == mujoco.mjtJoint.mjJNT_FREE for joint in body.joints)
+
+
 def add_pd_actuators(spec: mujoco.MjSpec, policy: Policy) -> None:
     """Drive each joint with `clip(kp * (clip(target) - q) - kd * qd)` at every physics step."""
     keys = ("stiffness", "damping", "target_min", "target_max", "torque_min", "torque_max")
     columns = [policy.get_array(f"joint_{key}") for key in keys]
     for name, kp, kd, *limits in zip(policy.joint_names, *columns, strict=True):
-        actuator = spec.add_actuator(target=name, trntype=mujoco.mjtTrn.mjTRN_JOINT)
-        actuator.gear[0] = 1  # Set every field that the file's <default> element may have changed.
-        actuator.dyntype = mujoco.mjtDyn.mjDYN_NONE
-        actuator.gaintype = mujoco.mjtGain.mjGAIN_FIXED
-        actuator.biastype = mujoco.mjtBias.mjBIAS_AFFINE
-        actuator.gainprm[0], actuator.biasprm[:3] = kp, (0, -kp, -kd)
-        actuator.inheritrange = 0
+        actuator = spec.add_actuator(EMPTY_SPEC.default, target=name)
+        actuator.trntype = mujoco.mjtTrn.mjTRN_JOINT
+        actuator.set_to_position(kp=kp, kv=kd)
         actuator.ctrllimited = actuator.forcelimited = mujoco.mjtLimited.mjLIMITED_TRUE
         actuator.ctrlrange, actuator.forcerange = limits[:2], limits[2:]
 
@@ -187,7 +198,8 @@ def add_terrain(spec: mujoco.MjSpec, step_height: float) -> None:
     plane, all_bits = mujoco.mjtGeom.mjGEOM_PLANE, 2**31 - 1
     floor = next((geom for geom in spec.geoms if geom.type == plane), None)
     if floor is None:
-        floor = spec.worldbody.add_geom(type=plane, contype=all_bits, conaffinity=all_bits)
+        floor = spec.worldbody.add_geom(EMPTY_SPEC.default, type=plane)
+        floor.contype = floor.conaffinity = all_bits
         spec.worldbody.add_light(pos=[0, 0, 4], type=mujoco.mjtLightType.mjLIGHT_DIRECTIONAL)
     floor.size = [0, 0, 1]  # Rays miss a plane beyond its size, although contacts do not.
     if not step_height:
@@ -201,6 +213,7 @@ def add_terrain(spec: mujoco.MjSpec, step_height: float) -> None:
         height = step_height * (k if step_height > 0 else k - NUM_STAIRS)
         if height > 0:
             spec.worldbody.add_geom(
+                EMPTY_SPEC.default,
                 type=mujoco.mjtGeom.mjGEOM_BOX,
                 pos=[(edges[k] + edges[k + 1]) / 2, 0, floor.pos[2] + height / 2],
                 size=[(edges[k + 1] - edges[k]) / 2, LANDING_M, height / 2],

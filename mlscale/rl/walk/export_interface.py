@@ -150,8 +150,8 @@ def build_onnx_metadata(robot: Robot, interface: PolicyInterface, run_name: str)
     }
     if interface.scan_points_P2 is not None:
         metadata |= {
-            "height_scan_x": _join_floats(interface.scan_points_P2[:, 0].round(7) + 0.0),
-            "height_scan_y": _join_floats(interface.scan_points_P2[:, 1].round(7) + 0.0),
+            "height_scan_x": _join_floats(interface.scan_points_P2[:, 0]),
+            "height_scan_y": _join_floats(interface.scan_points_P2[:, 1]),
             "height_scan_offset": _join_floats(interface.scan_offset),
         }
     if is_mjlab:
@@ -175,7 +175,7 @@ def _get_control_parameters(robot: Robot) -> dict[str, ArrayLike]:
     torques = torques.clip(joint_torques[:, :1], joint_torques[:, 1:])
     return {
         "joint_stiffness": robot.stiffness_12,
-        "joint_damping": robot.damping_12 + 0.0,  # turns -0 into 0
+        "joint_damping": robot.damping_12,
         "joint_torque_min": torques[:, 0],
         "joint_torque_max": torques[:, 1],
         "joint_target_min": targets[:, 0],
@@ -199,7 +199,8 @@ def _get_ranges(limited_12: ArrayLike, ranges: Floats) -> Floats:
 
 
 def _join_floats(values: ArrayLike) -> str:
-    return ",".join(f"{float(value):.7g}" for value in np.ravel(values))
+    """Format numbers without rounding them. Adding zero turns -0 into 0."""
+    return ",".join(repr(float(value) + 0.0).removesuffix(".0") for value in np.ravel(values))
 
 
 def list_caveats(robot: Robot, interface: PolicyInterface) -> list[str]:

@@ -152,7 +152,9 @@ def test_example_matches_training_rollout(example, robot, tmp_path, layout, sett
     trained = make_trained(robot, gain=20, **settings)
     policy = example.Policy(export(trained, layout, tmp_path))
     scene, terrain = robot.xml, None
-    if "terrain" in settings:  # Rebuild the robot's terrain from static boxes, above a lowered floor.
+    if (
+        "terrain" in settings
+    ):  # Rebuild the robot's terrain from static boxes, above a lowered floor.
         terrain = make_eval_terrain(trained.config, robot, ["stairs_up"], [0.1])
         heights_XY, size = terrain.get_tile(0)
         center = len(heights_XY) // 2
@@ -179,10 +181,13 @@ def test_example_applies_training_limits_to_file_with_other_actuators(example, r
     trained = make_trained(parse_robot(limited), gain=20)
     policy = example.Policy(export(trained, "mlscale", tmp_path))
 
-    # The same robot with geared motors in reverse order, after another free body.
+    # The same robot with geared motors in reverse order, after another free body. The motors
+    # provide the joints' armature and damping.
     motors = "".join(f'<motor joint="{name}"/>' for name in reversed(robot.joints))
     original = re.sub(r"(?s)<actuator>.*</keyframe>", f"<actuator>{motors}</actuator>", robot.xml)
-    original = re.sub(r"<position kp.*?/>", '<motor gear="7" ctrlrange="-1 1"/>', original)
+    motor = '<motor gear="2" ctrlrange="-1 1" armature="0.0025" damping="0.025"/>'
+    original = re.sub(r"<position kp.*?/>", motor, original)
+    original = original.replace('<joint damping="0.1" armature="0.01"/>', "")
     ball = '<body pos="5 5 9"><freejoint/><geom size="0.1"/></body>'
     (tmp_path / "original.xml").write_text(original.replace("<worldbody>", f"<worldbody>{ball}"))
     model = example.build_model(policy, tmp_path / "original.xml")
