@@ -5,6 +5,7 @@
 - `anatomy`: the legs, the feet and the standing pose.
 - `actuators`: joint-space PD gains and limits.
 - `collisions`: collision shapes and their contact parameters.
+- `geometry`: simplification of those shapes.
 - `mjcf`: the self-contained MJCF of the imported robot, written from the compiled model.
 - `differences`: comparison of the imported model with the source model.
 

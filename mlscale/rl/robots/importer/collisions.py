@@ -14,6 +14,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.rl.robots.importer.anatomy import JOINTS_PER_LEG
+from mlscale.rl.robots.importer.geometry import (
+    HULL_TOLERANCE_M,
+    measure_shank_overhangs,
+    simplify_hull,
+    trim_primitive,
+    trim_vertices,
+)
 from mlscale.rl.robots.importer.source import format_names
 from mlscale.rl.robots.robot import compute_geom_depth, get_mesh_vertices
 
@@ -30,7 +37,6 @@ if TYPE_CHECKING:
 CONDIM = 3
 """Sliding friction only: torsional and rolling friction more than double the constraint rows."""
 MAX_HULL_VERTICES, MAX_FOOT_HULL_VERTICES = 32, 128
-HULL_TOLERANCE_M = 1e-6
 PROBE_DEPTH_M = 100.0
 FIRST_HIDDEN_GROUP = 3
 LINK_RADIUS_FRACTION = 0.06
@@ -92,6 +98,7 @@ def build_shapes(
 
     model = source.model
     shapes, hull_errors = [], {}
+    overhangs = measure_shank_overhangs(source, anatomy, contacts)
     for geom in source.geoms:
         is_foot = geom in anatomy.feet
         is_solid = is_foot or geom in contacts
@@ -111,9 +118,10 @@ def build_shapes(
         vertices_V3 = None
         if is_mesh:
             limit = MAX_FOOT_HULL_VERTICES if is_foot else MAX_HULL_VERTICES
-            vertices_V3, hull_errors[geom] = simplify_hull(get_mesh_vertices(model, geom), limit)
+            vertices_V3 = trim_vertices(get_mesh_vertices(model, geom), overhangs.get(geom))
+            vertices_V3, hull_errors[geom] = simplify_hull(vertices_V3, limit)
         else:
-            attributes["size"] = model.geom_size[geom]
+            attributes |= trim_primitive(model, geom, overhangs.get(geom))
         shapes.append(
             Shape(
                 body=int(model.geom_bodyid[geom]),
@@ -123,13 +131,7 @@ def build_shapes(
             )
         )
 
-    differences = []
-    if errors := [error for error in hull_errors.values() if error > HULL_TOLERANCE_M]:
-        differences.append(
-            f"simplified {len(errors)} collision meshes, by up to {1000 * max(errors):.2g} mm"
-        )
-    if (model.geom_type[list(hull_errors)] == mujoco.mjtGeom.mjGEOM_SDF).any():
-        differences.append("replaced signed distance fields with convex hulls")
+    differences = _describe_simplifications(model, hull_errors, overhangs)
     if silent := [model.geom(foot).name for foot in anatomy.feet if foot not in contacts]:
         differences.append(f"enabled the floor contact of {format_names(silent)}")
     if added := _build_missing_shapes(source, anatomy, contacts):
@@ -140,24 +142,22 @@ def build_shapes(
     return shapes + added, differences
 
 
-def simplify_hull(vertices_V3: Floats, limit: int) -> tuple[Floats, float]:
-    """Select at most `limit` vertices of a convex hull, greedily adding the farthest one.
+def _describe_simplifications(
+    model: MjModel, hull_errors: dict[int, float], overhangs: dict[int, Floats]
+) -> list[str]:
+    import mujoco
 
-    Returns:
-        The vertices, and the largest distance of an omitted vertex from the faces of their hull.
-    """
-    from scipy.spatial import ConvexHull
-
-    hull_V3 = vertices_V3[np.sort(ConvexHull(vertices_V3).vertices)]
-    if len(hull_V3) <= limit:
-        return hull_V3, 0.0
-    chosen = list(dict.fromkeys([*hull_V3.argmin(axis=0), *hull_V3.argmax(axis=0), 0, 1, 2, 3]))
-    while True:
-        planes = ConvexHull(hull_V3[chosen], qhull_options="QJ").equations  # may start out flat
-        distances_V = (hull_V3 @ planes[:, :3].T + planes[:, 3]).max(axis=1)
-        if len(chosen) == limit or distances_V.max() <= HULL_TOLERANCE_M:
-            return hull_V3[chosen], float(distances_V.max())
-        chosen.append(distances_V.argmax())
+    differences = []
+    if errors := [error for error in hull_errors.values() if error > HULL_TOLERANCE_M]:
+        differences.append(
+            f"simplified {len(errors)} collision meshes, by up to {1000 * max(errors):.2g} mm"
+        )
+    if overhangs:
+        length = max(float(np.linalg.norm(overhang_3)) for overhang_3 in overhangs.values())
+        differences.append(f"shortened the shanks by {1000 * length:.0f} mm to end above the feet")
+    if (model.geom_type[list(hull_errors)] == mujoco.mjtGeom.mjGEOM_SDF).any():
+        differences.append("replaced signed distance fields with convex hulls")
+    return differences
 
 
 def _get_foot_name(source: SourceModel, geom: int) -> str:

@@ -14,6 +14,7 @@ import numpy as np
 
 from mlscale.rl.robots.importer.actuators import compute_reflected_values
 from mlscale.rl.robots.importer.collisions import measure_floor_contacts
+from mlscale.rl.robots.importer.geometry import measure_shank_overhangs
 from mlscale.rl.robots.importer.mjcf import FLOOR_NAME
 from mlscale.rl.robots.importer.source import format_names
 from mlscale.rl.robots.physics import BASE_BODY_ID
@@ -61,7 +62,8 @@ def compare_models(
         for geom in contacts
     }
     geoms |= {foot: new.geom(name).id for foot, name in zip(anatomy.feet, robot.feet, strict=True)}
-    primitives = {a: b for a, b in geoms.items() if new.geom_dataid[b] < 0}
+    shortened = measure_shank_overhangs(source, anatomy, contacts)  # reported with their length
+    primitives = {a: b for a, b in geoms.items() if new.geom_dataid[b] < 0 and a not in shortened}
     bodies = {body: new.body(old.body(body).name).id for body in source.bodies}
     moved = [source.base, *old.jnt_bodyid[anatomy.locked_joints]]
     placed = {a: b for a, b in bodies.items() if a not in moved}

@@ -113,9 +113,7 @@ def _compile_source(spec: MjSpec, feet: tuple[str, ...]) -> SourceModel:
     should_fuse, spec.compiler.fusestatic = spec.compiler.fusestatic, False
     spec.compiler.discardvisual = False
     is_floating = any(joint.type == mujoco.mjtJoint.mjJNT_FREE for joint in base.joints)
-    if is_floating and base.parent.name != spec.worldbody.name:
-        _fuse_bodies(spec, _list_ancestors(base))  # a URDF's floating joint follows a root link
-    model = _compile(spec, differences)
+    model = _compile(spec, base, differences)
     keyframes = _read_keyframes(model, base.name if is_floating else None)
     for key in list(spec.keys):
         spec.delete(key)
@@ -136,6 +134,8 @@ def _compile_source(spec: MjSpec, feet: tuple[str, ...]) -> SourceModel:
         _fuse_bodies(spec, [model.body(body).name for body in welded[1:]])
         differences.append(f"merged the bodies that are welded to the light base, {base.name}")
     model = spec.compile()
+    if model.body(base.name).mass[0] == 0:
+        raise UserError(f"the base, {base.name}, has no mass", "add an <inertial> element to it")
     return SourceModel(
         model=model,
         base=int(model.body(base.name).id),
@@ -196,6 +196,8 @@ def _list_ancestors(body: Any) -> list[str]:
 
 def _fuse_bodies(spec: MjSpec, names: list[str]) -> None:
     """Fuse those of the named bodies that have no joints with their parents."""
+    for element in (*spec.excludes, *spec.cameras):  # a reference to a body prevents its fusion
+        spec.delete(element)
     for body in spec.bodies[1:]:
         body.fuse = body.name in names
     spec.fuse_static()
@@ -241,7 +243,7 @@ def _reduce_scene(spec: MjSpec, base: Any, unnamed_geoms: frozenset[str]) -> tup
     removed = [
         "unnamed geoms" if geom.name in unnamed_geoms else geom.name
         for geom in solid
-        if geom.name != floor.name and geom.parent.name == spec.worldbody.name
+        if geom.name != floor.name and geom.parent.name in (spec.worldbody.name, floor.parent.name)
     ]
     own = {base.name, *_list_ancestors(base), floor.parent.name}
     removed = [body.name for body in spec.worldbody.bodies if body.name not in own] + removed
@@ -284,16 +286,22 @@ def _discard_visual_assets(spec: MjSpec, feet: tuple[str, ...]) -> None:
         spec.delete(element)
 
 
-def _compile(spec: MjSpec, differences: list[str]) -> MjModel:
+def _compile(spec: MjSpec, base: Any, differences: list[str]) -> MjModel:
     """Compile the spec, repairing mesh paths and impossible inertias if MuJoCo rejects them."""
+
+    def attempt() -> MjModel:
+        if ancestors := _list_ancestors(base):  # a URDF's floating joint follows a root link
+            _fuse_bodies(spec, ancestors)
+        return spec.compile()
+
     try:
-        model = spec.compile()
+        model = attempt()
     except ValueError:
         if replaced := locate_meshes(spec):
             differences.append(f"read STL or OBJ files in place of {format_names(replaced)}")
         if balanced := _balance_inertias(spec):
             differences.append(f"balanced the impossible inertias of {format_names(balanced)}")
-        model = spec.compile()
+        model = attempt()
     track_inputs(list_mesh_files(spec))
     return model
 
