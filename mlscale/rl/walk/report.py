@@ -48,7 +48,7 @@ CURVE_PANELS = (
         {"jerks": "acceleration", "changes": "action rate", "torques": "torque"},
     ),
     Panel(
-        "Gait penalties, per second",
+        "Gait reward terms, per second",
         {
             "clearance": "foot clearance",
             "slip": "foot slip",
