@@ -225,6 +225,9 @@ def add_terrain(spec: mujoco.MjSpec, step_height: float) -> None:
 def warn_if_joints_differ(policy: Policy, model: mujoco.MjModel) -> None:
     """Warn if the passive joint dynamics differ from those that the policy was trained with."""
     dofs = [model.joint(name).dofadr[0] for name in policy.joint_names]
+    root_ids = model.body_rootid[model.dof_bodyid]
+    if np.count_nonzero(root_ids == root_ids[dofs[0]]) > 6 + len(dofs):
+        print("warning: joints that were locked in training move freely here", file=sys.stderr)
     for key, values in (
         ("joint_passive_damping", model.dof_damping),
         ("joint_armature", model.dof_armature),
