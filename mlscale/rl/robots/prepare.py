@@ -132,12 +132,13 @@ def _check_standing(robot: Robot, data: MjData, *, is_stable: bool) -> None:
     if is_upright and np.count_nonzero(data.sensordata) >= 2:
         return
     if is_upright:
-        names = format_names(model.geom(geom).name for geom in data.contact.geom[:, 1])
-        raise UserError(
-            f"the robot rests on {names or 'nothing'} instead of its feet, "
-            f"{format_names(robot.feet)}",
-            f"check --feet and --home-pose, or adjust {gains}",
-        )
+        touching = [model.geom(geom).name for geom in data.contact.geom[:, 1]]
+        if others := format_names(name for name in touching if name not in robot.feet):
+            raise UserError(
+                f"the robot rests on {others} instead of its feet, {format_names(robot.feet)}",
+                f"check --feet and --home-pose, or adjust {gains}",
+            )
+        raise UserError("the robot keeps bouncing in its home pose", f"adjust {gains}")
     is_saturated_12 = np.abs(data.actuator_force) >= robot.torque_12
     mujoco.mj_resetDataKeyframe(model, data, model.key("home").id)
     mujoco.mj_kinematics(model, data)

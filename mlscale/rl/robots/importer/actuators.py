@@ -100,7 +100,7 @@ def convert_actuators(
             differences.append(f"changed the PD gains to {values}")
     unlimited = [n for n, d in zip(names, drives, strict=True) if d.torque_range == UNLIMITED]
     if unlimited and not any(old.stiffness for old in originals):
-        differences.append(f"the file sets no torque limit for {format_names(unlimited)}")
+        differences.append(f"no torque limit applies to {format_names(unlimited)}")
     differences += _describe_lost_behavior(model, anatomy, actuators)
     return drives, list(dict.fromkeys(differences))
 

@@ -26,6 +26,8 @@ HOME_POSE_HINT = (
     "--home-pose 0,0.8,-1.6"
 )
 JOINT_RANGE_TOLERANCE_RAD = 0.01
+KEYFRAME_RANGE_TOLERANCE_RAD = 0.5
+"""Published keyframes may exceed the soft joint limits a little."""
 KEYFRAME_HEIGHT_TOLERANCE = 0.1
 """Relative error up to which a keyframe's base height is kept; soft feet sink into the floor."""
 SPHERE_PREFERENCE_M = 0.01
@@ -85,7 +87,8 @@ def find_anatomy(
         if keyframe.base_7 is not None:
             base_7[:] = keyframe.base_7
     if home_pose:
-        data.qpos[model.jnt_qposadr[joints]] = _expand_home_pose(model, joints, home_pose)
+        data.qpos[model.jnt_qposadr[joints]] = _expand_home_pose(home_pose)
+    _check_joint_ranges(model, data, joints, is_keyframe=not home_pose)
     keyframe_height = float(base_7[2])
     base_7[:3], base_7[3:] = 0, _remove_yaw(base_7[3:])
     mujoco.mj_kinematics(model, data)
@@ -168,20 +171,27 @@ def _select_keyframe(keyframes: dict[str, Keyframe], *, is_required: bool) -> Ke
     )
 
 
-def _expand_home_pose(model: MjModel, joints: list[int], pose: tuple[float, ...]) -> Floats:
-    """Return the 12 angles of `--home-pose`, checking them against the joint ranges."""
+def _expand_home_pose(pose: tuple[float, ...]) -> Floats:
+    """Return the 12 angles of `--home-pose`."""
     if len(pose) not in (JOINTS_PER_LEG, NUM_JOINTS) or not np.isfinite(pose).all():
         raise UserError(f"--home-pose needs 3 or 12 finite angles, got {pose}", HOME_POSE_HINT)
-    angles_12 = np.resize(np.array(pose, np.float64), NUM_JOINTS)
-    for joint, angle in zip(joints, angles_12, strict=True):
+    return np.resize(np.array(pose, np.float64), NUM_JOINTS)
+
+
+def _check_joint_ranges(
+    model: MjModel, data: MjData, joints: list[int], *, is_keyframe: bool
+) -> None:
+    origin = "the keyframe" if is_keyframe else "--home-pose"
+    tolerance = KEYFRAME_RANGE_TOLERANCE_RAD if is_keyframe else JOINT_RANGE_TOLERANCE_RAD
+    for joint, angle in zip(joints, data.qpos[model.jnt_qposadr[joints]], strict=True):
         low, high = model.jnt_range[joint] if model.jnt_limited[joint] else (-2 * np.pi, 2 * np.pi)
-        if not low - JOINT_RANGE_TOLERANCE_RAD <= angle <= high + JOINT_RANGE_TOLERANCE_RAD:
+        if not low - tolerance <= angle <= high + tolerance:
             raise UserError(
-                f"--home-pose sets {model.joint(joint).name} to {angle:g}, outside its range of "
+                f"{origin} sets {model.joint(joint).name} to {angle:g}, outside its range of "
                 f"{low:.3g} to {high:.3g} rad",
-                f"the joint order is {', '.join(model.joint(k).name for k in joints)}",
+                "pass --home-pose in radians; the joint order is "
+                f"{', '.join(model.joint(k).name for k in joints)}",
             )
-    return angles_12
 
 
 def _remove_yaw(quaternion_4: Floats) -> Floats:

@@ -128,9 +128,9 @@ def _format_value(value: Any) -> str:
 
 def _describe(field: str, values: list[tuple[str, Any, Any]]) -> list[str]:
     """Describe in at most one line the changes among (element name, old value, new value)."""
-    changed = [(name, old, new) for name, old, new in values if not _is_equal(old, new)]
-    if not changed:
+    if _is_equal([old for _, old, _ in values], [new for _, _, new in values]):
         return []
+    changed = [(name, old, new) for name, old, new in values if not _is_equal(old, new)]
     names = format_names(name for name, _, _ in changed)
     changes = {f"{_format_value(old)} -> {_format_value(new)}" for _, old, new in changed}
     is_short = len(changes) == 1 and np.size(changed[0][1]) <= 3
