@@ -10,6 +10,7 @@
 - `observations`: velocities and gravity in the body frame, and fall detection.
 - `motion`: recorded motions for the player in HTML reports.
 - `video`: offscreen rendering of video frames.
+- `view`: terrain cropping for `motion` and `video`, and the camera path of a video.
 
 Units are meters, seconds, kilograms and radians. Shape suffixes: N robots; K selected robots; T
 frames; 12 actuated joints; 4 feet; 3 coordinates (x forward, y left, z up); 19 and 18 for MuJoCo's
