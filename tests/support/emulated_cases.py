@@ -49,6 +49,14 @@ RL_CASES = (
         uses_cpu_on=("mps",),
     ),
     Case(
+        "walk-terrain",
+        "walk train --robots 8 --steps 4 --samples 64 --learn.hidden 16,8 --threads 1"
+        " --terrain mixed --no-curriculum --asymmetric --randomize friction,noise",
+        moves=True,
+        has_generator=True,
+        uses_cpu_on=("mps",),
+    ),
+    Case(
         "atari-parallel",
         f"atari train --game breakout --learner parallel --frames 512 {ATARI}"
         " --config rollout.json",

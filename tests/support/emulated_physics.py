@@ -26,6 +26,13 @@ class DevicePhysics:
     def states(self) -> RobotStates:
         return RobotStates(*(tensor.to(self._device) for tensor in self._physics.states))
 
+    def set_mocap_positions(self, positions_NB3) -> None:
+        assert positions_NB3.is_cuda
+        self._physics.set_mocap_positions(positions_NB3.cpu())
+
+    def read_sensors(self):
+        return self._physics.read_sensors().to(self._device)
+
     def step(self, targets_N12):
         assert targets_N12.is_cuda
         return self._physics.step(targets_N12.cpu()).to(self._device)
@@ -35,6 +42,7 @@ def install() -> None:
     """Make the `gpu` extra appear installed, with `DevicePhysics` as its backend."""
     # The final evaluation and the report's animations run on the CPU and take seconds.
     train.write_report = lambda *args: None
+    train.STEPPED_TERRAIN_TYPES = ()
     rollouts.SETTLING_TIME_S = 0.0
     train.EVAL_VELOCITY_COMMAND = dataclasses.replace(train.EVAL_VELOCITY_COMMAND, length_s=0.1)
     backends.WarpPhysics = DevicePhysics

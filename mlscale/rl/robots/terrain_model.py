@@ -77,7 +77,8 @@ def make_terrain_window(robot: Robot, shape: TerrainShape) -> TerrainWindow:
     return TerrainWindow(offsets_B2.astype(float), max(shape.cell_size / 2, shape.max_step_height))
 
 
-def _compute_home_kinematics(robot: Robot) -> Any:
+def compute_home_kinematics(robot: Robot) -> Any:
+    """Return an `MjData` with the positions of the standing pose."""
     import mujoco
 
     data = mujoco.MjData(robot.model)
@@ -88,7 +89,7 @@ def _compute_home_kinematics(robot: Robot) -> Any:
 
 def compute_reach(robot: Robot) -> float:
     """Return the largest horizontal distance from the base at which a foot can touch the ground."""
-    data = _compute_home_kinematics(robot)
+    data = compute_home_kinematics(robot)
     feet_43 = data.geom_xpos[[robot.model.geom(name).id for name in robot.feet]]
     anchors_433 = data.xanchor[robot.model.actuator_trnid[:, 0]].reshape(NUM_FEET, 3, 3)
     hips_43, knees_43 = anchors_433[:, 1], anchors_433[:, 2]
@@ -101,7 +102,7 @@ def compute_reach(robot: Robot) -> float:
 
 def compute_stance_radius(robot: Robot) -> float:
     """Return the largest horizontal distance from the base to a foot in the standing pose."""
-    data = _compute_home_kinematics(robot)
+    data = compute_home_kinematics(robot)
     feet_43 = data.geom_xpos[[robot.model.geom(name).id for name in robot.feet]]
     return float(np.linalg.norm(feet_43[:, :2] - robot.home_19[:2], axis=1).max())
 

@@ -51,6 +51,12 @@ class PpoConfig:
     first_noise: float = opt(
         1.0, help="Initial standard deviation of the action noise.", gt=0, flag=False
     )
+    symmetric: bool = opt(
+        True,
+        help="Tie the networks' weights so that they are left-right symmetric, if the robot is.",
+        legacy=False,
+        flag=False,
+    )
     warm_start_noise: float = opt(
         0.5,
         help="Initial standard deviation of the action noise with --init-from.",
@@ -83,7 +89,7 @@ class RewardConfig:
     strides: float = opt(0.5, help="Reward weight for foot air time in excess of `stride_s`.")
     stride_s: float = opt(0.15, help="Foot air time, in seconds, that earns zero reward.", ge=0)
     clearance: float = opt(
-        -0.2, help="Reward weight for moving a foot below `clearance_target`.", legacy=0.0
+        0.4, help="Reward weight for swinging the feet at `clearance_target`.", legacy=0.0
     )
     clearance_target: float = opt(
         0.2, help="Target foot height during a swing, as a fraction of the standing height.", gt=0

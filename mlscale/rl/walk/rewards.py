@@ -20,6 +20,8 @@ TRACKING_SIGMA = 0.25
 """Squared velocity error at which the tracking reward drops to 1/e."""
 MIN_COMMAND_SPEED_M_S = 0.1
 """Commands slower than this mean standing still, so foot air time is not rewarded."""
+CLEARANCE_SPEED_OFFSET_M_S = 0.5
+"""Added to the sum of the foot speeds, so that feet at rest earn no clearance reward."""
 MAX_CLEARANCE_DEFICIT = 1.5
 """Limit of a foot's distance below its target height, relative to that height."""
 
@@ -59,9 +61,6 @@ def compute_reward_terms(step: RewardInputs, config: RewardConfig) -> dict[str, 
     """Compute the unweighted (N,) reward terms, keyed by their `RewardConfig` field names."""
     body, commands_N3 = step.body_frame, step.commands_N3
     is_moving_N = commands_N3[:, :2].norm(dim=1) > MIN_COMMAND_SPEED_M_S
-    deficit_N4 = (1 - step.foot_heights_N4 / config.clearance_target).clamp(
-        0, MAX_CLEARANCE_DEFICIT
-    )
     return {
         "tracking": compute_tracking_reward(
             _squared_norm(commands_N3[:, :2] - body.velocity_N3[:, :2])
@@ -76,11 +75,21 @@ def compute_reward_terms(step: RewardInputs, config: RewardConfig) -> dict[str, 
         "changes": _squared_norm(step.action_changes_N12),
         "torques": _squared_norm(step.torques_N12),
         "strides": ((step.air_N4 - config.stride_s) * step.landed_N4).sum(dim=1) * is_moving_N,
-        "clearance": (deficit_N4.square() * step.foot_speeds_N4).sum(dim=1),
+        "clearance": _compute_clearance_reward(step, config.clearance_target) * is_moving_N,
         "slip": (step.foot_speeds_N4.square() * step.contacts_N4).sum(dim=1),
         "base_height": (step.base_height_N - config.base_height_target).square(),
         "collisions": step.collisions_N.float(),
     }
+
+
+def _compute_clearance_reward(step: RewardInputs, target: float) -> Tensor:
+    """Score the feet's heights, 1 at or above the target and 0 on the ground, weighted by speed.
+
+    The weights are normalized, so that the term does not depend on how fast the robot walks.
+    """
+    deficit_N4 = (1 - step.foot_heights_N4 / target).clamp(0, MAX_CLEARANCE_DEFICIT)
+    weighted_N = ((1 - deficit_N4.square()) * step.foot_speeds_N4).sum(dim=1)
+    return weighted_N / (step.foot_speeds_N4.sum(dim=1) + CLEARANCE_SPEED_OFFSET_M_S)
 
 
 def scale_reward_terms(

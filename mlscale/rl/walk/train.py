@@ -30,7 +30,7 @@ from mlscale.rl.walk.traversal import (
     build_success_metrics,
     evaluate_traversal,
 )
-from mlscale.rl.walk.warm_start import copy_networks, load_warm_start
+from mlscale.rl.walk.warm_start import load_warm_start
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -77,7 +77,12 @@ def run(config: TrainConfig, run: Run) -> Result:
         run.reporter.note(f"robot import: {difference}")
     trainer = PpoTrainer(config, robot, run.log, config.threads, run.device)
     if source is not None:
-        copy_networks(source, trainer.networks, config)
+        trainer.warm_start(source)
+    if config.learn.symmetric and not trainer.is_symmetric:
+        run.reporter.note(
+            "training without the left-right symmetry constraint, because the robot, the height "
+            "scan grid or the --init-from policy is not symmetric"
+        )
     run.reporter.note(describe_compute_setup("float32", run.device))
     reporting = ProgressReportingTrainer(trainer, run, last_step)
     try:

@@ -18,6 +18,8 @@ from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.walk import ppo
 from mlscale.rl.walk.environment import LocomotionEnv, check_simulation_stable
 from mlscale.rl.walk.policy import make_actor_critic
+from mlscale.rl.walk.symmetry import make_symmetry_constraint
+from mlscale.rl.walk.warm_start import copy_networks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import LocomotionConfig
     from mlscale.rl.walk.environment import LocomotionStepResult
+    from mlscale.rl.walk.trained import TrainedPolicy
 
     Record = dict[str, Any]
 
@@ -58,10 +61,30 @@ class PpoTrainer:
         self.networks = make_actor_critic(
             config.learn, self.layout, derive_seed(config.seed, "networks"), device
         )
+        self._symmetry = None
+        if config.learn.symmetric:
+            self._symmetry = make_symmetry_constraint(self.networks, self.layout, robot)
+        if self._symmetry is not None:
+            self._symmetry.initialize_weights()
         self._parameters = self.networks.parameters()
         self._optimizer = eager.Adam(self._parameters.values(), lr=self._lr, fused=True)
         self._generator = torch.Generator(device).manual_seed(derive_seed(config.seed, "actions"))
         self._start_time_s, self._start_step = time.monotonic(), 0
+
+    @property
+    def is_symmetric(self) -> bool:
+        """Whether the networks are constrained to be left-right symmetric."""
+        return self._symmetry is not None
+
+    def warm_start(self, source: TrainedPolicy) -> None:
+        """Initialize the networks from another run's."""
+        copy_networks(source, self.networks, self._config)
+        self._drop_unsatisfied_symmetry()
+
+    def _drop_unsatisfied_symmetry(self) -> None:
+        """Train without the constraint if the weights come from a policy that is not symmetric."""
+        if self._symmetry is not None and not self._symmetry.is_satisfied():
+            self._symmetry = None
 
     def advance(self) -> None:
         """Collect one rollout and run a PPO update on it.
@@ -165,6 +188,8 @@ class PpoTrainer:
         self._lr = ppo.adapt_lr(self._lr, float(kl), learn.kl)
         for group in self._optimizer.param_groups:
             group["lr"] = self._lr
+        if self._symmetry is not None:
+            self._symmetry.project_gradients()
         torch.nn.utils.clip_grad_norm_(self._parameters.values(), learn.max_grad_norm)
         self._optimizer.step()
 
@@ -240,6 +265,7 @@ class PpoTrainer:
         }
         self.environment.load_state_dict(env_tensors, state)
         load_training_state(self._parameters, self._optimizer, tensors)
+        self._drop_unsatisfied_symmetry()
         restore_rng_state(self._generator, tensors["draws"])
         self.step, self._lr = int(state["step"]), float(state["lr"])
         self._start_time_s, self._start_step = time.monotonic(), self.step

@@ -1,21 +1,19 @@
+from collections import Counter
+
 import numpy as np
 import pytest
 import torch
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.walk.config import LocomotionConfig
+from mlscale.rl.walk.curriculum import SLOPE_PER_LEVEL_RAD
 from mlscale.rl.walk.environment import (
     COMMAND_INTERVAL_STEPS,
-    SLOPE_PER_LEVEL_RAD,
     LocomotionEnv,
     check_simulation_stable,
 )
-from mlscale.rl.walk.robot_batch import (
-    OBSERVATION_TERMS,
-    RobotBatch,
-    get_observation_noise_scales,
-    get_observation_scales,
-)
+from mlscale.rl.walk.observations import PROPRIOCEPTIVE_TERMS, ObservationLayout
+from mlscale.rl.walk.robot_batch import RobotBatch
 
 ZERO_ACTIONS = torch.zeros(4, 12)
 
@@ -31,8 +29,8 @@ def test_observation_terms_have_expected_order_and_scale(robot):
     observations = robots.observe()
     terms = dict(
         zip(
-            [term.name for term in OBSERVATION_TERMS],
-            observations.split([p.size for p in OBSERVATION_TERMS], 1),
+            [term.name for term in PROPRIOCEPTIVE_TERMS],
+            observations.split([p.size for p in PROPRIOCEPTIVE_TERMS], 1),
             strict=True,
         )
     )
@@ -42,18 +40,25 @@ def test_observation_terms_have_expected_order_and_scale(robot):
     torch.testing.assert_close(terms["joint_vel"], 0.05 * states.joint_velocities_N12)
     home = torch.from_numpy(robot.home_12).float()
     torch.testing.assert_close(terms["joint_pos"], states.joints_N12 - home)
-    assert (
-        len(get_observation_scales())
-        == len(get_observation_noise_scales())
-        == observations.shape[1]
-        == 48
-    )
+    assert observations.shape[1] == 48
+
+
+def test_asymmetric_actor_observes_everything_but_base_linear_velocity(robot):
+    robots = make_env(robot, terrain="rough", asymmetric=True).robots
+    assert robots.observe_all().shape == (4, 48 + 55)
+    before = robots.observe()
+    robots.body_frame.velocity_N3.add_(1.0)
+    assert torch.equal(robots.observe(), before)
+    assert torch.equal(robots.observe_all()[:, 3:], before)
 
 
 def test_observation_noise_stays_within_bounds(robot):
-    robots = RobotBatch(robot, 64, threads=1)
-    errors = robots.observe(torch.Generator().manual_seed(0)) - robots.observe()
-    bounds = torch.tensor(get_observation_noise_scales()) * torch.tensor(get_observation_scales())
+    layout = ObservationLayout(scan_x=(0.0, 0.1), scan_y=(0.0,))
+    robots = RobotBatch(robot, 64, threads=1, layout=layout)
+    errors = robots.observe_all(torch.Generator().manual_seed(0)) - robots.observe()
+    bounds = torch.tensor(
+        [term.noise * scale for term in layout.terms for scale in term.element_scales]
+    )
     assert (errors.abs() <= bounds + 1e-6).all()
     assert (errors.abs().amax(0) > 0.8 * bounds)[bounds > 0].all()
 
@@ -82,17 +87,53 @@ def test_env_ends_episode_and_resets_fallen_robot(robot):
 
 def test_slope_curriculum_promotes_and_demotes_by_distance_traveled(robot):
     environment = make_env(robot, slopes=True)
-    environment.levels_N = np.array([2, 2, 0, 10])
+    environment.curriculum.levels_N = np.array([2, 2, 0, 10])
     environment._uphill_N = np.array([1.0, -1.0, 1.0, 1.0])
-    environment._commanded_distance_N = np.full(4, 2.0)
-    environment._traveled_distance_N = np.array([1.9, 0.1, 0.1, 1.9])
+    environment.curriculum.commanded_distance_N = np.full(4, 2.0)
+    environment.curriculum.traveled_distance_N = np.array([1.9, 0.1, 0.1, 1.9])
     environment._episode_steps_N = np.full(4, COMMAND_INTERVAL_STEPS - 1)
     environment.step(ZERO_ACTIONS)
-    assert environment.levels_N.tolist() == [3, 1, 0, 10]
+    assert environment.curriculum.levels_N.tolist() == [3, 1, 0, 10]
     slopes = np.array([3, -1]) * SLOPE_PER_LEVEL_RAD
     gravity = environment.robots.gravity_N3[:2].numpy()
     assert gravity[:, 0] == pytest.approx(-np.sin(slopes))
     assert gravity[:, 2] == pytest.approx(-np.cos(slopes))
+
+
+def test_terrain_curriculum_sets_step_heights_and_recycles_the_top_level(robot):
+    environment = make_env(robot, robots=40, terrain="mixed")
+    curriculum, terrain = environment.curriculum, environment.robots.terrain
+    assert Counter(terrain.types) == {
+        "stairs_up": 14,
+        "stairs_down": 8,
+        "rough": 6,
+        "obstacles": 8,
+        "slope": 4,
+    }
+    curriculum.levels_N = np.array([2, 2, 2, 0, *[10] * 32, 3, 3, 3, 3])
+    curriculum.commanded_distance_N[:] = 2.0
+    curriculum.traveled_distance_N = np.array([1.9, 1.0, 0.1, 0.1, *[1.9] * 36])
+    environment._episode_steps_N[:] = COMMAND_INTERVAL_STEPS - 1
+    assert environment.step(torch.zeros(40, 12)).timed_out_N.all()
+    assert curriculum.levels_N[:4].tolist() == [3, 2, 1, 0]
+    assert terrain.step_heights_N.numpy() == pytest.approx(0.0125 * curriculum.levels_N)
+    assert len(set(curriculum.levels_N[4:36])) > 5
+    tilts = environment.robots.gravity_N3[:, 0].abs().asin().rad2deg()
+    assert tilts.tolist() == pytest.approx([0] * 36 + [10] * 4)
+    assert environment.get_mean_levels()["terrain_level/slope"] == 4
+
+
+def test_terrain_without_curriculum_starts_at_all_levels(robot):
+    environment = make_env(robot, robots=100, terrain="stairs", curriculum=False)
+    assert set(environment.curriculum.levels_N) == set(range(11))
+    assert environment.robots.terrain.step_heights_N.max() == 0.125
+
+
+def test_friction_randomization_applies_to_the_terrain(robot):
+    environment = make_env(robot, terrain="rough", randomise=("friction",))
+    friction = environment.robots.physics.state_dict()["geom_friction"][:, :, 0]
+    assert (friction[:, -25:] == friction[:, [-26]]).all()  # the boxes follow the last foot
+    assert len(friction[:, -1].unique()) == 4
 
 
 def test_env_samples_commands_within_mode_ranges(robot):

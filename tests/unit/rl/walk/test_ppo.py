@@ -77,7 +77,7 @@ def test_ppo_loss_matches_reference_values():
     gains = (min(math.exp(0.5), 1.2) + min(-math.exp(-0.5), -0.8)) / 2
     # The first value changed by 0.5 but is clipped to a change of 0.2, so its error is 0.8.
     errors = (0.8**2 + 0.1**2) / 2
-    loss = ppo.compute_ppo_loss(
-        batch, means, log_std, torch.tensor([1.5, 1.1]), PpoConfig(entropy=0.0, clip=0.2)
-    )
-    assert loss.item() == pytest.approx(errors - gains)
+    learn = PpoConfig(entropy=0.0, clip=0.2)
+    assert ppo.compute_policy_loss(batch, means, log_std, learn).item() == pytest.approx(-gains)
+    value_loss = ppo.compute_value_loss(batch, torch.tensor([1.5, 1.1]), learn)
+    assert value_loss.item() == pytest.approx(errors)

@@ -32,6 +32,11 @@ STEP = RewardInputs(
     torques_N12=row(0.1, 0.2, *[0.0] * 10),
     air_N4=row(0.25, 0.30, 0.05, 0.0),
     landed_N4=torch.tensor([[True, False, True, False]]),
+    contacts_N4=torch.tensor([[True, False, False, False]]),
+    foot_speeds_N4=row(0.2, 1.0, 0.8, 0.5),
+    foot_heights_N4=row(0.0, 0.3, 0.1, -0.5),
+    base_height_N=torch.tensor([0.85]),
+    collisions_N=torch.tensor([True]),
 )
 EXPECTED_TERMS = {
     "tracking": math.exp(-(0.1**2 + 0.2**2) / 0.25),
@@ -43,11 +48,15 @@ EXPECTED_TERMS = {
     "changes": 0.25,
     "torques": 0.01 + 0.04,
     "strides": (0.25 - 0.15) + (0.05 - 0.15),
+    "clearance": (0.2 * 0 + 1.0 * 1 + 0.8 * (1 - 0.5**2) + 0.5 * (1 - 1.5**2)) / (2.5 + 0.5),
+    "slip": 0.04,
+    "base_height": 0.01,
+    "collisions": 1.0,
 }
 
 
 def test_reward_terms_match_reference_values():
-    terms = compute_reward_terms(STEP, stride_s=0.15)
+    terms = compute_reward_terms(STEP, RewardConfig())
     assert {name: term.item() for name, term in terms.items()} == pytest.approx(
         EXPECTED_TERMS, abs=1e-6
     )
@@ -56,19 +65,21 @@ def test_reward_terms_match_reference_values():
 def test_air_time_reward_is_zero_for_standing_command():
     long = STEP._replace(air_N4=row(0.5, 0.0, 0.15, 0.0))
     standing = long._replace(commands_N3=row(0.05, 0.0, 1.0))
-    assert compute_reward_terms(long, 0.15)["strides"].item() == pytest.approx(0.35)
-    assert compute_reward_terms(standing, 0.15)["strides"].item() == 0
+    assert compute_reward_terms(long, RewardConfig())["strides"].item() == pytest.approx(0.35)
+    assert compute_reward_terms(standing, RewardConfig())["strides"].item() == 0
 
 
 def test_total_reward_is_weighted_sum_times_step_duration():
-    weights = RewardConfig()
+    weights = RewardConfig(collisions=-0.2)
     expected = sum(getattr(weights, name) * value for name, value in EXPECTED_TERMS.items())
-    terms = scale_reward_terms(compute_reward_terms(STEP, weights.stride_s), weights, step_s=0.02)
+    terms = scale_reward_terms(compute_reward_terms(STEP, weights), weights, step_s=0.02)
     assert sum_reward_terms(terms).item() == pytest.approx(0.02 * expected, rel=1e-5)
 
 
 def test_total_reward_is_clipped_at_zero():
     falling = STEP._replace(body_frame=STEP.body_frame._replace(velocity_N3=row(0.0, 0.0, -3.0)))
-    terms = scale_reward_terms(compute_reward_terms(falling, 0.15), RewardConfig(), step_s=0.02)
+    terms = scale_reward_terms(
+        compute_reward_terms(falling, RewardConfig()), RewardConfig(), step_s=0.02
+    )
     assert sum(terms.values()).item() < 0
     assert sum_reward_terms(terms).item() == 0

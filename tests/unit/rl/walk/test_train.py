@@ -1,17 +1,20 @@
 """Tests of PPO locomotion training: seeding, resuming and input validation."""
 
 import importlib.util
+import json
 from statistics import mean
 
+import numpy as np
 import pytest
 import torch
 
 from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
+from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
 from mlscale.rl.robots.robot import load_default_robot, parse_robot
-from mlscale.rl.walk.config import PpoConfig, StudyConfig, TrainConfig
+from mlscale.rl.walk.config import PpoConfig, RewardConfig, StudyConfig, TrainConfig
 from mlscale.rl.walk.evaluate import find_steepest_slope
 from mlscale.rl.walk.train import resolve_sim_device
 from mlscale.rl.walk.trained import load_trained_policy
@@ -57,21 +60,31 @@ def test_ppo_trainer_increases_reward(robot):
     assert mean(record["reward"] for record in records[-12:]) > 0.26
 
 
-@pytest.mark.parametrize("changes", [{}, {"slopes": True, "randomise": ALL_RANDOMIZATIONS}])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"slopes": True, "randomise": ALL_RANDOMIZATIONS},
+        {"terrain": "mixed", "asymmetric": True, "randomise": ALL_RANDOMIZATIONS},
+        {"terrain": "mixed", "curriculum": False},
+    ],
+)
 def test_resumed_ppo_training_matches_uninterrupted_bitwise(robot, changes, tmp_path):
-
     records = [], []
     uninterrupted, interrupted = (
         PpoTrainer(make_config(**changes), robot, log.append, threads=1) for log in records
     )
     for trainer in (uninterrupted, interrupted):
         # Start near the interval boundaries, so that commands, pushes and resets all occur.
-        trainer.environment._episode_steps_N[:] = [990, 995, 240, 245, 488, 490, 740, 0]
+        environment = trainer.environment
+        steps_N = np.array([990, 995, 240, 245, 488, 490, 740, 230])
+        environment._episode_steps_N[:] = steps_N % environment._max_episode_steps
+        environment.curriculum.levels_N[:] = 4 * bool(changes)
     for _ in range(2):
         uninterrupted.advance()
         interrupted.advance()
     save_checkpoint(tmp_path, interrupted.step, *interrupted.state_dict())
-    resumed = PpoTrainer(make_config(**changes), robot, records[1].append, threads=1)
+    resumed = PpoTrainer(make_config(**changes), robot, records[1].append, threads=2)
     resumed.load_state_dict(*load_checkpoint(tmp_path, interrupted.step))
     for _ in range(2):
         uninterrupted.advance()
@@ -85,8 +98,8 @@ def test_ppo_trainer_on_warp_backend_matches_cpu_and_resumes(monkeypatch, tmp_pa
     pytest.importorskip("mujoco_warp")
     from mlscale.rl.robots.warp_physics import WarpPhysics
 
-    robot = parse_robot(load_default_robot().xml)
-    robot.model.opt.iterations = robot.model.opt.ls_iterations = 20  # let the solver converge
+    xml = load_default_robot().xml  # with enough solver iterations to converge
+    robot = parse_robot(xml.replace('"4" ls_iterations="8"', '"20" ls_iterations="20"'))
     changes = {"slopes": True, "randomise": ALL_RANDOMIZATIONS, "samples": 8 * 6 * 2}
     records = {"cpu": [], "warp": [], "resumed": []}
     cpu_trainer = PpoTrainer(make_config(**changes), robot, records["cpu"].append, threads=1)
@@ -131,6 +144,35 @@ def test_resolve_sim_device_uses_cuda_only_with_gpu_extra(monkeypatch):
     engine.append("found")
     assert resolve_sim_device("auto") == resolve_sim_device("cuda") == "cuda"
     assert resolve_sim_device("cpu") == "cpu"
+
+
+def test_stored_run_without_gait_settings_keeps_its_rewards(tmp_path):
+    stored = to_dict(make_config())
+    del stored["ground"], stored["terrain"], stored["learn"]["symmetric"]
+    for name in ("clearance", "slip", "base_height", "collisions"):
+        del stored["reward"][name]
+    open_run("walk.train", make_config(), out=tmp_path).finish(Result(study="walk.train"))
+    (tmp_path / "config.json").write_text(json.dumps(stored))
+    for _ in range(2):  # the second time, config.json has been rewritten
+        run = open_run("walk.train", make_config(), out=tmp_path)
+        run.finish(Result(study="walk.train"))
+        assert run.config.reward == RewardConfig(clearance=0, slip=0, base_height=0, collisions=0)
+        assert not run.config.learn.symmetric
+    with pytest.raises(UserError, match=r"reward\.slip"):
+        open_run("walk.train", make_config(reward=RewardConfig(slip=-7)), out=tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"terrain": "stairs", "slopes": True}, "--slopes cannot be combined"),
+        ({"curriculum": False}, "requires uneven terrain"),
+        ({"home_pose": (0, 0.8, -1.6)}, "require a custom --robot"),
+    ],
+)
+def test_walk_config_rejects_conflicting_options(changes, message):
+    with pytest.raises(UserError, match=message):
+        make_config(**changes)
 
 
 def test_walk_config_rejects_mps_device():
