@@ -127,7 +127,7 @@ def compute_reflected_values(model: MjModel) -> dict[str, Floats]:
     fields = ("armature", "damping", "dampingpoly")
     values = {f"dof_{field}": np.array(getattr(model, f"dof_{field}")) for field in fields}
     direct = [int(mujoco.mjtTrn.mjTRN_JOINT), int(mujoco.mjtTrn.mjTRN_JOINTINPARENT)]
-    for k in np.flatnonzero(np.isin(model.actuator_trntype, direct)):
+    for k in np.flatnonzero(np.isin(model.actuator_trntype, direct)).tolist():
         dof = model.jnt_dofadr[model.actuator_trnid[k, 0]]
         for field in fields:
             reflected = _get_gear(model, k) ** 2 * getattr(model, f"actuator_{field}")[k]

@@ -197,7 +197,7 @@ def _check_joint_ranges(
 def _remove_yaw(quaternion_4: Floats) -> Floats:
     """Return an orientation without its rotation about the vertical axis."""
     w, x, y, z = quaternion_4 / np.linalg.norm(quaternion_4)
-    level = np.hypot(w, z)
+    level = float(np.hypot(w, z))
     if (tilt := 2 * np.arccos(min(level, 1.0))) > MAX_BASE_TILT_RAD:
         raise UserError(
             f"the base's z axis is {np.degrees(tilt):.0f} degrees from vertical in the home pose",

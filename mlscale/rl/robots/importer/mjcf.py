@@ -258,7 +258,7 @@ def _add_equalities(
         int(mujoco.mjtEq.mjEQ_TENDON): ("tendon", model.tendon, tendons),
     }
     section = _add(root, "equality")
-    for k in np.flatnonzero(np.isin(model.eq_type, list(kinds))):
+    for k in np.flatnonzero(np.isin(model.eq_type, list(kinds))).tolist():
         tag, get_element, kept = kinds[model.eq_type[k]]
         ids = [target for target in (model.eq_obj1id[k], model.eq_obj2id[k]) if target >= 0]
         if all(target in kept for target in ids):

@@ -94,6 +94,7 @@ def test_prepare_robot_accepts_and_validates_foot_names(write_robot):
     assert "RH_foot" in caught.value.hint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-8-sig", "latin-1", "shift_jis"])
 def test_prepare_robot_reads_any_file_name_and_encoding(write_robot, tmp_path, encoding):
     name = "膝" if encoding == "shift_jis" else "genou_é"
@@ -135,6 +136,7 @@ def test_prepare_robot_rejects_invalid_home_pose(write_robot, pose, message):
         prepare_robot(write_robot(), home_pose=pose)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "radius"),
     [

@@ -178,6 +178,7 @@ def test_prepare_robot_gives_a_placeholder_base_the_mass_of_the_trunk(write_robo
     assert_same_motion(path, robot, heights=[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replacements", "expected"),
     [
