@@ -148,12 +148,12 @@ def _add_gait_sensors(spec: Any, robot: Robot) -> None:
 
 def parse_gait_sensors(sensors_NS: Tensor) -> GaitSensors:
     """Split the sensor readings of a model from `build_simulated_robot`."""
-    sizes = [3 * NUM_FEET, 3 * NUM_FEET, NUM_FEET, 1]
-    positions, velocities, foot_contacts_N4, all_contacts_N1 = sensors_NS[:, -sum(sizes) :].split(
-        sizes, dim=1
-    )
+    end = -(NUM_FEET + 1)  # the contact counts come last
+    start = end - 2 * NUM_FEET * 3
+    kinematics_N243 = sensors_NS[:, start:end].reshape(-1, 2, NUM_FEET, 3)
+    foot_contacts_N4, all_contacts_N = sensors_NS[:, end:-1], sensors_NS[:, -1]
     return GaitSensors(
-        foot_positions_N43=positions.reshape(-1, NUM_FEET, 3),
-        foot_velocities_N43=velocities.reshape(-1, NUM_FEET, 3),
-        collisions_N=all_contacts_N1[:, 0] > foot_contacts_N4.sum(dim=1),
+        foot_positions_N43=kinematics_N243[:, 0],
+        foot_velocities_N43=kinematics_N243[:, 1],
+        collisions_N=all_contacts_N > foot_contacts_N4.sum(dim=1),
     )

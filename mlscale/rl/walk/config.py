@@ -222,8 +222,8 @@ class TrainConfig(LocomotionConfig):
     feet: tuple[str, ...] = opt(
         (),
         help=(
-            "Comma-separated names of the custom robot's four foot geoms. Default: the lowest "
-            "sphere of each leg."
+            "Comma-separated names of the custom robot's four foot geoms or URDF links. Default: "
+            "the lowest geom of each leg."
         ),
         section="Custom robot",
     )
@@ -239,7 +239,7 @@ class TrainConfig(LocomotionConfig):
         None,
         help=(
             "Joint stiffness (P gain) of the custom robot, in N m/rad. Default: read from the "
-            "MJCF, or derived from the robot's mass."
+            "file, or derived from the robot's mass."
         ),
         gt=0,
         section="Custom robot",
@@ -248,7 +248,7 @@ class TrainConfig(LocomotionConfig):
         None,
         help=(
             "Joint damping (D gain) of the custom robot, in N m s/rad. Default: read from the "
-            "MJCF, or derived from the robot's mass."
+            "file, or derived from the robot's mass."
         ),
         gt=0,
         section="Custom robot",

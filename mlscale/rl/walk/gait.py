@@ -26,7 +26,7 @@ class GaitMetrics(NamedTuple):
         foot_clearance_4: Mean peak height of each foot's swings, in meters; 0 if it made none.
         foot_slip: Mean horizontal speed of the feet that are on the ground, in m/s.
         base_height: Mean height of the base above the ground, in meters.
-        cost_of_transport: Absolute mechanical joint work, divided by weight times forward distance.
+        cost_of_transport: Absolute mechanical joint work, divided by weight times distance.
     """
 
     foot_clearance_4: tuple[float, ...]
@@ -94,11 +94,11 @@ class GaitRecorder:
                 self._distance_N,
             )
         )
-        is_moving = distance > MIN_TRANSPORT_SPEED_M_S * self._num_steps * CONTROL_STEP_S
+        is_moving = abs(distance) > MIN_TRANSPORT_SPEED_M_S * self._num_steps * CONTROL_STEP_S
         weight = self._robots.robot.mass * GRAVITY
         return GaitMetrics(
             foot_clearance_4=tuple(clearance_N4[is_included_N].mean(axis=0).tolist()),
             foot_slip=slip / num_contacts if num_contacts else None,
             base_height=height / self._num_steps,
-            cost_of_transport=work / (weight * distance) if is_moving else None,
+            cost_of_transport=work / (weight * abs(distance)) if is_moving else None,
         )

@@ -16,10 +16,10 @@ from mlscale.rl.walk.trained import TrainedPolicy
 
 
 def make_trot_actions(step):
-    """Return an open-loop 2 Hz trot in which the right hind foot is never lifted."""
+    """Return an open-loop 2 Hz trot that lifts the right hind foot less than the others."""
     phases = 2 * np.pi * (2 * 0.02 * step + np.array([0, 0.5, 0.5, 0]))
-    lift = np.maximum(np.sin(phases), 0) * [1, 1, 1, 0]
-    actions = np.stack([0 * phases, lift - 0.8 * np.cos(phases), -2 * lift], axis=1)
+    lift = np.maximum(np.sin(phases), 0) * [1, 1, 1, 0.5]
+    actions = np.stack([0 * phases, lift - 1.2 * np.cos(phases), -2 * lift], axis=1)
     return torch.from_numpy(actions.reshape(1, 12)).float()
 
 
@@ -55,7 +55,7 @@ def test_gait_metrics_match_a_plain_mujoco_loop(robot):
     assert metrics.foot_clearance_4 == pytest.approx(clearances, abs=1e-3)
     assert metrics.base_height == pytest.approx(np.mean(base_heights), abs=1e-4)
     assert metrics.foot_slip == pytest.approx(np.mean(slips), rel=0.05)
-    assert metrics.cost_of_transport == pytest.approx(work / (14.2 * 9.81 * distance), rel=0.1)
+    assert metrics.cost_of_transport == pytest.approx(work / (14.2 * 9.81 * abs(distance)), rel=0.1)
     assert recorder.compute_metrics(np.array([False])) is None
 
 
