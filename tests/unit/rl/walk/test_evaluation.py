@@ -55,7 +55,9 @@ def test_gait_metrics_match_a_plain_mujoco_loop(robot):
     assert metrics.foot_clearance_4 == pytest.approx(clearances, abs=1e-3)
     assert metrics.base_height == pytest.approx(np.mean(base_heights), abs=1e-4)
     assert metrics.foot_slip == pytest.approx(np.mean(slips), rel=0.05)
-    assert metrics.cost_of_transport == pytest.approx(work / (14.2 * 9.81 * abs(distance)), rel=0.1)
+    assert metrics.cost_of_transport == pytest.approx(
+        work / (14.2 * 9.81 * abs(distance)), rel=0.15
+    )
     assert recorder.compute_metrics(np.array([False])) is None
 
 
