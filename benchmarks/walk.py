@@ -1,20 +1,24 @@
-"""Benchmark locomotion training against bare physics and against rsl-rl-lib.
+"""Benchmark locomotion training against bare physics and rsl-rl-lib, and the cost of terrain.
 
 Requires `pip install rsl-rl-lib==6.1.0`. The methods run interleaved in one process and are
 measured in CPU time, which is less sensitive to machine load than wall time. Both trainers use the
 same environment, number of robots, rollout length, networks, epochs, minibatches and optimizer.
 rsl-rl-lib uses its own runner, with logging to disk disabled.
 
-    python benchmarks/walk.py --rounds 5
+    python benchmarks/walk.py --rounds 5 --run runs/rough
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
+import functools
 import io
+import itertools
 import statistics
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,12 +26,16 @@ import torch
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.environment import EPISODE_STEPS, LocomotionEnv
+from mlscale.rl.walk.trained import TrainedPolicy, load_trained_policy
 from mlscale.rl.walk.trainer import PpoTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 CONFIG = TrainConfig()
+WARMUP_ROUNDS = 4
+"""Rollouts during which the robots walk from the start platform onto the terrain."""
+ACTION_NOISE = 0.4
 
 
 def measure_cpu_seconds(work: Callable[[], object]) -> float:
@@ -59,6 +67,43 @@ def benchmark_env_overhead(rounds: int) -> None:
     _print("environment / bare physics, CPU time", ratios[1:])
 
 
+def benchmark_terrain_cost(rounds: int, run: Path | None) -> None:
+    """Print the CPU time of an environment step on mixed terrain as a multiple of one on a plane.
+
+    The terrain has all curriculum levels and a height scan. Both environments follow the policy
+    of a terrain run, with exploration noise; without a run, the actions are only noise.
+    """
+    configs = (CONFIG, dataclasses.replace(CONFIG, terrain="mixed", curriculum=False))
+    environments = [LocomotionEnv(config, load_default_robot(), threads=1) for config in configs]
+    trained = load_trained_policy(run) if run else None
+    times_us: list[list[float]] = []
+    for _ in range(WARMUP_ROUNDS + rounds):
+        spent_s = [0.0, 0.0]
+        for _, (index, environment) in itertools.product(
+            range(CONFIG.steps), enumerate(environments)
+        ):
+            actions = ACTION_NOISE * torch.randn(CONFIG.robots, 12)
+            if trained is not None:
+                actions += compute_actions(trained, environment)
+            spent_s[index] += measure_cpu_seconds(functools.partial(environment.step, actions))
+        times_us.append([1e6 * seconds / (CONFIG.robots * CONFIG.steps) for seconds in spent_s])
+    times_us = times_us[WARMUP_ROUNDS:]
+    _print("flat step, CPU microseconds per robot", [flat for flat, _ in times_us])
+    _print("terrain step, CPU microseconds per robot", [terrain for _, terrain in times_us])
+    _print("terrain step / flat step", [terrain / flat for flat, terrain in times_us])
+
+
+@torch.no_grad()
+def compute_actions(trained: TrainedPolicy, environment: LocomotionEnv) -> torch.Tensor:
+    """Run a terrain policy, giving it the height scan of level ground if there is no terrain."""
+    robots, observations = environment.robots, environment.observations_ND
+    if robots.terrain is None:
+        scan = trained.layout.terms[-1]
+        heights = scan.scales[0] * (robots.base_height_N - robots.standing_height)
+        observations = torch.cat([observations, heights[:, None].expand(-1, scan.size)], dim=1)
+    return trained.policy(trained.layout.select_actor_observations(observations))
+
+
 class VecEnv:
     """Adapter from the locomotion environment to rsl-rl-lib's `VecEnv` interface."""
 
@@ -73,7 +118,7 @@ class VecEnv:
         """Return the observations, keyed by observation group."""
         from tensordict import TensorDict
 
-        observations = self._environment.observations_N48
+        observations = self._environment.observations_ND
         return TensorDict({"policy": observations}, batch_size=[self.num_envs])
 
     def step(self, actions: torch.Tensor) -> tuple[Any, torch.Tensor, torch.Tensor, dict[str, Any]]:
@@ -139,12 +184,14 @@ def _print(name: str, values: list[float]) -> None:
 
 
 def main() -> None:
-    """Run the environment overhead and training throughput benchmarks."""
+    """Run the environment overhead, terrain cost and training throughput benchmarks."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--run", type=Path, help="Run of `mlscale walk train --preset rough`.")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     benchmark_env_overhead(arguments.rounds)
+    benchmark_terrain_cost(arguments.rounds, arguments.run)
     benchmark_training_throughput(arguments.rounds)
 
 

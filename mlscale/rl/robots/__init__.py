@@ -5,6 +5,7 @@
 - `physics`: the batched physics interface and its MuJoCo CPU backend.
 - `warp_physics`: the MuJoCo Warp GPU backend.
 - `terrain`: stairs, rough ground and obstacles as a table of column heights.
+- `terrain_boxes`: the boxes that represent the terrain near each robot.
 - `terrain_model`: the MuJoCo model with terrain boxes and gait sensors.
 - `backends`: backend selection by device.
 - `observations`: velocities and gravity in the body frame, and fall detection.

@@ -217,11 +217,10 @@ def get_friction_geoms(robot: Robot) -> list[int]:
     import mujoco
 
     model = robot.model
-    feet = [int(model.geom(name).id) for name in robot.feet]
     is_ground = model.geom_type == mujoco.mjtGeom.mjGEOM_PLANE
     is_ground |= model.body_mocapid[model.geom_bodyid] >= 0
     ground: list[int] = np.flatnonzero(is_ground).tolist()
-    return feet + ground
+    return robot.foot_geoms + ground
 
 
 def compute_base_mass_and_inertia(robot: Robot, added_mass_N: Floats) -> tuple[Floats, Floats]:

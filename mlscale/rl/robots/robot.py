@@ -82,6 +82,20 @@ class Robot:
         """Total mass of the robot, in kg."""
         return float(self.model.body_mass.sum())
 
+    @property
+    def foot_geoms(self) -> list[int]:
+        """Geom IDs of the feet."""
+        return [int(self.model.geom(name).id) for name in self.feet]
+
+    def compute_kinematics(self, qpos_19: Floats, data: MjData | None = None) -> MjData:
+        """Return an `MjData` with the body, joint and geom positions of a pose, reusing `data`."""
+        import mujoco
+
+        data = data or mujoco.MjData(self.model)
+        data.qpos[:] = qpos_19
+        mujoco.mj_kinematics(self.model, data)
+        return data
+
 
 @functools.cache
 def load_default_robot() -> Robot:

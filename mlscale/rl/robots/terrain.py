@@ -2,7 +2,7 @@
 
 One table of column heights determines the collision geometry, the height scan and the animations.
 A height field would be cheaper, but it turns risers into ramps and so overstates stair climbing.
-Additional shape suffixes: L layouts; X and Y grid cells; P query points; B boxes.
+Additional shape suffixes: L layouts; X and Y grid cells; P query points.
 """
 
 from __future__ import annotations
@@ -140,27 +140,13 @@ class Terrain:
 
     def get_heights(self, x_NP: Tensor, y_NP: Tensor) -> Tensor:
         """Look up the (N, P) ground heights at each robot's world-frame points."""
-        cell_size = self.shape.cell_size
-        return self._get_cell_heights((x_NP / cell_size).round_(), (y_NP / cell_size).round_())
-
-    def _get_cell_heights(self, column_NP: Tensor, row_NP: Tensor) -> Tensor:
-        """Look up heights by cell index, counted from the central cell and given as floats."""
+        column_NP, row_NP = ((values / self.shape.cell_size).round_() for values in (x_NP, y_NP))
         side = self._layouts_LXY.shape[1]
         radius = side // 2
-        cell_NP = column_NP.clamp(-radius, radius).mul_(side).add_(row_NP.clamp(-radius, radius))
+        cell_NP = column_NP.clamp_(-radius, radius).mul_(side).add_(row_NP.clamp_(-radius, radius))
         center_N = (self._first_layout_N + self.layout_ids_N) * side**2 + side**2 // 2
         index_NP = cell_NP.nan_to_num_().long().add_(center_N[:, None])
         return self._layouts_LXY.take(index_NP).mul_(self.step_heights_N[:, None])
-
-    def get_column_tops(self, position_N3: Tensor, offsets_B2: Tensor) -> Tensor:
-        """Return the (N, B, 3) top centers of the columns at cell offsets from each position."""
-        import torch
-
-        cell_size = self.shape.cell_size
-        center_N2 = (position_N3[:, :2] / cell_size).round_()
-        column_NB, row_NB = center_N2[:, :1] + offsets_B2[:, 0], center_N2[:, 1:] + offsets_B2[:, 1]
-        heights_NB = self._get_cell_heights(column_NB, row_NB)
-        return torch.stack([column_NB * cell_size, row_NB * cell_size, heights_NB], dim=2)
 
     def get_tile(self, robot_index: int) -> TerrainTile:
         """Return one robot's ground, e.g. for rendering."""

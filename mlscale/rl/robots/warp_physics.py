@@ -262,13 +262,16 @@ def compute_contact_capacity(model: Any) -> tuple[int, int]:
     max_contacts = {int(mujoco.mjtGeom.mjGEOM_SPHERE): 1, int(mujoco.mjtGeom.mjGEOM_CAPSULE): 2}
     num_contacts = 0
     is_terrain = model.body_mocapid[model.geom_bodyid] >= 0
-    geoms = [*np.flatnonzero(~is_terrain), *np.flatnonzero(is_terrain)[:MAX_BOXES_PER_GEOM]]
-    for a, b in itertools.combinations(geoms, 2):
+    num_boxes = np.zeros(model.ngeom, int)
+    for a, b in itertools.combinations(range(model.ngeom), 2):
         is_same_body = model.geom_bodyid[a] == model.geom_bodyid[b]
         collides = model.geom_contype[a] & model.geom_conaffinity[b]
         collides |= model.geom_contype[b] & model.geom_conaffinity[a]
         if collides and not is_same_body:
-            num_contacts += min(max_contacts.get(int(model.geom_type[geom]), 8) for geom in (a, b))
+            num_boxes[a] += is_terrain[b]  # the boxes are the last geoms
+            if not is_terrain[b] or num_boxes[a] <= MAX_BOXES_PER_GEOM:
+                types = model.geom_type[[a, b]].tolist()
+                num_contacts += min(max_contacts.get(geom_type, 8) for geom_type in types)
     rows_per_contact = 2 * max(1, int(model.geom_condim.max()) - 1)
     num_others = int(model.jnt_limited.sum()) + int((model.dof_frictionloss > 0).sum())
     num_others += 6 * model.neq + 2 * model.ntendon

@@ -316,6 +316,7 @@ class LocomotionEnv:
             "observations_N48": (self, "observations_ND"),
         }
         if robots.terrain is not None:
+            attributes["terrain/feet"] = (robots, "feet_N42")
             attributes["terrain/layout_ids"] = (robots.terrain, "layout_ids_N")
             attributes["terrain/step_heights"] = (robots.terrain, "step_heights_N")
         return attributes

@@ -23,8 +23,9 @@ def make_slopes_preset() -> TrainConfig:
 def make_rough_preset() -> TrainConfig:
     """Return the preset for mixed terrain, which tolerates more tilt and vertical motion."""
     return TrainConfig(
-        samples=7_372_800,
+        samples=4_915_200,
         terrain="mixed",
+        learn=PpoConfig(first_noise=0.8, kl=0.02),
         reward=RewardConfig(tilt=-0.5, bouncing=-1.0, strides=1.0),
     )
 

@@ -13,9 +13,9 @@ import numpy as np
 from mlscale.rl.robots.backends import make_physics
 from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen, scan_heights
 from mlscale.rl.robots.physics import GRAVITY, compute_gravity_direction
+from mlscale.rl.robots.terrain_boxes import TerrainBoxes
 from mlscale.rl.robots.terrain_model import (
     build_simulated_robot,
-    make_terrain_window,
     parse_gait_sensors,
 )
 from mlscale.rl.walk.observations import (
@@ -53,6 +53,7 @@ class RobotBatch:
         commands_N3: Commanded forward velocity, leftward velocity and yaw rate.
         actions_N12: Most recent actions.
         body_frame: Current velocities and gravity in the body frame.
+        feet_N42: World-frame (x, y) positions of the feet; updated only on terrain.
         base_height_N: Current height of the base above the ground around it.
         fallen_N: Whether each robot has fallen or its simulation has diverged.
         diverged_N: Whether each robot's simulation has diverged.
@@ -79,10 +80,10 @@ class RobotBatch:
         self._scan_points_P2 = None
         if layout.scan_points_P2 is not None:
             self._scan_points_P2 = self._to_tensor(layout.scan_points_P2)
-        if terrain is not None:
-            window = make_terrain_window(robot, terrain.shape)
-            self._window_offsets_B2 = self._to_tensor(window.offsets_B2)
-            self._box_half_depth = window.half_depth
+        self._boxes = TerrainBoxes(robot, terrain) if terrain else None
+        self._kinematics = robot.compute_kinematics(robot.home_19)
+        home_feet_42 = self._to_tensor(self._kinematics.geom_xpos[robot.foot_geoms, :2])
+        self.feet_N42 = home_feet_42.repeat(num_robots, 1, 1)
         self.standing_height = float(robot.home_19[2])
         self._ground_offsets_P2 = self.standing_height * self._to_tensor(GROUND_SAMPLE_OFFSETS)
         self._foot_radius_4 = self._to_tensor(robot.foot_radius_4)
@@ -119,12 +120,12 @@ class RobotBatch:
     def step(self, actions_N12: Tensor) -> None:
         """Apply clipped actions and advance one control step."""
         self.actions_N12 = actions_N12.clamp(-MAX_ACTION, MAX_ACTION)
-        if self.terrain is not None:
-            position_N3 = self.physics.states.position_N3
-            boxes_NB3 = self.terrain.get_column_tops(position_N3, self._window_offsets_B2)
-            boxes_NB3[:, :, 2] -= self._box_half_depth
-            self.physics.set_mocap_positions(boxes_NB3)
+        if self._boxes is not None:
+            base_N2 = self.physics.states.position_N3[:, :2]
+            self.physics.set_mocap_positions(self._boxes.compute_positions(base_N2, self.feet_N42))
         self.diverged_N = self.physics.step(self._targets())
+        if self._boxes is not None:
+            self.feet_N42 = self.read_gait_sensors().foot_positions_N43[:, :, :2].clone()
         self.refresh()
 
     def read_gait_sensors(self) -> GaitSensors:
@@ -185,7 +186,8 @@ class RobotBatch:
     def reset(self, ids_K: NDArray[np.int64], rng: np.random.Generator | None = None) -> None:
         """Reset the given robots to the standing pose, randomly perturbed if `rng` is given.
 
-        On terrain, the start position and the heading are random too.
+        On terrain, the start position and the heading are random too, and the base is raised until
+        no foot is below the start platform.
         """
         if len(ids_K) == 0:
             return
@@ -199,10 +201,28 @@ class RobotBatch:
                 qpos_K19[:, 3:7] = rotate_about_z(
                     self.robot.home_19[3:7], rng.uniform(-np.pi, np.pi, len(ids_K))
                 )
+                soles_K4 = (
+                    self._compute_foot_positions(qpos_K19)[:, :, 2] - self.robot.foot_radius_4
+                )
+                qpos_K19[:, 2] -= soles_K4.min(axis=1).clip(max=0)
+        self.set_state(ids_K, qpos_K19, qvel_K18)
+
+    def set_state(self, ids_K: NDArray[np.int64], qpos_K19: Floats, qvel_K18: Floats) -> None:
+        """Restart the given robots from generalized positions and velocities."""
         self.physics.reset(ids_K, qpos_K19, qvel_K18)
         index_K = self.to_index_tensor(ids_K)
+        if self._boxes is not None:
+            self.feet_N42[index_K] = self._to_tensor(
+                self._compute_foot_positions(qpos_K19)[:, :, :2]
+            )
         self.actions_N12[index_K] = 0
         self.diverged_N[index_K] = False
+
+    def _compute_foot_positions(self, qpos_K19: Floats) -> Floats:
+        """Compute the (K, 4, 3) foot centers of the given poses by forward kinematics."""
+        robot, foot_geoms = self.robot, self.robot.foot_geoms
+        poses = (robot.compute_kinematics(qpos_19, self._kinematics) for qpos_19 in qpos_K19)
+        return np.array([pose.geom_xpos[foot_geoms] for pose in poses])
 
     def set_slopes(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
         """Put the given robots on slopes, in radians, uphill along x."""

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from mlscale.rl.robots.robot import NUM_JOINTS
-from mlscale.rl.robots.terrain_model import compute_home_kinematics
 from mlscale.rl.walk.observations import HEIGHT_SCAN_NAME
 
 if TYPE_CHECKING:
@@ -47,10 +46,10 @@ class Reflection(NamedTuple):
 
 def find_joint_reflection(robot: Robot) -> Reflection | None:
     """Pair each joint with its mirror image in the standing pose; None if that fails."""
-    data = compute_home_kinematics(robot)
+    data = robot.compute_kinematics(robot.home_19)
     joints = robot.model.actuator_trnid[:, 0]
     anchors_J3, axes_J3 = data.xanchor[joints] - robot.home_19[:3], data.xaxis[joints]
-    feet_43 = data.geom_xpos[[robot.model.geom(name).id for name in robot.feet]] - robot.home_19[:3]
+    feet_43 = data.geom_xpos[robot.foot_geoms] - robot.home_19[:3]
     legs_4 = np.linalg.norm(feet_43[:, None] * VECTOR_SIGNS - feet_43, axis=2).argmin(axis=1)
     indices = (3 * legs_4[:, None] + np.arange(3)).reshape(NUM_JOINTS)
     mirrored_axes_J3 = axes_J3[indices] * PSEUDOVECTOR_SIGNS

@@ -8,7 +8,6 @@ import numpy as np
 
 from mlscale.core.seeding import make_rng
 from mlscale.rl.robots.terrain import Terrain, TerrainShape
-from mlscale.rl.robots.terrain_model import compute_stance_radius
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -65,5 +64,7 @@ def make_eval_terrain(
 
 
 def _make_shape(config: LocomotionConfig, robot: Robot, max_step_height: float) -> TerrainShape:
-    platform_radius = PLATFORM_STANCE_RATIO * compute_stance_radius(robot) + MAX_START_OFFSET_M
+    feet_43 = robot.compute_kinematics(robot.home_19).geom_xpos[robot.foot_geoms]
+    stance_radius = float(np.linalg.norm(feet_43[:, :2] - robot.home_19[:2], axis=1).max())
+    platform_radius = PLATFORM_STANCE_RATIO * stance_radius + MAX_START_OFFSET_M
     return TerrainShape(config.ground.tread_depth, platform_radius, max_step_height)

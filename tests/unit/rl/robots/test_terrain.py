@@ -9,7 +9,9 @@ import torch
 
 from mlscale.rl.robots.observations import scan_heights
 from mlscale.rl.robots.physics import CpuPhysics, compute_gravity_direction
+from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.robots.terrain import Terrain, TerrainShape, generate_layout
+from mlscale.rl.robots.terrain_boxes import TerrainBoxes
 from mlscale.rl.robots.warp_physics import WarpPhysics
 from mlscale.rl.walk.robot_batch import RobotBatch
 
@@ -55,7 +57,7 @@ def place_on_first_steps(robots):
     """Put each robot slightly above the ground, with its front feet beyond the platform."""
     qpos = np.tile(robots.robot.home_19, (len(TYPES), 1))
     qpos[:, :3] = [0.43, 0.07, 0.4]
-    robots.physics.reset(np.arange(len(TYPES)), qpos, np.zeros(18))
+    robots.set_state(np.arange(len(TYPES)), qpos, np.zeros(18))
     return qpos
 
 
@@ -151,6 +153,43 @@ def test_moving_window_matches_static_boxes(robot):
         assert robots.physics.states.qpos()[index].numpy() == pytest.approx(data.qpos, abs=1e-3)
 
 
+def test_foot_boxes_form_the_terrain_around_each_foot(robot):
+    terrain, generator = make_terrain(TYPES * 16), torch.Generator().manual_seed(0)
+    feet = 6 * torch.rand(64, 4, 2, generator=generator) - 3
+    centers = TerrainBoxes(robot, terrain).compute_positions(feet[:, 0], feet)[:, -16:]
+    centers = centers.reshape(64, 4, 1, 4, 3)
+    points = feet[:, :, None] + 0.29 * torch.rand(64, 4, 50, 2, generator=generator) - 0.145
+    is_inside = ((points[:, :, :, None] - centers[..., :2]).abs() < 0.3).all(dim=-1)
+    tops = (centers[..., 2] + 0.15).where(is_inside, -torch.inf).amax(dim=-1)
+    expected = terrain.get_heights(*points.flatten(1, 2).unbind(dim=2))
+    torch.testing.assert_close(tops.flatten(1), expected)
+
+
+def test_soft_feet_on_level_terrain_behave_as_on_a_plane(robot):
+    soft = 'priority="1" solimp="0.015 1 0.031" friction="0.8 0.02 0.01"'  # as on a Unitree Go1
+    robot = parse_robot(with_converged_solver(robot).xml.replace('friction="0.8 0.02 0.01"', soft))
+    qpos = np.tile(robot.home_19, (len(TYPES), 1))
+    qpos[:, 0] = [-0.02, -0.01, 0.0, 0.01]  # the front feet are on a seam between two cells
+    final = []
+    for terrain in (None, make_terrain(step_height=0.0)):
+        robots = RobotBatch(robot, len(TYPES), threads=1, terrain=terrain)
+        robots.set_state(np.arange(len(TYPES)), qpos, np.zeros(18))
+        for actions_N12 in sample_actions(8):
+            robots.step(0.2 * actions_N12)
+        final.append(robots.physics.states.qpos())
+    torch.testing.assert_close(*final, atol=1e-4, rtol=0)
+
+
+def test_robots_start_on_the_platform_without_penetrating_it(robot):
+    robots = RobotBatch(robot, 64, threads=1, terrain=make_terrain(["stairs_up"] * 64))
+    robots.reset(np.arange(64), np.random.default_rng(0))
+    poses = robots.physics.states.qpos().double().numpy()
+    feet = np.array([robot.compute_kinematics(pose).geom_xpos[robot.foot_geoms] for pose in poses])
+    assert robots.compute_foot_heights(torch.from_numpy(feet)).min() == pytest.approx(0, abs=1e-6)
+    assert robots.feet_N42.numpy() == pytest.approx(feet[:, :, :2], abs=1e-6)
+    assert np.ptp(2 * np.arctan2(poses[:, 6], poses[:, 3])) > 5.5  # random headings
+
+
 def test_collision_sensor_detects_shanks_and_trunk_but_not_feet(robot):
     robots = RobotBatch(robot, 3, threads=1, terrain=make_terrain(["stairs_up"] * 3, 0.1))
     qpos = np.tile(robot.home_19, (3, 1))
@@ -159,7 +198,7 @@ def test_collision_sensor_detects_shanks_and_trunk_but_not_feet(robot):
     qpos[1, 2] = 0.19  # the front shanks rest on the first step
     qpos[2, 2:7] = [0.049, 0, 1, 0, 0]  # on its back
     qpos[0, 2] = 0.31
-    robots.physics.reset(np.arange(3), qpos, np.zeros(18))
+    robots.set_state(np.arange(3), qpos, np.zeros(18))
     robots.step(torch.from_numpy((qpos[:, 7:] - robot.home_12) / 0.3).float())
     assert robots.physics.states.contacts_N4[0].all()
     assert robots.read_gait_sensors().collisions_N.tolist() == [False, True, True]
@@ -170,7 +209,7 @@ def test_fall_detection_uses_height_above_the_terrain(robot):
     robots = RobotBatch(robot, 2, threads=1, terrain=terrain)
     qpos = np.tile(robot.home_19, (2, 1))
     qpos[:, 0], qpos[:, 2] = 1.8, [-0.5 + 0.3, 0.5 + 0.1]  # on the fifth step
-    robots.physics.reset(np.arange(2), qpos, np.zeros(18))
+    robots.set_state(np.arange(2), qpos, np.zeros(18))
     robots.refresh()
     assert robots.base_height_N.tolist() == pytest.approx([0.3, 0.1], abs=1e-6)
     assert robots.fallen_N.tolist() == [False, True]

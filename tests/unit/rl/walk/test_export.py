@@ -152,9 +152,7 @@ def test_example_matches_training_rollout(example, robot, tmp_path, layout, sett
     trained = make_trained(robot, gain=20, **settings)
     policy = example.Policy(export(trained, layout, tmp_path))
     scene, terrain = robot.xml, None
-    if (
-        "terrain" in settings
-    ):  # Rebuild the robot's terrain from static boxes, above a lowered floor.
+    if "terrain" in settings:  # Rebuild the robot's stairs from static boxes on the floor.
         terrain = make_eval_terrain(trained.config, robot, ["stairs_up"], [0.1])
         heights_XY, size = terrain.get_tile(0)
         center = len(heights_XY) // 2
@@ -163,8 +161,8 @@ def test_example_matches_training_rollout(example, robot, tmp_path, layout, sett
             f'pos="{i * size} {j * size} {heights_XY[center + i, center + j] - 0.5}"/>'
             for i in range(-5, 6)
             for j in range(-3, 4)
+            if heights_XY[center + i, center + j] > 0
         ]
-        scene = scene.replace('type="plane"', 'type="plane" pos="0 0 -2"')
         scene = scene.replace("</worldbody>", "".join(boxes) + "</worldbody>")
     (tmp_path / "scene.xml").write_text(scene)
     controller = example.Controller(policy, example.build_model(policy, tmp_path / "scene.xml"))
