@@ -66,8 +66,8 @@ def opt(
         section: Heading under which `--help` lists the flag.
         may_change: Whether the value may differ when a run is resumed, e.g. a budget or a device.
         inherit: Whether None means the stored value when a run is resumed, e.g. an earlier default.
-        legacy: Value that reproduces the runs stored before the field existed, if the default
-            does not. Those runs keep it when they are loaded or resumed.
+        legacy: Value of the runs stored before the field was added or its default was changed.
+            Those runs keep it when they are loaded or resumed.
         flag: Whether the field has a flag. If not, only presets and `--config` can set it.
         detect: Detects the value in the environment, or returns None. A detected value overrides
             presets, but not explicit options.

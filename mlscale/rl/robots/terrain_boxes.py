@@ -30,13 +30,8 @@ if TYPE_CHECKING:
     from mlscale.rl.robots.robot import Floats, Robot
     from mlscale.rl.robots.terrain import Terrain, TerrainShape
 
-MAX_BASE_SPEED_M_S = 2.0
+BASE_SPEED_M_S = 1.0
 """Speed for which the window leaves a margin, since it is fixed during a control step."""
-LEG_REACH_FRACTION = 0.8
-"""Largest horizontal distance from a hip to its foot, as a fraction of the leg's length.
-
-A walking robot reaches about 0.6.
-"""
 MAX_FOOT_RADIUS_CELLS = 0.25
 """Larger feet could reach beyond the four cells around them, so they collide with the window."""
 QUADRANTS = ((-1, -1), (-1, 1), (1, -1), (1, 1))
@@ -74,7 +69,8 @@ class TerrainBoxes:
     def __init__(self, robot: Robot, terrain: Terrain) -> None:
         to_tensor = terrain.step_heights_N.new_tensor
         self._terrain, self._half_depth = terrain, _compute_half_depth(terrain.shape)
-        self._window_B2 = to_tensor(_list_window_offsets(robot, terrain.shape))
+        offsets_B2 = _list_window_offsets(robot, terrain.shape)
+        self._window_B2, self._window_center = to_tensor(offsets_B2), float(offsets_B2.mean())
         self._uses_foot_boxes = _uses_foot_boxes(robot, terrain.shape)
         self._quadrants_Q2 = to_tensor(QUADRANTS)
         self._order_weights_QQ = to_tensor(_build_order_weights())
@@ -85,7 +81,8 @@ class TerrainBoxes:
         import torch
 
         cell_size = self._terrain.shape.cell_size
-        centers_NB2 = ((base_N2 / cell_size).round_()[:, None] + self._window_B2).mul_(cell_size)
+        first_cell_N2 = (base_N2 / cell_size - self._window_center).round_()
+        centers_NB2 = (first_cell_N2[:, None] + self._window_B2).mul_(cell_size)
         heights_NB = self._terrain.get_heights(*centers_NB2.unbind(dim=2))
         tops_NB3 = torch.cat([centers_NB2, heights_NB[:, :, None]], dim=2)
         if self._uses_foot_boxes:
@@ -165,13 +162,17 @@ def _uses_foot_boxes(robot: Robot, shape: TerrainShape) -> bool:
 
 
 def _list_window_offsets(robot: Robot, shape: TerrainShape) -> Floats:
-    """Return the (B, 2) cell offsets of the smallest window that covers the robot's reach."""
+    """Return the (B, 2) offsets, in cells, of the window's columns from its first one.
+
+    The window reaches as far as a horizontal thigh, or as far as a horizontal leg if the feet
+    collide with it too.
+    """
     data = robot.compute_kinematics(robot.home_19)
     anchors_433 = data.xanchor[robot.model.actuator_trnid[:, 0]].reshape(NUM_FEET, 3, 3)
     hips_43, knees_43 = anchors_433[:, 1], anchors_433[:, 2]
-    lengths_4 = np.linalg.norm(knees_43 - hips_43, axis=1)
-    lengths_4 += np.linalg.norm(data.geom_xpos[robot.foot_geoms] - knees_43, axis=1)
-    hip_distances_4 = np.linalg.norm(hips_43[:, :2] - robot.home_19[:2], axis=1)
-    reach = float((hip_distances_4 + LEG_REACH_FRACTION * lengths_4).max())
-    radius = math.ceil((reach + MAX_BASE_SPEED_M_S * CONTROL_STEP_S) / shape.cell_size)
-    return np.array(list(itertools.product(range(-radius, radius + 1), repeat=2)), float)
+    reach_4 = np.linalg.norm(hips_43[:, :2] - robot.home_19[:2], axis=1)
+    reach_4 += np.linalg.norm(knees_43 - hips_43, axis=1)
+    if not _uses_foot_boxes(robot, shape):
+        reach_4 += np.linalg.norm(data.geom_xpos[robot.foot_geoms] - knees_43, axis=1)
+    side = math.ceil(2 * (reach_4.max() + BASE_SPEED_M_S * CONTROL_STEP_S) / shape.cell_size) + 1
+    return np.array(list(itertools.product(range(side), repeat=2)), float)

@@ -157,10 +157,11 @@ class LocomotionConfig(SeededConfig):
         cli_name="num-steps-per-env",
     )
     samples: int = opt(
-        3_072_000,
+        2_211_840,
         help="Total number of control steps to train for, summed over all environments.",
         ge=1,
         may_change=True,
+        legacy=3_072_000,
     )
     commands: CommandMode = opt(
         "forward",

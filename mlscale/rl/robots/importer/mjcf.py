@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 FLOOR_NAME = "mlscale_floor"
 TOUCH_SITE_RADIUS_SCALE = 1.35
 """Radius of a touch sensor's site, relative to the radius of its foot."""
-SOLVER_OPTIONS = {"integrator": "implicitfast", "iterations": 4, "ls_iterations": 8}
-"""As for the built-in robot. So few iterations converge only with pyramidal friction cones."""
+SOLVER_OPTIONS = {"integrator": "implicitfast", "iterations": 10, "ls_iterations": 8}
+"""So few iterations converge only with pyramidal cones; four are too few for a Go1."""
 KEPT_OPTIONS = ("density", "viscosity", "wind")
 KEPT_FLAGS = ("equality", "frictionloss", "limit", "spring", "damper", "warmstart", "eulerdamp")
 JOINT_FIELDS = {

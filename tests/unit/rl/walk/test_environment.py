@@ -132,7 +132,7 @@ def test_terrain_without_curriculum_starts_at_all_levels(robot):
 def test_friction_randomization_applies_to_the_terrain(robot):
     environment = make_env(robot, terrain="rough", randomise=("friction",))
     friction = environment.robots.physics.state_dict()["geom_friction"][:, :, 0]
-    assert (friction[:, -41:] == friction[:, [-42]]).all()  # the boxes follow the last foot
+    assert (friction[:, -32:] == friction[:, [-33]]).all()  # the boxes follow the last foot
     assert len(friction[:, -1].unique()) == 4
 
 
