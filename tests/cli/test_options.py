@@ -398,6 +398,8 @@ def test_command_has_common_flags_and_complete_help(command: Any) -> None:
     exceptions = ({"--stages"}, {"--init-from"}, {"--observation"}, {"--env-kwargs", "--agents"})
     if any(own_flags <= flags for own_flags in exceptions):
         limit = 21  # interlock, pretrain run, atari eval, rl study
+    if "--robot" in flags:
+        limit = 22  # walk train
     assert len(options) - len(common) <= limit
     assert command.help
     for item in command.params:

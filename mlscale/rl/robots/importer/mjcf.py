@@ -28,8 +28,9 @@ if TYPE_CHECKING:
 FLOOR_NAME = "mlscale_floor"
 TOUCH_SITE_RADIUS_SCALE = 1.35
 """Radius of a touch sensor's site, relative to the radius of its foot."""
-SOLVER_OPTIONS = {"integrator": "implicitfast", "iterations": 10, "ls_iterations": 8}
-"""So few iterations converge only with pyramidal cones; four are too few for a Go1."""
+SOLVER_OPTIONS = {"integrator": "implicitfast", "ls_iterations": 8}
+MIN_SOLVER_ITERATIONS, MAX_SOLVER_ITERATIONS = 4, 10
+"""So few iterations converge only with pyramidal cones. A Go1's soft feet need more than four."""
 KEPT_OPTIONS = ("density", "viscosity", "wind")
 KEPT_FLAGS = ("equality", "frictionloss", "limit", "spring", "damper", "warmstart", "eulerdamp")
 JOINT_FIELDS = {
@@ -78,6 +79,9 @@ def write_mjcf(
     root = ET.Element("mujoco", model=model.body(source.base).name)
     _add(root, "compiler", angle="radian", inertiafromgeom="false")
     kept = {name: getattr(model.opt, name) for name in KEPT_OPTIONS}
+    kept["iterations"] = min(
+        max(model.opt.iterations, MIN_SOLVER_ITERATIONS), MAX_SOLVER_ITERATIONS
+    )
     option = _add(
         root, "option", timestep=timestep, gravity=[0, 0, -GRAVITY], **SOLVER_OPTIONS, **kept
     )
