@@ -45,6 +45,25 @@ def test_walk_eval_and_export_accept_only_training_runs(tiny_run):
     assert "expected a walk.train run" in rejected.stderr
 
 
+@pytest.mark.usefixtures("blank_figures")
+def test_walk_warm_starts_on_terrain_and_evaluates_by_step_height(tiny_run, tmp_path):
+    source, _ = tiny_run
+    train = ("train", "--terrain", "obstacles", "--num-envs", 8, "--samples", 192, "--out", "run")
+    trained = run_walk(*train, "--init-from", source, "--asymmetric", "--json", cwd=tmp_path)
+    assert trained.returncode == 0, trained.stderr
+    assert {"terrain_level", "success_obstacles"} <= json.loads(trained.stdout)["metrics"].keys()
+    assert json.loads((tmp_path / "run" / "config.json").read_text())["reward"]["tilt"] == -0.5
+
+    rejected = run_walk(*train, "--init-from", "run", "--overwrite", cwd=tmp_path)
+    assert (rejected.returncode, "same directory" in rejected.stderr) == (2, True)
+    options = ("--num-envs", 2, "--no-slopes", "--speed", 2, "--terrain-envs", 2, "--json")
+    for path in ("run", source):  # a terrain option also enables the evaluation of a flat policy
+        evaluated = run_walk("eval", path, *options, "--step-heights", "0.1,0.02", cwd=tmp_path)
+        rows = json.loads(evaluated.stdout)["tables"]["terrain"]
+        assert [row["step_height_m"] for row in rows] == [0.02, 0.1] * 4
+        assert {row["success"] for row in rows} == {0}  # the robots only stand
+
+
 @pytest.mark.parametrize("gl_backend", ["disabled", "nonsense"])
 def test_walk_watch_without_opengl_fails_with_hint(tiny_run, gl_backend):
     path, _ = tiny_run

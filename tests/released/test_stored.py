@@ -27,7 +27,7 @@ from surface import find_missing_keys, result_keys
 
 from mlscale.cli.main import run_command
 from mlscale.commands.registry import get_command
-from mlscale.core.config import fill_missing_defaults, from_dict, to_dict
+from mlscale.core.config import apply_legacy_values, fill_missing_defaults, from_dict, to_dict
 from mlscale.core.run_files import find_run_files
 
 HERE = Path(__file__).parent
@@ -165,10 +165,9 @@ def test_overwrite_finds_all_files_of_stored_run(name: str, stored: Path) -> Non
 def test_stored_config_is_parsed(name: str, stored: Path) -> None:
     settings = json.loads((stored / name / "config.json").read_text(encoding="utf-8"))
     config_type = get_command(read_result(stored / name)["study"]).config_type
-    today = to_dict(from_dict(config_type, settings, where="config.json"))
-    expected = fill_missing_defaults(
-        config_type, settings
-    )  # settings added later take their defaults
+    config = from_dict(config_type, settings, where="config.json")
+    today = to_dict(apply_legacy_values(config, settings))
+    expected = fill_missing_defaults(config_type, settings)  # for settings that were added later
     assert {key: today[key] for key in settings} == {key: expected[key] for key in settings}
 
 

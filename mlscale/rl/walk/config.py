@@ -308,8 +308,8 @@ class EvalConfig(SeededConfig):
     terrain: bool | None = opt(
         None,
         help=(
-            "Also measure success on stairs, rough ground and obstacles. Default: only for a "
-            "policy that was trained on terrain."
+            "Also measure success on stairs, rough ground and obstacles. Default: for a policy "
+            "that was trained on terrain, or with other --step-heights or --terrain-envs."
         ),
     )
     step_heights: tuple[float, ...] = opt(

@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 
 COMMAND_INTERVAL_STEPS = 250
 """Control steps between command resampling and curriculum updates."""
-EPISODE_STEPS, TERRAIN_EPISODE_STEPS = 1_000, COMMAND_INTERVAL_STEPS
+EPISODE_STEPS = 1_000
+TERRAIN_EPISODE_STEPS = COMMAND_INTERVAL_STEPS
 """A terrain level can change only at a reset, so each episode on terrain has one command."""
 PUSHES_PER_EPISODE = 2
 MAX_PUSH_VELOCITY_M_S = 0.7

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import numpy as np
 
 from mlscale.core.devices import set_torch_threads
+from mlscale.core.errors import UserError
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.results import Metric, Result
+from mlscale.rl.walk.config import EvalConfig
 from mlscale.rl.walk.metrics import TERRAIN_TITLES
 from mlscale.rl.walk.rollouts import (
     SETTLING_TIME_S,
@@ -20,6 +22,7 @@ from mlscale.rl.walk.rollouts import (
 )
 from mlscale.rl.walk.trained import load_trained_policy
 from mlscale.rl.walk.traversal import (
+    MIN_SPEED_M_S,
     STEPPED_TERRAIN_TYPES,
     SUCCESS_CRITERION,
     TerrainResultRow,
@@ -31,7 +34,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.rl.walk.config import EvalConfig
     from mlscale.rl.walk.gait import GaitMetrics
     from mlscale.rl.walk.trained import TrainedPolicy
 
@@ -58,6 +60,12 @@ def run(config: EvalConfig, run: Run) -> Result:
     """
     set_torch_threads()
     trained = load_trained_policy(config.run)
+    evaluates_terrain = _should_evaluate_terrain(config, trained)
+    if evaluates_terrain and config.speed < MIN_SPEED_M_S:
+        raise UserError(
+            f"the terrain evaluation requires a --speed of at least {MIN_SPEED_M_S} m/s",
+            "raise --speed, or pass --no-terrain",
+        )
     command = VelocityCommand(text="", velocity_3=(config.speed, 0, 0), length_s=FLAT_EPISODE_S)
 
     # On flat ground
@@ -87,7 +95,7 @@ def run(config: EvalConfig, run: Run) -> Result:
             )
 
     # On uneven terrain
-    terrain_rows = evaluate_terrains(config, trained, run)
+    terrain_rows = evaluate_terrains(config, trained, run) if evaluates_terrain else []
     metrics |= build_success_metrics(terrain_rows)
     protocol = {
         "asked_speed": config.speed,
@@ -108,6 +116,17 @@ def run(config: EvalConfig, run: Run) -> Result:
     return Result(study=run.study, metrics=metrics, protocol=protocol, tables=tables)
 
 
+def _should_evaluate_terrain(config: EvalConfig, trained: TrainedPolicy) -> bool:
+    if config.terrain is not None:
+        return config.terrain
+    defaults = EvalConfig(run=config.run)
+    return (
+        trained.config.terrain != "flat"
+        or config.step_heights != defaults.step_heights
+        or config.terrain_envs != defaults.terrain_envs
+    )
+
+
 def build_gait_metrics(gait: GaitMetrics | None, num_robots: int) -> dict[str, Metric]:
     """Convert the gait of the robots that did not fall to result metrics."""
     return {
@@ -121,9 +140,7 @@ def build_gait_metrics(gait: GaitMetrics | None, num_robots: int) -> dict[str, M
 def evaluate_terrains(
     config: EvalConfig, trained: TrainedPolicy, run: Run
 ) -> list[TerrainResultRow]:
-    """Measure the success rate of each terrain type and step height, if that is requested."""
-    if config.terrain is False or (config.terrain is None and trained.config.terrain == "flat"):
-        return []
+    """Measure the success rate of each terrain type and step height."""
     cases = list(itertools.product(STEPPED_TERRAIN_TYPES, sorted(set(config.step_heights))))
     rows = []
     for index, (terrain_type, step_height) in enumerate(cases):

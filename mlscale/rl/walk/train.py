@@ -63,6 +63,11 @@ def run(config: TrainConfig, run: Run) -> Result:
     robot = load_robot(config, run)
     source = None
     if config.init_from is not None and not CheckpointManager(run).steps():
+        if run.path is not None and config.init_from.resolve() == run.path.resolve():
+            raise UserError(
+                f"--init-from and --out are the same directory, {run.path}",
+                "choose another --out, or omit --init-from and raise --samples to train further",
+            )
         source = load_warm_start(config.init_from, config, robot)
 
     # Round the budget up to a whole number of updates.

@@ -22,7 +22,8 @@ STEPPED_TERRAIN_TYPES: tuple[TerrainType, ...] = ("stairs_up", "stairs_down", "r
 NUM_CELLS_TO_CROSS = 5
 TIME_LIMIT_FACTOR = 2.0
 """Time limit, relative to the time that the shortest path takes at the commanded speed."""
-MAX_TIME_LIMIT_S = 60.0
+MIN_SPEED_M_S = 0.1
+"""Slowest command for the terrain evaluation, whose duration is inversely proportional to it."""
 SUCCESS_CRITERION = (
     f"crosses {NUM_CELLS_TO_CROSS} stair treads or terrain cells from a random heading without "
     f"falling, at an average of {100 / TIME_LIMIT_FACTOR:g}% of the commanded speed or more"
@@ -68,7 +69,7 @@ def evaluate_traversal(
     )
     shape = terrain.shape
     goal_distance = (shape.num_platform_rings + 0.5 + NUM_CELLS_TO_CROSS) * shape.cell_size
-    length_s = min(TIME_LIMIT_FACTOR * goal_distance / speed, MAX_TIME_LIMIT_S)
+    length_s = TIME_LIMIT_FACTOR * goal_distance / speed
     command = VelocityCommand(text="", velocity_3=(speed, 0, 0), length_s=length_s)
     succeeded_N, fell_N = np.zeros((2, num_robots), bool)
     for _ in follow_commands(robots, trained.policy, [command]):

@@ -6,6 +6,8 @@ import math
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_inputs
+from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.rl.walk.observations import HEIGHT_SCAN_NAME, ObservationLayout
 from mlscale.rl.walk.trained import load_trained_policy
 
@@ -34,6 +36,7 @@ def load_warm_start(path: Path, config: LocomotionConfig, robot: Robot) -> Train
         source = load_trained_policy(path)
     except UserError as error:
         raise UserError(f"--init-from: {error}", error.hint) from None
+    track_inputs([path / CHECKPOINTS_DIR])
     if source.config.learn.hidden != config.learn.hidden:
         stored, requested = (
             ",".join(map(str, learn.hidden)) for learn in (source.config.learn, config.learn)
