@@ -91,6 +91,9 @@ class RobotBatch:
             self._to_tensor(array)
             for array in (robot.home_12, robot.stiffness_12, robot.damping_12, robot.torque_12)
         )
+        is_limited_12 = robot.model.actuator_ctrllimited.astype(bool)
+        ranges = np.where(is_limited_12, robot.model.actuator_ctrlrange.T, [[-np.inf], [np.inf]])
+        self._min_target_12, self._max_target_12 = self._to_tensor(ranges)
         self._weight_times_height = robot.mass * GRAVITY * self.standing_height
         self.commands_N3 = torch.zeros(num_robots, 3, device=device)
         self.actions_N12 = torch.zeros(num_robots, 12, device=device)
@@ -144,7 +147,8 @@ class RobotBatch:
 
     def compute_pd_torques(self, joints_N12: Tensor, joint_velocities_N12: Tensor) -> Tensor:
         """Compute the (N, 12) torques, in N m, that the current action gives in a joint state."""
-        torques_N12 = self._stiffness_12 * (self._targets() - joints_N12)
+        targets_N12 = self._targets().clamp(self._min_target_12, self._max_target_12)
+        torques_N12 = self._stiffness_12 * (targets_N12 - joints_N12)
         torques_N12 = torques_N12 - self._damping_12 * joint_velocities_N12
         return torques_N12.clamp(-self._torque_12, self._torque_12)
 

@@ -1,10 +1,12 @@
 from collections import Counter
 
+import mujoco
 import numpy as np
 import pytest
 import torch
 
 from mlscale.core.errors import WorkFailed
+from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import LocomotionConfig
 from mlscale.rl.walk.curriculum import SLOPE_PER_LEVEL_RAD
 from mlscale.rl.walk.environment import (
@@ -71,6 +73,15 @@ def test_clipped_actions_set_pd_joint_targets(robot):
     errors = home + 0.3 * 5 - states.joints_N12
     torques = (30 * errors - 0.8 * states.joint_velocities_N12).clamp(-33, 33)
     torch.testing.assert_close(robots.torques(), torques / (14.2 * 9.81 * 0.31))
+
+
+def test_pd_torques_match_mujoco_for_limited_targets(robot):
+    robot = parse_robot(robot.xml.replace('joint="LF_HFE"', 'joint="LF_HFE" ctrlrange="0.7 0.9"'))
+    robots, data = RobotBatch(robot, 1, threads=1), robot.compute_kinematics(robot.home_19)
+    robots.actions_N12[:], data.ctrl[:] = 2.0, robot.home_12 + 0.3 * 2.0
+    mujoco.mj_forward(robot.model, data)
+    torques = robots.compute_pd_torques(robots.physics.states.joints_N12, torch.zeros(1, 12))
+    assert torques[0].tolist() == pytest.approx(data.actuator_force, abs=1e-4)
 
 
 def test_env_ends_episode_and_resets_fallen_robot(robot):
