@@ -35,6 +35,8 @@ BASE_TERM_SIGNS = {
 GEOMETRY_TOLERANCE = 0.01
 """Largest mismatch between mirrored joints: meters for positions, and for unit axes."""
 WEIGHT_TOLERANCE = 1e-3
+SYMMETRY_BREAKING_ACTION = 0.05
+"""Offset of each knee's action in a deterministic policy: 0.015 rad."""
 
 
 class Reflection(NamedTuple):
@@ -136,6 +138,23 @@ def make_symmetry_constraint(
     if joints is None or layout.scan_y != tuple(-y for y in reversed(layout.scan_y)):
         return None
     return SymmetryConstraint(networks, layout, joints)
+
+
+def break_symmetry(actor: nn.Sequential, robot: Robot) -> None:
+    """Add a small antisymmetric offset to the knee actions of a symmetric actor, in place.
+
+    Without exploration noise, a symmetric actor in an exactly symmetric state, such as the standing
+    pose in a simulator, cannot lift one leg before the other, and often falls forward.
+    """
+    joints = find_joint_reflection(robot)
+    assert joints is not None  # noqa: S101 - the actor could not be symmetric otherwise
+    feet_43 = robot.compute_kinematics(robot.home_19).geom_xpos[robot.foot_geoms]
+    *_, bias_12 = actor.parameters()
+    for leg, (x, y, _) in enumerate(feet_43 - robot.home_19[:3]):
+        if y > 0:  # Diagonal legs get the same offset, as in a trot.
+            knee, offset = 3 * leg + 2, SYMMETRY_BREAKING_ACTION * (1 if x > 0 else -1)
+            bias_12.data[knee] += offset
+            bias_12.data[joints.indices[knee]] -= offset * joints.signs[knee]
 
 
 def _reverse_units(num_units: int) -> Reflection:

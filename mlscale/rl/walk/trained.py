@@ -15,6 +15,7 @@ from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.observations import ObservationLayout
 from mlscale.rl.walk.policy import make_actor_critic
+from mlscale.rl.walk.symmetry import break_symmetry, make_symmetry_constraint
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,8 +42,11 @@ class TrainedPolicy(NamedTuple):
         return ObservationLayout.from_config(self.config)
 
 
-def load_trained_policy(path: Path) -> TrainedPolicy:
+def load_trained_policy(path: Path, *, keep_symmetry: bool = False) -> TrainedPolicy:
     """Load the policy from the latest checkpoint of a training run.
+
+    A symmetric actor gets the offset of `break_symmetry`, unless it is loaded for further training
+    with `keep_symmetry`.
 
     Raises:
         UserError: The directory is not a `walk train` run, has no checkpoint, or is corrupt.
@@ -64,7 +68,8 @@ def load_trained_policy(path: Path) -> TrainedPolicy:
     values = fill_missing_defaults(TrainConfig, stored.config)
     config = from_dict(TrainConfig, values, where=str(path / "config.json"))
     robot = load_saved_robot(path)
-    networks = make_actor_critic(config.learn, ObservationLayout.from_config(config), 0)
+    layout = ObservationLayout.from_config(config)
+    networks = make_actor_critic(config.learn, layout, 0)
     tensors, _ = load_checkpoint(path / CHECKPOINTS_DIR, steps[-1])
     try:
         with torch.no_grad():
@@ -74,6 +79,10 @@ def load_trained_policy(path: Path) -> TrainedPolicy:
         raise UserError(
             f"{path}: the checkpoint does not match the network in config.json"
         ) from None
+    if config.learn.symmetric and not keep_symmetry:
+        constraint = make_symmetry_constraint(networks, layout, robot)
+        if constraint is not None and constraint.is_satisfied():
+            break_symmetry(networks.actor, robot)
     return TrainedPolicy(config, steps[-1], robot, networks.actor, networks.critic)
 
 

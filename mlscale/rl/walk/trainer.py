@@ -18,7 +18,7 @@ from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.walk import ppo
 from mlscale.rl.walk.environment import LocomotionEnv, check_simulation_stable
 from mlscale.rl.walk.policy import make_actor_critic
-from mlscale.rl.walk.symmetry import make_symmetry_constraint
+from mlscale.rl.walk.symmetry import break_symmetry, make_symmetry_constraint
 from mlscale.rl.walk.warm_start import copy_networks
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class PpoTrainer:
 
         from mlscale.core.training import eager
 
-        self.step = 0
+        self.step, self._robot = 0, robot
         self._config, self._log, self._lr = config, log, config.learn.lr
         self.environment = LocomotionEnv(config, robot, threads, device)
         self._uses_critic_thread = device == "cpu" and (threads or count_usable_cpus()) > 1
@@ -242,7 +242,10 @@ class PpoTrainer:
 
     def policy(self) -> nn.Sequential:
         """Return a CPU copy of the actor for evaluation and visualization."""
-        return copy.deepcopy(self.networks.actor).cpu()
+        actor = copy.deepcopy(self.networks.actor).cpu()
+        if self.is_symmetric:
+            break_symmetry(actor, self._robot)
+        return actor
 
     def samples_per_s(self) -> float:
         """Return the training throughput since this process started or resumed."""

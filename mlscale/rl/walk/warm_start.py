@@ -33,7 +33,7 @@ def load_warm_start(path: Path, config: LocomotionConfig, robot: Robot) -> Train
         UserError: The path is not a trained `walk` run, or its hidden layers or joints differ.
     """
     try:
-        source = load_trained_policy(path)
+        source = load_trained_policy(path, keep_symmetry=True)
     except UserError as error:
         raise UserError(f"--init-from: {error}", error.hint) from None
     track_inputs([path / CHECKPOINTS_DIR])

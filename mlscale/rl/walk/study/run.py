@@ -81,7 +81,7 @@ def train_job(
 
     # Evaluate with deterministic actions.
     envs = spawn_robots(load_default_robot(), NUM_EVAL_ENVS, [0.0])
-    metrics = evaluate_tracking(envs, trainer.networks.actor, EVAL_VELOCITY_COMMAND)
+    metrics = evaluate_tracking(envs, trainer.policy(), EVAL_VELOCITY_COMMAND)
     yield {
         **job_fields,
         "outcome": "complete",

@@ -64,3 +64,12 @@ def test_trained_networks_act_symmetrically_in_mirrored_simulations(robot, asymm
     torch.testing.assert_close(actions[1], mirror_actions(actions[0]), atol=1e-4, rtol=0)
     torch.testing.assert_close(values[1], values[0], atol=1e-4, rtol=0)
     torch.testing.assert_close(networks.log_std_12[MIRRORED_JOINTS], networks.log_std_12.data)
+
+
+def test_deterministic_policy_leads_with_a_diagonal_pair_in_the_standing_pose(robot):
+    trainer = make_trainer(robot, terrain="flat")
+    observations = RobotBatch(robot, 1, threads=1).observe()
+    offsets = (trainer.policy()(observations) - trainer.networks.actor(observations))[0]
+    assert offsets.tolist() == pytest.approx(
+        [0, 0, 0.05, 0, 0, -0.05, 0, 0, -0.05, 0, 0, 0.05], abs=1e-6
+    )

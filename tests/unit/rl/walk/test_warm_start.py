@@ -11,6 +11,7 @@ from mlscale.core.results import Result
 from mlscale.core.runs import open_run
 from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import GroundConfig, PpoConfig, TrainConfig
+from mlscale.rl.walk.trained import load_trained_policy
 from mlscale.rl.walk.trainer import PpoTrainer
 from mlscale.rl.walk.warm_start import load_warm_start
 
@@ -44,6 +45,14 @@ def test_warm_start_ignores_new_inputs_and_drops_missing_ones(robot, tmp_path):
     torch.testing.assert_close(networks.critic(observations), source.critic(observations[:, :48]))
     assert networks.log_std_12.exp().tolist() == pytest.approx([0.5] * 12)
     assert trainer.is_symmetric
+
+
+@pytest.mark.parametrize("symmetric", [True, False])
+def test_loaded_policy_breaks_symmetry_only_if_it_was_constrained(robot, tmp_path, symmetric):
+    config = dataclasses.replace(FLAT, learn=PpoConfig(hidden=(8,), symmetric=symmetric))
+    source = save_run(tmp_path, config, robot)
+    offsets = load_trained_policy(tmp_path).policy[-1].bias - source.actor[-1].bias
+    assert offsets.abs().sum().item() == pytest.approx(4 * 0.05 * symmetric)
 
 
 def test_warm_start_matches_scan_points_by_position(robot, tmp_path):
