@@ -13,9 +13,9 @@ from mlscale.core.devices import describe_compute_setup, resolve_device, set_tor
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
+from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.evaluate import build_gait_metrics, finite_mean
 from mlscale.rl.walk.report import write_report
-from mlscale.rl.walk.robot_source import load_robot
 from mlscale.rl.walk.rollouts import (
     SETTLING_TIME_S,
     VelocityCommand,
@@ -23,7 +23,7 @@ from mlscale.rl.walk.rollouts import (
     spawn_robots,
 )
 from mlscale.rl.walk.terrains import TERRAIN_PROPORTIONS
-from mlscale.rl.walk.trained import TrainedPolicy
+from mlscale.rl.walk.trained import ROBOT_FILE, TrainedPolicy, load_saved_robot
 from mlscale.rl.walk.trainer import PpoTrainer
 from mlscale.rl.walk.traversal import (
     STEPPED_TERRAIN_TYPES,
@@ -156,6 +156,22 @@ def resolve_sim_device(name: str) -> str:
             "simulating robots on a GPU requires the 'gpu' extra", "pip install 'mlscale[gpu]'"
         )
     return device
+
+
+def load_robot(config: TrainConfig, run: Run) -> Robot:
+    """Load the run's robot, saving its MJCF in the run directory for later commands."""
+    if run.path is not None and CheckpointManager(run).steps():
+        return load_saved_robot(run.path)
+    robot = load_default_robot()
+    if config.robot is not None:
+        from mlscale.rl.robots.prepare import PdGains, prepare_robot
+
+        gains = PdGains(stiffness=config.stiffness, damping=config.damping)
+        robot = prepare_robot(
+            config.robot, feet=config.feet, gains=gains, home_pose=config.home_pose
+        )
+    run.write(ROBOT_FILE, robot.xml)
+    return robot
 
 
 def _check_budget(last_step: int, run: Run) -> None:
