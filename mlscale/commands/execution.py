@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import signal
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,19 +14,18 @@ from mlscale.commands.registry import get_command
 from mlscale.core.config import inherit_stored_values, to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError
 from mlscale.core.inputs import record_inputs
-from mlscale.core.interrupts import defer_interrupts
+from mlscale.core.interrupts import defer_interrupts, exit_on_interrupt, raise_on_interrupt
 from mlscale.core.out_of_memory import translate_out_of_memory
 from mlscale.core.results import Result
 from mlscale.core.run_manifest import read_manifest
 from mlscale.core.runs import Run, open_run
 from mlscale.core.stored_runs import read_run
-from mlscale.core.tensorboard import TensorBoardListener, check_tensorboard
 from mlscale.core.torchrun import AlreadyReportedError, get_torchrun_rank, is_torchrun_restart
+from mlscale.core.trackers import check_trackers, track_run
 from mlscale.core.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from typing import NoReturn
 
     from mlscale.commands.base import Invocation
     from mlscale.core.reporter import Reporter
@@ -64,7 +62,7 @@ def execute(
         on_partial_result: Called with the recorded result before an `MlscaleError` propagates.
 
     Raises:
-        Interrupted: On SIGINT or SIGTERM. The run directory can be resumed.
+        Interrupted: On Ctrl-C or a termination signal. The run directory can be resumed.
         MlscaleError: If the command rejects its input or fails.
     """
     label = invocation.command.label(invocation.config)
@@ -75,19 +73,19 @@ def execute(
     with _working_directory(invocation.working_dir):
         if invocation.command.distributed and get_torchrun_rank():
             return _run_worker_rank(invocation.command, invocation.config)
+        check_trackers(invocation.config)
         run = _open_run(invocation, label, reporter)
-        return _run_and_record(invocation.command, run, on_partial_result)
+        with raise_on_interrupt(), track_run(run):
+            return _run_and_record(invocation.command, run, on_partial_result)
 
 
 def _run_and_record(
     command: Command[Any], run: Run, on_partial_result: Callable[[FinishedRun], None]
 ) -> FinishedRun:
     input_recording = record_inputs(run.inputs) if run.inputs else contextlib.nullcontext()
-    sigterm_as_interrupt = _signal_handler(signal.SIGTERM, _raise_keyboard_interrupt)
     try:
         with (
             input_recording,
-            sigterm_as_interrupt,
             _explain_out_of_memory(command, run.config),
             _unmask_keyboard_interrupt(),
         ):
@@ -120,10 +118,8 @@ def _run_and_record(
 def _run_worker_rank(command: Command[Any], config: Any) -> FinishedRun:
     """Take part in a distributed run whose directory and output belong to rank 0."""
     run = Run(command.name, config)
-    # Checkpoints are written atomically, so a worker rank can exit immediately on a signal.
     with (
-        _signal_handler(signal.SIGINT, signal.SIG_DFL),
-        _signal_handler(signal.SIGTERM, signal.SIG_DFL),
+        exit_on_interrupt(),
         record_inputs(),  # The input fingerprints are compared with those of rank 0.
         _explain_out_of_memory(command, config),
     ):
@@ -139,14 +135,11 @@ def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Ru
     command, config = invocation.command, invocation.config
     if not command.creates_run_dir and invocation.out is None:
         return Run(command.name, config, reporter=reporter)
-    use_tensorboard = getattr(config, "tensorboard", False)
-    if use_tensorboard:
-        check_tensorboard()
     replace = _get_overwritten_policy(invocation)
     if invocation.out is not None and replace is None:
         with contextlib.suppress(UserError):  # a new run, or an error that `open_run` reports
             config = inherit_stored_values(config, read_run(invocation.out).config)
-    run = open_run(
+    return open_run(
         command.name,
         config,
         out=invocation.out,
@@ -155,9 +148,6 @@ def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Ru
         policy=command.policy,
         replace=replace,
     )
-    if use_tensorboard and run.path is not None:
-        run.listeners.append(TensorBoardListener(run.path))
-    return run
 
 
 def _get_overwritten_policy(invocation: Invocation[Any]) -> RunPolicy | None:
@@ -230,24 +220,6 @@ def _working_directory(path: Path | None) -> Iterator[None]:
             yield
     finally:
         sys.path[:] = original_sys_path
-
-
-@contextlib.contextmanager
-def _signal_handler(signum: int, handler: Any) -> Iterator[None]:
-    """Temporarily install a signal handler. Outside the main thread, do nothing."""
-    try:
-        previous_handler = signal.signal(signum, handler)
-    except ValueError:
-        yield
-        return
-    try:
-        yield
-    finally:
-        signal.signal(signum, previous_handler)
-
-
-def _raise_keyboard_interrupt(signum: int, frame: Any) -> NoReturn:
-    raise KeyboardInterrupt
 
 
 @contextlib.contextmanager

@@ -8,9 +8,13 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
+    from contextlib import AbstractContextManager
 
-INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+TERMINATION_SIGNALS: tuple[signal.Signals, ...] = tuple(
+    getattr(signal, name) for name in ("SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name)
+)
+INTERRUPT_SIGNALS = (signal.SIGINT, *TERMINATION_SIGNALS)
 # Wrappers such as `timeout` forward a signal that the whole process group already received.
 SIGNAL_DEBOUNCE_S = 0.5
 
@@ -51,16 +55,33 @@ def defer_interrupts() -> Iterator[InterruptState]:
             Ctrl-C.
     """
     interrupts = InterruptState()
-    with ExitStack() as handlers:
-        for signum in INTERRUPT_SIGNALS:
-            previous = signal.getsignal(signum)
-            if previous in (None, signal.SIG_IGN):  # Keep it ignored, e.g. in background jobs.
-                continue
-            try:
-                signal.signal(signum, interrupts.handle_signal)
-            except ValueError:  # not in the main thread
-                break
-            handlers.callback(signal.signal, signum, previous)
+    with _handle_signals(INTERRUPT_SIGNALS, interrupts.handle_signal):
         yield interrupts
     if interrupts.pending:
         raise KeyboardInterrupt
+
+
+def raise_on_interrupt() -> AbstractContextManager[None]:
+    """Raise `KeyboardInterrupt` on a termination signal, as Python does on Ctrl-C."""
+    return _handle_signals(TERMINATION_SIGNALS, signal.default_int_handler)
+
+
+def exit_on_interrupt() -> AbstractContextManager[None]:
+    """Let an interrupt end the process at once, which is safe because checkpoints are atomic."""
+    return _handle_signals(INTERRUPT_SIGNALS, signal.SIG_DFL)
+
+
+@contextmanager
+def _handle_signals(signums: Iterable[int], handler: Any) -> Iterator[None]:
+    """Temporarily install a signal handler. Outside the main thread, do nothing."""
+    with ExitStack() as handlers:
+        for signum in signums:
+            previous = signal.getsignal(signum)
+            if previous in (None, signal.SIG_IGN):  # Keep it ignored, e.g. under nohup.
+                continue
+            try:
+                signal.signal(signum, handler)
+            except ValueError:  # not in the main thread
+                break
+            handlers.callback(signal.signal, signum, previous)
+        yield
