@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import re
 from typing import TYPE_CHECKING
 
-from mlscale.core.environment import count_usable_cpus
 from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.resources import count_usable_cpus, get_available_memory
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -120,18 +119,13 @@ def select_rank_device(name: str, world: TorchrunWorld | None) -> str:
     return f"cuda:{world.local_rank}"
 
 
-def get_memory_bytes(device: str = "cpu") -> int | None:
-    """Return the machine's total RAM, or a CUDA device's free memory, in bytes.
-
-    Returns None if the operating system does not report it.
-    """
+def get_memory_bytes(device: str = "cpu") -> int:
+    """Return the bytes that this process can still allocate on a device."""
     if device.startswith("cuda"):
         import torch
 
         return int(torch.cuda.mem_get_info(device)[0])
-    if "SC_PHYS_PAGES" not in getattr(os, "sysconf_names", {}):
-        return None
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return get_available_memory()
 
 
 def resolve_dtype(name: str, device: str) -> str:

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from mlscale.core.resources import count_usable_cpus
 from mlscale.core.safe_text import format_shell_command
 from mlscale.version import __version__
 
@@ -49,19 +50,6 @@ def get_package_version(package: str) -> str | None:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
         return None
-
-
-def count_usable_cpus() -> int:
-    """Count the CPU cores available to this process, given its affinity and cgroup quota."""
-    if hasattr(os, "sched_getaffinity"):
-        cores = len(os.sched_getaffinity(0))
-    else:
-        cores = os.cpu_count() or 1
-    try:
-        quota, period = Path("/sys/fs/cgroup/cpu.max").read_text(encoding="ascii").split()
-        return max(1, min(cores, round(int(quota) / int(period))))
-    except (OSError, ValueError):  # no cgroup v2, or no limit ("max")
-        return cores
 
 
 def _get_git_state(folder: Path) -> tuple[str, bool]:

@@ -13,12 +13,19 @@ from mlscale.core.devices import (
     CPU_FEATURES_BY_DTYPE,
     count_cores_per_rank,
     detect_cpu_features,
-    get_memory_bytes,
     resolve_device,
     resolve_dtype,
 )
-from mlscale.core.environment import count_usable_cpus, get_package_version
+from mlscale.core.environment import get_package_version
 from mlscale.core.errors import summarize_error
+from mlscale.core.resources import (
+    UNLIMITED,
+    count_usable_cpus,
+    get_cpu_quota,
+    get_max_threads,
+    get_total_memory,
+    list_memory_limits,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,7 +76,7 @@ def run_health_checks(int8_kernel: Callable[[], str] | None = None) -> list[Heal
     Args:
         int8_kernel: Callback from the quantization study that describes the int8 matmul kernel.
     """
-    checks = [_check_machine(), *map(_check_package, REQUIRED_PACKAGES)]
+    checks = [_check_machine(), _check_limits(), *map(_check_package, REQUIRED_PACKAGES)]
     checks += [
         _run_guarded("torch build", _check_torch, "torch"),
         _run_guarded("devices", _check_devices, "torch"),
@@ -99,9 +106,24 @@ def _run_guarded(name: str, check: Callable[[], HealthCheck], package: str) -> H
 
 def _check_machine() -> HealthCheck:
     summary = f"Python {platform.python_version()}, {count_usable_cpus()} usable CPU cores"
-    if (num_bytes := get_memory_bytes()) is not None:
+    if (num_bytes := get_total_memory()) != UNLIMITED:
         summary += f", {num_bytes / 2**30:.0f} GiB memory"
     return HealthCheck("machine", "ok", f"{summary}, {sys.platform}")
+
+
+def _check_limits() -> HealthCheck:
+    """Report the tightest memory limit of each kind, the CPU quota and the thread limit."""
+    memory_limits = sorted(list_memory_limits(), key=lambda limit: -limit.available_bytes)
+    parts = [
+        f"{source}: {limit.available_bytes / 2**30:.1f} of {limit.total_bytes / 2**30:.1f} GiB "
+        "available"
+        for source, limit in {limit.source: limit for limit in memory_limits}.items()
+    ]
+    if (quota := get_cpu_quota()) is not None:
+        parts.append(f"CPU quota: {quota:g} cores")
+    if (max_threads := get_max_threads()) != UNLIMITED:
+        parts.append(f"threads: at most {max_threads:,}")
+    return HealthCheck("limits", "ok", "; ".join(parts) or "none detected")
 
 
 def _check_package(name: str) -> HealthCheck:

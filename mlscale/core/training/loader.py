@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from mlscale.core.environment import count_usable_cpus
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
+from mlscale.core.resources import count_usable_cpus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

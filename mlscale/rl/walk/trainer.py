@@ -10,8 +10,8 @@ import time
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.environment import count_usable_cpus
 from mlscale.core.errors import WorkFailed
+from mlscale.core.resources import count_usable_cpus
 from mlscale.core.seeding import derive_seed, restore_rng_state
 from mlscale.core.training.optimizers import collect_training_state, load_training_state
 from mlscale.rl.robots.robot import CONTROL_STEP_S

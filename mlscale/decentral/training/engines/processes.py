@@ -29,8 +29,8 @@ from mlscale.core.distributed.local import (
     wait_until_all_stop,
 )
 from mlscale.core.engine.jobs import Progress
-from mlscale.core.environment import count_usable_cpus
 from mlscale.core.errors import DivergenceError
+from mlscale.core.resources import count_usable_cpus
 from mlscale.core.trust import format_resume_command
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.exchange.processes import ProcessMixer
