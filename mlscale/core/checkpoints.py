@@ -7,6 +7,7 @@ complete. Only the two most recent checkpoints are kept.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import os
@@ -140,11 +141,13 @@ def _remove_leftovers(directory: Path) -> None:
 
 
 def _fsync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    """Make a rename durable, except where directories cannot be opened or synced (Windows, SMB)."""
+    with contextlib.suppress(OSError):
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
 
 
 def list_checkpoint_steps(directory: Path) -> list[int]:

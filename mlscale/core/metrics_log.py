@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
+_O_BINARY = getattr(os, "O_BINARY", 0)  # Windows would otherwise translate line endings.
+
 
 class MetricsLog:
     """Appends records to a JSON Lines file, never leaving a partial line.
@@ -30,7 +32,7 @@ class MetricsLog:
     def __init__(self, path: Path) -> None:
         self._path = path
         with translate_write_errors(path):
-            self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+            self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | _O_BINARY, 0o644)
         if not _try_lock(self._file):
             os.close(self._file)
             raise UserError(

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 from typing import TYPE_CHECKING, Any, Protocol
 
+from mlscale.core.interrupts import discard_disconnected_output, is_stopping
+
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
 
 class Reporter(Protocol):
@@ -36,3 +39,31 @@ class SilentReporter:
 
     def progress(self, done: float, total: float | None, text: str) -> None:
         """Discard the progress update."""
+
+
+class HangupSafeReporter:
+    """Wraps a reporter so that losing its output cannot prevent a checkpoint.
+
+    A terminal disappears before its SIGHUP arrives, and a signal to the process group also ends
+    the reader of a pipe, such as `tee`.
+    """
+
+    def __init__(self, reporter: Reporter) -> None:
+        self._reporter = reporter
+
+    def note(self, text: str) -> None:
+        """Forward the note."""
+        self._forward(self._reporter.note, text)
+
+    def progress(self, done: float, total: float | None, text: str) -> None:
+        """Forward the progress update."""
+        self._forward(self._reporter.progress, done, total, text)
+
+    @staticmethod
+    def _forward(report: Callable[..., None], *arguments: Any) -> None:
+        try:
+            report(*arguments)
+        except (OSError, SystemExit) as error:  # Rich exits on a broken pipe.
+            if not is_stopping() and getattr(error, "errno", None) != errno.EIO:
+                raise
+            discard_disconnected_output()

@@ -21,7 +21,7 @@ from mlscale.core.metrics_log import (
     read_records,
     replace_linked_log,
 )
-from mlscale.core.reporter import RecordListener, Reporter, SilentReporter
+from mlscale.core.reporter import HangupSafeReporter, RecordListener, Reporter, SilentReporter
 from mlscale.core.results import Result, build_result_document, to_jsonable
 from mlscale.core.run_files import (
     REPLACED_RUN_DIR,
@@ -79,7 +79,7 @@ class Run:
         self.study = study
         self.config = config
         self.path = path
-        self.reporter = reporter or SilentReporter()
+        self.reporter: Reporter = HangupSafeReporter(reporter) if reporter else SilentReporter()
         self.notes: list[str] = []
         self.artifacts: list[str] = []
         self.records: list[dict[str, Any]] = []

@@ -143,7 +143,7 @@ def move_files(source: Path, target: Path) -> None:
     """Flush all files in `source` to disk and move them to `target`, replacing existing files."""
     target.mkdir(parents=True, exist_ok=True)
     for file in sorted(source.iterdir()):
-        with file.open("rb") as opened:
+        with file.open("r+b") as opened:  # Windows syncs only writable files.
             os.fsync(opened.fileno())
         file.replace(target / file.name)
 

@@ -7,6 +7,8 @@ epoch, and it reports the root cause when a rank fails.
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
+import signal
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -40,6 +42,8 @@ GROUP_TIMEOUT_MARGIN_S = 5.0
 EPOCH_POLL_INTERVAL_S = 0.01
 HEARTBEAT_INTERVAL_S = 0.5
 STOP_REQUEST_FILE = "stop-requested"
+STOP_REQUEST_WAIT_S = 3.0
+"""How long a rank that received SIGTERM waits to learn whether its parent received it too."""
 
 
 def launch_local_ranks(
@@ -92,28 +96,28 @@ def _collect_until_stopped(
 ) -> None:
     """Collect the ranks' events. Once all ranks train, Ctrl-C asks them to save and exit."""
     stop_request = collector.logged_epochs.path.with_name(STOP_REQUEST_FILE)
-    interrupts, stopped = None, set()
+    interrupts, stopped, is_reported = None, set(), False
 
     def forward_interrupts() -> Iterator[JobEvent]:
-        nonlocal interrupts
+        nonlocal interrupts, is_reported
         for event in events:
             if isinstance(event, JobProgressed) and event.values.get("stopped"):
                 stopped.add(event.job.payload["rank"])
             else:
                 yield event
+            if interrupts is None and not collector.starting:
+                interrupts = stack.enter_context(defer_interrupts(stop_request.touch))
+            if interrupts is not None and interrupts.pending and not is_reported:
+                is_reported = True
+                on_interrupt()
             if collector.alive <= stopped:
                 return
-            if interrupts is None and not collector.starting:
-                interrupts = stack.enter_context(defer_interrupts())
-            if interrupts is not None and interrupts.pending and not stop_request.exists():
-                stop_request.touch()
-                on_interrupt()
 
     with contextlib.ExitStack() as stack:
         try:
             collector.collect(forward_interrupts())
         except WorkFailed:
-            # A job scheduler sends SIGTERM to the ranks too, which is not their failure.
+            # A job scheduler signals every process, so this may not be a failure of the rank.
             if interrupts is None or not interrupts.pending:
                 raise
 
@@ -125,7 +129,19 @@ def make_local_checkpoint_timer(
     rendezvous = Path(payload["rendezvous"])
     store = dist.FileStore(str(rendezvous.with_name("checkpoint-decisions")), payload["world_size"])  # type: ignore[attr-defined]
     stop_request = rendezvous.with_name(STOP_REQUEST_FILE)
+    if multiprocessing.parent_process() is not None:
+        signal.signal(signal.SIGTERM, lambda *_: _terminate_unless_stopping(stop_request))
     return CheckpointTimer(every_s, TimeoutStore(store, timeout_s).set_default, stop_request.exists)
+
+
+def _terminate_unless_stopping(stop_request: Path) -> None:
+    """Handle SIGTERM in a rank: survive to save a checkpoint if the whole job was signaled."""
+    deadline_s = time.monotonic() + STOP_REQUEST_WAIT_S
+    while not stop_request.exists():
+        if time.monotonic() >= deadline_s:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+        time.sleep(EPOCH_POLL_INTERVAL_S)
 
 
 def wait_until_all_stop() -> Iterator[Progress]:

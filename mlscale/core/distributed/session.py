@@ -108,6 +108,12 @@ class RankSession:
         """Return the first value that any rank has proposed for a key, without waiting."""
         return self._store.set_default(f"{self.prefix}/{key}", proposal)
 
+    def share_stop_request(self, *, is_requested: bool) -> bool:
+        """Publish this rank's request to stop, and return whether any rank has made one."""
+        if is_requested:
+            self._store.set(f"{self.prefix}/stop", "requested")
+        return is_requested or self._store.get(f"{self.prefix}/stop") is not None
+
     def check_inputs(self, digests: Iterable[tuple[str, str]]) -> None:
         """Check that all ranks have the same inputs.
 

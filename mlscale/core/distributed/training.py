@@ -13,10 +13,13 @@ import torch
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.config import to_dict
 from mlscale.core.devices import select_rank_device
+from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
+from mlscale.core.distributed.collectives import barrier
 from mlscale.core.distributed.launch import explain_missing_rank, join_world, to_missing_rank_error
 from mlscale.core.distributed.session import ReportedUserError
 from mlscale.core.errors import Interrupted, UserError, WorkFailed
 from mlscale.core.inputs import get_current_fingerprints
+from mlscale.core.interrupts import defer_interrupts
 from mlscale.core.results import Result
 from mlscale.core.trust import format_resume_command
 
@@ -92,6 +95,23 @@ def check_same_data(session: RankSession, source: DataSource) -> None:
 
 
 @contextlib.contextmanager
+def checkpoint_on_interrupt(session: RankSession, every_s: float) -> Iterator[CheckpointTimer]:
+    """Yield a checkpoint timer that also stops all ranks at one step when any is interrupted.
+
+    Raises:
+        KeyboardInterrupt: On all ranks, once they have all left the block, if any was interrupted.
+    """
+    with defer_interrupts() as interrupts:
+
+        def should_stop() -> bool:
+            return session.share_stop_request(is_requested=interrupts.pending)
+
+        yield CheckpointTimer(every_s, session.agree, should_stop)
+        barrier(session.world)  # unlike the store, it detects a rank that has exited
+        interrupts.pending = any(session.all_gather(interrupts.pending))
+
+
+@contextlib.contextmanager
 def explain_failures(
     run: Run,
     session: RankSession,
@@ -109,7 +129,7 @@ def explain_failures(
 
     Raises:
         WorkFailed: On rank 0: another rank has exited, timed out or failed.
-        Interrupted: On rank 0: Ctrl-C or SIGTERM, and the finished epochs have no checkpoint.
+        Interrupted: On rank 0: an interrupt, and the finished epochs have no checkpoint.
     """
     try:
         yield

@@ -14,6 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine import preload
 from mlscale.core.engine.work import get_thread_env_vars, run_job
+from mlscale.core.interrupts import (
+    INTERRUPT_SIGNALS,
+    NOTIFICATION_SIGNALS,
+    ignore_signals,
+    shield_child_processes,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -54,7 +60,7 @@ class WorkerProcess:
             name=attempts.job.key,
         )
         try:
-            with _hide_main_module(), _block_sigint(not _uses_fork_server()):
+            with _hide_main_module(), _block_interrupts(not _uses_fork_server()):
                 self._process.start()
         except BaseException:
             self._messages.close()
@@ -137,7 +143,7 @@ def prepare_fork_server(modules: Sequence[str], num_threads: int) -> None:
         # Keep a queue.py in the working directory from shadowing the stdlib.
         "PYTHONSAFEPATH": "1",
     }
-    with _override_environment(environment), _block_sigint(True):
+    with _override_environment(environment), _block_interrupts(True):
         forkserver.ensure_running()
 
 
@@ -152,7 +158,9 @@ def _main(
     devices: Sequence[str],
 ) -> None:
     exit_when_pipe_closes(alive)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Only the driver handles Ctrl-C.
+    ignore_signals((signal.SIGINT, *NOTIFICATION_SIGNALS))  # Only the driver handles them.
+    if hasattr(signal, "pthread_sigmask"):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
     os.dup2(2, 1)  # stdout is reserved for the command's result.
     os.environ.clear()  # The fork server's environment is stale.
     os.environ.update(environment)
@@ -197,20 +205,18 @@ def _hide_main_module() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _block_sigint(enabled: bool) -> Iterator[None]:
-    """Block SIGINT, so that processes started in the block inherit the mask.
+def _block_interrupts(enabled: bool) -> Iterator[None]:
+    """Block the interrupt signals, so that processes started in the block inherit the mask.
 
-    A starting process has not yet installed its handler, so Ctrl-C would kill it.
+    A signal to the process group would otherwise kill a starting worker or the fork server.
     """
     if not enabled or not hasattr(signal, "pthread_sigmask"):
         yield
         return
-    resource_tracker.ensure_running()  # Starting the tracker unblocks SIGINT.
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
+    with shield_child_processes():
+        resource_tracker.ensure_running()  # Starting the tracker unblocks SIGINT and SIGTERM.
+    with shield_child_processes(INTERRUPT_SIGNALS):
         yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def exit_when_pipe_closes(lifeline: Connection) -> None:

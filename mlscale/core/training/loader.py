@@ -17,6 +17,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
+from mlscale.core.interrupts import NOTIFICATION_SIGNALS, ignore_signals
 from mlscale.core.resources import count_usable_cpus
 
 if TYPE_CHECKING:
@@ -183,11 +184,22 @@ def _identity(value: Any) -> Any:
 
 
 def _initialize_worker(worker_id: int) -> None:
-    """Leave Ctrl-C and SIGTERM to the training process, and exit as soon as that process does."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    """Leave interrupt signals to the training process, and exit as soon as that process does."""
+    ignore_signals((signal.SIGINT, *NOTIFICATION_SIGNALS))
+    if sys.platform == "linux":
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        threading.Thread(target=_exit_when_parent_terminates_worker, daemon=True).start()
     if hasattr(os, "setsid"):
         os.setsid()
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
+
+
+def _exit_when_parent_terminates_worker() -> None:
+    """Obey only the SIGTERM of `DataLoader`. A scheduler sends one to every process of a job."""
+    if sys.platform == "linux":
+        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != os.getppid():
+            pass
+        os._exit(0)
 
 
 def _exit_with_parent(parent_pid: int) -> None:

@@ -10,7 +10,7 @@ import time
 from typing import TYPE_CHECKING, Any, Protocol
 
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import WorkFailed, summarize_error
 from mlscale.core.interrupts import defer_interrupts
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ def run_training_loop(
 
     Raises:
         WorkFailed: Training cannot continue. Earlier checkpoints are kept.
-        KeyboardInterrupt: Ctrl-C or SIGTERM was received. The current state is saved first.
+        KeyboardInterrupt: Ctrl-C or a termination signal. The current state is saved first.
     """
     checkpoints = CheckpointManager(run, unit)
     checkpoints.resume(trainable)
@@ -114,8 +114,16 @@ def run_training_loop(
         while trainable.step < last_step and not interrupts.pending:
             try:
                 trainable.advance()
-            except WorkFailed as error:
-                raise add_step_context(error, trainable.step, checkpoints, unit) from error
+            except Exception as error:
+                if interrupts.pending:  # The signal may have ended an environment's subprocess.
+                    run.note(
+                        f"the interrupted {unit} failed ({summarize_error(error)}), so training "
+                        "resumes from the previous checkpoint, if there is one"
+                    )
+                    raise KeyboardInterrupt from error
+                if isinstance(error, WorkFailed):
+                    raise add_step_context(error, trainable.step, checkpoints, unit) from error
+                raise
             by_steps = every_steps is not None and trainable.step - saved_at >= every_steps
             if by_steps or (every_s is not None and time.monotonic() - saved_s >= every_s):
                 checkpoints.save(trainable)

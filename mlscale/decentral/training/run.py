@@ -53,7 +53,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     Raises:
         UserError: The task, topology and algorithm are incompatible, or there are too few GPUs.
         WorkFailed: A loss became NaN or infinite, or a replica failed. Checkpoints are kept.
-        KeyboardInterrupt: Ctrl-C or SIGTERM. Except under torchrun, the current step was saved.
+        KeyboardInterrupt: Ctrl-C or a termination signal. The current step was saved.
     """
     set_torch_threads()
     with contextlib.ExitStack() as stack:

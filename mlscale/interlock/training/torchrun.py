@@ -9,11 +9,11 @@ import torch.distributed as dist
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.distributed import RankMonitor
 from mlscale.core.distributed.agreement import get_shared_settings
-from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.core.distributed.collectives import gather_reports, run_until_all_finish
 from mlscale.core.distributed.training import (
     check_same_data,
     check_world_size,
+    checkpoint_on_interrupt,
     explain_failures,
     find_shared_checkpoint_dir,
     join_training,
@@ -133,22 +133,22 @@ def train_torchrun_stage(
     ):
         directory = find_shared_checkpoint_dir(run, session, resumes=start_step > 0)
         learner = build_stage_trainer(pipeline, world.rank, run.device)
-        checkpoints = timer = None
+        checkpoints = None
         if directory is not None:
             checkpoints = StageCheckpoints(pipeline, directory)
             checkpoints.restore(learner, start_step)
-            timer = CheckpointTimer(config.checkpoint_every_s, session.agree)
         runner = make_stage_runner(pipeline, learner)
-        for event in train_steps(pipeline, [learner], runner, start_step, timer):
-            observer.show_progress(event.num_steps)
-            if event.should_save and checkpoints is not None:
-                checkpoints.save(learner, event.num_steps)
-                runner.barrier()  # no stage prunes a checkpoint before all stages have a later one
-            if event.reports is not None:
-                reports = gather_reports(event.reports[0], world)
-                _gather_weights(learner, observer, world)
-                evaluation = () if world.rank else observer.iter_log_epoch(event.epoch, reports)
-                run_until_all_finish(evaluation, world, config.silence_limit_s)
+        with checkpoint_on_interrupt(session, config.checkpoint_every_s) as timer:
+            for event in train_steps(pipeline, [learner], runner, start_step, timer):
+                observer.show_progress(event.num_steps)
+                if event.should_save and checkpoints is not None:
+                    checkpoints.save(learner, event.num_steps)
+                    runner.barrier()  # no stage prunes until all stages have a later checkpoint
+                if event.reports is not None:
+                    reports = gather_reports(event.reports[0], world)
+                    _gather_weights(learner, observer, world)
+                    evaluation = () if world.rank else observer.iter_log_epoch(event.epoch, reports)
+                    run_until_all_finish(evaluation, world, config.silence_limit_s)
         if world.local_size == world.size:  # the stages' timestamps come from one clock
             for rank, trace in enumerate(session.all_gather(runner.trace)):
                 write_trace(observer.traces, rank, trace)

@@ -12,9 +12,7 @@ import torch
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.distributed.agreement import ANY_PATH, get_shared_settings
-from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.core.distributed.collectives import (
-    barrier,
     gather_reports,
     gather_tensors,
     run_until_all_finish,
@@ -22,6 +20,7 @@ from mlscale.core.distributed.collectives import (
 from mlscale.core.distributed.training import (
     check_same_data,
     check_world_size,
+    checkpoint_on_interrupt,
     explain_failures,
     find_shared_checkpoint_dir,
     join_training,
@@ -125,24 +124,24 @@ def _train(
     mixer = make_mixer(
         torch.device(run.device), rank, world.size, setup.get_mixing, seed=config.seed
     )
-    loop = EpochLoop(
-        setup,
-        build_rank_trainer(setup, rank, mixer, run.device),
-        [rank],
-        CheckpointTimer(config.checkpoint_every_s, session.agree),
-        None if root is None else ReplicaCheckpoints(root, rank),
-    )
-    if root is not None:
-        loop.resume(ReplicaCheckpoints(root, point.source_ranks[rank]), point)
-    buffer_names = session.broadcast(
-        observer and list_persistent_buffers(observer.mean_model.model)
-    )
-    for event in loop.train():
-        if isinstance(event, int):
-            run.reporter.progress(event / num_steps, config.epochs, f"step {event:,}")
-        else:
-            _finish_epoch(event, loop, observer, session, buffer_names)
-    barrier(world)
+    with checkpoint_on_interrupt(session, config.checkpoint_every_s) as timer:
+        loop = EpochLoop(
+            setup,
+            build_rank_trainer(setup, rank, mixer, run.device),
+            [rank],
+            timer,
+            None if root is None else ReplicaCheckpoints(root, rank),
+        )
+        if root is not None:
+            loop.resume(ReplicaCheckpoints(root, point.source_ranks[rank]), point)
+        buffer_names = session.broadcast(
+            observer and list_persistent_buffers(observer.mean_model.model)
+        )
+        for event in loop.train():
+            if isinstance(event, int):
+                run.reporter.progress(event / num_steps, config.epochs, f"step {event:,}")
+            else:
+                _finish_epoch(event, loop, observer, session, buffer_names)
     remove_step_checkpoints(run, world.size)
 
 
