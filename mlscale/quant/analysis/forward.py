@@ -9,14 +9,15 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, INPUT_IDS_KEY
+from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, INPUT_IDS_KEY, SCORED_MASK_KEY
+from mlscale.quant.multimodal import get_text_config
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -114,15 +115,24 @@ def make_lazy_logits_forward(
 
 
 def make_forward(model: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:
-    """Return a function from the arguments (B, ...) of a transformers model to its output."""
+    """Return a function from the arguments (B, ...) of a transformers model to its output.
+
+    For image-text examples, the output has only the scored text positions.
+    """
     accepted = inspect.signature(model.forward).parameters
-    config = getattr(model, "config", None)
+    config = get_text_config(model)
     has_decoder = DECODER_INPUT_IDS_KEY in accepted
     vocab_size = int(getattr(config, "vocab_size", None) or 0)
-    are_scores = getattr(config, "problem_type", None) in SCORE_PROBLEM_TYPES
+    are_scores = (
+        getattr(getattr(model, "config", None), "problem_type", None) in SCORE_PROBLEM_TYPES
+    )
 
     def forward(inputs: ModelInputs) -> ForwardOutput:
         options: dict[str, Any] = {"use_cache": False} if "use_cache" in accepted else {}
+        num_scored = int(inputs[SCORED_MASK_KEY][0].sum()) if SCORED_MASK_KEY in inputs else 0
+        inputs = {name: value for name, value in inputs.items() if name != SCORED_MASK_KEY}
+        if num_scored and "logits_to_keep" in accepted:
+            options["logits_to_keep"] = num_scored
         if INPUT_IDS_KEY in inputs:
             if "attention_mask" in accepted:
                 options["attention_mask"] = torch.ones_like(inputs[INPUT_IDS_KEY])
@@ -134,13 +144,16 @@ def make_forward(model: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:
             with _ensure_pad_token_id(config):
                 result = model(**{**options, **inputs})
             is_text = INPUT_IDS_KEY in inputs or DECODER_INPUT_IDS_KEY in inputs
-            return _convert_output(result, vocab_size if is_text else None, are_scores=are_scores)
+            output = _convert_output(result, vocab_size if is_text else None, are_scores=are_scores)
         except (IndexError, RuntimeError, TypeError, ValueError) as error:
             raise UserError(
                 f"the model cannot run with only {' and '.join(inputs)} as input: "
                 f"{summarize_error(error)}",
                 "only text, image and audio models are supported",
             ) from error
+        if num_scored and output.values.dim() == 3:
+            return replace(output, values=output.values[:, -num_scored:])
+        return output
 
     return forward
 

@@ -5,11 +5,6 @@ names and nesting. An equal copy of the latest norm's output also counts, becaus
 multiplies it by the padding mask. All norm outputs stay alive until the trace ends so that no
 address is reused; a few tokens are enough.
 
-A layer is fed by a norm if its input lies in the memory that the norm wrote, however the modules
-are named and nested. An equal copy of the latest norm's output also counts: Mamba multiplies it by
-the padding mask first. All norm outputs are kept until the run ends, so that no address is reused;
-a few tokens are enough.
-
 Shape letters: I features.
 """
 
@@ -24,6 +19,7 @@ from torch import Tensor, nn
 
 from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
 from mlscale.quant.fused import FusedGroup, find_fused_groups
+from mlscale.quant.multimodal import find_vision_prefixes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -42,6 +38,7 @@ class LayerConnectivity:
         stacks: Names of consecutive blocks. An encoder and a decoder are separate stacks.
         order: Layer names in order of first use.
         fused: Groups of layer names that inference engines fuse, and that need one scheme.
+        vision_prefixes: Name prefixes of a vision-language model's vision tower and projector.
     """
 
     fed_by: dict[str, str]
@@ -50,11 +47,13 @@ class LayerConnectivity:
     stacks: tuple[tuple[str, ...], ...]
     order: tuple[str, ...]
     fused: tuple[FusedGroup, ...] = ()
+    vision_prefixes: tuple[str, ...] = ()
 
     @property
     def blocks(self) -> tuple[str, ...]:
-        """Module names of the model's longest stack of repeated blocks."""
-        return max(self.stacks, key=len, default=())
+        """Module names of the model's longest stack of blocks outside any vision tower."""
+        stacks = (stack for stack in self.stacks if not stack[0].startswith(self.vision_prefixes))
+        return max(stacks, key=len, default=())
 
     def groups(self) -> list[list[str]]:
         """Group the layers that read the same norm output. Other layers form groups of one."""
@@ -121,9 +120,14 @@ def trace_connectivity(
         and (gain := dict(module.named_parameters()).get("weight")) is not None
     }
     fused = tuple(find_fused_groups(linears, same_input_as))
-    return LayerConnectivity(
-        fed_by, calls, gains, tuple(_iter_block_stacks(model)), tuple(order), fused
+    vision_prefixes = find_vision_prefixes(model)
+    stacks = tuple(
+        stack
+        for stack in _iter_block_stacks(model)
+        if not stack[0].startswith(vision_prefixes)
+        or any(name.startswith(f"{stack[0]}.") for name in order)  # text alone never reaches it
     )
+    return LayerConnectivity(fed_by, calls, gains, stacks, tuple(order), fused, vision_prefixes)
 
 
 def _get_feature_view_key(x: Tensor) -> tuple[int, int, int]:

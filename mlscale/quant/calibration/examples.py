@@ -3,6 +3,10 @@
 An example is a dict of keyword arguments for the model. Examples are not padded, and a batch
 contains only examples of one shape, so metrics need no padding mask.
 
+An example with an image and text has a `SCORED_MASK_KEY` entry. Its image tensors keep the first
+dimension that the processor gave them, which may count images, tiles or patches, and are
+concatenated along it to form a batch.
+
 Shape letters: B examples in a batch; N positions in an example.
 """
 
@@ -19,13 +23,26 @@ from torch import Tensor
 from mlscale.core.data.source import DataSource
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 
 ModelInputs = Mapping[str, Tensor]
 """Keyword arguments of a model's forward pass."""
 INPUT_IDS_KEY, DECODER_INPUT_IDS_KEY = "input_ids", "decoder_input_ids"
 """Argument names of the input token IDs and the decoder's token IDs."""
+SCORED_MASK_KEY = "scored_mask"
+"""Marks the trailing text positions (N,) of an image-text example, whose outputs are compared."""
+PER_TOKEN_KEYS = frozenset(
+    {
+        INPUT_IDS_KEY,
+        DECODER_INPUT_IDS_KEY,
+        SCORED_MASK_KEY,
+        "token_type_ids",
+        "mm_token_type_ids",
+        "cross_attention_mask",
+    }
+)
+"""Inputs whose first dimension has one entry per token."""
 IGNORE_INDEX = -100
 """Target value of positions that are not predicted, as in PyTorch's loss functions."""
 INPUT_VALUES_PER_TOKEN = {
@@ -46,7 +63,8 @@ class CalibrationData:
     Args:
         inputs: Model arguments of each example, without a batch dimension.
         targets: Int64 targets (N,) of each example, with `IGNORE_INDEX` at unpredicted positions.
-            Empty for next-token prediction and for models that predict no tokens.
+            Empty for next-token prediction and for models that predict no tokens. For image-text
+            examples, they cover only the scored positions.
         source: Provenance of the data.
         kind: "text", "ids", "sampled", "random", "images", "sounds", "tones" or "batches".
         notes: Messages for the user about truncation and assumptions.
@@ -62,6 +80,11 @@ class CalibrationData:
     def ids(self) -> tuple[Tensor, ...]:
         """Token IDs (N,) of each text example."""
         return tuple(example[INPUT_IDS_KEY] for example in self.inputs)
+
+    @property
+    def has_images(self) -> bool:
+        """Whether the examples contain images."""
+        return self.kind == "images"
 
     @property
     def num_examples(self) -> int:
@@ -90,19 +113,17 @@ class CalibrationData:
         """Return truncated single-example batches (1, ...) until they reach `token_budget`."""
         parts: list[ModelInputs] = []
         for example in self.inputs:
-            if sum(map(estimate_num_tokens, parts)) >= token_budget:
+            if sum(map(_count_scored_positions, parts)) >= token_budget:
                 break
             parts.append(to_truncated_batch(example, max_seq_len))
         return parts
 
     def _get_shape(self, index: int) -> tuple[int, ...]:
-        return tuple(size for tensor in self.inputs[index].values() for size in tensor.shape)
+        tensors = (*self.inputs[index].values(), *self.targets[index : index + 1])
+        return tuple(size for tensor in tensors for size in tensor.shape)
 
     def _collate(self, indices: list[int]) -> CalibrationBatch:
-        inputs = {
-            name: torch.stack([self.inputs[index][name] for index in indices])
-            for name in self.inputs[indices[0]]
-        }
+        inputs = _collate_inputs([self.inputs[index] for index in indices])
         targets_BN = None
         if self.targets:
             targets_BN = torch.stack([self.targets[index] for index in indices])
@@ -137,10 +158,31 @@ def estimate_num_tokens(inputs: ModelInputs) -> int:
 
 
 def to_truncated_batch(inputs: ModelInputs, max_seq_len: int) -> ModelInputs:
-    """Convert an example to a batch of one (1, ...), truncating tokens to `max_seq_len`."""
-    return {
-        name: tensor[None, :max_seq_len]
-        if name in (INPUT_IDS_KEY, DECODER_INPUT_IDS_KEY)
-        else tensor[None]
+    """Convert an example to a batch of one (1, ...), truncating tokens to `max_seq_len`.
+
+    The prompt of an image-text example holds the image tokens. It is kept whole, and the limit
+    applies to the text after it.
+    """
+    if SCORED_MASK_KEY in inputs:
+        max_seq_len += int((~inputs[SCORED_MASK_KEY]).sum())
+    truncated = {
+        name: tensor[:max_seq_len] if name in PER_TOKEN_KEYS else tensor
         for name, tensor in inputs.items()
     }
+    return _collate_inputs([truncated])
+
+
+def _collate_inputs(examples: Sequence[ModelInputs]) -> ModelInputs:
+    """Combine equally shaped examples into a batch (B, ...)."""
+    is_image_text = SCORED_MASK_KEY in examples[0]
+    return {
+        name: (torch.cat if is_image_text and name not in PER_TOKEN_KEYS else torch.stack)(
+            [example[name] for example in examples]
+        )
+        for name in examples[0]
+    }
+
+
+def _count_scored_positions(inputs: ModelInputs) -> int:
+    mask = inputs.get(SCORED_MASK_KEY)
+    return estimate_num_tokens(inputs) if mask is None else int(mask.sum())

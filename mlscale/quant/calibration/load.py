@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.audio import load_calibration_audio
 from mlscale.quant.calibration.decoder_targets import add_generated_targets, is_encoder_decoder
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
+from mlscale.quant.calibration.image_text import load_image_text_examples
 from mlscale.quant.calibration.images import load_calibration_images
 from mlscale.quant.calibration.pairs import load_text_pairs
 from mlscale.quant.calibration.sequences import load_text_calibration_data
+from mlscale.quant.multimodal import is_vision_language_model
 
 if TYPE_CHECKING:
     from mlscale.core.reporter import Reporter
@@ -26,6 +29,10 @@ MODALITY_BY_INPUT_NAME = {
     "input_values": "audio",
 }
 """Config field that supplies the calibration data, by the model's `main_input_name`."""
+LANGUAGE_MODEL_ONLY_NOTE = (
+    "only the language model is covered, and the vision tower and projector stay in 16 bits; pass "
+    "--images DIR to include them"
+)
 
 
 def load_calibration_data(
@@ -34,7 +41,7 @@ def load_calibration_data(
     """Load the calibration inputs and targets for a checkpoint's model.
 
     Encoder-decoder models use the targets in a `--text` table if there are any, and generate their
-    own otherwise.
+    own otherwise. Vision-language models run on text only, unless `--images` is given.
 
     Raises:
         UserError: The data is invalid, or its modality does not match the model.
@@ -42,12 +49,20 @@ def load_calibration_data(
     model = checkpoint.model
     assert model is not None  # noqa: S101 - checked by the caller
     modality = MODALITY_BY_INPUT_NAME[str(getattr(model, "main_input_name", INPUT_IDS_KEY))]
+    is_multimodal = is_vision_language_model(model)
+    accepted = ("text", "images") if is_multimodal else (modality,)
     for option in ("text", "images", "audio"):
-        if getattr(config, option) and option != modality:
+        if getattr(config, option) and option not in accepted:
             raise UserError(
-                f"--{option} does not apply to {type(model).__name__}, which takes {modality}",
+                f"--{option} does not apply to {type(model).__name__}, which takes "
+                f"{' and '.join(accepted)}",
                 f"use --{modality} instead, or omit --{option} to use the default calibration data",
             )
+    if is_multimodal and config.images:
+        return load_image_text_examples(config.images, config, checkpoint, reporter)
+    if is_multimodal:
+        examples = load_text_calibration_data(config, checkpoint, reporter)
+        return replace(examples, notes=(LANGUAGE_MODEL_ONLY_NOTE, *examples.notes))
     needs_targets = is_encoder_decoder(model)
     if modality == "images":
         examples = load_calibration_images(config.images, checkpoint, config.sequences)

@@ -27,7 +27,7 @@ from mlscale.quant.calibration.text import (
     read_calibration_text,
     tokenize_prefix,
 )
-from mlscale.quant.loading.checkpoint import get_vocab_size
+from mlscale.quant.loading.checkpoint import get_text_settings, get_vocab_size
 from mlscale.quant.loading.tokenizers import read_special_ids
 
 if TYPE_CHECKING:
@@ -59,9 +59,8 @@ def load_text_calibration_data(
     Raises:
         UserError: The calibration text is invalid.
     """
-    tokenizer, settings = checkpoint.tokenizer, checkpoint.config or {}
-    tokenizer_limit = getattr(tokenizer, "model_max_length", UNLIMITED_CONTEXT_LENGTH)
-    max_length = int(min(infer_context_length(checkpoint.model, settings), tokenizer_limit))
+    tokenizer, settings = checkpoint.tokenizer, get_text_settings(checkpoint.config)
+    max_length = get_max_length(checkpoint)
     length = min(config.length, max_length)
     sequences = None
     if tokenizer is None and not config.text and is_causal_lm(checkpoint.model):
@@ -92,6 +91,13 @@ def load_text_calibration_data(
             sequences, "masked-token prediction is skipped because no mask token is known"
         )
     return mask_tokens(sequences, special, seed=config.seed)
+
+
+def get_max_length(checkpoint: Checkpoint) -> int:
+    """Return the maximum sequence length of a checkpoint's model and tokenizer."""
+    model_limit = infer_context_length(checkpoint.model, get_text_settings(checkpoint.config))
+    tokenizer_limit = getattr(checkpoint.tokenizer, "model_max_length", UNLIMITED_CONTEXT_LENGTH)
+    return int(min(model_limit, tokenizer_limit))
 
 
 def load_sequences(

@@ -23,6 +23,7 @@ from mlscale.core.report.numbers import format_count
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.configs import CONFIG_FILE_NAMES, drop_ignored_config_keys
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
+from mlscale.quant.multimodal import is_vision_language_class
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -312,7 +313,7 @@ def list_candidate_classes(config: PreTrainedConfig) -> list[type[PreTrainedMode
     """List the model classes to try: the config's own, then those with a head, then the backbone.
 
     Raises:
-        NoModelClassError: No class takes only text, only images or only audio.
+        NoModelClassError: No class takes text, images or audio, or is a vision-language model.
     """
     config_class = type(config)
     names = config.architectures if isinstance(config.architectures, list) else []
@@ -322,6 +323,8 @@ def list_candidate_classes(config: PreTrainedConfig) -> list[type[PreTrainedMode
     )
     if getattr(config, "is_encoder_decoder", False):
         tasks = ENCODER_DECODER_TASKS
+    if {"text_config", "vision_config"} <= config.sub_configs.keys():
+        tasks = ("FOR_IMAGE_TEXT_TO_TEXT_", *tasks)
     mappings: list[Any] = [getattr(transformers, f"MODEL_{task}MAPPING") for task in tasks]
     candidates = [*named, *(mapping.get(config_class, None) for mapping in mappings)]
     supported = [
@@ -330,10 +333,13 @@ def list_candidate_classes(config: PreTrainedConfig) -> list[type[PreTrainedMode
     if multimodal := [
         candidate
         for candidate in named
-        if isinstance(candidate, type) and _is_multimodal(candidate)
+        if isinstance(candidate, type)
+        and _is_multimodal(candidate)
+        and not is_vision_language_class(candidate)
     ]:
         raise NoModelClassError(
-            f"{multimodal[0].__name__} is a multimodal model, which is not supported"
+            f"{multimodal[0].__name__} is a multimodal model, and only decoder-only "
+            "vision-language models such as Gemma 3 and LLaVA are supported"
         )
     if not supported:
         raise NoModelClassError(
@@ -416,6 +422,9 @@ def check_layer_count(config: PreTrainedConfig) -> None:
     Raises:
         ConfigMismatchError: A count exceeds `MAX_CONFIG_LAYERS`.
     """
+    for key in config.sub_configs:
+        if isinstance(nested := getattr(config, key, None), PreTrainedConfig):
+            check_layer_count(nested)
     for name in LAYER_COUNT_KEYS:
         value = getattr(config, name, None)
         if isinstance(value, int) and value > MAX_CONFIG_LAYERS:

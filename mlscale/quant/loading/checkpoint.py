@@ -103,10 +103,17 @@ def takes_text(model: Any) -> bool:
     return getattr(model, "main_input_name", None) == "input_ids"
 
 
+def get_text_settings(settings: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Return config values, overridden by those in the `text_config` of a multimodal model."""
+    settings = settings or {}
+    nested = settings.get("text_config")
+    return {**settings, **nested} if isinstance(nested, Mapping) else settings
+
+
 def get_vocab_size(checkpoint: Checkpoint) -> int | None:
     """Return the number of rows of a checkpoint's embedding table, if known."""
     for key in VOCAB_SIZE_KEYS:
-        value = (checkpoint.config or {}).get(key)
+        value = get_text_settings(checkpoint.config).get(key)
         if isinstance(value, int) and not isinstance(value, bool) and value > 0:
             return value
     table = find_embedding_table(checkpoint.state)

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.loading.checkpoint import get_text_settings
 from mlscale.quant.loading.file_formats import get_regular_file_size, make_read_error
 from mlscale.quant.loading.formatting import format_bytes
 
@@ -288,6 +289,7 @@ def parse_architecture_hints(settings: Mapping[str, Any], heads: int | None) -> 
 
     If `heads` is given, it overrides the config's number of attention heads.
     """
+    settings = get_text_settings(settings)
     return ArchitectureHints(
         heads=heads or _get_positive_int(settings, NUM_HEADS_KEYS),
         norm_eps=_get_positive_float(settings, NORM_EPS_KEYS),

@@ -24,6 +24,8 @@ TOKENIZER_FILES = (
     "vocab.txt",
     "tekken.json",
 )
+PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
+"""Files that define how a vision-language model preprocesses images."""
 BERT_MASK_SYMBOL = "[MASK]"
 BERT_SPECIAL_TOKEN_PATTERN = re.compile(r"\[(?:MASK|CLS|SEP|PAD|UNK|BOS|EOS|unused\d+)\]")
 """BERT-style special tokens. They are listed explicitly because SMILES atoms also use brackets."""
@@ -36,6 +38,11 @@ class UnusableTokenizerError(Exception):
 def has_tokenizer(directory: Path) -> bool:
     """Return whether a directory contains any tokenizer file."""
     return any((directory / name).is_file() for name in TOKENIZER_FILES)
+
+
+def has_processor(directory: Path) -> bool:
+    """Return whether a directory contains the config of a processor or an image processor."""
+    return any((directory / name).is_file() for name in PROCESSOR_FILES)
 
 
 def load_tokenizer(directory: Path, vocab_size: int | None) -> Any:

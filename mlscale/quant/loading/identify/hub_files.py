@@ -14,21 +14,26 @@ import huggingface_hub
 from mlscale.core.data.hub_models import download_hub_files, parse_hub_model_id
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.identify.catalog import find_base_model_by_name
-from mlscale.quant.loading.tokenizers import TOKENIZER_FILES
+from mlscale.quant.loading.tokenizers import PROCESSOR_FILES, TOKENIZER_FILES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 PREPROCESSOR_FILE = "preprocessor_config.json"
-HUB_METADATA_FILES = (
-    "config.json",
-    "generation_config.json",
-    PREPROCESSOR_FILE,
+ALL_TOKENIZER_FILES = (
     *TOKENIZER_FILES,
     "merges.txt",
     "special_tokens_map.json",
     "added_tokens.json",
+)
+HUB_METADATA_FILES = (
+    "config.json",
+    "generation_config.json",
+    *PROCESSOR_FILES,
+    "video_preprocessor_config.json",
+    *ALL_TOKENIZER_FILES,
     "chat_template.jinja",
+    "chat_template.json",
 )
 
 
@@ -112,15 +117,44 @@ def _is_complete(directory: Path) -> bool:
     """Return whether a Hub cache snapshot, which may be partial, has all the required files."""
     names = {path.name for path in directory.iterdir()}
     has_tokenizer = {"tokenizer.json", "tokenizer_config.json"} <= names
-    return "config.json" in names and (has_tokenizer or PREPROCESSOR_FILE in names)
+    if "config.json" not in names:
+        return False
+    if b'"vision_config"' in (directory / "config.json").read_bytes():
+        return has_tokenizer and not names.isdisjoint(PROCESSOR_FILES)
+    return has_tokenizer or PREPROCESSOR_FILE in names
+
+
+def merge_processor_files(tokenizer_dir: Path, processor_dir: Path) -> Path:
+    """Return a temporary directory with one directory's tokenizer and another's processor.
+
+    Raises:
+        UserError: A file cannot be copied.
+    """
+    directory = _make_temporary_dir()
+    for name in HUB_METADATA_FILES:
+        sources = [tokenizer_dir] if name in ALL_TOKENIZER_FILES else [processor_dir, tokenizer_dir]
+        if name == "tokenizer_config.json":  # it names the image tokens that the processor needs
+            sources = [processor_dir, tokenizer_dir]
+        if paths := [source / name for source in sources if (source / name).is_file()]:
+            _copy_file(paths[0], directory / name)
+    return directory
 
 
 def _isolate_tokenizer_file(path: Path) -> Path:
     """Copy a `tokenizers` file with a custom name into a directory that Transformers can load."""
+    directory = _make_temporary_dir()
+    _copy_file(path, directory / "tokenizer.json")
+    return directory
+
+
+def _make_temporary_dir() -> Path:
     directory = Path(tempfile.mkdtemp(prefix="mlscale-tokenizer-"))
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
-    try:
-        shutil.copyfile(path, directory / "tokenizer.json")
-    except OSError as error:
-        raise UserError(f"cannot read {path}: {error.strerror}") from None
     return directory
+
+
+def _copy_file(source: Path, destination: Path) -> None:
+    try:
+        shutil.copyfile(source, destination)
+    except OSError as error:
+        raise UserError(f"cannot read {source}: {error.strerror}") from None

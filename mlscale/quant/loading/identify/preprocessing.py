@@ -13,13 +13,15 @@ from mlscale.quant.loading.identify.catalog import (
     find_base_models_by_vocabulary,
 )
 from mlscale.quant.loading.identify.evidence import TokenizerEvidence, check_tokenizer
-from mlscale.quant.loading.identify.hub_files import PREPROCESSOR_FILE
+from mlscale.quant.loading.identify.hub_files import PREPROCESSOR_FILE, merge_processor_files
 from mlscale.quant.loading.tokenizers import (
     UnusableTokenizerError,
+    has_processor,
     has_tokenizer,
     load_tokenizer,
     read_tokenizer,
 )
+from mlscale.quant.multimodal import is_vision_language_model
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -75,6 +77,17 @@ class PreprocessorResolver:
             return checkpoint
         if not takes_text(checkpoint.model):
             return self._attach_preprocessor(checkpoint, base)
+        with_tokenizer = self._attach_tokenizer(checkpoint, base)
+        if not is_vision_language_model(checkpoint.model) or has_processor(with_tokenizer.folder):
+            return with_tokenizer
+        # The tokenizer came without a processor, which images and the export need.
+        for directory in (*([self._like[1]] if self._like else []), checkpoint.folder):
+            if has_processor(directory):
+                merged = merge_processor_files(with_tokenizer.folder, directory)
+                return replace(with_tokenizer, preprocessing_folder=merged)
+        return with_tokenizer
+
+    def _attach_tokenizer(self, checkpoint: Checkpoint, base: BaseModelEntry | None) -> Checkpoint:
         if self._tokenizer:
             return self._attach_named(checkpoint, *self._tokenizer)
         if self._like and has_tokenizer(self._like[1]):

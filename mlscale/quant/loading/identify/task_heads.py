@@ -79,6 +79,9 @@ def build_from_base_config(
 def _resize_outputs(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) -> dict[str, Any]:
     """Return the settings with the vocabulary size and label count that the weights have."""
     resized = dict(settings)
+    if isinstance(settings.get("text_config"), dict):
+        embeddings = {name: weights[name] for name in weights if "embed_tokens" in name}
+        resized["text_config"] = _resize_outputs(settings["text_config"], embeddings)
     table, vocab_size = find_embedding_table(weights), settings.get("vocab_size")
     if table is not None and isinstance(vocab_size, int):
         if 0 < len(table) - vocab_size <= MAX_ADDED_TOKENS:

@@ -1,0 +1,293 @@
+"""Calibration examples for vision-language models: an image, a prompt and a response.
+
+The model's own processor and chat template build the prompt. The response is the image's caption,
+a passage of `--text`, or a description sampled from the unquantized model. Output metrics count
+only the positions that predict the response.
+
+Shape letters: B examples; N positions; V vocabulary.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch.nn import functional as F
+
+from mlscale.core.data.image_folder import IMAGE_SUFFIXES
+from mlscale.core.data.source import DataSource, hash_arrays
+from mlscale.core.data.tables import open_table
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.transformers_models import quiet_transformers
+from mlscale.quant.calibration.examples import (
+    IGNORE_INDEX,
+    INPUT_IDS_KEY,
+    PER_TOKEN_KEYS,
+    SCORED_MASK_KEY,
+    CalibrationData,
+)
+from mlscale.quant.calibration.images import (
+    describe_too_few_examples,
+    find_media_files,
+    read_image,
+)
+from mlscale.quant.calibration.sampling import sample_responses
+from mlscale.quant.calibration.sequences import get_max_length, load_sequences
+from mlscale.quant.calibration.text import TEXT_COLUMN_NAMES, get_special_token_ids, is_table_file
+from mlscale.quant.loading.checkpoint import get_vocab_size
+from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.loading.tokenizers import has_processor
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch import Tensor
+
+    from mlscale.core.reporter import Reporter
+    from mlscale.quant.calibration.examples import ModelInputs
+    from mlscale.quant.loading.checkpoint import Checkpoint
+    from mlscale.quant.probe.config import ProbeConfig
+    from mlscale.quant.quantize.config import QuantizeConfig
+
+INSTRUCTION = "Describe this image."
+MAX_IMAGE_SIDE = 896
+"""Larger images are downscaled, because some processors produce tokens in proportion to area."""
+MAX_SAMPLED_TOKENS = 64
+"""Maximum length of a sampled description. Each token costs one pass over the weights."""
+FILE_COLUMN_NAMES = ("file_name", "filename", "image", "image_path", "file", "path")
+CAPTION_COLUMN_NAMES = ("caption", *TEXT_COLUMN_NAMES, "description")
+PREFIX_LM_TYPES = ("paligemma",)
+"""Model types that attend bidirectionally unless a token has the token type 1."""
+PROCESSOR_HINT = (
+    "pass --base-model HUB_ID_OR_DIR with the model's processor files, or omit --images to use "
+    "only the language model"
+)
+
+
+def load_image_text_examples(
+    directory: Path,
+    config: ProbeConfig | QuantizeConfig,
+    checkpoint: Checkpoint,
+    reporter: Reporter | None = None,
+) -> CalibrationData:
+    """Build one example per image in a directory.
+
+    Raises:
+        UserError: The processor is missing or does not fit the model, or the data is invalid.
+    """
+    model: Any = checkpoint.model
+    processor = _load_processor(checkpoint)
+    captioned = _read_captions(config.text, directory, config.sequences)
+    paths = [path for path, _ in captioned] or find_media_files(directory, IMAGE_SUFFIXES, "images")
+    notes = describe_too_few_examples(len(paths), config.sequences, "image")
+    if getattr(processor.image_processor, "do_image_splitting", False):
+        processor.image_processor.do_image_splitting = False
+        notes.append("images are not split into tiles, which would multiply the memory needed")
+    images = [_downscale(read_image(path)) for path in paths[: config.sequences]]
+    prompts = [_encode_prompt(processor, image, model) for image in images]
+    num_prompt_tokens = max(len(prompt[INPUT_IDS_KEY]) for prompt in prompts)
+    length = min(config.length, get_max_length(checkpoint) - num_prompt_tokens)
+    if length < 1:
+        raise UserError(
+            f"an image and its prompt take {num_prompt_tokens:,} tokens, which leaves no room for "
+            f"text within the model's maximum length of {get_max_length(checkpoint):,}",
+            "use smaller images",
+        )
+    source = DataSource(
+        name=f"images in {directory.name or directory}",
+        origin=str(directory),
+        version="",
+        licence="",
+        sha256=hash_arrays(images),
+        hashed="type, shape and bytes of the images",
+    )
+    examples = CalibrationData(inputs=tuple(prompts), source=source, kind="images")
+
+    # Choose the text that follows each prompt.
+    if captioned:
+        encoded = checkpoint.tokenizer([text for _, text in captioned], add_special_tokens=False)  # type: ignore[misc]
+        responses = [torch.tensor(ids[:length]) for ids in encoded["input_ids"]]
+        notes.append(f"each image is followed by its caption in {config.text}")
+    elif config.text:
+        responses = _read_passages(config.text, checkpoint, length, len(prompts))
+        notes.append(
+            f"each image is followed by a passage of {config.text}; text that is unrelated to the "
+            "images understates the vision tower's error"
+        )
+    else:
+        responses = sample_responses(
+            model, examples, min(length, MAX_SAMPLED_TOKENS), seed=config.seed, reporter=reporter
+        )
+        notes.append("each image is followed by a description sampled from the model")
+    if config.text:
+        _check_no_image_token(responses, model, config.text)
+        source = replace(
+            source,
+            sha256=hash_arrays([*images, *(ids_N.numpy() for ids_N in responses)]),
+            hashed="type, shape and bytes of the images and of the text's token IDs",
+        )
+    inputs = [_append_response(*pair, model) for pair in zip(prompts, responses, strict=True)]
+    return replace(
+        examples,
+        inputs=tuple(inputs),
+        targets=tuple(F.pad(ids_N, (0, 1), value=IGNORE_INDEX) for ids_N in responses),
+        source=source,
+        notes=tuple(notes),
+    )
+
+
+def _load_processor(checkpoint: Checkpoint) -> Any:
+    from transformers import AutoProcessor
+
+    if checkpoint.tokenizer is None or not has_processor(checkpoint.folder):
+        missing = "tokenizer" if has_processor(checkpoint.folder) else "processor"
+        raise UserError(
+            f"--images needs the model's {missing}, which {checkpoint.path} does not have",
+            PROCESSOR_HINT,
+        )
+    auto_class: Any = AutoProcessor
+    try:
+        with quiet_transformers():
+            processor = auto_class.from_pretrained(
+                checkpoint.folder, local_files_only=True, trust_remote_code=False
+            )
+    except Exception as error:  # noqa: BLE001 - a malformed file can raise any exception
+        needs_torchvision = isinstance(error, ImportError) and "torchvision" in str(error).lower()
+        raise UserError(
+            f"cannot load the processor in {checkpoint.folder}: "
+            f"{sanitize_for_display(summarize_error(error), 160)}",
+            "pip install torchvision" if needs_torchvision else PROCESSOR_HINT,
+        ) from None
+    if not hasattr(processor, "image_processor"):
+        raise UserError(
+            f"the files in {checkpoint.folder} do not define a processor for images and text",
+            PROCESSOR_HINT,
+        )
+    return processor
+
+
+def _downscale(image: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    from PIL import Image
+
+    resized = Image.fromarray(image)
+    resized.thumbnail((MAX_IMAGE_SIDE, MAX_IMAGE_SIDE))
+    return np.array(resized)
+
+
+def _encode_prompt(processor: Any, image: np.ndarray[Any, Any], model: Any) -> dict[str, Tensor]:
+    """Return the model arguments for an image and the instruction to describe it."""
+    from PIL import Image
+
+    try:
+        with quiet_transformers():
+            text = _format_prompt(processor)
+            bos_token = processor.tokenizer.bos_token
+            has_bos = bool(bos_token) and text.startswith(bos_token)
+            encoded = processor(
+                text=[text],
+                images=[[Image.fromarray(image)]],
+                return_tensors="pt",
+                **({"add_special_tokens": False} if has_bos else {}),
+            )
+    except Exception as error:  # noqa: BLE001 - templates and processors raise any exception
+        raise UserError(
+            f"{type(processor).__name__} cannot encode an image with a prompt: "
+            f"{sanitize_for_display(summarize_error(error), 160)}",
+            PROCESSOR_HINT,
+        ) from None
+    prompt = {
+        name: value[0] if name in PER_TOKEN_KEYS else value
+        for name, value in encoded.items()
+        if isinstance(value, torch.Tensor) and name not in ("attention_mask", "labels")
+    }
+    image_token_id = getattr(model.config, "image_token_id", None)
+    if image_token_id is not None and image_token_id not in prompt[INPUT_IDS_KEY]:
+        raise UserError(
+            f"{type(processor).__name__} does not produce the model's image token {image_token_id}",
+            PROCESSOR_HINT,
+        )
+    # The last position of the prompt predicts the first token of the response.
+    prompt[SCORED_MASK_KEY] = torch.zeros_like(prompt[INPUT_IDS_KEY], dtype=torch.bool)
+    prompt[SCORED_MASK_KEY][-1] = True
+    return prompt
+
+
+def _format_prompt(processor: Any) -> str:
+    """Return a user turn with an image, or plain text for a model without a chat template."""
+    if not processor.chat_template:
+        # Gemma 3's processor expands its begin-of-image token to the image tokens.
+        placeholder = getattr(processor, "boi_token", None) or processor.image_token
+        return f"{placeholder}{INSTRUCTION}\n"
+    content = [{"type": "image"}, {"type": "text", "text": INSTRUCTION}]
+    messages = [{"role": "user", "content": content}]
+    return str(processor.apply_chat_template(messages, add_generation_prompt=True))
+
+
+def _append_response(prompt: ModelInputs, response_N: Tensor, model: Any) -> ModelInputs:
+    """Extend every per-token tensor of a prompt by the positions of a response."""
+    example = dict(prompt)
+    for name in prompt.keys() & PER_TOKEN_KEYS:
+        values = prompt[name]
+        extension = values[-1:].expand(len(response_N), *values.shape[1:])
+        if name == INPUT_IDS_KEY:
+            extension = response_N
+        elif name.endswith("token_type_ids"):
+            extension = torch.full_like(extension, model.config.model_type in PREFIX_LM_TYPES)
+        example[name] = torch.cat((values, extension))
+    return example
+
+
+def _read_captions(text: str, directory: Path, num_examples: int) -> list[tuple[Path, str]]:
+    """Return (image, caption) pairs if `--text` is a table with both columns, or else []."""
+    path = Path(text)
+    if not text or not is_table_file(path) or not path.is_file():
+        return []
+    pairs: list[tuple[Path, str]] = []
+    with open_table(path, known=(*FILE_COLUMN_NAMES, *CAPTION_COLUMN_NAMES)) as table:
+        columns = table.find_columns({"image": FILE_COLUMN_NAMES, "text": CAPTION_COLUMN_NAMES})
+        if len(columns) < 2:
+            return []
+        for line, row in table.rows():
+            name, caption = row[columns["image"]], str(row[columns["text"]] or "").strip()
+            if not caption:
+                continue
+            with table.errors_at(line):
+                if not isinstance(name, str) or not (directory / name).is_file():
+                    raise UserError(
+                        f"image not found in {directory}: {sanitize_for_display(str(name))}",
+                        "file names must be relative to --images",
+                    )
+            pairs.append((directory / name, caption))
+            if len(pairs) == num_examples:
+                break
+        if not pairs:
+            raise table.error("the caption column is empty", "add one caption per image")
+    return pairs
+
+
+def _read_passages(text: str, checkpoint: Checkpoint, length: int, count: int) -> list[Tensor]:
+    """Return `count` token sequences (N,) of `--text`, which repeat if the text is too short."""
+    tokenizer = checkpoint.tokenizer
+    prefix, suffix = ([], []) if text.endswith(".npy") else get_special_token_ids(tokenizer)
+    passages = load_sequences(
+        text,
+        tokenizer=tokenizer,
+        vocabulary=get_vocab_size(checkpoint),
+        length=length + len(prefix) + len(suffix),
+        num_sequences=count,
+        pad_id=getattr(tokenizer, "pad_token_id", None),
+    ).ids
+    stripped = [ids_N[len(prefix) : len(ids_N) - len(suffix)] for ids_N in passages]
+    return [stripped[index % len(stripped)] for index in range(count)]
+
+
+def _check_no_image_token(responses: Sequence[Tensor], model: Any, text: str) -> None:
+    image_token_id = getattr(model.config, "image_token_id", None)
+    if image_token_id is not None and any(image_token_id in ids_N for ids_N in responses):
+        raise UserError(
+            f"{text} contains the model's image token",
+            "remove image placeholders such as <image> from the text; the prompt has its own",
+        )
