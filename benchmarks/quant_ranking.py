@@ -41,8 +41,9 @@ from torch.nn import functional as F
 from mlscale.core.comparison import spearman_correlation
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.quant.analysis.intercept import intercept_matmuls
-from mlscale.quant.analysis.output_error import make_error_accumulator, sample_fisher_noise
+from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober
+from mlscale.quant.analysis.sensitivity import sample_fisher_noise
 from mlscale.quant.analysis.sweep import SweepRunner
 from mlscale.quant.calibration.sequences import load_text_calibration_data
 from mlscale.quant.loading.load import load_checkpoint

@@ -1,4 +1,4 @@
-"""Tuning of the glibc allocator for CPU workloads that repeatedly allocate large tensors.
+"""The memory use of this process, and tuning of the glibc allocator for large tensors.
 
 glibc trims the heap when a large amount of memory at its top is free. Reacquiring that memory
 costs one page fault per 4 KiB, which is 10 to 17% of a convolutional network's update time.
@@ -7,7 +7,9 @@ costs one page fault per 4 KiB, which is 10 to 17% of a convolutional network's 
 from __future__ import annotations
 
 import ctypes
+import re
 import sys
+from pathlib import Path
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # malloc.h
 HEAP_TRIM_THRESHOLD_BYTES = 2**30
@@ -40,6 +42,30 @@ def return_freed_memory() -> None:
     library = _load_glibc()
     if library is not None:
         library.malloc_trim(0)
+
+
+def get_resident_memory() -> int:
+    """Return this process's resident set size in bytes, or its peak if only that is known."""
+    return _read_process_size("VmRSS") or get_peak_resident_memory()
+
+
+def get_peak_resident_memory() -> int:
+    """Return this process's peak resident set size in bytes, or 0 on Windows."""
+    if sys.platform == "win32":
+        return 0
+    import resource
+
+    # On Linux, ru_maxrss includes the peak of the parent process before it started this one.
+    return _read_process_size("VmHWM") or resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+
+
+def _read_process_size(key: str) -> int:
+    try:
+        status = Path("/proc/self/status").read_bytes().decode(errors="replace")
+    except OSError:
+        return 0
+    match = re.search(rf"^{key}:\s+(\d+) kB$", status, re.MULTILINE)
+    return int(match[1]) * 1024 if match else 0
 
 
 def _load_glibc() -> ctypes.CDLL | None:

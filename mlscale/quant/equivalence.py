@@ -44,7 +44,8 @@ def relative_error(actual: Tensor, expected: Tensor, *, min_rms: float = 0.0) ->
 
 def l2_norm(values: Tensor) -> float:
     """Return the Euclidean norm of all values, computed in float64 so that it cannot overflow."""
-    return float(torch.linalg.vector_norm(values.detach(), dtype=torch.float64))
+    values = values.detach().cpu() if values.device.type == "mps" else values.detach()
+    return float(torch.linalg.vector_norm(values, dtype=torch.float64))
 
 
 def make_test_inputs(num_features: int) -> Tensor:

@@ -139,7 +139,7 @@ def find_linears(model: nn.Module) -> LayerCoverage:
         UserError: The model has no supported layer.
     """
     heads = _find_lm_head_ids(model)
-    linears: dict[tuple[int, int, int], Linear] = {}
+    linears: dict[tuple[int, int], Linear] = {}
     for name, module in model.named_modules():
         for linear in _iter_module_linears(name, module):
             if id(linear.module) not in heads and linear.num_weights:
@@ -159,10 +159,10 @@ def find_linears(model: nn.Module) -> LayerCoverage:
     )
 
 
-def _get_storage_key(linear: Linear) -> tuple[int, int, int]:
+def _get_storage_key(linear: Linear) -> tuple[int, int]:
     """Return a key that is equal for layers whose weights share memory."""
     tensor = linear.tensor
-    return tensor.untyped_storage().data_ptr(), int(tensor.storage_offset()), tensor.numel()
+    return tensor.data_ptr(), tensor.numel()
 
 
 def _iter_module_linears(name: str, module: nn.Module) -> Iterator[Linear]:

@@ -84,14 +84,14 @@ class InputStatistics:
 
     def add(self, x_RI: Tensor) -> Tensor:
         """Update the statistics with input rows and return the sampled rows (S, I)."""
-        self.maxima_I = torch.maximum(self.maxima_I, absmax(x_RI, dim=0))
+        self.maxima_I = torch.maximum(self.maxima_I.to(x_RI.device), absmax(x_RI, dim=0))
         x_SI = x_RI
         if self.max_rows is not None:
             x_SI = x_RI[sample_row_indices(len(x_RI), self.max_rows, self.num_calls)]
         self.num_rows += len(x_RI)
         self.num_sampled += len(x_SI)
         self.num_calls += 1
-        self.outliers_I = self.outliers_I + (x_SI.abs() >= OUTLIER_THRESHOLD).sum(dim=0)
+        self.outliers_I = self.outliers_I + (x_SI.abs() >= OUTLIER_THRESHOLD).sum(dim=0).cpu()
         self.error.add(x_SI)
         self.crest_sum += float(crest_factor_per_token(x_SI).sum())
         self.std_sum += float(std_per_token(x_SI).sum())
@@ -133,6 +133,7 @@ class InputStatisticsPass:
     Args:
         wiring: Layer connectivity of the model.
         features_in: Number of input features of each layer.
+        device: Device of the model.
 
     Attributes:
         by_name: Statistics by layer name. Layers that share an input share one object.
@@ -141,7 +142,12 @@ class InputStatisticsPass:
             that comes from a normalization layer inside a block.
     """
 
-    def __init__(self, wiring: LayerConnectivity, features_in: dict[str, int]) -> None:
+    def __init__(
+        self,
+        wiring: LayerConnectivity,
+        features_in: dict[str, int],
+        device: torch.device | str = "cpu",
+    ) -> None:
         self.by_name: dict[str, InputStatistics] = {}
         self.outliers = {
             rule: OutlierFeatureCounter(mask_fn) for rule, mask_fn in OUTLIER_RULES.items()
@@ -150,7 +156,7 @@ class InputStatisticsPass:
         self._calls: dict[str, int] = {}
         for first, *others in wiring.groups():
             zeros_I = torch.zeros(features_in[first])
-            statistics = InputStatistics(zeros_I, zeros_I)
+            statistics = InputStatistics(zeros_I.to(device), zeros_I)
             self.by_name |= dict.fromkeys((first, *others), statistics)
             self._group_leaders.add(first)
         self.sites = _find_outlier_sites(wiring, features_in)
@@ -236,7 +242,7 @@ class ResidualStreamMonitor:
             hidden = output[0] if isinstance(output, tuple) else output
             self._calls[name] += 1
             if isinstance(hidden, Tensor) and hidden.dim() == 3:
-                self._add(f"{name} call {self._calls[name]}", hidden)
+                self._add(f"{name} call {self._calls[name]}", hidden.float())
 
         return hook
 
@@ -325,7 +331,7 @@ def sample_rows_stratified(x_RI: Tensor, max_rows: int, seed: int) -> WeightedSa
     if num_rows <= max_rows:
         return WeightedSample(torch.arange(num_rows), torch.ones(num_rows))
     num_largest = int(LARGEST_ROWS_SAMPLE_FRACTION * max_rows)
-    norm_R = torch.linalg.vector_norm(x_RI, dim=1).nan_to_num_(float("inf"))
+    norm_R = torch.linalg.vector_norm(x_RI, dim=1).cpu().nan_to_num_(float("inf"))
     order_R = norm_R.argsort(descending=True, stable=True)
     largest, others = order_R[:num_largest], order_R[num_largest:].sort().values
     sampled = others[sample_row_indices(len(others), max_rows - num_largest, seed)]

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -24,6 +24,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from mlscale.quant.linears import Linear
+from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -48,8 +49,12 @@ class MatmulCall:
 
     @property
     def rows(self) -> Tensor:
-        """The input flattened to (R, I)."""
-        return self.x.reshape(-1, self.x.shape[-1])
+        """The input flattened to (R, I), in float32."""
+        return self.x.reshape(-1, self.x.shape[-1]).float()
+
+    def load_weight(self) -> Tensor:
+        """Return the weight (O, I) in float32, reading it from disk if it is streamed."""
+        return materialize(self.linear.weight).float()
 
 
 class MatmulHandler(Protocol):
@@ -65,7 +70,7 @@ def intercept_matmuls(
 ) -> Iterator[None]:
     """Route every multiplication by a weight of `linears` through `handler` in this context.
 
-    Operations that the handler itself performs are not intercepted.
+    Operations that the handler itself performs are not intercepted, and run without autocast.
     """
     with _use_eager_experts(model), _InterceptionMode(linears, handler):
         yield
@@ -129,6 +134,16 @@ class _InterceptionMode(TorchFunctionMode):
         result = interceptor(func, *args, **kwargs) if interceptor else None
         return func(*args, **kwargs) if result is None else result
 
+    def _call_handler(self, product: MatmulCall) -> Tensor:
+        """Call the handler without autocast, and cast its result to the model's dtype."""
+        device_type = product.x.device.type
+        if not torch.is_autocast_enabled(device_type):
+            return self._handler(product).to(product.x.dtype)
+        dtype = torch.get_autocast_dtype(device_type)
+        exact = torch.autocast(device_type, dtype)(product.exact)
+        with torch.autocast(device_type, enabled=False):
+            return self._handler(replace(product, exact=exact)).to(dtype)
+
     def _find(self, tensor: Any, *, transposed: bool) -> Linear | None:
         """Return the layer whose weight a tensor views as (O, I), or as (I, O) if `transposed`."""
         linear = self._linears.get(_memory_key(tensor)) if isinstance(tensor, Tensor) else None
@@ -147,7 +162,7 @@ class _InterceptionMode(TorchFunctionMode):
         linear = self._find(weight, transposed=False)
         if linear is None:
             return None
-        return self._handler(
+        return self._call_handler(
             MatmulCall(
                 linear,
                 input,
@@ -164,7 +179,7 @@ class _InterceptionMode(TorchFunctionMode):
         if linear is None:
             return None
         exact = lambda: func(*args)  # noqa: E731
-        return self._handler(MatmulCall(linear, x_RI, exact, lambda y_RO: y_RO.add_(bias)))
+        return self._call_handler(MatmulCall(linear, x_RI, exact, lambda y_RO: y_RO.add_(bias)))
 
     def _matmul(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
         """Handle `x @ weight.T`, as in Falcon, and `weight @ x`, as in Mamba's `dt_proj`."""
@@ -172,9 +187,9 @@ class _InterceptionMode(TorchFunctionMode):
             return None
         left, right = args
         if linear := self._find(right, transposed=True):
-            return self._handler(_make_unbiased_call(linear, left, lambda: func(left, right)))
+            return self._call_handler(_make_unbiased_call(linear, left, lambda: func(left, right)))
         if (linear := self._find(left, transposed=False)) and right.dim() > 1:
-            return self._handler(
+            return self._call_handler(
                 _make_unbiased_call(linear, right.mT, lambda: func(left, right).mT)
             ).mT
         return None
@@ -187,7 +202,7 @@ class _InterceptionMode(TorchFunctionMode):
         if experts is None or not experts[0].transposed:
             return None
         triples = zip(experts, x, weight, strict=True)
-        return torch.stack([self._handler(_make_expert_call(*triple)) for triple in triples])
+        return torch.stack([self._call_handler(_make_expert_call(*triple)) for triple in triples])
 
     def _convolution(
         self,
@@ -215,7 +230,7 @@ class _InterceptionMode(TorchFunctionMode):
             y = y_BOL.reshape(len(images), len(weight), *size)
             return y if is_batch else y[0]
 
-        return self._handler(MatmulCall(linear, patches_BLI, exact, shaped))
+        return self._call_handler(MatmulCall(linear, patches_BLI, exact, shaped))
 
 
 def _memory_key(tensor: Tensor) -> tuple[int, int]:

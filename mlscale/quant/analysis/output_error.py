@@ -1,25 +1,7 @@
-"""End-to-end quantization error: measured batch by batch, or predicted per layer from gradients.
+"""End-to-end quantization error, measured batch by batch.
 
-The prediction takes one backward pass. To second order, a small logit change dz causes a KL
-divergence of dz F dz / 2, where F is the Fisher information of the predicted distribution. The
-logits are projected onto a random vector with covariance F, and the gradient g of that projection
-is taken at each linear layer's output. An output error e changes the projection by g . e, whose
-mean square is dz F dz. A layer's sensitivity is therefore the sum of (g_t . e_t)^2 over tokens t,
-where e_t is the scheme's actual error on that token. Errors of different tokens are assumed to be
-independent. If a layer is called several times for one token, as with shared weights, its errors
-are not independent, so g_t . e_t is summed over the calls before squaring.
-
-The log-probability of tokens sampled from the model has gradients with the same covariance, but for
-confident predictions that estimate is dominated by tokens that are rarely sampled.
-
-Hidden states and scores are projected onto independent Gaussian noise instead, and the same sum
-predicts their squared error: relative to the signal for hidden states, absolute for scores. Short
-sequences are run one at a time, because the backward pass stores all activations.
-
-Shape letters: R rows (positions); N positions; V vocabulary, classes or features; S sequences; O
-output features.
-
-Source: Kullback 1959, for the KL divergence as a quadratic form of the Fisher information.
+Shape letters: R rows (positions); N positions; V vocabulary, classes or features; B examples; Q
+object queries of a detector.
 """
 
 from __future__ import annotations
@@ -29,7 +11,6 @@ from typing import TYPE_CHECKING, Protocol, cast
 import torch
 from torch.nn import functional as F
 
-from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
     SqnrAccumulator,
@@ -39,18 +20,13 @@ from mlscale.quant.metrics.outputs import (
     perplexity_change,
     top1_agreement_per_position,
 )
-from mlscale.quant.schemes.registry import SCHEMES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from torch import Tensor, nn
+    from torch import Tensor
 
     from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
-    from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.rows import OutputMetrics
-    from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData, ModelInputs
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.calibration.examples import CalibrationBatch
 
 
 OUTPUT_METRIC_NAMES = (
@@ -146,7 +122,7 @@ class LogitsComparison(KLDivergenceAccumulator):
             # The last class is "no object".
             is_object_BQ = reference.values.argmax(dim=2) < reference.values.shape[2] - 1
             errors_BQ = (reference.boxes_BQ4 - quantized.boxes_BQ4).abs().mean(dim=2)
-            self._box_errors.append(errors_BQ[is_object_BQ])
+            self._box_errors.append(errors_BQ[is_object_BQ].cpu())
 
     def row(self) -> OutputMetrics:
         """Return the logit metrics as a row of the `model` table."""
@@ -181,7 +157,7 @@ class HiddenStateComparison:
     ) -> None:
         """Accumulate the SQNR and cosine similarity of one batch."""
         self._sqnr.add(reference.values, quantized.values)
-        self._cosines.append(F.cosine_similarity(reference.rows, quantized.rows, dim=1))
+        self._cosines.append(F.cosine_similarity(reference.rows, quantized.rows, dim=1).cpu())
 
     @property
     def quantization_error(self) -> float:
@@ -208,8 +184,8 @@ class ScoreComparison:
         self, batch: CalibrationBatch, reference: ForwardOutput, quantized: ForwardOutput
     ) -> None:
         """Accumulate the score errors of one batch."""
-        self._reference.append(reference.rows.double())
-        self._errors.append(quantized.rows.double() - reference.rows.double())
+        self._reference.append(reference.rows.cpu().double())
+        self._errors.append(quantized.rows.cpu().double() - self._reference[-1])
 
     @property
     def quantization_error(self) -> float:
@@ -249,117 +225,3 @@ def compute_example_nll(logits_NV: Tensor, batch: CalibrationBatch, index: int) 
     targets_N = batch.targets_BN[index]
     has_target_N = targets_N != IGNORE_INDEX
     return nll_per_position(logits_NV[has_target_N], targets_N[has_target_N])
-
-
-GRADIENT_RANKING_DESCRIPTION = "quantization error predicted from one backward pass"
-MAX_GRADIENT_SEQ_LEN = 128
-"""Sequence length to which text is truncated for the backward pass."""
-GRADIENT_TOKEN_BUDGET = 512
-"""Examples are added to the backward pass until they total this many positions."""
-
-
-def select_gradient_inputs(examples: CalibrationData) -> list[ModelInputs]:
-    """Return the truncated single-example batches (1, ...) used for the backward pass."""
-    return examples.select_single_batches(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
-
-
-class SensitivityEstimator:
-    """Estimates each linear layer's sensitivity to quantization from gradients.
-
-    Args:
-        model: Model to differentiate. No parameter gradients are accumulated.
-        linears: Linear layers of the model.
-        forward: Runs the model on batched inputs (B, ...).
-        scheme: Quantization scheme to evaluate; it must not need calibration.
-        seed: Seed of the random projections.
-    """
-
-    def __init__(
-        self,
-        model: nn.Module,
-        linears: Sequence[Linear],
-        forward: Callable[[ModelInputs], ForwardOutput],
-        *,
-        scheme: str = "w8a8",
-        seed: int = 0,
-    ) -> None:
-        self._model, self._linears, self._forward = model, linears, forward
-        self._scheme = SCHEMES[scheme]
-        self._rng = torch.Generator().manual_seed(seed)
-        self._sums = {linear.name: 0.0 for linear in linears}
-        self._changes: dict[tuple[str, int], Tensor] = {}
-        self._scale = 0.0
-
-    def add(self, inputs: ModelInputs) -> None:
-        """Run the forward and backward pass on one example (1, ...)."""
-        self._changes = {}
-        trainable = [param for param in self._model.parameters() if param.requires_grad]
-        for param in trainable:
-            param.requires_grad_(False)
-        try:
-            with (
-                torch.enable_grad(),
-                intercept_matmuls(self._model, self._linears, self._register_error_hook),
-            ):
-                output = self._forward(inputs)
-                self._project(output).backward()  # type: ignore[no-untyped-call]
-        finally:
-            for param in trainable:
-                param.requires_grad_(True)
-        for (name, _), changes_R in self._changes.items():
-            self._sums[name] += float(changes_R.square().sum())
-
-    def compute_scores(self) -> dict[str, float]:
-        """Return the predicted end-to-end error of quantizing each layer on its own.
-
-        Returns:
-            Error by layer name: KL divergence in nats per position for logits, relative squared
-            error for hidden states, or mean squared error for scores.
-        """
-        return {name: total / self._scale for name, total in self._sums.items()}
-
-    def _project(self, output: ForwardOutput) -> Tensor:
-        """Project the model output onto a random vector, giving a scalar to backpropagate."""
-        values_RV = output.rows
-        reference_RV = values_RV.detach()
-        random_RV = torch.randn(reference_RV.shape, generator=self._rng)
-        if output.kind == "hidden states":
-            self._scale += float(reference_RV.square().sum())
-        elif output.kind == "scores":
-            self._scale += reference_RV.numel()
-        else:
-            self._scale += 2 * len(reference_RV)
-            random_RV = sample_fisher_noise(reference_RV, random_RV)
-        return (values_RV * random_RV).sum()
-
-    def _register_error_hook(self, product: MatmulCall) -> Tensor:
-        y = product.exact()
-        if not len(product.rows):
-            return y
-        name = product.linear.name
-        with torch.no_grad():
-            quantized = self._scheme.prepare(product.linear.weight, None)
-            error = product.shaped(quantized.output(product.rows)) - y
-
-        def accumulate(gradient: Tensor) -> None:
-            changes_R = (gradient * error).flatten(0, -2).sum(dim=1)
-            key = (name, len(changes_R))
-            previous_R = self._changes.get(key)
-            self._changes[key] = changes_R if previous_R is None else previous_R + changes_R
-
-        if not y.requires_grad:  # first layer: nothing upstream requires gradients
-            y = y.requires_grad_(True).clone()  # an in-place activation may not modify a leaf
-        y.register_hook(accumulate)  # type: ignore[no-untyped-call]
-        return y
-
-
-def sample_fisher_noise(logits_RV: Tensor, random_RV: Tensor) -> Tensor:
-    """Transform white noise (R, V) to have covariance diag(p) - p p^T in each row.
-
-    Args:
-        logits_RV: (R, V) logits of the probabilities p.
-        random_RV: (R, V) independent noise with mean 0 and variance 1.
-    """
-    p_RV = logits_RV.softmax(dim=1)
-    noise_RV = p_RV.sqrt().mul_(random_RV)
-    return noise_RV.sub_(p_RV.mul_(noise_RV.sum(dim=1, keepdim=True)))

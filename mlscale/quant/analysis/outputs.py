@@ -30,6 +30,7 @@ from mlscale.quant.schemes.smoothquant import (
     SmoothQuant,
     compute_smoothquant_scales,
 )
+from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -91,10 +92,10 @@ class OutputSqnrPass:
 
     def __call__(self, product: MatmulCall) -> Tensor:
         """Measure each scheme's error on sampled rows and return the unquantized output."""
-        name, x_RI, w_OI = product.linear.name, product.rows, product.linear.weight
+        name, x_RI = product.linear.name, product.rows
         if not len(x_RI):  # an expert that received no tokens
             return product.exact()
-        stats = self.by_name[name]
+        stats, w_OI = self.by_name[name], product.load_weight()
         sample = sample_rows_stratified(x_RI, MAX_OUTPUT_SAMPLE_ROWS, stats.num_calls)
         stats.num_calls += 1
         stats.num_sampled += len(sample.index_S)
@@ -120,7 +121,7 @@ def compute_smoothing_scales(
     """Compute each layer's SmoothQuant scales (I,). Layers that share a norm share scales."""
     scales: dict[str, Tensor] = {}
     for group in wiring.groups():
-        weights = [linears[name].weight for name in group]
+        weights = (materialize(linears[name].weight).float() for name in group)
         scale_I = compute_smoothquant_scales(inputs[group[0]].maxima_I, weights)
         scales |= dict.fromkeys(group, scale_I)
     return scales
@@ -128,7 +129,7 @@ def compute_smoothing_scales(
 
 def _weighted_sum_of_squares(values_SO: Tensor, weight_S: Tensor) -> float:
     """Return the sum of squares with each row multiplied by its sampling weight."""
-    squares_S = torch.linalg.vector_norm(values_SO, dim=1).double().square_()
+    squares_S = torch.linalg.vector_norm(values_SO, dim=1).cpu().double().square_()
     return float(weight_S.double() @ squares_S)
 
 
@@ -215,7 +216,7 @@ class QuantizingHandler:
         name = product.linear.name
         if name in self._kept or not len(product.rows):  # an expert may receive no tokens
             return product.exact()
-        return product.shaped(self._quantized_matmul(name, product.rows, product.linear.weight))
+        return product.shaped(self._quantized_matmul(name, product.rows, product.load_weight()))
 
     def _quantized_matmul(self, name: str, x_TI: Tensor, w_OI: Tensor) -> Tensor:
         if self._scheme in INTEGER_KERNEL_SCHEMES:

@@ -8,7 +8,7 @@ Shape letters: N positions; I features; T, C rows and columns of a heatmap.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import torch
@@ -17,27 +17,25 @@ from torch.nn import functional as F
 
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import WorkFailed
+from mlscale.core.training.precision import autocast
 from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.quant.analysis.forward import make_forward, make_lazy_logits_forward
 from mlscale.quant.analysis.inputs import InputStatisticsPass, ResidualStreamMonitor
 from mlscale.quant.analysis.intercept import intercept_matmuls
-from mlscale.quant.analysis.output_error import (
-    SensitivityEstimator,
-    make_error_accumulator,
-    make_output_comparison,
-    select_gradient_inputs,
-)
+from mlscale.quant.analysis.output_error import make_error_accumulator, make_output_comparison
 from mlscale.quant.analysis.outputs import (
     OutputSqnrPass,
     QuantizingHandler,
     compute_smoothing_scales,
 )
+from mlscale.quant.analysis.sensitivity import SensitivityEstimator, select_gradient_inputs
 from mlscale.quant.analysis.wiring import trace_connectivity
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.linears import find_linears
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
+    from pathlib import Path
 
     from torch import nn
 
@@ -95,15 +93,19 @@ class Prober:
         batch_tokens: Maximum number of tokens, or their equivalent, per batch.
         on_progress: Progress callback, called after each batch with a description of the work.
         forward: Runs the model on a batch. Default: call it as a Transformers model.
+        dtype: Autocast dtype of `forward`.
+        scratch_dir: Directory for the temporary files of a streamed model.
 
     Attributes:
         coverage: The model's quantizable and excluded weights.
         linears: Linear layers by name.
         wiring: Layer connectivity, including the norm that precedes each layer.
         kind: Kind of output that the model produces.
+        device: Device of the model. Inputs are moved to it, and outputs stay on it in float32.
         forward: Runs the model on a batch.
-        lean_forward: Like `forward`, but computes logits lazily. Use it for outputs that are read
-            at most once.
+        exact_forward: Like `forward`, but without autocast, for gradients and equivalence checks.
+        lazy_logits_forward: Like `forward`, but computes logits lazily. Use it for outputs that
+            are read at most once.
 
     Raises:
         UserError: The model has no linear layers, or fails on the calibration data.
@@ -117,17 +119,23 @@ class Prober:
         batch_tokens: int = 1024,
         on_progress: Callable[[str], None] = lambda description: None,
         forward: Callable[[ModelInputs], ForwardOutput] | None = None,
+        dtype: str = "float32",
+        scratch_dir: Path | None = None,
     ) -> None:
         self.model, self.examples, self._batch_tokens = model, examples, batch_tokens
         self._on_progress = on_progress
         self.coverage = find_linears(model)
         self.linears = {linear.name: linear for linear in self.coverage.linears}
-        self.forward = forward or make_forward(model)
+        self.device = self.coverage.linears[0].tensor.device
+        self._dtype, self._scratch_dir = dtype, scratch_dir
+        forward = forward or make_forward(model)
+        self.forward = run_on_device(forward, self.device, dtype)
+        self.exact_forward = run_on_device(forward, self.device)
         trace_inputs = to_truncated_batch(examples.inputs[0], TRACE_SEQ_LEN)
         self.kind: OutputKind = "words"
 
         def run_trace() -> None:
-            self.kind = self.forward(trace_inputs).kind
+            self.kind = self.exact_forward(trace_inputs).kind
 
         self.wiring = trace_connectivity(model, self.coverage.linears, run_trace)
         self.lazy_logits_forward = self.forward
@@ -145,14 +153,14 @@ class Prober:
             WorkFailed: The unquantized model produces non-finite activations.
         """
         features_in = {name: linear.weight.shape[1] for name, linear in self.linears.items()}
-        inputs = InputStatisticsPass(self.wiring, features_in)
+        inputs = InputStatisticsPass(self.wiring, features_in, self.device)
         residual = ResidualStreamMonitor(self.model, self.wiring.blocks)
         for batch in self._batches():
             inputs.begin()
             with residual.record(batch.numbers):
                 self._run(batch, inputs)
             self._on_progress("input statistics")
-        _check_finite(inputs)
+        _check_finite(inputs, self._dtype)
         scales = compute_smoothing_scales(self.linears, self.wiring, inputs.by_name)
         return CalibrationStats(inputs, residual, scales)
 
@@ -213,7 +221,12 @@ class Prober:
         """Predict each layer's sensitivity: the end-to-end error if only it is quantized."""
         return_freed_memory()
         sensitivity = SensitivityEstimator(
-            self.model, self.coverage.linears, self.forward, scheme=scheme, seed=seed
+            self.model,
+            self.coverage.linears,
+            self.exact_forward,
+            scheme=scheme,
+            seed=seed,
+            scratch_dir=self._scratch_dir,
         )
         for inputs in select_gradient_inputs(self.examples):
             sensitivity.add(inputs)
@@ -246,12 +259,30 @@ class Prober:
         return QuantizingHandler(scheme, calibration.inputs.by_name, calibration.scales, kept)
 
 
-def _check_finite(inputs: InputStatisticsPass) -> None:
+def run_on_device(
+    forward: Callable[[ModelInputs], ForwardOutput], device: torch.device, dtype: str = "float32"
+) -> Callable[[ModelInputs], ForwardOutput]:
+    """Wrap a forward function so that it takes inputs from any device and returns float32."""
+
+    def run(inputs: ModelInputs) -> ForwardOutput:
+        if device.type != "cpu":
+            inputs = {name: value.to(device) for name, value in inputs.items()}
+        with autocast(dtype, device):
+            output = forward(inputs)
+        boxes_BQ4 = None if output.boxes_BQ4 is None else output.boxes_BQ4.float()
+        return replace(output, values=output.values.float(), boxes_BQ4=boxes_BQ4)
+
+    return run
+
+
+def _check_finite(inputs: InputStatisticsPass, dtype: str) -> None:
     for name, stats in inputs.by_name.items():
         if not bool(stats.maxima_I.isfinite().all()):
             raise WorkFailed(
-                f"the input of {name} is NaN or infinite in float32",
-                "the unquantized model already produces non-finite values on this calibration data",
+                f"the input of {name} is NaN or infinite in {dtype}",
+                "the unquantized model already produces non-finite values on this calibration data"
+                if dtype == "float32"
+                else "use --dtype float32",
             )
 
 

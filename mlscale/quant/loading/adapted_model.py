@@ -47,6 +47,7 @@ def load_with_adapter(
     adapter: LoraAdapter,
     overrides: ModelOverrides,
     run: Run,
+    max_eager_bytes: int | None = None,
 ) -> Checkpoint:
     """Load an adapter's base model and merge the adapter into it.
 
@@ -65,7 +66,7 @@ def load_with_adapter(
     base = locate_checkpoint(Path(name), run)
     if base.format == "gguf":
         raise UserError(f"cannot merge an adapter into the GGUF file {base.file}", BASE_MODEL_HINT)
-    base_weights = read_weights(base, trust=False)
+    base_weights = read_weights(base, trust=False, max_eager_bytes=max_eager_bytes)
     config = find_config(base.path, base_weights.settings, overrides.model_config, overrides.heads)
     if config.model_type is None:
         raise UserError(

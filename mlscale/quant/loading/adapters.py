@@ -22,6 +22,7 @@ from mlscale.quant.loading.checks import check_finite
 from mlscale.quant.loading.configs import read_config
 from mlscale.quant.loading.contents import drop_tied_weights
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
+from mlscale.quant.streaming.tensor import LazyTensor, defer_operations, to_lazy
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
@@ -169,7 +170,8 @@ def _untie_targets(model: Any, root: Any, adapter: LoraAdapter) -> None:
     for name in adapter.targets:
         module = root.get_submodule(name)
         if uses[module.weight.data_ptr()] > 1:
-            module.weight = nn.Parameter(module.weight.detach().clone())
+            with defer_operations():
+                module.weight = nn.Parameter(module.weight.detach().clone())
             model.config.tie_word_embeddings = False
             model.all_tied_weights_keys = {}
 
@@ -192,4 +194,12 @@ def _merge(model: Any, adapter: LoraAdapter) -> None:
         )
     if missing := [name for name in report.missing_keys if LORA_TENSOR_PATTERN.fullmatch(name)]:
         raise ValueError(f"the adapter is missing the LoRA weights {format_name_list(missing, 2)}")
-    wrapped.merge_and_unload(safe_merge=True)
+    if any(isinstance(param, LazyTensor) for param in wrapped.parameters()):
+        # Lazy factors make their product lazy, so no update of a whole weight stays in memory.
+        for name, param in list(wrapped.named_parameters()):
+            if LORA_TENSOR_PATTERN.fullmatch(name):
+                owner, _, attribute = name.rpartition(".")
+                lazy_param = nn.Parameter(to_lazy(param), requires_grad=False)
+                wrapped.get_submodule(owner).register_parameter(attribute, lazy_param)
+    with defer_operations():
+        wrapped.merge_and_unload(safe_merge=True)

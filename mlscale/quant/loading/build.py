@@ -24,6 +24,7 @@ from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.configs import CONFIG_FILE_NAMES, drop_ignored_config_keys
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.multimodal import is_vision_language_class
+from mlscale.quant.streaming.tensor import defer_operations
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -155,6 +156,7 @@ def load_model_as_class(
     return model, unexpected
 
 
+@defer_operations()  # weights that Transformers converts, e.g. fused experts, stay lazy
 def _from_pretrained(
     cls: type[PreTrainedModel],
     config: PreTrainedConfig,

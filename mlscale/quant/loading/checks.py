@@ -15,6 +15,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
 from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
+from mlscale.quant.streaming.files import iter_chunks
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -107,8 +108,9 @@ def check_finite(weights: Mapping[str, Tensor], path: Path) -> None:
     """
     bad = []
     for name, tensor in weights.items():
-        low, high = torch.aminmax(tensor)  # propagates NaN without copying the tensor
-        if not (math.isfinite(low.item()) and math.isfinite(high.item())):
+        # aminmax propagates NaN without copying the tensor
+        extremes = (value for chunk in iter_chunks(tensor) for value in torch.aminmax(chunk))
+        if not all(math.isfinite(value.item()) for value in extremes):
             bad.append(name)
     if bad:
         raise UserError(

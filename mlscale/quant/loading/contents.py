@@ -21,9 +21,14 @@ from mlscale.quant.loading.dequantize import dequantize_state_dict, is_compresse
 from mlscale.quant.loading.directories import resolve_run_model_dir, select_weights_file
 from mlscale.quant.loading.file_formats import FileFormat, detect_file_format
 from mlscale.quant.loading.formatting import format_name_list
-from mlscale.quant.loading.pickled import read_pickled
-from mlscale.quant.loading.shards import read_safetensors, read_sharded_checkpoint
-from mlscale.quant.loading.unwrap import extract_state_dict, strip_wrapper_names
+from mlscale.quant.loading.pickled import read_pickled_weights
+from mlscale.quant.loading.shards import (
+    count_shard_bytes,
+    read_safetensors,
+    read_sharded_checkpoint,
+)
+from mlscale.quant.loading.unwrap import strip_wrapper_names
+from mlscale.quant.streaming.tensor import defer_operations
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -52,6 +57,10 @@ class WeightsFile:
     def folder(self) -> Path:
         """Directory that contains the weights."""
         return self.path if self.path.is_dir() else self.path.parent
+
+    def count_bytes(self) -> int:
+        """Return the size of the weights file, or of all its shards."""
+        return count_shard_bytes(self.file) if self.format == "index" else self.file.stat().st_size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,22 +114,30 @@ def locate_weights(path: Path) -> WeightsFile:
     )
 
 
-def read_weights(source: WeightsFile, *, trust: bool) -> RawWeights:
+def read_weights(
+    source: WeightsFile, *, trust: bool, max_eager_bytes: int | None = None
+) -> RawWeights:
     """Read the state dict of any format except GGUF, without wrapper prefixes.
+
+    Args:
+        source: The weights file.
+        trust: Whether to run the code that a pickle refers to.
+        max_eager_bytes: Size above which the tensors are lazy. Default: no limit.
 
     Raises:
         UserError: The file is corrupt, holds no state dict, or requires `trust`.
     """
-    notes = source.notes
+    lazy = max_eager_bytes is not None and source.count_bytes() > max_eager_bytes
     if source.format == "safetensors":
-        weights = RawWeights(kind="safetensors", state=read_safetensors(source.file), settings={})
+        weights = RawWeights(
+            kind="safetensors", state=read_safetensors(source.file, lazy=lazy), settings={}
+        )
     elif source.format == "index":
-        weights = read_sharded_checkpoint(source.file, trust=trust)
+        weights = read_sharded_checkpoint(source.file, trust=trust, lazy=lazy)
     else:
-        content, pickle_notes = read_pickled(source.file, source.format, trust=trust)
-        weights, notes = extract_state_dict(content, source.file), (*notes, *pickle_notes)
+        weights = read_pickled_weights(source.file, source.format, trust=trust, lazy=lazy)
     state, prefix_notes = strip_wrapper_names(weights.state)
-    return replace(weights, state=state, notes=(*notes, *weights.notes, *prefix_notes))
+    return replace(weights, state=state, notes=(*source.notes, *weights.notes, *prefix_notes))
 
 
 def validate_weights(source: WeightsFile, weights: RawWeights) -> CheckpointContents:
@@ -131,7 +148,8 @@ def validate_weights(source: WeightsFile, weights: RawWeights) -> CheckpointCont
     """
     state, weights_note = weights.state, ""
     if is_compressed_tensors(state):
-        state, weights_note = dequantize_state_dict(state, source.file)
+        with defer_operations():
+            state, weights_note = dequantize_state_dict(state, source.file)
     tensors = partition_tensors(state, source.file)
     check_finite(tensors.weights, source.file)
     is_hugging_face = source.path.is_dir() and (source.path / "config.json").is_file()

@@ -41,7 +41,11 @@ WEIGHTS_ONLY_REASON = "--weights-only was given"
 
 
 def read_checkpoint(
-    config: ProbeConfig | QuantizeConfig, run: Run, *, weights_only: bool = False
+    config: ProbeConfig | QuantizeConfig,
+    run: Run,
+    *,
+    weights_only: bool = False,
+    max_eager_bytes: int | None = None,
 ) -> Checkpoint:
     """Load the checkpoint given by `--ckpt`, inferring its config and tokenizer if necessary.
 
@@ -49,6 +53,7 @@ def read_checkpoint(
         config: The command's configuration.
         run: Receives a note for everything that is downloaded, inferred or assumed.
         weights_only: Whether to return the tensors without a model.
+        max_eager_bytes: Size above which the weights stay on disk. Default: no limit.
 
     Raises:
         UserError: The checkpoint cannot be read, or a flag contradicts it.
@@ -63,9 +68,11 @@ def read_checkpoint(
     if source.format == "gguf":
         checkpoint = _load_gguf(source, overrides)
     else:
-        weights = read_weights(source, trust=config.trust)
+        weights = read_weights(source, trust=config.trust, max_eager_bytes=max_eager_bytes)
         if adapter := find_adapter(source, weights.state):
-            checkpoint = load_with_adapter(source, weights, adapter, overrides, run)
+            checkpoint = load_with_adapter(
+                source, weights, adapter, overrides, run, max_eager_bytes
+            )
         elif weights_only:
             contents = validate_weights(source, weights)
             config_info = find_config(
@@ -91,7 +98,12 @@ def read_checkpoint(
 
 
 def load_checkpoint(
-    path: Path, *, config: Path | None = None, heads: int | None = None, trust: bool = False
+    path: Path,
+    *,
+    config: Path | None = None,
+    heads: int | None = None,
+    trust: bool = False,
+    max_eager_bytes: int | None = None,
 ) -> Checkpoint:
     """Load a checkpoint from local files only, without identifying its base model.
 
@@ -100,6 +112,7 @@ def load_checkpoint(
         config: A config.json, or a directory with one, to use instead of the checkpoint's own.
         heads: Number of attention heads, if no config states it.
         trust: Whether to run the code that a pickle refers to.
+        max_eager_bytes: Size above which the weights stay on disk. Default: no limit.
 
     Raises:
         UserError: The checkpoint cannot be read, or the arguments contradict it.
@@ -111,7 +124,8 @@ def load_checkpoint(
     source = locate_weights(path)
     if source.format == "gguf":
         return _load_gguf(source, ModelOverrides(model_config=config, heads=heads))
-    contents = validate_weights(source, read_weights(source, trust=trust))
+    weights = read_weights(source, trust=trust, max_eager_bytes=max_eager_bytes)
+    contents = validate_weights(source, weights)
     config_info = find_config(source.path, contents.settings, config, heads)
     checkpoint = build_checkpoint(contents, config_info, heads)
     tokenizer, notes = read_tokenizer(checkpoint.folder, get_vocab_size(checkpoint))

@@ -7,13 +7,16 @@ objects with inert placeholders. Only `trust` executes the pickle without restri
 
 from __future__ import annotations
 
+import contextlib
 import io
 import pickle
 import pickletools
 import re
+import sys
 import warnings
 import zipfile
 from collections import deque
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import torch
@@ -23,11 +26,14 @@ from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.loading.file_formats import has_compressed_records, read_zip_directory
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.placeholders import PicklePlaceholder, make_pickle_placeholders
+from mlscale.quant.loading.unwrap import extract_state_dict
+from mlscale.quant.streaming.files import attach_torch_file, wrap_state_dict
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    from mlscale.quant.loading.checkpoint import RawWeights
     from mlscale.quant.loading.file_formats import FileFormat
 
 
@@ -36,14 +42,44 @@ MAX_PLACEHOLDER_CLASSES = 200
 TRUST_PICKLE_HINT = "save a state dict with torch.save, or pass --trust to execute the file's code"
 
 
+def read_pickled_weights(
+    path: Path, file_format: FileFormat, *, trust: bool, lazy: bool = False
+) -> RawWeights:
+    """Read the state dict of a pickled checkpoint, with memory-mapped or lazy tensors.
+
+    A compressed or pre-1.6 file can only be read whole. Its lazy tensors keep their stored dtype in
+    memory.
+
+    Raises:
+        UserError: The file is corrupt, holds no state dict, or requires `trust`.
+    """
+
+    def read(device: str) -> RawWeights:
+        content, notes = read_pickled(path, file_format, trust=trust, device=device)
+        weights = extract_state_dict(content, path)
+        return replace(weights, notes=(*notes, *weights.notes))
+
+    if not lazy:
+        return read("cpu")
+    if _is_stored_uncompressed(path, file_format):
+        # Any error recurs below, unless the file only fails to load without its values.
+        with contextlib.suppress(UserError, RuntimeError, zipfile.BadZipFile):
+            weights = read("meta")
+            if _has_native_byte_order(path) and (state := attach_torch_file(weights.state, path)):
+                return replace(weights, state=state)
+    weights = read("cpu")
+    return replace(weights, state=wrap_state_dict(weights.state))
+
+
 def read_pickled(
-    path: Path, file_format: FileFormat, *, trust: bool
+    path: Path, file_format: FileFormat, *, trust: bool, device: str = "cpu"
 ) -> tuple[Any, tuple[str, ...]]:
     """Read a pickled checkpoint and return its content with notes on how it was read.
 
     Tensors in a zip file are memory-mapped and loaded on first use.
 
     Args:
+        device: "cpu", or "meta" to skip the values of tensors.
         path: A file written by `torch.save`, or a plain pickle.
         file_format: "torch zip", "torch legacy" or "pickle".
         trust: Whether to execute the code that the file refers to.
@@ -55,23 +91,23 @@ def read_pickled(
         return _read_plain_pickle(path, trust=trust)
     names, is_complete = find_unsafe_globals(path, file_format)
     if trust:
-        return _load(path, file_format, trust=True), _describe_trusted_load(
+        return _load(path, file_format, trust=True, device=device), _describe_trusted_load(
             path, names, is_complete
         )
     if not names or not is_complete:
-        return _load(path, file_format, trust=False), ()
-    return _load_with_placeholders(path, file_format, names)
+        return _load(path, file_format, trust=False, device=device), ()
+    return _load_with_placeholders(path, file_format, names, device)
 
 
 def _load_with_placeholders(
-    path: Path, file_format: FileFormat, names: list[str]
+    path: Path, file_format: FileFormat, names: list[str], device: str
 ) -> tuple[Any, tuple[str, ...]]:
     """Load a file whose other objects are plain data, without importing their classes."""
     if len(names) > MAX_PLACEHOLDER_CLASSES:
         raise _make_unsafe_pickle_error(path, names)
     try:
         with torch.serialization.safe_globals(make_pickle_placeholders(names)):
-            content = _load(path, file_format, trust=False)
+            content = _load(path, file_format, trust=False, device=device)
     except UserError:
         raise _make_unsafe_pickle_error(path, names) from None
     if isinstance(content, PicklePlaceholder):
@@ -91,12 +127,25 @@ def _read_plain_pickle(path: Path, *, trust: bool) -> tuple[Any, tuple[str, ...]
     )
 
 
-def _load(path: Path, file_format: FileFormat, *, trust: bool) -> Any:
-    use_mmap = file_format == "torch zip" and not has_compressed_records(read_zip_directory(path))
+def _is_stored_uncompressed(path: Path, file_format: FileFormat) -> bool:
+    return file_format == "torch zip" and not has_compressed_records(read_zip_directory(path))
+
+
+def _has_native_byte_order(path: Path) -> bool:
+    with zipfile.ZipFile(path) as archive:
+        for name in archive.namelist():
+            if name.endswith("/byteorder"):
+                with archive.open(name) as record:
+                    return record.read(len("little")).decode(errors="replace") == sys.byteorder
+    return sys.byteorder == "little"
+
+
+def _load(path: Path, file_format: FileFormat, *, trust: bool, device: str) -> Any:
+    use_mmap = device == "cpu" and _is_stored_uncompressed(path, file_format)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # deprecation warnings about old formats
-            return torch.load(path, map_location="cpu", weights_only=not trust, mmap=use_mmap)
+            return torch.load(path, map_location=device, weights_only=not trust, mmap=use_mmap)
     except pickle.UnpicklingError as error:
         names, _ = find_unsafe_globals(path, file_format)
         raise (

@@ -1,11 +1,12 @@
 """Read safetensors files and sharded checkpoints.
 
-Tensors are memory-mapped and loaded on first use.
+Tensors are memory-mapped and loaded on first use. With `lazy`, they are read on every use instead.
 """
 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import PurePosixPath, PureWindowsPath
 from typing import TYPE_CHECKING, Any
 
@@ -16,8 +17,8 @@ from mlscale.core.report.numbers import format_count
 from mlscale.quant.loading.checkpoint import RawWeights
 from mlscale.quant.loading.file_formats import detect_file_format
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
-from mlscale.quant.loading.pickled import read_pickled
-from mlscale.quant.loading.unwrap import extract_state_dict
+from mlscale.quant.loading.pickled import read_pickled_weights
+from mlscale.quant.streaming.files import read_safetensors_lazily
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -25,13 +26,15 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-def read_safetensors(path: Path) -> dict[str, Tensor]:
-    """Read the memory-mapped tensors of a safetensors file.
+def read_safetensors(path: Path, *, lazy: bool = False) -> dict[str, Tensor]:
+    """Read the memory-mapped or lazy tensors of a safetensors file.
 
     Raises:
         UserError: The file is truncated or corrupt.
     """
     try:
+        if lazy:
+            return read_safetensors_lazily(path)[0]
         file: Any = safe_open(path, framework="pt")
         return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
     except Exception as error:  # noqa: BLE001 - SafetensorError, OSError and others
@@ -42,12 +45,13 @@ def read_safetensors(path: Path) -> dict[str, Tensor]:
         ) from None
 
 
-def read_sharded_checkpoint(path: Path, *, trust: bool) -> RawWeights:
+def read_sharded_checkpoint(path: Path, *, trust: bool, lazy: bool = False) -> RawWeights:
     """Read the tensors of every shard in a checkpoint index.
 
     Args:
         path: Index file whose "weight_map" maps tensor names to shard files.
         trust: Whether to execute code in pickled shards.
+        lazy: Whether to return lazy tensors.
 
     Raises:
         UserError: A shard is missing, corrupt, outside the directory, or lacks a tensor.
@@ -60,7 +64,7 @@ def read_sharded_checkpoint(path: Path, *, trust: bool) -> RawWeights:
             f"{format_name_list(absent)}",
             "download the missing shards",
         )
-    loaded = {name: _read_shard(shard, trust=trust) for name, shard in shards.items()}
+    loaded = {name: _read_shard(shard, trust=trust, lazy=lazy) for name, shard in shards.items()}
     if missing := [name for name, shard in weight_map.items() if name not in loaded[shard].state]:
         raise UserError(
             f"{format_name_list(missing)} not found in "
@@ -81,6 +85,12 @@ def read_sharded_checkpoint(path: Path, *, trust: bool) -> RawWeights:
         settings={},
         notes=tuple(dict.fromkeys(notes)),
     )
+
+
+def count_shard_bytes(path: Path) -> int:
+    """Return the total size of the shards that a checkpoint index lists, ignoring missing ones."""
+    shards = [_resolve_shard_path(path, name) for name in set(_read_weight_map(path).values())]
+    return sum(shard.stat().st_size for shard in shards if shard.is_file())
 
 
 def _read_weight_map(path: Path) -> dict[str, str]:
@@ -121,14 +131,10 @@ def _resolve_shard_path(index: Path, name: str) -> Path:
     return index.parent / name
 
 
-def _read_shard(path: Path, *, trust: bool) -> RawWeights:
+def _read_shard(path: Path, *, trust: bool, lazy: bool) -> RawWeights:
     file_format = detect_file_format(path)
     if file_format == "safetensors":
-        return RawWeights(kind="safetensors", state=read_safetensors(path), settings={})
+        return RawWeights(kind="safetensors", state=read_safetensors(path, lazy=lazy), settings={})
     if file_format in ("torch zip", "torch legacy"):
-        content, notes = read_pickled(path, file_format, trust=trust)
-        weights = extract_state_dict(content, path)
-        return RawWeights(
-            kind=weights.kind, state=weights.state, settings={}, notes=(*notes, *weights.notes)
-        )
+        return replace(read_pickled_weights(path, file_format, trust=trust, lazy=lazy), settings={})
     raise UserError(f"{path} is not a valid checkpoint shard", "download it again")

@@ -1,5 +1,7 @@
 """Output error metrics: SQNR, KL divergence, top-1 agreement and perplexity change.
 
+Per-position results are returned on the CPU, where they are averaged in float64.
+
 Shape letters: T positions; V vocabulary; S sequences; N positions in a sequence.
 """
 
@@ -75,6 +77,7 @@ def none_if_lossless(db: float) -> float | None:
 
 MAX_LOGITS_PER_CHUNK = 1 << 18
 """Number of logits processed at once, small enough to stay in the CPU cache."""
+MAX_LOGITS_PER_GPU_CHUNK = 1 << 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +100,14 @@ def kl_divergence_per_position(reference_TV: Tensor, logits_TV: Tensor) -> Tenso
         reference_TV: (T, V) logits of p, the unquantized model.
         logits_TV: (T, V) logits of q, the quantized model.
     """
-    chunk = max(1, MAX_LOGITS_PER_CHUNK // reference_TV.shape[1])
+    chunk = _get_chunk_rows(reference_TV)
     pairs = zip(torch.split(reference_TV, chunk), torch.split(logits_TV, chunk), strict=True)
-    return torch.cat([_kl_divergence_chunk(p_TV, q_TV) for p_TV, q_TV in pairs])
+    return torch.cat([_kl_divergence_chunk(p_TV, q_TV) for p_TV, q_TV in pairs]).cpu()
+
+
+def _get_chunk_rows(logits_TV: Tensor) -> int:
+    max_logits = MAX_LOGITS_PER_CHUNK if logits_TV.is_cpu else MAX_LOGITS_PER_GPU_CHUNK
+    return max(1, max_logits // logits_TV.shape[1])
 
 
 def _kl_divergence_chunk(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
@@ -115,6 +123,8 @@ def _kl_divergence_chunk(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
 
 def top1_agreement_per_position(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
     """Return a mask (T,) of the positions at which both logit tensors have the same argmax."""
+    if not logits_TV.is_cpu:
+        return (reference_TV.argmax(dim=1) == logits_TV.argmax(dim=1)).cpu()
     # NumPy's argmax is vectorized, and seven times as fast as torch's
     p_T, q_T = (
         logits.float().numpy(force=True).argmax(axis=1) for logits in (reference_TV, logits_TV)
@@ -124,9 +134,10 @@ def top1_agreement_per_position(reference_TV: Tensor, logits_TV: Tensor) -> Tens
 
 def nll_per_position(logits_TV: Tensor, targets_T: Tensor) -> Tensor:
     """Compute the negative log-likelihood of each target token (T,), in nats."""
-    chunk = max(1, MAX_LOGITS_PER_CHUNK // logits_TV.shape[1])
+    chunk, targets_T = _get_chunk_rows(logits_TV), targets_T.to(logits_TV.device)
     pairs = zip(torch.split(logits_TV, chunk), torch.split(targets_T, chunk), strict=True)
-    return torch.cat([F.cross_entropy(z_TV.float(), t_T, reduction="none") for z_TV, t_T in pairs])
+    losses = [F.cross_entropy(z_TV.float(), t_T, reduction="none") for z_TV, t_T in pairs]
+    return torch.cat(losses).cpu()
 
 
 def perplexity_change(reference: Sequence[Tensor], quantized: Sequence[Tensor]) -> RelativeChange:

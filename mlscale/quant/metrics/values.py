@@ -148,7 +148,7 @@ def spectral_norm(
 
     Source: Halko, Martinsson and Tropp 2011.
     """
-    if not bool(w_OI.isfinite().all()):
+    if w_OI.numel() and not all(value.isfinite() for value in torch.aminmax(w_OI.detach())):
         return float("nan")
     num_columns = min(NUM_SUBSPACE_VECTORS, *w_OI.shape)
     if num_columns == 0:
@@ -157,9 +157,9 @@ def spectral_norm(
     v_IB = torch.randn(w_OI.shape[1], num_columns, generator=rng)
     largest = 0.0
     for _ in range(max_iterations):
-        v_IB = torch.linalg.qr(v_IB).Q
+        v_IB = torch.linalg.qr(v_IB.cpu()).Q.to(w_OI.device)  # MPS has no QR or SVD
         u_OB = (v_IB.T @ w_OI.T).T  # with the thin factor first: up to ten times as fast
-        previous, largest = largest, float(torch.linalg.matrix_norm(u_OB, ord=2))
+        previous, largest = largest, float(torch.linalg.matrix_norm(u_OB.cpu(), ord=2))
         if largest - previous <= tolerance * largest:
             break
         v_IB = (u_OB.T @ w_OI).T
@@ -265,7 +265,7 @@ class OutlierFeatureCounter:
 
     def add(self, site: str, x_TI: Tensor) -> None:
         """Count the outliers in activations (T, I) at one site. All sites must have equal width."""
-        counts_I = self._mask_fn(x_TI).sum(dim=0)
+        counts_I = self._mask_fn(x_TI).sum(dim=0).cpu()
         self._counts[site] = self._counts[site] + counts_I if site in self._counts else counts_I
         self._tokens[site] = self._tokens.get(site, 0) + len(x_TI)
 

@@ -6,8 +6,9 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import SeededConfig, get_display_name, opt, validate_fields
+from mlscale.core.config import get_display_name, opt, validate_fields
 from mlscale.core.errors import UserError
+from mlscale.quant.options import ModelExecutionConfig
 
 ModelOutput = Literal["auto", "logits", "scores", "features"]
 TRANSFORMERS_OPTIONS = ("text", "images", "audio", "like", "tokenizer", "model_config", "heads")
@@ -17,7 +18,7 @@ ANALYSIS_HELP_SECTION = "Analysis"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeConfig(SeededConfig):
+class ProbeConfig(ModelExecutionConfig):
     """Configuration of `mlscale quant probe`."""
 
     ckpt: Path = opt(
@@ -151,6 +152,7 @@ class ProbeConfig(SeededConfig):
     def __post_init__(self) -> None:
         """Validate the field values and reject incompatible options."""
         validate_fields(self)
+        self.check_execution_options()
         if self.sweep and self.sweep_sequences > self.sequences:
             raise UserError(
                 f"--sweep-sequences ({self.sweep_sequences}) must not exceed --num-sequences "

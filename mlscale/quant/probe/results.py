@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, cast
 from mlscale.core.report.numbers import format_count
 from mlscale.core.results import Metric
 from mlscale.quant.analysis.inputs import LARGEST_ROWS_SAMPLE_FRACTION, MAX_INPUT_SAMPLE_ROWS
-from mlscale.quant.analysis.output_error import (
+from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME, MAX_OUTPUT_SAMPLE_ROWS
+from mlscale.quant.analysis.prober import PRIMARY_SCHEME
+from mlscale.quant.analysis.sensitivity import (
     GRADIENT_RANKING_DESCRIPTION,
     GRADIENT_TOKEN_BUDGET,
     MAX_GRADIENT_SEQ_LEN,
     select_gradient_inputs,
 )
-from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME, MAX_OUTPUT_SAMPLE_ROWS
-from mlscale.quant.analysis.prober import PRIMARY_SCHEME
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, estimate_num_tokens
 from mlscale.quant.metrics.outputs import none_if_lossless
 from mlscale.quant.metrics.values import (

@@ -8,9 +8,9 @@ from mlscale.core.devices import describe_compute_setup
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.results import Result
-from mlscale.quant.analysis.output_error import GRADIENT_RANKING_DESCRIPTION, select_gradient_inputs
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober, ProgressCounter
+from mlscale.quant.analysis.sensitivity import GRADIENT_RANKING_DESCRIPTION, select_gradient_inputs
 from mlscale.quant.analysis.sweep import run_sensitivity_sweep
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.custom.batches import UserBatches
@@ -28,6 +28,8 @@ from mlscale.quant.probe.results import (
 )
 from mlscale.quant.probe.weights import build_weight_tables, compute_weight_metrics, probe_weights
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
+from mlscale.quant.streaming.placement import Placement
+from mlscale.quant.streaming.workload import Workload, count_batch_tokens
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
@@ -58,26 +60,51 @@ def run(config: ProbeConfig, run: Run) -> Result:
         WorkFailed: The unquantized model produces non-finite values.
     """
     track_inputs([config.text, config.images, config.audio, config.model_config])
+    placement = Placement(config, run)
     examples: CalibrationData | None = None
     if config.model_factory:
         checkpoint, examples = load_custom_model(config, run)
     else:
-        checkpoint = read_checkpoint(config, run, weights_only=config.weights_only)
+        checkpoint = read_checkpoint(
+            config, run, weights_only=config.weights_only, max_eager_bytes=placement.max_eager_bytes
+        )
     if checkpoint.model is None:
         run.note(f"weights only: {checkpoint.why_no_model}")
-        result = probe_weights(checkpoint, run)
+        result = probe_weights(checkpoint, run, placement.device)
     else:
+        placement.load_if_fits(checkpoint.model, _describe_workload(config, checkpoint, examples))
         examples = examples or load_calibration_data(config, checkpoint, run.reporter)
         track_digest("the probe data", examples.source.sha256)
         for note in (*examples.notes, examples.source.format_summary()):
             run.note(note)
-        run.reporter.note(describe_compute_setup("float32", run.device))
+        placement.move_to_device(checkpoint.model, _describe_workload(config, checkpoint, examples))
+        run.reporter.note(describe_compute_setup(config.dtype, run.device))
         result = probe_model(config, run, checkpoint, examples)
     if config.report and run.path is not None:
         from mlscale.quant.probe.report.page import write_report
 
         write_report(run, result)
+    placement.warn_if_over_budget()
     return result
+
+
+def _describe_workload(
+    config: ProbeConfig, checkpoint: Checkpoint, examples: CalibrationData | None
+) -> Workload:
+    """Describe the work on the examples, or on the largest ones that the config allows."""
+    batch_tokens, length = max(config.batch_tokens, config.length), config.length
+    if examples is not None:
+        batch_tokens = count_batch_tokens(examples, config.batch_tokens)
+        length = count_batch_tokens(examples, 1)
+    if not config.sweep:
+        return Workload(batch_tokens=batch_tokens, uses_gradients=True)
+    sweep_tokens = config.sweep_sequences * length
+    return Workload(
+        batch_tokens=max(batch_tokens, sweep_tokens),
+        cached_tokens=sweep_tokens * int((checkpoint.config or {}).get("num_hidden_layers") or 1),
+        cached_logit_tokens=sweep_tokens,
+        uses_gradients=True,
+    )
 
 
 def probe_model(
@@ -100,6 +127,8 @@ def probe_model(
         batch_tokens=config.batch_tokens,
         on_progress=steps,
         forward=forward,
+        dtype=config.dtype,
+        scratch_dir=run.path,
     )
     if not any(prober.wiring.calls.values()):
         raise UserError(
@@ -114,7 +143,7 @@ def probe_model(
         + len(select_gradient_inputs(examples))
         + 1
     )
-    weights = build_weight_tables(checkpoint)
+    weights = build_weight_tables(checkpoint, device=prober.device)
     steps("weight statistics")
 
     # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.

@@ -8,17 +8,20 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
-from mlscale.quant.metrics.outputs import none_if_lossless, sqnr_db
+from mlscale.quant.metrics.outputs import none_if_lossless, power_ratio_db, sum_of_squares
 from mlscale.quant.metrics.values import gain_std, spectral_norm
 from mlscale.quant.schemes.plain import choose_group_size
-from mlscale.quant.schemes.quantizers import fake_quantize_rows, quantize_groups
+from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows, quantize_groups
+from mlscale.quant.streaming.files import iter_chunks
+from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    import torch
     from torch import Tensor
 
     from mlscale.core.runs import Run
@@ -38,13 +41,15 @@ SPECTRAL_NORM_TOLERANCE = 1e-3
 """Relative increase below which the spectral norm iteration stops."""
 
 
-def probe_weights(checkpoint: Checkpoint, run: Run) -> Result:
+def probe_weights(checkpoint: Checkpoint, run: Run, device: str = "cpu") -> Result:
     """Analyze the quantization error of a checkpoint's weights without running the model.
 
     Raises:
         UserError: The checkpoint has no quantizable weight.
     """
-    tables = build_weight_tables(checkpoint, lambda name: run.reporter.progress(0, None, name))
+    tables = build_weight_tables(
+        checkpoint, lambda name: run.reporter.progress(0, None, name), device
+    )
     rows = tables["weights"]
     if not rows:
         raise UserError(
@@ -66,34 +71,38 @@ def probe_weights(checkpoint: Checkpoint, run: Run) -> Result:
 
 
 def build_weight_tables(
-    checkpoint: Checkpoint, on_layer: Callable[[str], None] = lambda name: None
+    checkpoint: Checkpoint,
+    on_layer: Callable[[str], None] = lambda name: None,
+    device: torch.device | str = "cpu",
 ) -> dict[str, Any]:
     """Return the tables of weight statistics, which every probe result contains."""
     return {
-        "weights": build_weight_rows(checkpoint.state, on_layer),
+        "weights": build_weight_rows(checkpoint.state, on_layer, device),
         "gains": build_gain_rows(checkpoint.state),
     }
 
 
 def compute_weight_metrics(coverage: LayerCoverage) -> dict[str, Metric]:
     """Return the lowest int8 SQNR among a model's weights, ignoring tensors it does not use."""
-    ratios = [
-        sqnr_db(linear.weight, fake_quantize_rows(linear.weight)) for linear in coverage.linears
-    ]
+    ratios = [_compute_weight_sqnr(linear.weight, ("w8",))["w8"] for linear in coverage.linears]
     return {"worst_weight_sqnr": Metric(none_if_lossless(min(ratios)), "dB", len(ratios))}
 
 
 def build_weight_rows(
-    state: Mapping[str, Tensor], on_layer: Callable[[str], None] = lambda name: None
+    state: Mapping[str, Tensor],
+    on_layer: Callable[[str], None] = lambda name: None,
+    device: torch.device | str = "cpu",
 ) -> list[WeightStatsRow]:
     """Build the `weights` table: the SQNR and norms of each weight matrix in a state dict.
 
     Args:
         state: State dict. GPT-2 weights may be stored as (I, O); all others are (O, I).
         on_layer: Progress callback, called with the name of each finished weight.
+        device: Device to compute on.
     """
     rows: list[WeightStatsRow] = []
-    for name, w_OI in _iter_weight_matrices(state):
+    for name, stored_OI in _iter_weight_matrices(state):
+        w_OI = materialize(stored_OI.to(device, torch.float32))
         rows.append(
             {
                 "name": name,
@@ -101,7 +110,7 @@ def build_weight_rows(
                 "features_in": w_OI.shape[1],
                 "weight_sqnr_db": _compute_weight_sqnr(w_OI),
                 "spectral_norm": spectral_norm(w_OI, tolerance=SPECTRAL_NORM_TOLERANCE),
-                "max_abs": float(w_OI.abs().max()),
+                "max_abs": float(absmax(w_OI, dim=1).max()),
             }
         )
         on_layer(name)
@@ -111,7 +120,7 @@ def build_weight_rows(
 def build_gain_rows(state: Mapping[str, Tensor]) -> list[NormGainRow]:
     """Build the `gains` table: the standard deviation of each normalization layer's weight."""
     return [
-        {"name": name, "gain_std": gain_std(tensor), "features": len(tensor)}
+        {"name": name, "gain_std": gain_std(materialize(tensor)), "features": len(tensor)}
         for name, tensor in state.items()
         if tensor.dim() == 1 and name.endswith("weight") and tensor.is_floating_point()
     ]
@@ -132,9 +141,9 @@ def _iter_weight_matrices(state: Mapping[str, Tensor]) -> Iterator[tuple[str, Te
         if tensor.dim() > 3 and tensor.shape[1] == 1 and "patch" not in name:
             continue  # depthwise convolution
         if tensor.dim() == 3 and "expert" in name:
-            yield from ((f"{name}.{index}", expert.float()) for index, expert in enumerate(tensor))
+            yield from ((f"{name}.{index}", expert) for index, expert in enumerate(tensor))
         else:
-            matrix = tensor.float().flatten(1)
+            matrix = tensor.flatten(1)
             yield name, matrix.T if transposed and name.endswith(GPT2_CONV1D_SUFFIXES) else matrix
 
 
@@ -163,12 +172,20 @@ def _has_transposed_gpt2_weights(state: Mapping[str, Tensor]) -> bool:
     return bool(projections) and projections[0].shape[0] < projections[0].shape[1]
 
 
-def _compute_weight_sqnr(w_OI: Tensor) -> dict[str, float]:
-    """Compute a weight's SQNR in dB under each weight-only scheme."""
-    return {
-        "w8": sqnr_db(w_OI, fake_quantize_rows(w_OI)),
-        "w4-column": sqnr_db(w_OI, fake_quantize_rows(w_OI, bits=4)),
-        "w4-group": sqnr_db(
-            w_OI, quantize_groups(w_OI, choose_group_size(w_OI.shape[1])).dequantize()
-        ),
-    }
+WEIGHT_QUANTIZERS: dict[str, Callable[[Tensor], Tensor]] = {
+    "w8": fake_quantize_rows,
+    "w4-column": lambda w_OI: fake_quantize_rows(w_OI, bits=4),
+    "w4-group": lambda w_OI: quantize_groups(w_OI, choose_group_size(w_OI.shape[1])).dequantize(),
+}
+
+
+def _compute_weight_sqnr(
+    w_OI: Tensor, schemes: Iterable[str] = WEIGHT_QUANTIZERS
+) -> dict[str, float]:
+    """Compute a weight's SQNR in dB under weight-only schemes, a few rows at a time."""
+    signal, noise = 0.0, dict.fromkeys(schemes, 0.0)
+    for chunk_OI in iter_chunks(w_OI.float()):
+        signal += sum_of_squares(chunk_OI)
+        for scheme in noise:
+            noise[scheme] += sum_of_squares(WEIGHT_QUANTIZERS[scheme](chunk_OI).sub_(chunk_OI))
+    return {scheme: power_ratio_db(signal, value) for scheme, value in noise.items()}

@@ -6,15 +6,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config import opt, validate_fields
 from mlscale.core.errors import UserError
+from mlscale.quant.options import ModelExecutionConfig
 
 SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"]
 ExportFormat = Literal["auto", "compressed-tensors", "gguf", "mlscale"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class QuantizeConfig(SeededConfig):
+class QuantizeConfig(ModelExecutionConfig):
     """Config for `mlscale quant quantize`."""
 
     ckpt: Path = opt(
@@ -162,6 +163,7 @@ class QuantizeConfig(SeededConfig):
     def __post_init__(self) -> None:
         """Validate the fields and reject conflicting options."""
         validate_fields(self)
+        self.check_execution_options()
         if self.target_mb and self.target_kl:
             raise UserError(
                 "--target-mb and --target-kl cannot be used together", "remove one of the two flags"

@@ -10,8 +10,9 @@ import torch
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.devices import describe_compute_setup
 from mlscale.core.errors import UserError
-from mlscale.quant.analysis.output_error import make_output_comparison, select_gradient_inputs
+from mlscale.quant.analysis.output_error import make_output_comparison
 from mlscale.quant.analysis.prober import Prober, ProgressCounter
+from mlscale.quant.analysis.sensitivity import select_gradient_inputs
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.loading.load import read_checkpoint

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 QUANTIZE_CHUNK_NUMEL = 1 << 17
-"""Number of values quantized or rescaled at a time, chosen to fit in the CPU cache."""
+"""Number of values quantized or rescaled at a time on a CPU, chosen to fit in its cache."""
 MAX_EXACT_ROW_L1_NORM = 2**24 // 127
 """Maximum sum of |int8 weights| in a row for which float32 accumulation is exact."""
 CACHE_ALIASING_BYTES = 512
@@ -53,7 +53,7 @@ def quantize_per_token(x_TI: Tensor, dtype: torch.dtype = torch.int8) -> tuple[T
     if dtype == torch.float32:
         scale_T1 = compute_row_scales(x_TI)
         return (x_TI / scale_T1).round_(), scale_T1
-    if x_TI.numel() <= QUANTIZE_CHUNK_NUMEL:
+    if x_TI.numel() <= QUANTIZE_CHUNK_NUMEL or not x_TI.is_cpu:
         scale_T1 = compute_row_scales(x_TI)
         return (x_TI / scale_T1).round_().to(torch.int8), scale_T1
     codes_TI = torch.empty(x_TI.shape, dtype=torch.int8, device=x_TI.device)
@@ -126,7 +126,7 @@ def dequantize_accumulators(
         scale_O: (O,) per-channel weight scales.
         bias_O: (O,) bias, or None.
     """
-    if sums_TO.numel() <= QUANTIZE_CHUNK_NUMEL:
+    if sums_TO.numel() <= QUANTIZE_CHUNK_NUMEL or not sums_TO.is_cpu:
         y_TO = sums_TO.to(torch.float32, copy=True).mul_(scale_O)
         return apply_token_scales_(y_TO, scale_T1, bias_O)
     y_TO = torch.empty(sums_TO.shape, device=sums_TO.device)

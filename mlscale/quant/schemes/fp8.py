@@ -49,4 +49,7 @@ class Fp8Scheme:
 def fake_quantize_fp8(x_RC: Tensor) -> Tensor:
     """Fake-quantize values (R, C) to E4M3, scaling each row's maximum to the largest FP8 value."""
     scale_R1 = absmax(x_RC, dim=1, keepdim=True).div_(FP8_MAX).clamp_min_(MIN_QUANTIZATION_SCALE)
-    return (x_RC / scale_R1).to(torch.float8_e4m3fn).float().mul_(scale_R1)
+    scaled_RC = x_RC / scale_R1
+    if x_RC.device.type == "mps":  # MPS has no FP8 dtypes
+        scaled_RC = scaled_RC.cpu()
+    return scaled_RC.to(torch.float8_e4m3fn).float().to(x_RC.device).mul_(scale_R1)

@@ -91,9 +91,9 @@ class HadamardRotation:
     def apply(self, x_RI: Tensor) -> Tensor:
         """Return the rotated rows (R, I)."""
         num_a, num_b = len(self.sylvester_AA), len(self.paley_BB)
-        x_RAB = (x_RI * self.signs_I).view(-1, num_a, num_b) @ self.paley_BB
+        x_RAB = (x_RI * self.signs_I.to(x_RI)).view(-1, num_a, num_b) @ self.paley_BB.to(x_RI)
         # One matrix product for all rows: a batched one rereads the Sylvester matrix for each row.
-        x_RBA = x_RAB.transpose(1, 2).contiguous() @ self.sylvester_AA
+        x_RBA = x_RAB.transpose(1, 2).contiguous() @ self.sylvester_AA.to(x_RI)
         return x_RBA.transpose(1, 2).reshape(x_RI.shape)
 
 
@@ -106,7 +106,7 @@ class DenseRotation:
 
     def apply(self, x_RI: Tensor) -> Tensor:
         """Return the rotated rows (R, I)."""
-        return x_RI @ self.q_II
+        return x_RI @ self.q_II.to(x_RI)
 
 
 @functools.lru_cache(maxsize=8)

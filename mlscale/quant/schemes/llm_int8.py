@@ -66,7 +66,7 @@ class LlmInt8:
 def find_outlier_features(x_TI: Tensor, threshold: float = OUTLIER_THRESHOLD) -> Tensor:
     """Return the indices (K,) of features where any token reaches the threshold. NaN never does."""
     if not len(x_TI):
-        return torch.empty(0, dtype=torch.int64)
+        return torch.empty(0, dtype=torch.int64, device=x_TI.device)
     return (absmax(x_TI, dim=0) >= threshold).nonzero().flatten()
 
 

@@ -22,7 +22,7 @@ from torch import Tensor
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable
 
 DEFAULT_SMOOTHQUANT_ALPHA = 0.5
 MIN_SMOOTHING_SCALE = 1e-5
@@ -74,7 +74,7 @@ class SmoothQuant:
 
 
 def compute_smoothquant_scales(
-    maxima_I: Tensor, weights: Sequence[Tensor], alpha: float = DEFAULT_SMOOTHQUANT_ALPHA
+    maxima_I: Tensor, weights: Iterable[Tensor], alpha: float = DEFAULT_SMOOTHQUANT_ALPHA
 ) -> Tensor:
     """Compute the SmoothQuant scales (I,) that divide the input features.
 

@@ -17,15 +17,14 @@ from torch import Tensor, nn
 from mlscale.core.comparison import spearman_correlation
 from mlscale.quant.analysis.forward import ForwardOutput, make_forward
 from mlscale.quant.analysis.intercept import intercept_matmuls
-from mlscale.quant.analysis.output_error import (
-    OUTPUT_METRIC_NAMES,
+from mlscale.quant.analysis.output_error import OUTPUT_METRIC_NAMES, make_output_comparison
+from mlscale.quant.analysis.outputs import QuantizingHandler
+from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.analysis.sensitivity import (
     SensitivityEstimator,
-    make_output_comparison,
     sample_fisher_noise,
     select_gradient_inputs,
 )
-from mlscale.quant.analysis.outputs import QuantizingHandler
-from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import IGNORE_INDEX, CalibrationBatch, CalibrationData
 from mlscale.quant.linears import find_linears
 from mlscale.quant.metrics.outputs import kl_divergence_per_position, mean_confidence_interval

@@ -27,8 +27,8 @@ from transformers import (
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.quant.analysis.output_error import GRADIENT_RANKING_DESCRIPTION
 from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.analysis.sensitivity import GRADIENT_RANKING_DESCRIPTION
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.keep import resolve_kept_layers

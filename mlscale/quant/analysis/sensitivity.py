@@ -1,0 +1,192 @@
+"""Predict each layer's contribution to the end-to-end quantization error from gradients.
+
+The prediction takes one backward pass. To second order, a small logit change dz causes a KL
+divergence of dz F dz / 2, where F is the Fisher information of the predicted distribution. The
+logits are projected onto a random vector with covariance F, and the gradient g of that projection
+is taken at each linear layer's output. An output error e changes the projection by g . e, whose
+mean square is dz F dz. A layer's sensitivity is therefore the sum of (g_t . e_t)^2 over tokens t,
+where e_t is the scheme's actual error on that token. Errors of different tokens are assumed to be
+independent. If a layer is called several times for one token, as with shared weights, its errors
+are not independent, so g_t . e_t is summed over the calls before squaring.
+
+The log-probability of tokens sampled from the model has gradients with the same covariance, but for
+confident predictions that estimate is dominated by tokens that are rarely sampled.
+
+Hidden states and scores are projected onto independent Gaussian noise instead, and the same sum
+predicts their squared error: relative to the signal for hidden states, absolute for scores. Short
+sequences are run one at a time, because the backward pass stores all activations.
+
+Shape letters: R rows (positions); N positions; V vocabulary, classes or features; S sequences; O
+output features.
+
+Source: Kullback 1959, for the KL divergence as a quadratic form of the Fisher information.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+import torch
+
+from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.schemes.registry import SCHEMES
+from mlscale.quant.streaming.files import ScratchFile
+from mlscale.quant.streaming.tensor import LazyTensor, materialize
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from torch import Tensor, nn
+
+    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.analysis.intercept import MatmulCall
+    from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
+    from mlscale.quant.linears import Linear
+
+MIN_OFFLOADED_NUMEL = 1 << 12
+GRADIENT_RANKING_DESCRIPTION = "quantization error predicted from one backward pass"
+MAX_GRADIENT_SEQ_LEN = 128
+"""Sequence length to which text is truncated for the backward pass."""
+GRADIENT_TOKEN_BUDGET = 512
+"""Examples are added to the backward pass until they total this many positions."""
+
+
+def select_gradient_inputs(examples: CalibrationData) -> list[ModelInputs]:
+    """Return the truncated single-example batches (1, ...) used for the backward pass."""
+    return examples.select_single_batches(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
+
+
+class SensitivityEstimator:
+    """Estimates each linear layer's sensitivity to quantization from gradients.
+
+    Args:
+        model: Model to differentiate. No parameter gradients are accumulated.
+        linears: Linear layers of the model.
+        forward: Runs the model on batched inputs (B, ...).
+        scheme: Quantization scheme to evaluate; it must not need calibration.
+        seed: Seed of the random projections.
+        scratch_dir: Where a streamed model's activations are stored for the backward pass.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        linears: Sequence[Linear],
+        forward: Callable[[ModelInputs], ForwardOutput],
+        *,
+        scheme: str = "w8a8",
+        seed: int = 0,
+        scratch_dir: Path | None = None,
+    ) -> None:
+        self._model, self._linears, self._forward = model, linears, forward
+        self._scheme = SCHEMES[scheme]
+        self._rng = torch.Generator().manual_seed(seed)
+        self._sums = {linear.name: 0.0 for linear in linears}
+        self._changes: dict[tuple[str, int], Tensor] = {}
+        self._scale = 0.0
+        self._scratch_dir = scratch_dir
+        self._scratch: ScratchFile | None = None
+
+    def add(self, inputs: ModelInputs) -> None:
+        """Run the forward and backward pass on one example (1, ...)."""
+        self._changes = {}
+        trainable = [param for param in self._model.parameters() if param.requires_grad]
+        for param in trainable:
+            param.requires_grad_(False)
+        try:
+            with (
+                torch.enable_grad(),
+                self._offload_activations(),
+                intercept_matmuls(self._model, self._linears, self._register_error_hook),
+            ):
+                output = self._forward(inputs)
+                self._project(output).backward()  # type: ignore[no-untyped-call]
+        finally:
+            for param in trainable:
+                param.requires_grad_(True)
+        for (name, _), changes_R in self._changes.items():
+            self._sums[name] += float(changes_R.square().sum())
+
+    def compute_scores(self) -> dict[str, float]:
+        """Return the predicted end-to-end error of quantizing each layer on its own.
+
+        Returns:
+            Error by layer name: KL divergence in nats per position for logits, relative squared
+            error for hidden states, or mean squared error for scores.
+        """
+        return {name: total / self._scale for name, total in self._sums.items()}
+
+    @contextlib.contextmanager
+    def _offload_activations(self) -> Iterator[None]:
+        """Save a streamed model's activations to disk, so that memory does not grow with depth."""
+        if not any(isinstance(linear.tensor, LazyTensor) for linear in self._linears):
+            yield
+            return
+        with (
+            contextlib.closing(ScratchFile(self._scratch_dir)) as self._scratch,
+            torch.autograd.graph.saved_tensors_hooks(self._save, self._restore),
+        ):
+            yield
+
+    def _save(self, tensor: Tensor) -> tuple[Tensor, bool]:
+        """Return a tensor to keep for the backward pass, and whether it was written to disk."""
+        is_kept = isinstance(tensor, LazyTensor) or tensor.numel() < MIN_OFFLOADED_NUMEL
+        if self._scratch is None or is_kept or tensor.layout is not torch.strided:
+            return tensor.detach(), False
+        return self._scratch.offload(tensor), True
+
+    @staticmethod
+    def _restore(saved: tuple[Tensor, bool]) -> Tensor:
+        tensor, is_offloaded = saved
+        return materialize(tensor) if is_offloaded else tensor
+
+    def _project(self, output: ForwardOutput) -> Tensor:
+        """Project the model output onto a random vector, giving a scalar to backpropagate."""
+        values_RV = output.rows
+        reference_RV = values_RV.detach()
+        random_RV = torch.randn(reference_RV.shape, generator=self._rng).to(reference_RV.device)
+        if output.kind == "hidden states":
+            self._scale += float(reference_RV.square().sum())
+        elif output.kind == "scores":
+            self._scale += reference_RV.numel()
+        else:
+            self._scale += 2 * len(reference_RV)
+            random_RV = sample_fisher_noise(reference_RV, random_RV)
+        return (values_RV * random_RV).sum()
+
+    def _register_error_hook(self, product: MatmulCall) -> Tensor:
+        y = product.exact()
+        if not len(product.rows):
+            return y
+        name = product.linear.name
+        with torch.no_grad():
+            x_RI, w_OI = product.rows, product.load_weight()
+            # The rounding error of a 16-bit output would be as large as the quantization error.
+            exact = y if y.dtype == torch.float32 else product.shaped(x_RI @ w_OI.T)
+            quantized_RO = self._scheme.prepare(w_OI, None).output(x_RI)
+            error = self._save(product.shaped(quantized_RO) - exact)
+
+        def accumulate(gradient: Tensor) -> None:
+            changes_R = (gradient * self._restore(error)).flatten(0, -2).sum(dim=1)
+            key = (name, len(changes_R))
+            previous_R = self._changes.get(key)
+            self._changes[key] = changes_R if previous_R is None else previous_R + changes_R
+
+        if not y.requires_grad:  # first layer: nothing upstream requires gradients
+            y = y.requires_grad_(True).clone()  # an in-place activation may not modify a leaf
+        y.register_hook(accumulate)  # type: ignore[no-untyped-call]
+        return y
+
+
+def sample_fisher_noise(logits_RV: Tensor, random_RV: Tensor) -> Tensor:
+    """Transform white noise (R, V) to have covariance diag(p) - p p^T in each row.
+
+    Args:
+        logits_RV: (R, V) logits of the probabilities p.
+        random_RV: (R, V) independent noise with mean 0 and variance 1.
+    """
+    p_RV = logits_RV.softmax(dim=1)
+    noise_RV = p_RV.sqrt().mul_(random_RV)
+    return noise_RV.sub_(p_RV.mul_(noise_RV.sum(dim=1, keepdim=True)))

@@ -1,0 +1,182 @@
+"""Decide whether a model's weights are loaded or streamed, and move the model to its device."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from mlscale.core.allocator import get_peak_resident_memory, get_resident_memory
+from mlscale.core.devices import get_memory_bytes, resolve_device
+from mlscale.core.errors import UserError
+from mlscale.core.resources import get_available_memory
+from mlscale.core.training.precision import check_dtype_supported
+from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.options import parse_memory_size
+from mlscale.quant.streaming.tensor import LazyTensor, materialize
+from mlscale.quant.streaming.workload import FLOAT32_BYTES, ModelSize
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from torch import Tensor
+
+    from mlscale.core.runs import Run
+    from mlscale.quant.options import ModelExecutionConfig
+    from mlscale.quant.streaming.workload import Workload
+
+RESERVED_BYTES = 350 * 10**6
+"""Memory for the libraries that are imported later, and for fragmentation of the heap."""
+EAGER_LOADING_FACTOR = 16
+"""A checkpoint this many times smaller than the available memory is loaded without an estimate."""
+
+
+class Placement:
+    """Places a model on its device within a memory budget.
+
+    Call `load_if_fits` once the model is built, and `move_to_device` once its data is known.
+
+    Attributes:
+        device: The device to run on.
+        is_streaming: Whether the weights stay on disk.
+        max_eager_bytes: Size above which a checkpoint must be read lazily.
+
+    Raises:
+        UserError: The device is not available, or does not support the dtype.
+    """
+
+    def __init__(self, config: ModelExecutionConfig, run: Run) -> None:
+        self._run, self._mode, self._flag_value = run, config.streaming, config.max_memory
+        self.device = run.device = resolve_device(config.device)
+        check_dtype_supported(config.dtype, self.device)
+        self.is_streaming = False
+        self._peak_at_start = get_peak_resident_memory()
+        self._budget = parse_memory_size(config.max_memory) if config.max_memory else None
+        is_eager = self._budget is None and self.device == "cpu" and self._mode != "always"
+        self.max_eager_bytes = get_available_memory() // EAGER_LOADING_FACTOR if is_eager else 0
+
+    def load_if_fits(self, model: nn.Module, workload: Workload) -> None:
+        """Load the lazy weights of a model if they fit, or else prepare to stream them.
+
+        Args:
+            model: Model on the CPU.
+            workload: An upper bound on the work, as far as it is known before the data is loaded.
+
+        Raises:
+            UserError: The memory cannot hold even one layer.
+        """
+        if not has_lazy_tensors(model):
+            return
+        size = ModelSize.from_model(model)
+        self._check_fits(size, workload.without_data())
+        resident = size.estimate_resident_bytes(workload)
+        needed = resident + size.estimate_working_bytes(workload)
+        fits = needed <= self._get_free_bytes(self.device) and resident <= self._get_free_bytes()
+        self.is_streaming = self._mode == "always" or (self._mode == "auto" and not fits)
+        if self.is_streaming:
+            model.requires_grad_(False)  # autocast would cache a copy of each trainable weight
+            weights = format_bytes(FLOAT32_BYTES * size.num_weights)
+            self._run.note(f"streaming the weights from disk ({weights} in float32)")
+            return
+        if not fits:
+            raise UserError(
+                f'"streaming": "never" needs about {format_bytes(needed)} of free memory',
+                "remove the setting from the config file",
+            )
+        _transform_tensors(model, materialize)
+
+    def move_to_device(self, model: nn.Module, workload: Workload) -> None:
+        """Check that the memory suffices for the data, and move the model to the device.
+
+        Raises:
+            UserError: A batch does not fit.
+        """
+        self._check_fits(ModelSize.from_model(model), workload)
+        move_model(model, self.device)
+
+    def get_spare_bytes(self, model: nn.Module, workload: Workload) -> int:
+        """Return the memory on the device that the workload leaves unused."""
+        working = ModelSize.from_model(model).estimate_working_bytes(workload)
+        return max(0, self._get_free_bytes(self.device) - working)
+
+    def warn_if_over_budget(self) -> None:
+        """Report it if the process exceeded `--max-memory`, which is planned from estimates."""
+        peak = get_peak_resident_memory()
+        if self._budget is not None and peak > max(self._budget, self._peak_at_start):
+            self._run.note(
+                f"WARNING: the peak memory of {format_bytes(peak)} exceeded --max-memory "
+                f"{self._flag_value}"
+            )
+
+    def _get_free_bytes(self, device: str = "cpu") -> int:
+        """Return the memory that may still be allocated. MPS shares the memory of the host."""
+        free = get_memory_bytes(device)
+        if self._budget is not None and not device.startswith("cuda"):
+            free = min(free, self._budget - get_resident_memory())
+        return free - RESERVED_BYTES
+
+    def _check_fits(self, size: ModelSize, workload: Workload) -> None:
+        """Reject a workload that does not fit even if the weights are streamed."""
+        is_minimal = workload == workload.without_data()
+        for device in dict.fromkeys((self.device, "cpu")):
+            # With a GPU, the host only reads, writes and verifies one layer at a time.
+            is_idle_host = device == "cpu" and self.device.startswith("cuda")
+            needed = size.estimate_working_bytes(
+                workload.without_data() if is_idle_host else workload
+            )
+            missing = needed - self._get_free_bytes(device)
+            if missing > 0:
+                raise self._make_memory_error(device, needed, missing, is_minimal or is_idle_host)
+
+    def _make_memory_error(
+        self, device: str, needed: int, missing: int, is_minimal: bool
+    ) -> UserError:
+        subject = "one layer of this model" if is_minimal else "this model with this data"
+        hint = "" if is_minimal else "lower --batch-tokens, --seq-len or the number of sequences"
+        is_within_machine = needed + RESERVED_BYTES <= get_memory_bytes(device)
+        if self._budget is not None and is_within_machine:
+            total = self._budget + missing
+            raise_budget = f"use at least --max-memory {math.ceil(total / 10**8 + 0.5) / 10:g}GB"
+            return UserError(
+                f"--max-memory {self._flag_value} is too small: processing {subject} needs about "
+                f"{format_bytes(total)}",
+                f"{raise_budget}, or {hint}" if hint else raise_budget,
+            )
+        return UserError(
+            f"processing {subject} needs about {format_bytes(needed + RESERVED_BYTES)} of memory "
+            f"on {device}, but only {format_bytes(get_memory_bytes(device))} is available",
+            hint or "free some memory, or use another machine or --device",
+        )
+
+
+def has_lazy_tensors(model: nn.Module) -> bool:
+    """Return whether any weight of a model is read from disk when it is used."""
+    return any(isinstance(tensor, LazyTensor) for tensor in (*model.parameters(), *model.buffers()))
+
+
+def move_model(model: nn.Module, device: str) -> None:
+    """Move a model to a device, keeping its tied weights tied and its lazy weights lazy."""
+    target = torch.empty(0, device=device).device
+    if any(tensor.device != target for tensor in (*model.parameters(), *model.buffers())):
+        _transform_tensors(model, lambda tensor: tensor.to(device))
+
+
+def _transform_tensors(model: nn.Module, transform: Callable[[Tensor], Tensor]) -> None:
+    """Replace each parameter and buffer. Tensors that view the same values stay shared."""
+    replacements: dict[tuple[Any, ...], Tensor] = {}
+    for module in model.modules():
+        tensors = [
+            *module.named_parameters(recurse=False, remove_duplicate=False),
+            *module.named_buffers(recurse=False, remove_duplicate=False),
+        ]
+        for name, tensor in tensors:
+            is_parameter = isinstance(tensor, nn.Parameter)
+            key = (tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, is_parameter)
+            if key not in replacements:
+                replacement = transform(tensor.detach())
+                if is_parameter:
+                    replacement = nn.Parameter(replacement, requires_grad=tensor.requires_grad)
+                replacements[key] = replacement
+            setattr(module, name, replacements[key])

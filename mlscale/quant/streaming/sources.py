@@ -1,0 +1,143 @@
+"""Sources of the values of a `LazyTensor`. A source is an immutable, flat array."""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+import torch
+from torch import Tensor
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+CPU_CONVERSION_CHUNK_NUMEL = 1 << 20
+"""Values converted at a time on a CPU, so that the stored values stay in its cache."""
+GPU_CONVERSION_CHUNK_NUMEL = 1 << 25
+
+
+class TensorSource(Protocol):
+    """A flat array whose values are produced on demand."""
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """Dtype of the values."""
+
+    @property
+    def is_seekable(self) -> bool:
+        """Whether reading a range costs time and memory in proportion to its length."""
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Return a new 1-D tensor with the values in [start, stop)."""
+
+
+class ByteReader(Protocol):
+    """A file that supports reads at any offset."""
+
+    def read_into(self, buffer: memoryview, offset: int) -> None:
+        """Fill the buffer with the bytes that start at `offset`."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileSource:
+    """Values stored in a file, starting at a byte offset.
+
+    The file is read, not memory-mapped: mapped pages count toward the process's resident memory,
+    and Linux rejects a private mapping that is larger than the machine's memory.
+    """
+
+    file: ByteReader
+    offset: int
+    dtype: torch.dtype
+    is_seekable = True
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Read the values in [start, stop) and move them to the device."""
+        data = torch.empty((stop - start) * self.dtype.itemsize, dtype=torch.uint8)
+        self.file.read_into(data.numpy().data, self.offset + start * self.dtype.itemsize)
+        return data.view(self.dtype).to(device)
+
+
+@dataclass(frozen=True, slots=True)
+class MemorySource:
+    """Values held by an ordinary 1-D tensor."""
+
+    values: Tensor
+    is_seekable = True
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """Dtype of the values."""
+        return self.values.dtype
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Copy the values in [start, stop) to the device."""
+        return self.values[start:stop].to(device, copy=True)
+
+
+@dataclass(frozen=True, slots=True)
+class ConvertedSource:
+    """The values of another source in a different dtype. They are converted on the device."""
+
+    source: TensorSource
+    dtype: torch.dtype
+
+    @property
+    def is_seekable(self) -> bool:
+        """Whether the underlying source is seekable."""
+        return self.source.is_seekable
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Read and convert the values in [start, stop), in chunks if possible."""
+        chunk = CPU_CONVERSION_CHUNK_NUMEL if device.type == "cpu" else GPU_CONVERSION_CHUNK_NUMEL
+        if stop - start <= chunk or not self.is_seekable:
+            return self.source.read(start, stop, device).to(self.dtype)
+        values = torch.empty(stop - start, dtype=self.dtype, device=device)
+        for first in range(start, stop, chunk):
+            last = min(stop, first + chunk)
+            values[first - start : last - start] = self.source.read(first, last, device)
+        return values
+
+
+class ConcatenatedSource:
+    """Ranges of other sources of one dtype, end to end, e.g. the experts of a fused weight.
+
+    Args:
+        ranges: (source, start, length) of each part.
+    """
+
+    is_seekable = True
+
+    def __init__(self, ranges: Sequence[tuple[TensorSource, int, int]]) -> None:
+        self._ranges = tuple(ranges)
+        self._starts = [0, *itertools.accumulate(length for _, _, length in ranges)]
+        self.dtype = ranges[0][0].dtype
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Read the values in [start, stop) from the parts that contain them."""
+        values = torch.empty(stop - start, dtype=self.dtype, device=device)
+        first_part = bisect.bisect_right(self._starts, start) - 1
+        for index in range(first_part, bisect.bisect_left(self._starts, stop)):
+            source, offset, length = self._ranges[index]
+            part_start = self._starts[index]
+            first, last = max(start, part_start), min(stop, part_start + length)
+            shift = offset - part_start
+            values[first - start : last - start] = source.read(first + shift, last + shift, device)
+        return values
+
+
+@dataclass(frozen=True, slots=True)
+class ComputedSource:
+    """Values that a function computes on the CPU, all at once, on every read."""
+
+    compute: Callable[[], Tensor]
+    dtype: torch.dtype
+    is_seekable = False
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Compute all values and return those in [start, stop)."""
+        values = self.compute().reshape(-1)
+        return values[start:stop].to(device, copy=stop - start < len(values))

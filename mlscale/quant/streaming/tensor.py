@@ -1,0 +1,405 @@
+"""`LazyTensor`, a tensor whose values stay on disk until an operator needs them.
+
+A model with lazy parameters runs unchanged. Each operator reads the weights that it uses and frees
+them afterwards, so the memory holds one layer at a time, or one expert of a fused layer. Autograd
+saves the lazy tensor instead of its values, so the backward pass streams too. Module hooks, as in
+Accelerate's offloading, provide neither, and miss weights that a parent module reads directly.
+
+- Views and dtype or device conversions give lazy tensors.
+- In-place operators are recorded, and applied on every later read. Files are never modified.
+- Any other operator gives an ordinary tensor, except inside `defer_operations`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from mlscale.quant.streaming.chunked import CHUNKED_OPERATORS, MAX_UNCHUNKED_NUMEL
+from mlscale.quant.streaming.sources import (
+    ComputedSource,
+    ConcatenatedSource,
+    ConvertedSource,
+    MemorySource,
+    TensorSource,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+aten = torch.ops.aten
+CPU = torch.device("cpu")
+MAX_RESIDENT_VECTOR_NUMEL = 1 << 20
+"""Vectors up to this size, such as norm gains and biases, are computed instead of deferred."""
+MAX_CONCATENATED_RANGES = 1 << 16
+ADDRESS_SPACING = 1 << 44
+
+_addresses = itertools.count(-ADDRESS_SPACING, -ADDRESS_SPACING)
+_deferral = [False]
+"""A stack that all threads share, because Transformers loads weights in a thread pool."""
+
+
+@dataclass(slots=True)
+class LazyStorage:
+    """The values that the views of a lazy tensor share. In-place operators replace `source`.
+
+    Attributes:
+        address: A unique negative number that takes the place of a memory address.
+    """
+
+    source: TensorSource
+    numel: int
+    address: int = field(default_factory=lambda: next(_addresses))
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    """A strided view of a source, which later in-place operators do not change."""
+
+    source: TensorSource
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    offset: int
+
+    def read(self, device: torch.device = CPU) -> Tensor:
+        if not math.prod(self.shape):
+            return torch.empty(self.shape, dtype=self.source.dtype, device=device)
+        sides = zip(self.shape, self.strides, strict=True)
+        span = 1 + sum((size - 1) * stride for size, stride in sides)
+        values = self.source.read(self.offset, self.offset + span, device)
+        return values.as_strided(self.shape, self.strides)
+
+
+class LazyTensor(Tensor):
+    """A tensor that reads its values from a `TensorSource` whenever they are used.
+
+    Args:
+        storage: The values.
+        layout: A tensor on any device, usually "meta", with the shape, strides and offset to use.
+        device: Device on which operators run.
+    """
+
+    lazy_storage: LazyStorage
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    def __new__(
+        cls, storage: LazyStorage, layout: Tensor, device: torch.device = CPU
+    ) -> LazyTensor:
+        """Create the tensor without allocating memory."""
+        tensor = Tensor._make_wrapper_subclass(
+            cls,
+            layout.shape,
+            strides=layout.stride(),
+            storage_offset=layout.storage_offset(),
+            dtype=storage.source.dtype,
+            device=device,
+        )
+        tensor.lazy_storage = storage
+        return tensor
+
+    @classmethod
+    def from_source(
+        cls, source: TensorSource, shape: Sequence[int], device: torch.device = CPU
+    ) -> LazyTensor:
+        """Create a contiguous tensor that covers a whole source."""
+        return cls(LazyStorage(source, math.prod(shape)), torch.empty(shape, device="meta"), device)
+
+    def __repr__(self, *, tensor_contents: Any = None) -> str:
+        """Describe the tensor without reading it."""
+        return f"LazyTensor(shape={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
+
+    def data_ptr(self) -> int:
+        """Return a number that identifies the first element, as its address would."""
+        return self.lazy_storage.address + int(self.storage_offset()) * self.element_size()
+
+    def numpy(self, *, force: bool = False) -> Any:
+        """Read the values into a NumPy array."""
+        return materialize(self).numpy(force=force)
+
+    def tolist(self) -> Any:
+        """Read the values into a nested list."""
+        return materialize(self).tolist()
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set an attribute. Assigning to `data`, as `Module.to` does, also replaces the values."""
+        if name == "data":
+            value = to_lazy(value)
+            self.lazy_storage = value.lazy_storage
+        super().__setattr__(name, value)
+
+    @classmethod
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        """Run an operator that has a lazy argument."""
+        kwargs = kwargs or {}
+        is_large = any(
+            isinstance(arg, LazyTensor) and arg.numel() > MAX_UNCHUNKED_NUMEL for arg in args
+        )
+        # In inference mode, composite operators such as `linear` and `reshape` arrive whole.
+        is_composite = func.is_view or is_large or _deferral[-1] or func is aten.embedding.default
+        if is_composite and (result := _decompose(func, args, kwargs)) is not NotImplemented:
+            return result
+        if func._schema.is_mutable:
+            return _run_mutation(func, args, kwargs)
+        if func is aten.view.dtype:
+            return _defer(func, args, kwargs)
+        if func.is_view or func is aten._unsafe_view.default:
+            return _make_views(func, args, kwargs)
+        if func in (aten._to_copy.default, aten.clone.default):
+            return _copy(func, args[0], kwargs)
+        if _deferral[-1] and func in (aten.cat.default, aten.stack.default):
+            return _concatenate(func, *args, **kwargs)
+        if _deferral[-1]:
+            return _defer(func, args, kwargs)
+        if is_large and func in CHUNKED_OPERATORS and _are_seekable(args):
+            return CHUNKED_OPERATORS[func](*args, **kwargs)
+        return _run_eagerly(func, args, kwargs)
+
+
+@contextlib.contextmanager
+def defer_operations(*, enabled: bool = True) -> Iterator[None]:
+    """Make operators on lazy tensors return lazy tensors, which are recomputed on every read."""
+    _deferral.append(enabled)
+    try:
+        yield
+    finally:
+        _deferral.pop()
+
+
+def materialize(tensor: Tensor) -> Tensor:
+    """Return a lazy tensor's values as an ordinary tensor. An ordinary one is returned as is."""
+    if not isinstance(tensor, LazyTensor):
+        return tensor
+    with defer_operations(enabled=False):
+        return tensor.detach().clone()
+
+
+def to_lazy(tensor: Tensor) -> LazyTensor:
+    """Wrap an ordinary tensor, so that converting it takes no memory."""
+    if isinstance(tensor, LazyTensor):
+        return tensor
+    source = MemorySource(tensor.detach().reshape(-1))
+    return LazyTensor.from_source(source, tensor.shape, tensor.device)
+
+
+def update_(tensor: Tensor, function: Callable[[Tensor], Tensor]) -> None:
+    """Replace a tensor's values with `function(values)`, on every read if the tensor is lazy."""
+    if not isinstance(tensor, LazyTensor):
+        tensor.copy_(function(tensor))
+        return
+    _record_edit(tensor, lambda values: values.copy_(function(values)))
+
+
+def _decompose(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    key = torch._C.DispatchKey.CompositeImplicitAutograd
+    if not torch._C._dispatch_has_kernel_for_dispatch_key(func.name(), key):
+        return NotImplemented
+    return func._op_dk(key, *args, **kwargs)
+
+
+def _take_snapshot(tensor: LazyTensor) -> _Snapshot:
+    offset = int(tensor.storage_offset())
+    return _Snapshot(tensor.lazy_storage.source, tuple(tensor.shape), tensor.stride(), offset)
+
+
+def _read(tensor: LazyTensor) -> Tensor:
+    return _take_snapshot(tensor).read(tensor.device)
+
+
+def _to_meta(tensor: Tensor) -> Tensor:
+    if not isinstance(tensor, LazyTensor):
+        return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device="meta")
+    flat = torch.empty(tensor.lazy_storage.numel, dtype=tensor.dtype, device="meta")
+    return flat.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+
+
+def _is_small_vector(tensor: Tensor) -> bool:
+    return tensor.dim() < 2 and tensor.numel() <= MAX_RESIDENT_VECTOR_NUMEL
+
+
+def _is_repacked(options: dict[str, Any]) -> bool:
+    return options.get("memory_format") == torch.contiguous_format
+
+
+def _are_seekable(args: Sequence[Any]) -> bool:
+    return all(arg.lazy_storage.source.is_seekable for arg in args if isinstance(arg, LazyTensor))
+
+
+def _run_eagerly(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    args, kwargs = tree_map_only(LazyTensor, _read, (args, kwargs))
+    return func(*args, **kwargs)
+
+
+def _make_views(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    base = args[0]
+    # A view of an ordinary tensor must not be an inference tensor, and vice versa.
+    with torch.inference_mode(base.is_inference()):
+        return tree_map_only(
+            Tensor,
+            lambda layout: LazyTensor(base.lazy_storage, layout, base.device),
+            func(_to_meta(base), *args[1:], **kwargs),
+        )
+
+
+def _copy(func: Any, tensor: LazyTensor, options: dict[str, Any]) -> Any:
+    """Run `_to_copy` or `clone`. Outside `defer_operations`, a clone is an ordinary tensor."""
+    is_clone = func is aten.clone.default
+    if not _is_small_vector(tensor) and (_deferral[-1] or not is_clone):
+        return _convert(tensor, **options)
+    values = _read(tensor)
+    if not is_clone:
+        return func(values, **options)
+    return values.contiguous() if _is_repacked(options) else values
+
+
+def _convert(tensor: LazyTensor, **options: Any) -> Tensor:
+    """Copy a tensor to another dtype or device, as `_to_copy` does, without reading it."""
+    dtype, device = options.get("dtype") or tensor.dtype, options.get("device") or tensor.device
+    if device.type == "meta":
+        return _to_meta(tensor).to(dtype)
+    snapshot, layout, numel = _take_snapshot(tensor), _to_meta(tensor), tensor.lazy_storage.numel
+    source, copy_layout = snapshot.source, layout.clone()
+    if _is_repacked(options):
+        copy_layout = copy_layout.contiguous()
+    if copy_layout.stride() != layout.stride():
+        source = ComputedSource(snapshot.read, tensor.dtype)
+        layout, numel = copy_layout.contiguous(), tensor.numel()
+    if dtype != tensor.dtype:
+        source = ConvertedSource(source, dtype)
+    return LazyTensor(LazyStorage(source, numel), layout, device)
+
+
+def _capture(arguments: Any) -> Callable[[], Any]:
+    """Return a function that gives the arguments with their current values, on the CPU."""
+
+    def capture_tensor(tensor: Tensor) -> _Snapshot:
+        return _take_snapshot(
+            tensor if isinstance(tensor, LazyTensor) else to_lazy(tensor.to(CPU, copy=True))
+        )
+
+    captured = tree_map_only(Tensor, capture_tensor, arguments)
+    return lambda: tree_map_only(_Snapshot, _Snapshot.read, captured)
+
+
+def _defer(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Return an operator's result as a lazy tensor, or compute it if it is small or random."""
+    try:
+        meta_args, meta_kwargs = tree_map_only(Tensor, _to_meta, (args, kwargs))
+        layout = func(*meta_args, **meta_kwargs)
+    except (NotImplementedError, RuntimeError):  # the result depends on the values
+        layout = None
+    is_random = torch.Tag.nondeterministic_seeded in func.tags
+    if (
+        not isinstance(layout, Tensor)
+        or _is_small_vector(layout)
+        or is_random
+        or not layout.is_meta
+    ):
+        if func in CHUNKED_OPERATORS and _are_seekable(args):
+            with defer_operations(enabled=False):
+                return CHUNKED_OPERATORS[func](*args, **kwargs)
+        return _run_eagerly(func, args, kwargs)
+    get_arguments = _capture((args, kwargs))
+
+    def compute() -> Tensor:
+        values, options = get_arguments()
+        result: Tensor = func(*values, **options)
+        return result
+
+    device = next(arg.device for arg in tree_leaves((args, kwargs)) if isinstance(arg, LazyTensor))
+    return LazyTensor.from_source(ComputedSource(compute, layout.dtype), layout.shape, device)
+
+
+def _concatenate(func: Any, tensors: Sequence[Tensor], dim: int = 0) -> Any:
+    """Defer `cat` or `stack` so that a slice of the result reads only the parts that it covers."""
+    layout = func([_to_meta(tensor) for tensor in tensors], dim)
+    num_rows = math.prod(layout.shape[: dim % layout.dim()])
+    parts = [
+        tensor
+        for tensor in tensors
+        if isinstance(tensor, LazyTensor) and tensor.is_contiguous() and tensor.numel()
+    ]
+    is_uniform = len(parts) == len(tensors) and all(part.dtype == layout.dtype for part in parts)
+    if (
+        not is_uniform
+        or num_rows * len(parts) > MAX_CONCATENATED_RANGES
+        or _is_small_vector(layout)
+    ):
+        return _defer(func, (tensors, dim), {})
+    ranges = [
+        (part.lazy_storage.source, int(part.storage_offset()) + row * length, length)
+        for row in range(num_rows)
+        for part in parts
+        for length in [part.numel() // num_rows]
+    ]
+    return LazyTensor.from_source(ConcatenatedSource(ranges), layout.shape, parts[0].device)
+
+
+def _run_mutation(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run an operator that modifies an argument, or record it if that argument is lazy."""
+    target = args[0]
+    if isinstance(kwargs.get("out"), LazyTensor) or torch.Tag.inplace_view in func.tags:
+        raise NotImplementedError(f"{func} is not supported for weights that stay on disk")
+    if not isinstance(target, LazyTensor) or "out" in kwargs:
+        return _run_eagerly(func, args, kwargs)
+    if func is aten.copy_.default and _covers_storage(target) and _is_like(args[1], target):
+        converted = _take_snapshot(to_lazy(_convert(args[1], dtype=target.dtype)))
+        target.lazy_storage.source = converted.source
+        return target
+    get_arguments = _capture((args[1:], kwargs))
+
+    def edit(values: Tensor) -> None:
+        others, options = get_arguments()
+        func(values, *others, **options)
+
+    _record_edit(target, edit)
+    if torch.Tag.nondeterministic_seeded in func.tags:  # every read must give the same values
+        storage = target.lazy_storage
+        storage.source = MemorySource(storage.source.read(0, storage.numel, CPU))
+    return target
+
+
+def _covers_storage(tensor: LazyTensor) -> bool:
+    return tensor.numel() == tensor.lazy_storage.numel and not tensor.storage_offset()
+
+
+def _is_like(other: Any, tensor: LazyTensor) -> bool:
+    """Return whether `other` is a lazy tensor with the same layout."""
+    return (
+        isinstance(other, LazyTensor)
+        and _covers_storage(other)
+        and (other.shape, other.stride()) == (tensor.shape, tensor.stride())
+    )
+
+
+def _record_edit(tensor: LazyTensor, edit: Callable[[Tensor], object]) -> None:
+    """Make every later read apply an in-place function to the values that `tensor` views."""
+    view, storage = _take_snapshot(tensor), tensor.lazy_storage
+    # Only a contiguous view's own range is recomputed, e.g. one expert of a fused weight.
+    is_compact = _to_meta(tensor).clone().stride() == tensor.stride()
+    start, length = (view.offset, tensor.numel()) if is_compact else (0, storage.numel)
+    local = replace(view, offset=view.offset - start)
+
+    def compute() -> Tensor:
+        values = view.source.read(start, start + length, CPU)
+        edit(values.as_strided(local.shape, local.strides, local.offset))
+        return values
+
+    edited: TensorSource = ComputedSource(compute, tensor.dtype)
+    if length < storage.numel:
+        after = start + length
+        ranges = [
+            (view.source, 0, start),
+            (edited, 0, length),
+            (view.source, after, storage.numel - after),
+        ]
+        edited = ConcatenatedSource([part for part in ranges if part[2]])
+    storage.source = edited

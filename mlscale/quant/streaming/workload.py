@@ -1,0 +1,129 @@
+"""Estimate the memory that a command needs, with the weights in memory or on disk.
+
+The estimates are upper bounds, checked against the measurements of `benchmarks/quant_streaming.py`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN
+from mlscale.quant.calibration.examples import estimate_num_tokens
+from mlscale.quant.linears import find_linears
+from mlscale.quant.streaming.chunked import MAX_UNCHUNKED_NUMEL
+
+if TYPE_CHECKING:
+    from mlscale.quant.calibration.examples import CalibrationData
+
+FLOAT32_BYTES = 4
+NUM_WEIGHT_COPIES = 6
+"""Float32 tensors of a layer's size that exist at once, e.g. its scaled and rounded weight."""
+NUM_HESSIAN_COPIES = 4
+"""Matrices of a Hessian's size that GPTQ holds while it inverts one."""
+NUM_ACTIVATION_COPIES = 4
+"""Tensors of the size of a layer's inputs and outputs that exist at once."""
+NUM_LOGIT_COPIES = 2
+NUM_GRADIENT_LOGIT_COPIES = 6
+EXPORT_WEIGHT_FACTOR = 1.75
+"""A quantized model and its reloaded export, relative to the size of the float32 weights."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """The work that a command does with a model.
+
+    Args:
+        batch_tokens: Number of tokens in the largest batch.
+        cached_tokens: Number of tokens whose hidden states are kept between blocks, times the
+            number of blocks for which they are kept.
+        cached_logit_tokens: Number of tokens whose logits are kept.
+        uses_gradients: Whether there is a backward pass.
+        uses_hessians: Whether GPTQ runs.
+        exports: Whether a quantized model is written and reloaded.
+    """
+
+    batch_tokens: int = 1
+    cached_tokens: int = 0
+    cached_logit_tokens: int = 0
+    uses_gradients: bool = False
+    uses_hessians: bool = False
+    exports: bool = False
+
+    def without_data(self) -> Workload:
+        """Return the same work on a single token, which needs the least memory."""
+        return replace(self, batch_tokens=1, cached_tokens=0, cached_logit_tokens=0)
+
+
+def count_batch_tokens(examples: CalibrationData, max_tokens: int) -> int:
+    """Return an upper bound on the number of tokens in a batch of the examples."""
+    longest = max(map(estimate_num_tokens, examples.inputs), default=1)
+    return min(examples.num_positions, max(max_tokens, longest))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelSize:
+    """The sizes that determine a model's memory use, as numbers of values.
+
+    Args:
+        num_weights: All parameters.
+        largest_layer: Weights of the largest linear layer.
+        widest_input: Input features of the widest linear layer.
+        widest_layer: Input plus output features of the widest linear layer.
+        hidden_size: Median number of input features of the linear layers.
+        total_features: Input plus output features of all linear layers.
+        vocab_size: Output features of the LM head; 0 without one.
+        largest_table: Weights of the largest embedding or head that are read at once.
+    """
+
+    num_weights: int
+    largest_layer: int
+    widest_input: int
+    widest_layer: int
+    hidden_size: int
+    total_features: int
+    vocab_size: int
+    largest_table: int
+
+    @classmethod
+    def from_model(cls, model: Any) -> ModelSize:
+        """Measure a model without reading its weights.
+
+        Raises:
+            UserError: The model has no linear layer.
+        """
+        coverage = find_linears(model)
+        shapes = [linear.weight.shape for linear in coverage.linears]
+        heads = [model.get_submodule(name).out_features for name in coverage.heads]
+        tables = [weight.num_weights for weight in coverage.excluded]
+        return cls(
+            num_weights=sum(param.numel() for param in model.parameters()),
+            largest_layer=max(num_out * num_in for num_out, num_in in shapes),
+            widest_input=max(num_in for _, num_in in shapes),
+            widest_layer=max(map(sum, shapes)),
+            hidden_size=sorted(num_in for _, num_in in shapes)[len(shapes) // 2],
+            total_features=sum(map(sum, shapes)),
+            vocab_size=max(heads, default=0),
+            largest_table=min(MAX_UNCHUNKED_NUMEL, max(tables, default=0)),
+        )
+
+    def estimate_working_bytes(self, workload: Workload) -> int:
+        """Estimate the peak memory for activations and for the layer being processed."""
+        layer = max(NUM_WEIGHT_COPIES * self.largest_layer, self.largest_table)
+        if workload.uses_hessians:
+            layer += NUM_HESSIAN_COPIES * self.widest_input**2
+        activations = workload.batch_tokens * NUM_ACTIVATION_COPIES * self.widest_layer
+        logit_tokens = NUM_LOGIT_COPIES * workload.batch_tokens
+        if workload.uses_gradients:
+            gradient_tokens = min(workload.batch_tokens, MAX_GRADIENT_SEQ_LEN)
+            logit_tokens = max(logit_tokens, NUM_GRADIENT_LOGIT_COPIES * gradient_tokens)
+        logits = (logit_tokens + workload.cached_logit_tokens) * self.vocab_size
+        cached = workload.cached_tokens * self.hidden_size
+        return FLOAT32_BYTES * (layer + activations + logits + cached)
+
+    def estimate_resident_bytes(self, workload: Workload) -> int:
+        """Estimate the additional memory if the weights and saved activations are not on disk."""
+        num_values = self.num_weights * (EXPORT_WEIGHT_FACTOR if workload.exports else 1)
+        if workload.uses_gradients:
+            num_values += 2 * MAX_GRADIENT_SEQ_LEN * self.total_features
+        return int(FLOAT32_BYTES * num_values)
