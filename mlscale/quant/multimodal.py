@@ -39,6 +39,11 @@ def is_vision_language_model(model: Any) -> bool:
     return is_vision_language_class(type(model))
 
 
+def is_prefix_lm(model: Any) -> bool:
+    """Return whether a model attends bidirectionally, except among tokens of token type 1."""
+    return is_vision_language_model(model) and model.config.model_type == "paligemma"
+
+
 def get_text_config(model: Any) -> Any:
     """Return the config of a model's language model, or None if the model has no config."""
     config = getattr(model, "config", None)

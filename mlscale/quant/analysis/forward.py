@@ -17,7 +17,7 @@ from torch import Tensor
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, INPUT_IDS_KEY, SCORED_MASK_KEY
-from mlscale.quant.multimodal import get_text_config
+from mlscale.quant.multimodal import get_text_config, is_prefix_lm
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -122,6 +122,7 @@ def make_forward(model: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:
     accepted = inspect.signature(model.forward).parameters
     config = get_text_config(model)
     has_decoder = DECODER_INPUT_IDS_KEY in accepted
+    needs_token_types = is_prefix_lm(model)
     vocab_size = int(getattr(config, "vocab_size", None) or 0)
     are_scores = (
         getattr(getattr(model, "config", None), "problem_type", None) in SCORE_PROBLEM_TYPES
@@ -136,6 +137,8 @@ def make_forward(model: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:
         if INPUT_IDS_KEY in inputs:
             if "attention_mask" in accepted:
                 options["attention_mask"] = torch.ones_like(inputs[INPUT_IDS_KEY])
+            if needs_token_types:  # otherwise each position would see the token that it predicts
+                options["token_type_ids"] = torch.ones_like(inputs[INPUT_IDS_KEY])
             if has_decoder:
                 options[DECODER_INPUT_IDS_KEY] = inputs[
                     INPUT_IDS_KEY

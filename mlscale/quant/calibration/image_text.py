@@ -40,6 +40,7 @@ from mlscale.quant.calibration.text import TEXT_COLUMN_NAMES, get_special_token_
 from mlscale.quant.loading.checkpoint import get_vocab_size
 from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.loading.tokenizers import has_processor
+from mlscale.quant.multimodal import is_prefix_lm
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.reporter import Reporter
     from mlscale.quant.calibration.examples import ModelInputs
+    from mlscale.quant.calibration.images import ImageArray
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.probe.config import ProbeConfig
     from mlscale.quant.quantize.config import QuantizeConfig
@@ -59,8 +61,6 @@ MAX_SAMPLED_TOKENS = 64
 """Maximum length of a sampled description. Each token costs one pass over the weights."""
 FILE_COLUMN_NAMES = ("file_name", "filename", "image", "image_path", "file", "path")
 CAPTION_COLUMN_NAMES = ("caption", *TEXT_COLUMN_NAMES, "description")
-PREFIX_LM_TYPES = ("paligemma",)
-"""Model types that attend bidirectionally unless a token has the token type 1."""
 PROCESSOR_HINT = (
     "pass --base-model HUB_ID_OR_DIR with the model's processor files, or omit --images to use "
     "only the language model"
@@ -108,7 +108,7 @@ def load_image_text_examples(
 
     # Choose the text that follows each prompt.
     if captioned:
-        encoded = checkpoint.tokenizer([text for _, text in captioned], add_special_tokens=False)  # type: ignore[misc]
+        encoded = processor.tokenizer([text for _, text in captioned], add_special_tokens=False)
         responses = [torch.tensor(ids[:length]) for ids in encoded["input_ids"]]
         notes.append(f"each image is followed by its caption in {config.text}")
     elif config.text:
@@ -169,7 +169,7 @@ def _load_processor(checkpoint: Checkpoint) -> Any:
     return processor
 
 
-def _downscale(image: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+def _downscale(image: ImageArray) -> ImageArray:
     from PIL import Image
 
     resized = Image.fromarray(image)
@@ -177,7 +177,7 @@ def _downscale(image: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     return np.array(resized)
 
 
-def _encode_prompt(processor: Any, image: np.ndarray[Any, Any], model: Any) -> dict[str, Tensor]:
+def _encode_prompt(processor: Any, image: ImageArray, model: Any) -> dict[str, Tensor]:
     """Return the model arguments for an image and the instruction to describe it."""
     from PIL import Image
 
@@ -235,7 +235,7 @@ def _append_response(prompt: ModelInputs, response_N: Tensor, model: Any) -> Mod
         if name == INPUT_IDS_KEY:
             extension = response_N
         elif name.endswith("token_type_ids"):
-            extension = torch.full_like(extension, model.config.model_type in PREFIX_LM_TYPES)
+            extension = torch.full_like(extension, is_prefix_lm(model))
         example[name] = torch.cat((values, extension))
     return example
 
