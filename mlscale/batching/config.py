@@ -11,6 +11,7 @@ from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.options import TASK_HELP, TaskOptions
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -139,9 +140,10 @@ class TrainConfig(TrainingRecipe, SeededConfig):
     )
     tensorboard: bool = opt(
         False,
-        help="Also write TensorBoard event files (requires the tensorboard extra).",
+        help="Same as --log-to tensorboard.",
         may_change=True,
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the field ranges and the device name."""
@@ -187,6 +189,7 @@ class ProbeConfig(TrainingRecipe, SeededConfig):
     checkpoint_every_s: float = opt(
         60.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the fields and check that a batch has at least two micro-batches."""
@@ -251,6 +254,7 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
         ge=0,
         flag=False,
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the fields and reject lists that are empty or contain duplicates."""

@@ -1,4 +1,4 @@
-"""Resolve a command's configuration from its defaults, a preset, a JSON file and options.
+"""Resolve a command's configuration from its defaults, a preset, a config file and options.
 
 Precedence, from lowest to highest: defaults, preset, values detected in the environment (e.g. the
 torchrun world size), configuration file, explicit options.
@@ -15,6 +15,7 @@ import typing
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from mlscale.commands.config_files import read_config_file
 from mlscale.core.config import (
     from_dict,
     get_choices,
@@ -49,6 +50,7 @@ def resolve_config(
     *,
     preset: str | None = None,
     config_file: Path | None = None,
+    run_options: dict[str, Any] | None = None,
 ) -> ConfigT:
     """Build and validate the configuration of a command.
 
@@ -57,7 +59,8 @@ def resolve_config(
         options: Explicit options by dotted config key, e.g. `{"learn.lr": 1e-3}`. Choices and
             tuples may be given as command-line strings.
         preset: Name of the preset to start from.
-        config_file: JSON file with config keys, such as a run's `config.json`.
+        config_file: JSON, YAML or TOML file with config keys, such as a run's `config.json`.
+        run_options: Receives the file's `require` entry, which is not a config key.
 
     Raises:
         UserError: If the preset, a key or a value is invalid, or a required option is missing.
@@ -65,7 +68,9 @@ def resolve_config(
     config_type = command.config_type
     file_values = {}
     if config_file is not None:
-        file_values = _read_config_file(config_file)
+        file_values = read_config_file(config_file, config_type)
+        if run_options is not None and "require" in file_values:
+            run_options["require"] = file_values.pop("require")
         check_config_file_trust(config_file, file_values, list(options))
     nested_options = _nest(options)
     values = _get_base_values(command, preset, {**file_values, **nested_options})
@@ -173,20 +178,6 @@ def _merge(base: dict[str, Any], update: Mapping[str, Any], source: str = "") ->
             _merge(base[key], value, source=f"{source}{key}: ")
         else:  # Raise now: a later option could turn it back into an object and hide the mistake.
             raise UserError(f"{source}{key} must be an object of settings, got {value!r}")
-
-
-def _read_config_file(path: Path) -> dict[str, Any]:
-    try:
-        values = json.loads(path.read_bytes())
-    except OSError as error:
-        raise UserError(f"cannot read {path}: {error.strerror}") from None
-    except ValueError as error:
-        raise UserError(f"{path} is not valid JSON: {error}") from None
-    except RecursionError:
-        raise UserError(f"the JSON in {path} is nested too deeply") from None
-    if not isinstance(values, dict):
-        raise UserError(f"{path} must contain a JSON object of settings")
-    return values
 
 
 def _parse_strings(

@@ -58,6 +58,22 @@ def write_atomic(path: Path, content: bytes | str) -> None:
             raise
 
 
+def try_lock(file: int) -> bool:
+    """Lock an open file until it is closed. Return False if another process holds the lock.
+
+    On systems without `flock` (Windows, some network file systems), nothing is locked.
+    """
+    try:
+        import fcntl
+
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except (ImportError, OSError):
+        return True
+    return True
+
+
 def from_json(text: str | bytes) -> Any:
     """Parse strict JSON. Bytes may be encoded as UTF-8, UTF-16 or UTF-32.
 

@@ -157,6 +157,7 @@ def run_grid(
             write files that belong to the run.
     """
     records_by_key = grid.group_records(run)
+    run.get_series = grid.get_job_key
     pending = [job for job in grid.jobs if not grid.is_done(job, records_by_key[job.key])]
     if len(pending) < len(grid.jobs):
         num_done = len(grid.jobs) - len(pending)

@@ -6,7 +6,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import from_json, to_json, translate_write_errors, write_atomic
+from mlscale.core.files import from_json, to_json, translate_write_errors, try_lock, write_atomic
 from mlscale.core.results import to_jsonable
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class MetricsLog:
         self._path = path
         with translate_write_errors(path):
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | _O_BINARY, 0o644)
-        if not _try_lock(self._file):
+        if not try_lock(self._file):
             os.close(self._file)
             raise UserError(
                 f"another process is writing to {path.parent}",
@@ -81,22 +81,6 @@ class MetricsLog:
         trace: TracebackType | None,
     ) -> None:
         self.close()
-
-
-def _try_lock(file: int) -> bool:
-    """Lock an open file until it is closed. Return False if another process holds the lock.
-
-    On systems without `flock` (Windows, some network file systems), nothing is locked.
-    """
-    try:
-        import fcntl
-
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    except (ImportError, OSError):
-        return True
-    return True
 
 
 def read_records(path: Path) -> list[dict[str, Any]]:

@@ -27,8 +27,8 @@ class RecordListener(Protocol):
     def logged(self, records: Sequence[Mapping[str, Any]]) -> None:
         """Handle the newest record, `records[-1]`. Earlier ones may predate a resume."""
 
-    def close(self) -> None:
-        """Flush and release resources, because the run has ended or is rolling back its log."""
+    def rewound(self, num_records: int) -> None:
+        """Handle a rollback of the log to its first `num_records` records."""
 
 
 class SilentReporter:

@@ -23,7 +23,11 @@ CHECKPOINT_FILE_PATTERNS = tuple(
     for directory in ("[0-9]*", "rank-*/[0-9]*", "stage-*/[0-9]*")
     for name in ("tensors.safetensors", "state.json")
 )
-TENSORBOARD_FILE_PATTERNS = ("tensorboard/events.out.tfevents.*",)
+TRACKER_FILE_PATTERNS = (
+    "tensorboard/events.out.tfevents.*",
+    ".trackers/*.json",
+    ".trackers/*.lock",
+)
 REPLACED_RUN_DIR = ".replaced"
 """Holds the files of an overwritten run until the new run has passed its checks."""
 
@@ -71,12 +75,26 @@ def list_outputs(run_path: Path) -> set[str]:
     return names
 
 
+def list_user_entries(run_path: Path) -> tuple[str, ...]:
+    """Return the remaining top-level entries that were in a run's directory before the run."""
+    with contextlib.suppress(UserError):
+        if manifest := read_manifest(run_path):
+            return tuple(name for name in manifest.user_entries if os.path.lexists(run_path / name))
+    return ()
+
+
 def find_run_files(run_path: Path, policy: RunPolicy) -> list[Path]:
     """Return the files that the run itself wrote."""
     files = set(_find_in_run(run_path, policy.state))
     for nested in _find_nested_runs(run_path, policy):
         files.update(_find_in_run(nested, ()))
-    return sorted(file for file in files if file.is_symlink() or file.is_file())
+    user_entries = set(list_user_entries(run_path))
+    return sorted(
+        file
+        for file in files
+        if (file.is_symlink() or file.is_file())
+        and file.relative_to(run_path).parts[0] not in user_entries
+    )
 
 
 def _find_nested_runs(run_path: Path, policy: RunPolicy) -> Iterator[Path]:
@@ -89,7 +107,7 @@ def _find_nested_runs(run_path: Path, policy: RunPolicy) -> Iterator[Path]:
 
 
 def _find_in_run(run_path: Path, state: Iterable[str]) -> Iterator[Path]:
-    for pattern in (*RUN_METADATA_FILES, *CHECKPOINT_FILE_PATTERNS, *TENSORBOARD_FILE_PATTERNS):
+    for pattern in (*RUN_METADATA_FILES, *CHECKPOINT_FILE_PATTERNS, *TRACKER_FILE_PATTERNS):
         yield from run_path.glob(pattern)  # `checkpoints` may be a link to another disk
     # A run directory can come from anywhere, so the names that it lists must stay inside it.
     listed = [run_path / name for name in list_outputs(run_path)]

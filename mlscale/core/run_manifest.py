@@ -26,12 +26,14 @@ class RunManifest:
         has_untracked_work: Whether the run began without a manifest, so that `inputs` may not
             describe its earlier work.
         launch_id: The torchrun launch that last opened the run, if any.
+        user_entries: Names of the files and directories that were there before the run.
     """
 
     inputs: tuple[Fingerprint, ...] = ()
     outputs: tuple[str, ...] = ()
     has_untracked_work: bool = False
     launch_id: str = ""
+    user_entries: tuple[str, ...] = ()
 
 
 def read_manifest(run_path: Path) -> RunManifest | None:
@@ -48,7 +50,8 @@ def read_manifest(run_path: Path) -> RunManifest | None:
             for entry in document["inputs"]
         )
         outputs = tuple(document["outputs"])
-        names = (*outputs, *(fingerprint.name for fingerprint in inputs))
+        user_entries = tuple(document.get("user_entries", ()))
+        names = (*outputs, *user_entries, *(fingerprint.name for fingerprint in inputs))
         if not all(isinstance(name, str) for name in names):
             raise TypeError("the manifest's input and output file names must be strings")
     except FileNotFoundError:
@@ -59,7 +62,8 @@ def read_manifest(run_path: Path) -> RunManifest | None:
             "delete it to resume without checking the inputs, or restart with --overwrite",
         ) from None
     has_untracked_work = bool(document.get("has_untracked_work"))
-    return RunManifest(inputs, outputs, has_untracked_work, str(document.get("launch_id", "")))
+    launch_id = str(document.get("launch_id", ""))
+    return RunManifest(inputs, outputs, has_untracked_work, launch_id, user_entries)
 
 
 def write_manifest(run_path: Path, manifest: RunManifest) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import glob
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,7 @@ from mlscale.core.config import apply_legacy_values, fill_missing_defaults, to_d
 from mlscale.core.errors import UserError
 from mlscale.core.files import from_json, to_json, translate_write_errors, write_atomic
 from mlscale.core.inputs import InputRecorder
+from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
 from mlscale.core.metrics_log import (
     MetricsLog,
     drop_incomplete_line,
@@ -29,6 +31,7 @@ from mlscale.core.run_files import (
     discard_replaced_run,
     has_reusable_state,
     list_outputs,
+    list_user_entries,
     remove_run_files,
     restore_replaced_run,
     set_aside_run,
@@ -42,7 +45,9 @@ from mlscale.core.run_manifest import (
 )
 from mlscale.core.stored_runs import DEFAULT_RUNS_DIR, get_elapsed_s, read_run
 from mlscale.core.torchrun import get_launch_id
+from mlscale.core.trackers.options import TENSORBOARD_DIR, get_tracker_names
 from mlscale.core.trust import TRUST_FIELD, format_resume_command
+from mlscale.core.user_entries import check_no_collision, list_output_patterns
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -64,6 +69,8 @@ class Run:
             the one that it recorded.
         records: The records of `metrics.jsonl`, including those from before a resume.
         listeners: Additional consumers of the logged records.
+        get_series: Returns the name of the job that a record belongs to, if the run has jobs.
+        document: The content of `result.json`, once the run has finished.
         notes: Notes reported so far.
         artifacts: Names of the files written so far.
         inputs: Collects input fingerprints; see `keep_manifest`. None if nothing is reused.
@@ -84,6 +91,8 @@ class Run:
         self.artifacts: list[str] = []
         self.records: list[dict[str, Any]] = []
         self.listeners: list[RecordListener] = []
+        self.get_series: Callable[[Mapping[str, Any]], str] | None = None
+        self.document: dict[str, Any] | None = None
         self._started_s = time.monotonic()
         self._log: MetricsLog | None = None
         self._is_new = False
@@ -101,7 +110,9 @@ class Run:
             dataclasses.replace(stored, launch_id=get_launch_id()),
         )
         if not policy.recomputes:
-            self.inputs = InputRecorder(self.path, stored.inputs, self._save_manifest)
+            self.inputs = InputRecorder(
+                self.path, stored.inputs, self._save_manifest, stored.user_entries
+            )
         self._save_manifest()
 
     def _save_manifest(self) -> None:
@@ -136,7 +147,7 @@ class Run:
             return
         self.records = self.records[:num_records]
         for listener in self.listeners:
-            listener.close()
+            listener.rewound(num_records)
         if self._log is not None:
             self._log.truncate(num_records)
         self._original_files.clear()
@@ -150,6 +161,7 @@ class Run:
     def write(self, name: str, content: bytes | str) -> None:
         """Write an artifact to the run directory atomically. Does nothing without a directory."""
         if self.path is not None:
+            self._check_not_user_entry(self.path, name)
             target = self.path / name
             with translate_write_errors(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
@@ -158,14 +170,21 @@ class Run:
 
     def add_artifacts(self, names: Iterable[str]) -> None:
         """List files of the run directory as this run's own, which `--overwrite` removes."""
-        self.artifacts += [name for name in dict.fromkeys(names) if name not in self.artifacts]
+        new_names = [name for name in dict.fromkeys(names) if name not in self.artifacts]
+        if self.path is not None:
+            for name in new_names:
+                self._check_not_user_entry(self.path, name)
+        self.artifacts += new_names
         if not set(self.artifacts).issubset(self._manifest.outputs):
             self._save_manifest()
+
+    def _check_not_user_entry(self, path: Path, name: str) -> None:
+        check_no_collision(path, self._manifest.user_entries, [glob.escape(name.split("/")[0])])
 
     def finish(self, result: Result) -> dict[str, Any]:
         """Close the log, write `result.json` and return its content."""
         self._close_log()
-        document = self._build_document(result)
+        document = self.document = self._build_document(result)
         if self.path is not None:
             discard_replaced_run(self.path)
             write_atomic(self.path / "result.json", to_json(document) + "\n")
@@ -203,8 +222,6 @@ class Run:
         log, self._log = self._log, None
         if log is not None:
             log.close()
-        for listener in self.listeners:
-            listener.close()
 
     def begin(self) -> None:
         """Write the config and an "unfinished" result, so that a killed run can be resumed."""
@@ -277,15 +294,25 @@ def open_run(
         replace: Policy of the existing run at `out`. Pass it to overwrite that run.
 
     Raises:
-        UserError: `out` is not writable, is not a run directory, or contains a run with different
-            settings or inputs.
+        UserError: `out` is not writable, contains a run with different settings or inputs, or
+            contains another file with the name of an output.
     """
     path = out or _create_default_run_dir(study, name, int(getattr(config, "seed", 0)))
     with translate_write_errors(path):
+        is_unused = path.is_dir() and not _contains_run(path) and not _has_corrupt_run(path)
+        user_entries = (
+            tuple(sorted(entry.name for entry in path.iterdir()))
+            if is_unused
+            else list_user_entries(path)
+        )
+        patterns = list_output_patterns(study, policy)
+        if "tensorboard" in get_tracker_names(config):
+            patterns.append(TENSORBOARD_DIR)
+        check_no_collision(path, user_entries, patterns)
         if replace is not None and _contains_run(path):
             with MetricsLog(path / "metrics.jsonl"):  # fails if the run is still active
                 set_aside_run(path, replace)
-        elif path.exists():
+        elif path.exists() and not is_unused:
             with contextlib.suppress(UserError):  # a new run, or an error that is reported next
                 config = apply_legacy_values(config, read_run(path).config)
             _check_same_run(path, study, config)
@@ -295,18 +322,28 @@ def open_run(
     stored = _verify_manifest(run, path, policy) if policy else RunManifest()
     run.begin()
     if policy is not None:
-        run.keep_manifest(policy, stored)
+        run.keep_manifest(policy, dataclasses.replace(stored, user_entries=user_entries))
     return run
 
 
 def _contains_run(path: Path) -> bool:
     """Return whether a directory was written by a run, even if some of its files are corrupt."""
-    if (path / RUN_MANIFEST_FILE).is_file() or (path / REPLACED_RUN_DIR).is_dir():
+    if any((path / REPLACED_RUN_DIR / name).exists() for name in RUN_METADATA_FILES):
         return True
+    if (path / RUN_MANIFEST_FILE).is_file() and (path / "metrics.jsonl").exists():
+        return True
+    with contextlib.suppress(UserError):
+        if read_manifest(path) is not None:
+            return True
     with contextlib.suppress(UserError):
         read_run(path)
         return True
     return False
+
+
+def _has_corrupt_run(path: Path) -> bool:
+    """Return whether a directory that is not a readable run has the files of one."""
+    return (path / "result.json").exists() and (path / "config.json").exists()
 
 
 def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:
@@ -343,11 +380,9 @@ def _create_default_run_dir(study: str, name: str, seed: int) -> Path:
 
 
 def _check_same_run(path: Path, study: str, config: DataclassInstance) -> None:
-    """Raise `UserError` unless `path` is empty or has a run of the same study and config."""
+    """Raise `UserError` unless `path` has a run of the same study and config."""
     if not path.is_dir():
         raise UserError(f"{path} is a file, not a directory", "choose a directory with --out DIR")
-    if not any(path.iterdir()):
-        return
     or_overwrite = ", or use --overwrite" if _contains_run(path) else ""
     earlier = read_run(
         path,

@@ -12,6 +12,7 @@ from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.options import TASK_HELP, TaskOptions
 from mlscale.core.torchrun import get_torchrun_world_size
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.interlock.strategies import (
     BASELINE_STRATEGIES,
     DEFAULT_STRATEGIES,
@@ -187,6 +188,7 @@ class TrainConfig(TaskOptions, SeededConfig):
         flag=False,
         may_change=True,
     )
+    log_to: TrackerNames = log_to_option(section="Execution")
 
     def __post_init__(self) -> None:
         """Validate the fields, the strategies, the micro-batches and the split points."""
@@ -331,6 +333,7 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
         may_change=True,
         section="Comparison",
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the fields and the training configuration of each strategy."""

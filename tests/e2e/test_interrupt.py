@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM during training: the resumed run repeats no completed work."""
+"""Ctrl-C and termination signals during training: the resumed run repeats no completed work."""
 
 import json
 import re
@@ -36,7 +36,7 @@ def uninterrupted_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "whole"
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
 def test_training_resumes_at_interrupted_step(
     number: int, uninterrupted_run: Path, tmp_path: Path
 ) -> None:

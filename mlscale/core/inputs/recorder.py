@@ -46,6 +46,7 @@ class InputRecorder:
         run_path: The run directory. Its files are outputs, not inputs.
         stored: Verified fingerprints from the earlier process, if the run is resumed.
         save: Persists the fingerprints.
+        user_entries: Top-level entries of the run directory that are not outputs.
 
     Attributes:
         fingerprints: All inputs by name, including the stored ones.
@@ -58,7 +59,9 @@ class InputRecorder:
         run_path: Path | None = None,
         stored: Iterable[Fingerprint] = (),
         save: Callable[[], None] | None = None,
+        user_entries: Iterable[str] = (),
     ) -> None:
+        self._user_entries = frozenset(user_entries)
         self.fingerprints = {fingerprint.name: fingerprint for fingerprint in stored}
         self.tracked: dict[str, Fingerprint] = {}
         self.watches_user_code = False
@@ -169,7 +172,10 @@ class InputRecorder:
         return dataclasses.replace(local, is_observed=remote.is_observed)
 
     def _is_output(self, path: Path) -> bool:
-        return self._run_path is not None and path.resolve().is_relative_to(self._run_path)
+        resolved = path.resolve()
+        if self._run_path is None or not resolved.is_relative_to(self._run_path):
+            return False
+        return self._user_entries.isdisjoint(resolved.relative_to(self._run_path).parts[:1])
 
     def _is_produced(self, path: Path) -> bool:
         """Return whether a data file appeared during the run, e.g. a simulator's output."""

@@ -14,6 +14,7 @@ from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.plan.config import check_graph_names, check_world_sizes
 from mlscale.decentral.training.config import AlgorithmName, EngineName, TrainConfig, TrainingRecipe
@@ -94,6 +95,7 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         flag=False,
     )
     report: bool = opt(True, help="Write the figures and report.html.", flag=False)
+    log_to: TrackerNames = log_to_option(section="Execution")
 
     def __post_init__(self) -> None:
         """Validate the fields, topologies, algorithms and engines."""

@@ -156,7 +156,7 @@ class _RecordStream:
                 self._logged_epochs.add(record["epoch"])
                 self._queue.put(dict(record))
 
-    def close(self) -> None:
+    def rewound(self, num_records: int) -> None:
         """Do nothing, because a restarted run repeats the same epochs."""
 
     def run_in_thread(self, train: Callable[[], JobFiles | None]) -> Iterator[JobOutput]:

@@ -10,6 +10,7 @@ from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_
 from mlscale.core.devices import check_device_name
 from mlscale.core.tasks.options import TASK_HELP, TaskOptions, make_task_defaults
 from mlscale.core.torchrun import get_torchrun_world_size
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
 if TYPE_CHECKING:
@@ -199,6 +200,7 @@ class TrainConfig(TrainingRecipe):
         ge=1,
         flag=False,
     )
+    log_to: TrackerNames = log_to_option(section="Execution")
 
     def __post_init__(self) -> None:
         """Validate the fields, the device name and the failure policy."""

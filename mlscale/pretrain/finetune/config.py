@@ -9,6 +9,7 @@ from typing import Literal
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 TaskTypeName = Literal["classes", "regression", "tags", "multilabel"]
 BaselineName = Literal["random-start", "bag-of-words"]
@@ -149,6 +150,7 @@ class FinetuneConfig(SeededConfig, JobSettings):
     report: bool = opt(
         True, help="Write the HTML report (report.html).", may_change=True, flag=False
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the fields and reject duplicate baselines."""

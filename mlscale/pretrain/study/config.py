@@ -10,6 +10,7 @@ from mlscale.core.config import InvalidOptionError, opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
 from mlscale.pretrain.training.config import BoundaryName, RunConfig, ScaleName
 
@@ -122,6 +123,7 @@ class StudyConfig(CorpusConfig, JobSettings):
     report: bool = opt(
         True, help="Write the figures and the HTML report (report.html).", flag=False
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the grid and the pretraining config of each model size."""

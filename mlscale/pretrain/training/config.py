@@ -10,6 +10,7 @@ from mlscale.core.config import opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -218,10 +219,11 @@ class RunConfig(CorpusConfig):
     )
     tensorboard: bool = opt(
         False,
-        help="Also write TensorBoard event files (requires the tensorboard extra).",
+        help="Same as --log-to tensorboard.",
         may_change=True,
         section="Execution",
     )
+    log_to: TrackerNames = log_to_option(section="Execution")
     vocab_size: int = opt(
         16_000,
         help="Vocabulary size of the tokenizer that is trained if --tokenizer is not given.",

@@ -10,6 +10,7 @@ from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -134,6 +135,7 @@ class RecipeConfig(SeededConfig, JobSettings):
         64, help="Number of validation sequences for activation statistics.", ge=1, flag=False
     )
     report: bool = opt(True, help="Write the figures and report.html.", flag=False)
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the fields, the factor lists and the model shape."""

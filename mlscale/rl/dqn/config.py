@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 AgentName = Literal["dqn", "dqn_mbe", "dqn_rnd"]
 PolicyName = Literal["random", "mbe", "oracle"]
@@ -359,9 +360,10 @@ class TrainConfig(AgentConfig):
     )
     tensorboard: bool = opt(
         False,
-        help="Also log metrics to TensorBoard (requires the tensorboard extra).",
+        help="Same as --log-to tensorboard.",
         may_change=True,
     )
+    log_to: TrackerNames = log_to_option()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -402,6 +404,7 @@ class StudyConfig(AgentConfig):
         flag=False,
     )
     report: bool = opt(True, help="Write the learning curve figure and report.html.")
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the config fields."""

@@ -9,6 +9,7 @@ from mlscale.core.config import SeededConfig, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -116,6 +117,7 @@ class RunConfig(SeededConfig):
     checkpoint_every_s: float = opt(
         30.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the device, batch size, initialization and bounds."""
@@ -220,6 +222,7 @@ class StudyConfig(JobSettings, SeededConfig):
     report: bool = opt(
         True, help="Write the HTML report (report.html).", may_change=True, flag=False
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the batch sizes."""

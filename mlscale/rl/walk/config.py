@@ -9,6 +9,7 @@ from typing import Literal
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 CommandMode = Literal["forward", "any"]
 RandomizationName = Literal["friction", "mass", "pushes", "noise"]
@@ -270,9 +271,10 @@ class TrainConfig(LocomotionConfig):
     )
     tensorboard: bool = opt(
         False,
-        help="Also write TensorBoard logs (requires the 'tensorboard' extra).",
+        help="Same as --log-to tensorboard.",
         may_change=True,
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the device and the custom robot options."""
@@ -416,6 +418,7 @@ class StudyConfig(SeededConfig):
     workers: int | None = opt(
         None, help="Number of training runs to execute in parallel.", ge=1, may_change=True
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate that the environment counts are unique and divide the batch size."""

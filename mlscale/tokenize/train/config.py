@@ -8,6 +8,7 @@ from typing import Final, Literal
 from mlscale.core.config import opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 
 SUBWORD_MODELS = ("bpe", "wordpiece", "unigram")
@@ -74,6 +75,7 @@ class TrainConfig(VocabularyConfig):
         ),
         metavar="TOKENS",
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the fields and the special tokens.

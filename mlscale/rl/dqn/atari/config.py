@@ -7,6 +7,7 @@ from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.atari.config import ProtocolName
 from mlscale.rl.dqn.config import (
     AgentName,
@@ -157,6 +158,7 @@ class AtariTrainConfig(AtariAgentConfig):
     game: str = opt(help="Atari game to train on, e.g. pong or ms_pacman.", metavar="GAME")
     tensorboard: bool = opt(
         False,
-        help="Also log metrics to TensorBoard (requires the tensorboard extra).",
+        help="Same as --log-to tensorboard.",
         may_change=True,
     )
+    log_to: TrackerNames = log_to_option()

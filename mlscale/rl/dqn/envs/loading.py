@@ -13,6 +13,7 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.interrupts import shield_child_processes
 from mlscale.core.seeding import seed_global_rngs
 from mlscale.core.trust import is_file_reference
 from mlscale.core.user_code import import_user_module, load_user_function, translate_user_errors
@@ -107,6 +108,7 @@ class EnvFactory:
             if self.directory is not None:
                 stack.enter_context(contextlib.chdir(self.directory))
             stack.enter_context(seed_global_rngs(CONSTRUCTION_SEED))
+            stack.enter_context(shield_child_processes())  # e.g. an external simulator
             stack.enter_context(warnings.catch_warnings())
             # Gymnasium's warnings about IDs are harmless, or are followed by an error.
             warnings.filterwarnings("ignore", module="gymnasium")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import opt
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.dqn.atari.config import ATARI_LEARNER_CONFIG, AtariAgentConfig, AtariTrainConfig
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
 from mlscale.rl.dqn.config import AgentName, LearnerConfig
@@ -50,6 +51,7 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
     learn: LearnerConfig = opt(
         ATARI_LEARNER_CONFIG, help="Q-learning and replay buffer settings.", flag=False
     )
+    log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
         """Validate the agent settings and the list of agents."""

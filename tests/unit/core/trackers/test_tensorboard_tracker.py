@@ -1,22 +1,28 @@
 """TensorBoard event files match the run's records, including after a rollback."""
 
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from mlscale.core.config import SeededConfig
-from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.core.tensorboard import TENSORBOARD_DIR, TensorBoardListener, check_tensorboard
+from mlscale.core.trackers.options import TENSORBOARD_DIR
+from mlscale.core.trackers.tracking import TrackerListener
 
 
 def open_run_with_tensorboard(path: Path) -> Run:
     run = open_run("test", SeededConfig(), out=path)
-    run.listeners.append(TensorBoardListener(path))
+    run.listeners.append(TrackerListener("tensorboard", run))
     return run
+
+
+def finish(run: Run, result: Result) -> None:
+    run.finish(result)
+    for listener in run.listeners:
+        assert isinstance(listener, TrackerListener)
+        listener.finish()
 
 
 def read_scalars(path: Path) -> dict[str, list[tuple[int, float]]]:
@@ -36,16 +42,15 @@ def record(step: int, value: float, **others: Any) -> dict[str, Any]:
 
 
 @pytest.fixture(autouse=True)
-def require_tensorboard(request: pytest.FixtureRequest) -> None:
-    if "absent" not in request.node.name:
-        pytest.importorskip("tensorboard")
+def require_tensorboard() -> None:
+    pytest.importorskip("tensorboard")
 
 
 def test_tensorboard_logs_every_numeric_key_by_step(tmp_path: Path) -> None:
     run = open_run_with_tensorboard(tmp_path / "run")
     run.log(record(10, -200.0, success=False, loss=None, agent="dqn", length=200))
     run.log(record(25, -150.5, success=True, loss=0.25, agent="dqn", length=150))
-    run.finish(Result(study="test"))
+    finish(run, Result(study="test"))
     assert read_scalars(tmp_path / "run") == {
         "return": [(10, -200.0), (25, -150.5)],
         "success": [(10, 0.0), (25, 1.0)],
@@ -58,7 +63,7 @@ def test_tensorboard_uses_record_index_without_step(tmp_path: Path) -> None:
     run = open_run_with_tensorboard(tmp_path / "run")
     for value in (3.0, 1.0, 2.0):
         run.log({"score": value})
-    run.finish(Result(study="test"))
+    finish(run, Result(study="test"))
     assert read_scalars(tmp_path / "run") == {"score": [(0, 3.0), (1, 1.0), (2, 2.0)]}
 
 
@@ -66,7 +71,7 @@ def test_tensorboard_flushes_every_record(tmp_path: Path) -> None:
     run = open_run_with_tensorboard(tmp_path / "run")
     run.log(record(10, 1.0))
     assert read_scalars(tmp_path / "run") == {"return": [(10, 1.0)]}
-    run.finish(Result(study="test"))
+    finish(run, Result(study="test"))
 
 
 def test_tensorboard_purges_records_after_rewind(tmp_path: Path) -> None:
@@ -74,12 +79,12 @@ def test_tensorboard_purges_records_after_rewind(tmp_path: Path) -> None:
     killed = open_run_with_tensorboard(path)
     for step in (10, 20, 20, 30, 40):  # two episodes may end at the same step
         killed.log(record(step, float(step)))
-    killed.finish(Result(study="test", status="unfinished"))
+    finish(killed, Result(study="test", status="unfinished"))
     resumed = open_run_with_tensorboard(path)
     resumed.rewind(3)
     resumed.log(record(35, -1.0))
     resumed.log(record(50, -2.0))
-    resumed.finish(Result(study="test"))
+    finish(resumed, Result(study="test"))
     assert read_scalars(path) == {
         "return": [(10, 10.0), (20, 20.0), (20, 20.0), (35, -1.0), (50, -2.0)]
     }
@@ -91,7 +96,7 @@ def test_tensorboard_purges_all_records_on_restart(tmp_path: Path) -> None:
     run.log(record(10, 1.0))
     run.rewind(0)
     run.log(record(12, 2.0))
-    run.finish(Result(study="test"))
+    finish(run, Result(study="test"))
     assert read_scalars(path) == {"return": [(12, 2.0)]}
 
 
@@ -100,12 +105,12 @@ def test_tensorboard_enabled_on_resume_includes_earlier_records(tmp_path: Path) 
     plain = open_run("test", SeededConfig(), out=path)
     plain.log(record(10, 1.0))
     plain.log(record(20, 2.0))
-    plain.finish(Result(study="test", status="interrupted"))
+    finish(plain, Result(study="test", status="interrupted"))
     assert not (path / TENSORBOARD_DIR).exists()
     resumed = open_run_with_tensorboard(path)
     resumed.rewind(2)
     resumed.log(record(30, 3.0))
-    resumed.finish(Result(study="test"))
+    finish(resumed, Result(study="test"))
     assert read_scalars(path) == {"return": [(10, 1.0), (20, 2.0), (30, 3.0)]}
 
 
@@ -118,18 +123,10 @@ def test_tensorboard_backfills_records_logged_while_disabled(tmp_path: Path) -> 
             else open_run("test", SeededConfig(), out=path)
         )
         run.log(record(step, float(step)))
-        run.finish(Result(study="test", status="interrupted"))
+        finish(run, Result(study="test", status="interrupted"))
     assert read_scalars(path) == {"return": [(10, 10.0), (20, 20.0), (30, 30.0)]}
 
 
 def test_tensorboard_creates_no_directory_without_records(tmp_path: Path) -> None:
     open_run_with_tensorboard(tmp_path / "run").finish(Result(study="test"))
     assert not (tmp_path / "run" / TENSORBOARD_DIR).exists()
-
-
-def test_check_tensorboard_reports_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "tensorboard", None)
-    with pytest.raises(UserError) as caught:
-        check_tensorboard()
-    assert "--tensorboard requires" in caught.value.message
-    assert caught.value.hint == "pip install 'mlscale[tensorboard]'"

@@ -1,0 +1,89 @@
+"""Read a `--config` file: JSON, YAML or TOML."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import json
+import re
+from typing import TYPE_CHECKING, Any
+
+from mlscale.commands.yaml_config import MAX_CONFIG_BYTES, MAX_CONFIG_DEPTH, BooleanWord, parse_yaml
+from mlscale.core.config import get_field_types, is_dict_option, unwrap_optional
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+FORMATS_BY_SUFFIX = {".yaml": "YAML", ".yml": "YAML", ".toml": "TOML"}
+# The time and memory that tomllib needs are quadratic in the number of parts of a key.
+_LONG_DOTTED_KEY = re.compile(rf"""(?:\.[ \t]*[\w"'-]+[ \t]*){{{MAX_CONFIG_DEPTH}}}""")
+
+
+def read_config_file(path: Path, config_type: type) -> dict[str, Any]:
+    """Return a config file's settings as JSON values. The suffix selects the format.
+
+    Raises:
+        UserError: The file is unreadable, too large or malformed, or is not a mapping.
+    """
+    try:
+        with path.open("rb") as file:
+            content = file.read(MAX_CONFIG_BYTES + 1)
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}") from None
+    if len(content) > MAX_CONFIG_BYTES:
+        raise UserError(f"{path} exceeds the config file limit of {MAX_CONFIG_BYTES >> 20} MiB")
+    file_format = FORMATS_BY_SUFFIX.get(path.suffix.lower(), "JSON")
+    try:
+        values = _to_json_values(_parse(content, file_format), config_type)
+    except ValueError as error:
+        is_guess = file_format == "JSON" and path.suffix.lower() != ".json"
+        hint = "the name of a YAML or TOML file must end in .yaml, .yml or .toml"
+        raise UserError(
+            f"{path} is not valid {file_format}: {error}", hint if is_guess else None
+        ) from None
+    except RecursionError:
+        raise UserError(f"the {file_format} in {path} is nested too deeply") from None
+    if not isinstance(values, dict):
+        expected = "JSON object" if file_format == "JSON" else "mapping"
+        raise UserError(f"{path} must contain a {expected} of settings")
+    return values
+
+
+def _parse(content: bytes, file_format: str) -> Any:
+    if file_format == "JSON":
+        return json.loads(content)
+    text = content.decode(json.detect_encoding(content))  # UTF-8, UTF-16 or UTF-32; drops a BOM
+    if file_format == "YAML":
+        return parse_yaml(text)
+    import tomllib
+
+    if _LONG_DOTTED_KEY.search(text):
+        raise RecursionError
+    return tomllib.loads(text)
+
+
+def _to_json_values(value: Any, annotation: Any, depth: int = 0) -> Any:
+    """Copy a parsed value, turning dates into strings, and `no` or `off` into the field's type.
+
+    Args:
+        value: The parsed value.
+        annotation: The type of the field that it belongs to, or None if that is unknown.
+        depth: The number of containers around it.
+    """
+    if depth > MAX_CONFIG_DEPTH:
+        raise RecursionError
+    if isinstance(value, BooleanWord):
+        is_boolean = unwrap_optional(annotation) is bool or is_dict_option(annotation)
+        return value.truth if is_boolean else value.text
+    if isinstance(value, datetime.date | datetime.time):
+        return value.isoformat()
+    if isinstance(value, list):
+        return [_to_json_values(item, annotation, depth + 1) for item in value]
+    if not isinstance(value, dict):
+        return value
+    annotation = unwrap_optional(annotation)
+    types = dict.fromkeys(value, annotation)
+    if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
+        types = get_field_types(annotation)
+    return {key: _to_json_values(item, types.get(key), depth + 1) for key, item in value.items()}

@@ -1,0 +1,83 @@
+"""The interface of an experiment tracker, and the data that it receives."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from mlscale.core.files import from_json, to_json, write_atomic
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+
+TRACKER_STATE_DIR = ".trackers"
+DEFAULT_PROJECT = "mlscale"
+FINAL_METRIC_PREFIX = "final/"
+
+
+class RunInfo(NamedTuple):
+    """The description of a run.
+
+    Attributes:
+        path: The absolute path of the run directory.
+        study: The command, e.g. "qd.run".
+        config: The resolved configuration, as JSON values.
+    """
+
+    path: str
+    study: str
+    config: dict[str, Any]
+
+
+class Point(NamedTuple):
+    """The numeric values of one record of `metrics.jsonl`.
+
+    Attributes:
+        position: The record's index. A run that resumes from a checkpoint repeats positions.
+        series: The name of the record's job followed by "/", or "" if the run has no jobs.
+        step: The value on the horizontal axis.
+        values: The metrics by name, without `series`.
+    """
+
+    position: int
+    series: str
+    step: int
+    values: dict[str, float]
+
+
+class Tracker(Protocol):
+    """One attempt of a run in a tracker. It is constructed from a `RunInfo`.
+
+    Every attempt receives all points from position 0, and must not store any of them twice.
+    """
+
+    def log(self, points: Sequence[Point]) -> None:
+        """Log consecutive points."""
+
+    def finish(self, status: str, metrics: Mapping[str, float]) -> None:
+        """Log the run's status and final metrics, flush and release all resources."""
+
+
+def read_state(file: Path) -> dict[str, Any]:
+    """Return what identifies the tracker run of an earlier attempt, or {} for a new run."""
+    try:
+        state = from_json(file.read_bytes())
+    except (FileNotFoundError, ValueError):
+        return {}
+    return state if isinstance(state, dict) else {}
+
+
+def write_state(file: Path, state: Mapping[str, Any]) -> None:
+    """Store what identifies a tracker run, so that a resumed run continues it."""
+    write_atomic(file, to_json(dict(state)) + "\n")
+
+
+def flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Convert nested settings to dotted keys, e.g. `learn.lr`."""
+    flat: dict[str, Any] = {}
+    for name, value in config.items():
+        if isinstance(value, dict) and value:
+            flat |= flatten_config(value, f"{prefix}{name}.")
+        else:
+            flat[prefix + name] = value
+    return flat

@@ -1,0 +1,77 @@
+"""YAML and TOML config files give the same settings and errors as JSON."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mlscale.commands.registry import get_command
+from mlscale.commands.resolution import resolve_config
+from mlscale.core.errors import UserError
+
+JSON = '{"steps": 5000, "tensorboard": false, "log_to": ["wandb"], "learn": {"lr": 0.001}}'
+YAML = "steps: 5_000  # total\ntensorboard: no\nlog_to: [wandb]\nlearn:\n  lr: 1e-3\n"
+TOML = 'steps = 5_000\ntensorboard = false\nlog_to = ["wandb"]\n[learn]\nlr = 1e-3\n'
+ALIAS_BOMB = "a0: &a0 [x, x]\n" + "".join(
+    f"a{i}: &a{i} [*a{i - 1}, *a{i - 1}]\n" for i in range(1, 60)
+)
+
+
+def load(file: Path, text: str, encoding: str = "utf-8") -> Any:
+    file.write_text(text, encoding=encoding)
+    return resolve_config(get_command("rl.train"), {}, config_file=file)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(("name", "text"), [("c.yaml", YAML), ("c.YML", YAML), ("c.toml", TOML)])
+def test_config_file_equals_json(name: str, text: str, encoding: str, tmp_path: Path) -> None:
+    assert load(tmp_path / name, text, encoding) == load(tmp_path / "c.json", JSON)
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        *[("1e-3", 0.001), ("-.5E+1", -5.0), ("010", 10), ("0x10", 16), ("~", None)],
+        *[("1:30", "1:30"), ("2024-01-02", "2024-01-02"), ("'1e-3'", "1e-3"), ("!!str 5", "5")],
+        *[("off", False), ("'off'", "off"), ("[Yes, True]", [True, True]), ("!!float 1", 1.0)],
+        ("{a: &a {x: 1, y: 2}, b: {<<: *a, y: 3}}", {"a": {"x": 1, "y": 2}, "b": {"x": 1, "y": 3}}),
+    ],
+)
+def test_yaml_value_in_free_form_option(text: str, value: Any, tmp_path: Path) -> None:
+    parsed = load(tmp_path / "c.yaml", f"env_kwargs:\n  key: {text}\n").env_kwargs["key"]
+    assert (parsed, type(parsed)) == (value, type(value))
+
+
+def test_boolean_words_and_dates_are_text_in_string_fields(tmp_path: Path) -> None:
+    assert load(tmp_path / "c.yaml", "env: off").env == "off"
+    assert load(tmp_path / "c.toml", "env = 2024-01-02").env == "2024-01-02"
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [
+        ("c.yaml", "seed: 1\nseed: 2", "line 2: duplicate key 'seed'"),
+        ("c.yaml", ALIAS_BOMB, "aliases expand"),
+        ("c.yaml", "a: &a [*a]", "recursive alias"),
+        ("c.yaml", "seed: !!python/object/apply:os.getpid []", "tag .* is not supported"),
+        ("c.yaml", "seed: 1\n---\nseed: 2", "single document"),
+        ("c.yaml", "- seed", "must contain a mapping"),
+        ("c.yaml", "seed: [1", "not valid YAML: line"),
+        ("c.yaml", "seed: \0", "not valid YAML"),
+        ("c.yaml", "a: " + "[" * 100_000, "nested too deeply"),
+        ("c.yaml", "sede: 1", "unknown key 'sede'"),
+        ("c.yaml", "seed: yes", "must be int, got 'yes'"),
+        ("c.yaml", "learn: {lr: .nan}", "finite"),
+        ("c.yaml", "env: 'other.module:Env'", "env"),
+        ("c.toml", "seed = 1\nseed = 2", "not valid TOML"),
+        ("c.toml", "a" + ".a" * 100_000 + " = 1", "nested too deeply"),
+        ("c.toml", "seed = -1", "at least 0"),
+        ("c.toml", "#" * (5 << 20), "limit of 4 MiB"),
+    ],
+    ids=lambda value: value[:20].replace("\0", ""),
+)
+def test_invalid_config_file_is_user_error(
+    name: str, text: str, message: str, tmp_path: Path
+) -> None:
+    with pytest.raises(UserError, match=message):
+        load(tmp_path / name, text)
