@@ -11,11 +11,11 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError
 from mlscale.core.user_code import load_user_function, translate_user_errors
 from mlscale.quant.custom.batches import read_batches
-from mlscale.quant.loading.build import describe_shape_mismatch
 from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification
 from mlscale.quant.loading.checks import BUFFER_NAME_PATTERN, check_finite
 from mlscale.quant.loading.contents import drop_tied_weights, locate_checkpoint, read_weights
 from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.loading.tensor_names import describe_shape_mismatch
 from mlscale.quant.loading.unwrap import strip_wrapper_names
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ import transformers
 from mlscale.core.data.hub_models import parse_hub_model_id
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.adapters import merge_adapter, overlay_weights
-from mlscale.quant.loading.build import ConfigMismatchError, NoModelClassError, make_config
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.contents import locate_checkpoint, read_weights, validate_weights
 from mlscale.quant.loading.formatting import sanitize_for_display
@@ -20,6 +19,7 @@ from mlscale.quant.loading.identify.hub_files import HubFiles
 from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
 from mlscale.quant.loading.identify.resolve import identify_model
 from mlscale.quant.loading.identify.task_heads import build_from_base_config
+from mlscale.quant.loading.model_classes import ConfigMismatchError, NoModelClassError, make_config
 from mlscale.quant.loading.tokenizers import has_tokenizer
 
 if TYPE_CHECKING:

@@ -14,16 +14,16 @@ from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.build import (
+from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
+from mlscale.quant.loading.gguf_config import restore_gguf_config_values
+from mlscale.quant.loading.gguf_header import GgufHeader, read_gguf_header
+from mlscale.quant.loading.gguf_vocabulary import build_tokenizer, read_vocabulary
+from mlscale.quant.loading.model_classes import (
     ConfigMismatchError,
     build_meta_state_dict,
     check_layer_count,
     check_parameter_count,
 )
-from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
-from mlscale.quant.loading.gguf_config import restore_gguf_config_values
-from mlscale.quant.loading.gguf_header import GgufHeader, read_gguf_header
-from mlscale.quant.loading.gguf_vocabulary import build_tokenizer, read_vocabulary
 
 GGUF_REQUIRED_PACKAGES = ("gguf", "accelerate")
 """Packages that Transformers needs to read GGUF. The `gguf` extra installs both."""

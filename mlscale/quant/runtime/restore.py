@@ -17,8 +17,8 @@ from transformers.initialization import no_init_weights
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.build import NoModelClassError, make_config
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
+from mlscale.quant.loading.model_classes import NoModelClassError, make_config
 from mlscale.quant.loading.shards import read_safetensors, read_sharded_checkpoint
 from mlscale.quant.runtime.compressed import from_compressed_tensors
 from mlscale.quant.runtime.convert import replace_module

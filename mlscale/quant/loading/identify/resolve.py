@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.architecture import find_architecture
-from mlscale.quant.loading.build import ConfigMismatchError
 from mlscale.quant.loading.configs import (
     ModelConfigInfo,
     demote_script_arguments,
@@ -35,6 +34,7 @@ from mlscale.quant.loading.identify.evidence import compute_loss, is_tokenizer_u
 from mlscale.quant.loading.identify.hub_files import HubFiles
 from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
 from mlscale.quant.loading.identify.task_heads import build_from_base_config
+from mlscale.quant.loading.model_classes import ConfigMismatchError
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,17 +10,16 @@ import transformers
 
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.architecture import find_architecture
-from mlscale.quant.loading.build import (
-    POOLER_PATTERN,
-    ConfigMismatchError,
-    NoModelClassError,
-    list_candidate_classes,
-    load_model_as_class,
-    make_config,
-)
+from mlscale.quant.loading.build import POOLER_PATTERN, load_model_as_class
 from mlscale.quant.loading.checkpoint import find_embedding_table
 from mlscale.quant.loading.contents import build_checkpoint
 from mlscale.quant.loading.identify.catalog import MAX_ADDED_TOKENS
+from mlscale.quant.loading.model_classes import (
+    ConfigMismatchError,
+    NoModelClassError,
+    list_candidate_classes,
+    make_config,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -12,14 +12,10 @@ import transformers
 from transformers import LlamaConfig
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.build import (
-    ConfigMismatchError,
-    find_shape_mismatch,
-    make_config,
-    strip_wrapper_prefix,
-)
 from mlscale.quant.loading.checkpoint import get_vocab_size
 from mlscale.quant.loading.load import load_checkpoint
+from mlscale.quant.loading.model_classes import ConfigMismatchError, make_config
+from mlscale.quant.loading.tensor_names import find_shape_mismatch, strip_wrapper_prefix
 
 BERT = transformers.BertConfig(
     vocab_size=67,

@@ -4,11 +4,15 @@ import pytest
 import torch
 import transformers
 
-from mlscale.quant.loading.build import build_meta_state_dict, list_candidate_classes, make_config
 from mlscale.quant.loading.identify.catalog import (
     find_base_models_by_shapes,
     find_base_models_by_vocabulary,
     load_base_model_catalog,
+)
+from mlscale.quant.loading.model_classes import (
+    build_meta_state_dict,
+    list_candidate_classes,
+    make_config,
 )
 
 
