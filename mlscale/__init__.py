@@ -6,6 +6,7 @@ from mlscale.core.lazy import lazy_exports
 from mlscale.version import __version__
 
 __all__ = [
+    "GateFailed",
     "Interrupted",
     "Metric",
     "MlscaleError",
@@ -21,7 +22,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     from mlscale.api import RunResult, load_result, run
-    from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
+    from mlscale.core.errors import GateFailed, Interrupted, MlscaleError, UserError, WorkFailed
     from mlscale.core.results import Metric, Result
     from mlscale.core.tasks.definition import Task
 else:
@@ -29,7 +30,13 @@ else:
         __name__,
         {
             "mlscale.api": ["RunResult", "load_result", "run"],
-            "mlscale.core.errors": ["Interrupted", "MlscaleError", "UserError", "WorkFailed"],
+            "mlscale.core.errors": [
+                "GateFailed",
+                "Interrupted",
+                "MlscaleError",
+                "UserError",
+                "WorkFailed",
+            ],
             "mlscale.core.results": ["Metric", "Result"],
             "mlscale.core.tasks.definition": ["Task"],
         },

@@ -12,16 +12,18 @@ from typing import TYPE_CHECKING, Any
 from mlscale.cli.render import TerminalReporter
 from mlscale.commands.base import Invocation
 from mlscale.commands.execution import execute
+from mlscale.commands.gating import check_declared_names, enforce_gates
 from mlscale.commands.keywords import parse_keyword_options
 from mlscale.commands.registry import get_command
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.gates.thresholds import parse_gates
 from mlscale.core.results import Metric, Result
 from mlscale.core.stored_runs import read_run
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from mlscale.commands.execution import FinishedRun
 
@@ -52,6 +54,7 @@ def run(
     config: str | os.PathLike[str] | None = None,
     overwrite: bool = False,
     quiet: bool = False,
+    require: str | Sequence[str] = (),
     **options: Any,
 ) -> RunResult:
     """Run a command and return its result.
@@ -63,9 +66,10 @@ def run(
         command: Name of the command, e.g. "qd.run" for `mlscale qd run`.
         out: Run directory to create or resume. Default: a new directory under `runs/`.
         preset: Named configuration to start from.
-        config: JSON file with settings, e.g. a run's `config.json`. Options take precedence.
+        config: JSON, YAML or TOML file with settings. Options take precedence.
         overwrite: Whether to replace the run in `out` instead of resuming it.
         quiet: Whether to suppress the progress and notes on stderr.
+        require: Quality gates, e.g. `["accuracy>=0.9"]`, in addition to those in `config`.
         **options: The command's flags and arguments, with underscores for hyphens, e.g.
             `batch_size=64`. Nested options are given as a dictionary, e.g. `learn={"n_step": 3}`.
 
@@ -73,26 +77,32 @@ def run(
         UserError: If the command, an option or an input is invalid (exit code 2 in the CLI).
         WorkFailed: If the run failed or diverged (exit code 1). The error's `partial` attribute
             contains the recorded result.
-        Interrupted: On Ctrl-C or SIGTERM (exit code 130). The run can be resumed.
+        GateFailed: If a gate failed (exit code 3). `partial` contains the complete result.
+        Interrupted: On Ctrl-C, SIGTERM, SIGHUP or SIGUSR1 (exit code 130). The run can be resumed.
 
     Example:
         >>> result = mlscale.run("qd.run", preset="tiny", out="runs/arm")
         >>> result.metrics["coverage"].value
     """
     declaration = get_command(".".join(command.split()))
+    run_options: dict[str, Any] = {}
     resolved_config = resolve_config(
         declaration,
         parse_keyword_options(declaration, options),
         preset=preset,
         config_file=None if config is None else Path(config),
+        run_options=run_options,
     )
+    gates = tuple(dict.fromkeys(parse_gates(run_options.get("require")) + parse_gates(require)))
     if declaration.name == "runs.show":
+        check_declared_names(declaration, resolved_config, gates)
         return load_result(resolved_config.run)
     invocation = Invocation(
         command=declaration,
         config=resolved_config,
         out=None if out is None else Path(out),
         overwrite=overwrite,
+        gates=gates,
     )
     partial_runs: list[FinishedRun] = []
     try:
@@ -110,6 +120,11 @@ def run(
         )
         failure.partial = result
         raise failure
+    try:
+        enforce_gates(finished.command, finished.document)
+    except MlscaleError as error:
+        error.partial = result
+        raise
     return result
 
 
@@ -143,6 +158,9 @@ def _to_run_result(document: Mapping[str, Any], path: Path | None) -> RunResult:
         protocol=document["protocol"],
         tables=document["tables"],
         notes=tuple(document["notes"]),
+        gates=tuple(document.get("gates", ())),
+        error=document.get("error", ""),
+        data_digest=document.get("data_digest", ""),
         path=path,
         config=document["config"],
         artifacts=tuple(document["artifacts"]),

@@ -6,26 +6,41 @@ import contextlib
 import sys
 from typing import TYPE_CHECKING, Any
 
+from mlscale.cli.markdown import to_markdown
 from mlscale.cli.render import TerminalReporter, make_console, print_document
 from mlscale.cli.summary import print_summary
 from mlscale.commands.base import Invocation, import_reference
 from mlscale.commands.execution import execute
+from mlscale.commands.gating import check_declared_names, enforce_gates
 from mlscale.commands.registry import get_command
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.gates.report import summarize_gates
+from mlscale.core.gates.thresholds import parse_gates
 from mlscale.core.safe_text import escape_control_chars, format_shell_command
 from mlscale.core.stored_runs import read_run
 from mlscale.core.torchrun import AlreadyReportedError, get_torchrun_rank
 from mlscale.core.trust import format_resume_command
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from mlscale.commands.base import Command
     from mlscale.commands.execution import FinishedRun
+    from mlscale.core.summary import SummaryBlock
 
-COMMON_FLAGS = ("preset", "config", "out", "overwrite", "json", "quiet", "debug")
+COMMON_FLAGS = (
+    "preset",
+    "config",
+    "out",
+    "overwrite",
+    "require",
+    "json",
+    "markdown",
+    "quiet",
+    "debug",
+)
 VIEWABLE_ARTIFACTS = {"report.html": "report", "episode.mp4": "video", "episode.gif": "video"}
 
 
@@ -36,23 +51,37 @@ def run_from_flags(command: Command[Any], flags: Mapping[str, Any]) -> None:
         for name, value in flags.items()
         if name not in COMMON_FLAGS and value is not None and value != []
     }
+    as_markdown = flags.get("markdown", False)
+    if as_markdown and flags["json"]:
+        raise UserError("--json and --markdown cannot be used together")
+    flag_gates = parse_gates(flags.get("require"))
+    run_options: dict[str, Any] = {}
     config = resolve_config(
-        command, options, preset=flags.get("preset"), config_file=flags["config"]
+        command,
+        options,
+        preset=flags.get("preset"),
+        config_file=flags["config"],
+        run_options=run_options,
     )
+    gates = tuple(dict.fromkeys(parse_gates(run_options.get("require")) + flag_gates))
     if command.name == "runs.show":
-        _print_stored_run(config.run, as_json=flags["json"])
+        check_declared_names(command, config, gates)
+        _print_stored_run(config.run, as_json=flags["json"], as_markdown=as_markdown)
         return
     invocation = Invocation(
-        command=command, config=config, out=flags["out"], overwrite=flags["overwrite"]
+        command=command, config=config, out=flags["out"], overwrite=flags["overwrite"], gates=gates
     )
-    run_and_print(invocation, as_json=flags["json"], quiet=flags["quiet"])
+    markdown_option = {"as_markdown": True} if as_markdown else {}
+    run_and_print(invocation, as_json=flags["json"], quiet=flags["quiet"], **markdown_option)
 
 
-def run_and_print(invocation: Invocation[Any], *, as_json: bool, quiet: bool) -> None:
+def run_and_print(
+    invocation: Invocation[Any], *, as_json: bool, quiet: bool, as_markdown: bool = False
+) -> None:
     """Run a command with progress on stderr, and print its result on stdout.
 
     Raises:
-        MlscaleError: If the command fails. A partial result is printed first.
+        MlscaleError: If the command or a gate fails. The result is printed first.
         SystemExit: If the result is incomplete, or another rank has already reported the error.
     """
     reporter, stdout = TerminalReporter(quiet=quiet, plain=as_json), sys.stdout
@@ -73,16 +102,32 @@ def run_and_print(invocation: Invocation[Any], *, as_json: bool, quiet: bool) ->
         raise
     if finished.is_worker_rank:
         return
-    _print_result(finished, as_json=as_json, quiet=quiet)
+    if as_markdown:
+        _print_markdown(finished.command, finished.command.name, finished.document)
+    else:
+        _print_result(finished, as_json=as_json, quiet=quiet)
     if finished.document["status"] != "complete":
         raise SystemExit(1)
+    enforce_gates(finished.command, finished.document)
+
+
+def _summarize(command: Command[Any], document: Mapping[str, Any]) -> Iterator[SummaryBlock]:
+    yield from import_reference(command.summarize)(document)
+    if document.get("gates"):
+        yield ""
+        yield from summarize_gates(document["gates"])
+
+
+def _print_markdown(command: Command[Any], study: str, document: Mapping[str, Any]) -> None:
+    blocks = import_reference(command.markdown)(document)
+    sys.stdout.write(to_markdown(f"mlscale {study.replace('.', ' ')}", blocks))
 
 
 def _print_result(finished: FinishedRun, *, as_json: bool, quiet: bool) -> None:
     if as_json:
         print_document(finished.document)
         return
-    print_summary(import_reference(finished.command.summarize)(finished.document), make_console())
+    print_summary(_summarize(finished.command, finished.document), make_console())
     if finished.path is None or quiet:
         return
     sys.stderr.write(f"run directory: {escape_control_chars(str(finished.path))}\n")
@@ -91,26 +136,28 @@ def _print_result(finished: FinishedRun, *, as_json: bool, quiet: bool) -> None:
             sys.stderr.write(f"{label}: {escape_control_chars(str(finished.path / name))}\n")
 
 
-def _print_stored_run(path: Path, *, as_json: bool) -> None:
+def _print_stored_run(path: Path, *, as_json: bool, as_markdown: bool) -> None:
     """Implement `mlscale runs show`. Nothing is printed if the stored result is malformed."""
     stored = read_run(path)
     if as_json:
         print_document(stored.result)
         return
     console = make_console()
-    if stored.status == "complete" or stored.result.get("tables"):
-        summarize = get_command(stored.study).summarize
-        try:
+    try:
+        if as_markdown:
+            _print_markdown(get_command("runs.show"), stored.study, stored.result)
+            return
+        if stored.status == "complete" or stored.result.get("tables"):
             with console.capture() as capture:
-                print_summary(import_reference(summarize)(stored.result), console)
-        except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
-            json_command = format_shell_command(["mlscale", "runs", "show", stored.path, "--json"])
-            raise UserError(
-                f"{stored.path / 'result.json'} is not a valid {stored.study} result: "
-                f"{summarize_error(error)}",
-                f"to print the raw file: {json_command}",
-            ) from error
-        console.file.write(capture.get())
+                print_summary(_summarize(get_command(stored.study), stored.result), console)
+            console.file.write(capture.get())
+    except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+        json_command = format_shell_command(["mlscale", "runs", "show", stored.path, "--json"])
+        raise UserError(
+            f"{stored.path / 'result.json'} is not a valid {stored.study} result: "
+            f"{summarize_error(error)}",
+            f"to print the raw file: {json_command}",
+        ) from error
     if stored.status != "complete":
         console.print(f"{stored.study}: {stored.status}")
         console.print(f"resume with: {format_resume_command(stored.path, stored.config)}")

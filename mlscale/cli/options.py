@@ -32,6 +32,10 @@ if TYPE_CHECKING:
     from mlscale.commands.base import Command
 
 COMMON_SECTION = "Common options"
+REQUIRE_HELP = (
+    "Exit with code 3 unless a metric meets a threshold, e.g. 'METRIC>=0.9' in quotes; "
+    "also <=, < and >. Repeatable."
+)
 METAVARS = {int: "INTEGER", float: "FLOAT", str: "TEXT", Path: "PATH"}
 
 
@@ -45,10 +49,15 @@ def build_parameters(command: Command[Any]) -> list[inspect.Parameter]:
     if command.presets:
         preset_help = f"Named configuration to start from: {', '.join(sorted(command.presets))}."
         parameters.append(_build_common_option("preset", str, preset_help, metavar="NAME"))
-    config_help = "JSON file with settings, e.g. a run's config.json. Flags take precedence."
+    config_help = "JSON, YAML or TOML file with settings. Flags take precedence."
+    if command.metrics is not None or command.forwards_gates:
+        parameters.append(_build_common_option("require", list[str], REQUIRE_HELP, metavar="GATE"))
+    if command.markdown:
+        markdown_help = "Print GitHub-flavored Markdown, e.g. for a job summary."
+        parameters.append(_build_common_option("markdown", bool, markdown_help))
     return [
         *parameters,
-        _build_common_option("config", Path, config_help, metavar="FILE.json"),
+        _build_common_option("config", Path, config_help, metavar="FILE"),
         _build_common_option("out", Path, "Run directory to create or resume.", metavar="DIR"),
         _build_common_option("overwrite", bool, "Replace the run in --out instead of resuming it."),
         _build_common_option("json", bool, "Print the result as a single JSON document."),
@@ -130,7 +139,9 @@ def _build_option(
     )
     if value_type is int:
         option.parser = _parse_integer_flag
-    if choices or is_dict_option(annotation) or get_tuple_item_type(annotation) is not None:
+    if field.metadata.get("repeatable"):
+        value_type = list[str]
+    elif choices or is_dict_option(annotation) or get_tuple_item_type(annotation) is not None:
         value_type = str  # The dataclass validates these and suggests close matches.
     return _build_parameter(key.replace(".", "__"), Annotated[value_type | None, option])
 

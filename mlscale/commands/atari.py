@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, TrainingReport
 from mlscale.core.errors import UserError
+from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
 from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
 from mlscale.rl.atari.config import (
@@ -18,7 +19,7 @@ from mlscale.rl.atari.config import (
     ScoreConfig,
     WatchConfig,
 )
-from mlscale.rl.atari.games import find_game
+from mlscale.rl.atari.games import find_game, parse_games
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
 from mlscale.rl.dqn.atari.study.config import (
@@ -29,6 +30,7 @@ from mlscale.rl.dqn.atari.study.config import (
 from mlscale.rl.dqn.atari.study.stored import find_runs_by_game
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
 
 
@@ -73,6 +75,73 @@ def _get_watch_label(config: WatchConfig) -> str:
     return f"{agent}-{config.game}"
 
 
+def _list_scored_games(document: Mapping[str, Any]) -> list[str]:
+    """Return the games of a score table, or each distinct set if the agents' games differ."""
+    game_sets = {
+        tuple(sorted(row["game"] for row in agent["games"]))
+        for agent in document["tables"]["agents"]
+    }
+    return list(*game_sets) if len(game_sets) == 1 else sorted(map(",".join, game_sets))
+
+
+def _list_study_names(config: Mapping[str, Any]) -> dict[str, list[str]]:
+    games = [game.rom_id for game in parse_games(config["games"])]
+    if len(config["agents"]) == 1:
+        return {"game": games}
+    return {"game": [f"{game}/{agent}" for game in games for agent in config["agents"]]}
+
+
+_SCORE_FAMILIES = ("hns", "chns", "hwrns", "saber")
+_SCORES = (
+    *(f"{family}_{name}" for family in _SCORE_FAMILIES for name in ("mean", "median", "iqm")),
+    "hwrns_clipped_mean",
+    "records_broken",
+    "atari57_median_predicted",
+)
+_OPTIMALITY_GAPS = tuple(f"{family}_gap" for family in _SCORE_FAMILIES)
+_SCORING_CONDITIONS = {
+    "games": _list_scored_games,
+    **read_conditions("protocol", "records", "saber_clip", "ties"),
+}
+_EMULATOR_CONDITIONS = read_conditions(
+    "protocol",
+    "sticky_prob",
+    "full_actions",
+    "max_frames",
+    "stuck_frames",
+    "noop_max",
+    "frame_skip",
+)
+EVAL_METRICS = MetricSet(
+    higher=_SCORES, lower=_OPTIMALITY_GAPS, conditions=_SCORING_CONDITIONS | _EMULATOR_CONDITIONS
+)
+SCORE_METRICS = MetricSet(
+    higher=(*_SCORES, *prefix_names("{agent}/", *_SCORES)),
+    lower=(*_OPTIMALITY_GAPS, *prefix_names("{agent}/", *_OPTIMALITY_GAPS)),
+    conditions=_SCORING_CONDITIONS,
+)
+TRAIN_METRICS = MetricSet(
+    higher=("mean_return", "final_return", "best_return"),
+    neither=("episodes",),
+    conditions={
+        "game": lambda document: find_game(document["protocol"]["game"]).rom_id,
+        "protocol": "config.protocol",
+    },
+)
+STUDY_METRICS = MetricSet(
+    higher=("{game}",),  # With several agents, the names are GAME/AGENT.
+    placeholders=_list_study_names,
+    conditions={
+        "games": lambda document: sorted({row["game"] for row in document["tables"]["games"]}),
+        "protocol": "config.protocol",
+    },
+)
+WATCH_METRICS = MetricSet(
+    higher=("score",),
+    neither=("frames",),
+    conditions={"game": "protocol.game", **_EMULATOR_CONDITIONS},
+)
+
 ATARI_GAMES_COMMAND = Command(
     name="atari.games",
     summary="List the 57 games with their random, human and world-record scores.",
@@ -100,6 +169,7 @@ ATARI_SCORE_COMMAND = Command(
     config_type=ScoreConfig,
     run="mlscale.rl.atari.compare:run_score",
     summarize="mlscale.rl.atari.terminal:summarize_score",
+    metrics=SCORE_METRICS,
     label=lambda config: config.file.stem,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -110,6 +180,7 @@ ATARI_COMPARE_COMMAND = Command(
     config_type=CompareConfig,
     run="mlscale.rl.atari.compare:run_compare",
     summarize="mlscale.rl.atari.terminal:summarize_compare",
+    metrics=SCORE_METRICS,
     label=lambda config: "-".join(config.agents),
     policy=ALWAYS_RECOMPUTE,
 )
@@ -120,6 +191,7 @@ ATARI_TRAIN_COMMAND = Command(
     config_type=AtariTrainConfig,
     run="mlscale.rl.dqn.atari.train:run",
     summarize="mlscale.rl.dqn.terminal:summarize_atari_train",
+    metrics=TRAIN_METRICS,
     details="With --games, --agents or --seeds, this runs `mlscale atari study`.",
     presets=TRAIN_PRESETS,
     default_preset=choose_default_preset,
@@ -142,6 +214,7 @@ ATARI_STUDY_COMMAND = Command(
     config_type=AtariStudyConfig,
     run="mlscale.rl.dqn.atari.study.run:run",
     summarize="mlscale.rl.dqn.terminal:summarize_atari_study",
+    metrics=STUDY_METRICS,
     presets=STUDY_PRESETS,
     default_preset=choose_default_study_preset,
     label=lambda config: f"{'-'.join(config.agents)}-{config.games}",
@@ -154,6 +227,7 @@ ATARI_EVAL_COMMAND = Command(
     config_type=EvalConfig,
     run="mlscale.rl.atari.evaluate:run",
     summarize="mlscale.rl.atari.terminal:summarize_eval",
+    metrics=EVAL_METRICS,
     presets=EVAL_PRESETS,
     label=lambda config: config.agent or config.ckpt[0].name,
     rewrite=_expand_eval_checkpoints,
@@ -165,6 +239,7 @@ ATARI_WATCH_COMMAND = Command(
     config_type=WatchConfig,
     run="mlscale.rl.atari.watch:run",
     summarize="mlscale.rl.dqn.terminal:summarize_watch",
+    metrics=WATCH_METRICS,
     label=_get_watch_label,
     rewrite=_select_watch_checkpoint,
     policy=ALWAYS_RECOMPUTE,

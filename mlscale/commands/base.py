@@ -5,10 +5,12 @@ from __future__ import annotations
 import gc
 import importlib
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import Field, dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from mlscale.core.gates.declarations import MetricSet
+from mlscale.core.gates.thresholds import Gate
 from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
 
@@ -52,6 +54,9 @@ class Command(Generic[ConfigT]):
         defaults: Returns defaults that depend on the given options. They override a preset.
         run: Reference to a function `(config, run)` that returns a `Result`.
         summarize: Reference to a function `(document)` that yields summary blocks.
+        markdown: Like `summarize`, for the output of `--markdown`. Default: no such flag.
+        metrics: The metrics that the command produces, if any. It then accepts `--require`.
+        forwards_gates: Whether `rewrite` applies the gates of `--require` to a stored run.
         label: Returns the descriptive part of the default run directory's name.
         rewrite: Adjusts an invocation before it runs, e.g. to select a variant of the command.
         prepare: Called with the configuration before `run` is imported.
@@ -72,6 +77,9 @@ class Command(Generic[ConfigT]):
     defaults: Callable[[Mapping[str, Any]], Mapping[str, Any]] | None = None
     run: str = ""
     summarize: str = ""
+    markdown: str = ""
+    metrics: MetricSet | None = None
+    forwards_gates: bool = False
     label: Callable[[ConfigT], str] = lambda config: "run"
     rewrite: Callable[[Invocation[ConfigT]], Invocation[Any]] | None = None
     prepare: Callable[[ConfigT], None] | None = None
@@ -94,6 +102,7 @@ class Invocation(Generic[ConfigT]):
         working_dir: Directory against which the paths in `config` are resolved. Default: the
             current directory.
         notes: Messages to show before the run starts.
+        gates: Quality gates. They are not part of the configuration, so a rerun may change them.
     """
 
     command: Command[ConfigT]
@@ -102,6 +111,12 @@ class Invocation(Generic[ConfigT]):
     overwrite: bool = False
     working_dir: Path | None = None
     notes: tuple[str, ...] = ()
+    gates: tuple[Gate, ...] = ()
+
+
+def make_repeatable(option: Field[Any]) -> Any:
+    """Make a tuple option's flag repeatable instead of comma-separated, for items with commas."""
+    return field(default=option.default, metadata={**option.metadata, "repeatable": True})
 
 
 def import_reference(reference: str) -> Any:

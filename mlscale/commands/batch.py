@@ -14,8 +14,34 @@ from mlscale.batching.config import (
     TrainConfig,
 )
 from mlscale.commands.base import Command, TrainingReport
+from mlscale.commands.task_metrics import LANGUAGE_MODEL_METRICS, TASK_CONDITIONS
+from mlscale.core.gates.declarations import MetricSet
 from mlscale.core.report.panels import Panel
 from mlscale.core.tasks.options import make_task_defaults
+
+_PROJECTED_TIMES = ("time_1", "time_8", "time_64")
+TRAIN_METRICS = MetricSet(
+    higher=("accuracy",),
+    lower=("test_loss", *LANGUAGE_MODEL_METRICS, *_PROJECTED_TIMES),
+    neither=("steps", "mean_batch"),
+    timings=_PROJECTED_TIMES,
+    task_metrics="{metric}",
+    conditions=TASK_CONDITIONS,
+)
+PROBE_METRICS = MetricSet(
+    higher=("accuracy",),
+    lower=("test_loss",),
+    neither=("noise_scale",),
+    task_metrics="{metric}",
+    conditions=TASK_CONDITIONS,
+)
+STUDY_METRICS = MetricSet(
+    lower=("{method}/test_loss",),
+    placeholders=lambda config: {
+        "method": [*(f"fixed {size}" for size in config["fixed"]), *config["controllers"]]
+    },
+    conditions=TASK_CONDITIONS,
+)
 
 BATCH_TRAIN_COMMAND = Command(
     name="batch.train",
@@ -28,6 +54,7 @@ BATCH_TRAIN_COMMAND = Command(
     config_type=TrainConfig,
     run="mlscale.batching.training.run:run",
     summarize="mlscale.batching.terminal:summarize_train",
+    metrics=TRAIN_METRICS,
     presets=TRAIN_PRESETS,
     defaults=make_task_defaults(finetune=TRAIN_FINETUNE_DEFAULTS),
     label=lambda config: f"{config.task_label}-{config.controller}",
@@ -61,6 +88,7 @@ BATCH_PROBE_COMMAND = Command(
     config_type=ProbeConfig,
     run="mlscale.batching.probe.run:run",
     summarize="mlscale.batching.terminal:summarize_probe",
+    metrics=PROBE_METRICS,
     presets=PROBE_PRESETS,
     defaults=make_task_defaults(finetune=PROBE_FINETUNE_DEFAULTS),
     label=lambda config: config.task_label,
@@ -75,6 +103,7 @@ BATCH_STUDY_COMMAND = Command(
     config_type=StudyConfig,
     run="mlscale.batching.study.run:run",
     summarize="mlscale.batching.terminal:summarize_study",
+    metrics=STUDY_METRICS,
     presets=STUDY_PRESETS,
     defaults=make_task_defaults(finetune=STUDY_FINETUNE_DEFAULTS),
     label=lambda config: config.task_label,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, TrainingReport
+from mlscale.commands.task_metrics import LANGUAGE_MODEL_METRICS, TASK_CONDITIONS, get_task_kind
+from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
 from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
 from mlscale.core.torchrun import torchrun_world
@@ -36,6 +38,39 @@ def _select_variant(invocation: Invocation[GraphsConfig]) -> Invocation[GraphsCo
     )
 
 
+_ACCURACIES = ("accuracy", "local_accuracy")
+_LOSSES = ("test_loss", "local_test_loss", *LANGUAGE_MODEL_METRICS)
+_DIAGNOSTICS = ("disagreement", "gini", "sent_bytes_per_step")
+_BENCH_CELL = "{algorithm}/{graph}/n{replicas}/"
+TRAIN_METRICS = MetricSet(
+    higher=_ACCURACIES,
+    lower=_LOSSES,
+    neither=_DIAGNOSTICS,
+    task_metrics="{metric}",
+    conditions=TASK_CONDITIONS,
+)
+BENCH_METRICS = MetricSet(
+    higher=prefix_names(_BENCH_CELL, *_ACCURACIES),
+    lower=prefix_names(_BENCH_CELL, *_LOSSES),
+    neither=prefix_names(_BENCH_CELL, *_DIAGNOSTICS),
+    placeholders=lambda config: {
+        "algorithm": ["allreduce", *config["algorithms"]],
+        "replicas": config["n"],
+    },
+    task_metrics=_BENCH_CELL + "{metric}",
+    conditions=TASK_CONDITIONS,
+)
+REPORT_METRICS = replace(
+    BENCH_METRICS,
+    neither=(*BENCH_METRICS.neither, _BENCH_CELL + "{task_metric}"),
+    placeholders=None,
+    task_metrics="",
+    conditions={
+        "task": lambda document: get_task_kind(document["protocol"]),
+        **read_conditions("protocol", "data", "test_data", "data_dir"),
+    },
+)
+
 DECENTRAL_TRAIN_COMMAND = Command(
     name="decentral.train",
     summary="Train with decentralized SGD on a communication graph.",
@@ -43,6 +78,7 @@ DECENTRAL_TRAIN_COMMAND = Command(
     config_type=TrainConfig,
     run="mlscale.decentral.training.run:run",
     summarize="mlscale.decentral.terminal:summarize_train",
+    metrics=TRAIN_METRICS,
     presets=TRAIN_PRESETS,
     defaults=get_train_defaults,
     label=lambda config: f"{config.algorithm}-{config.graph}",
@@ -99,6 +135,7 @@ DECENTRAL_BENCH_COMMAND = Command(
     config_type=BenchConfig,
     run="mlscale.decentral.bench.run:run",
     summarize="mlscale.decentral.terminal:summarize_bench",
+    metrics=BENCH_METRICS,
     presets=BENCH_PRESETS,
     defaults=get_train_defaults,
     label=lambda config: config.task_label,
@@ -111,6 +148,7 @@ DECENTRAL_REPORT_COMMAND = Command(
     config_type=ReportConfig,
     run="mlscale.decentral.bench.stored:run",
     summarize="mlscale.decentral.terminal:summarize_bench",
+    metrics=REPORT_METRICS,
     label=lambda config: config.runs[0].name,
     policy=ALWAYS_RECOMPUTE,
 )

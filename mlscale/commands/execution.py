@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.base import Command, import_reference
+from mlscale.commands.gating import (
+    add_outcomes,
+    check_custom_task_names,
+    check_declared_names,
+    record_pending_gates,
+)
 from mlscale.commands.memory_hints import get_memory_hint
 from mlscale.commands.registry import get_command
+from mlscale.commands.task_metrics import compute_data_digest
 from mlscale.core.config import inherit_stored_values, to_dict
-from mlscale.core.errors import Interrupted, MlscaleError, UserError
+from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import record_inputs
 from mlscale.core.interrupts import defer_interrupts, exit_on_interrupt, raise_on_interrupt
 from mlscale.core.out_of_memory import translate_out_of_memory
@@ -29,6 +36,7 @@ if TYPE_CHECKING:
 
     from mlscale.commands.base import Invocation
     from mlscale.core.reporter import Reporter
+    from mlscale.core.results import RunStatus
     from mlscale.core.run_files import RunPolicy
 
 
@@ -56,10 +64,13 @@ def execute(
 ) -> FinishedRun:
     """Run a command and record its result, even if the command fails or is interrupted.
 
+    The result records the outcome of each gate. Callers pass it to `enforce_gates`.
+
     Args:
         invocation: The command and its options.
         reporter: Receives progress updates and notes.
-        on_partial_result: Called with the recorded result before an `MlscaleError` propagates.
+        on_partial_result: Called once with the result of a run that failed or was interrupted,
+            before the error propagates, even if the result could not be written.
 
     Raises:
         Interrupted: On Ctrl-C or a termination signal. The run directory can be resumed.
@@ -70,30 +81,97 @@ def execute(
         invocation = invocation.command.rewrite(invocation)
     for note in invocation.notes:
         reporter.note(note)
+    check_declared_names(invocation.command, invocation.config, invocation.gates)
     with _working_directory(invocation.working_dir):
         if invocation.command.distributed and get_torchrun_rank():
-            return _run_worker_rank(invocation.command, invocation.config)
+            return _run_worker_rank(invocation)
         check_trackers(invocation.config)
-        run = _open_run(invocation, label, reporter)
-        with raise_on_interrupt(), track_run(run):
-            return _run_and_record(invocation.command, run, on_partial_result)
+        recorder = _ResultRecorder(invocation)
+        try:
+            run = _open_run(invocation, label, reporter)
+            with raise_on_interrupt(), track_run(run):
+                _run_and_record(invocation, run, recorder)
+        except BaseException as error:
+            if recorder.finished is not None or not isinstance(error, UserError):
+                with contextlib.suppress(KeyboardInterrupt), defer_interrupts():
+                    on_partial_result(recorder.finished or recorder.record_in_memory(error))
+            raise
+    assert recorder.finished is not None  # noqa: S101
+    return recorder.finished
 
 
-def _run_and_record(
-    command: Command[Any], run: Run, on_partial_result: Callable[[FinishedRun], None]
-) -> FinishedRun:
+class _ResultRecorder:
+    """Writes a run's result, with its gates, and its training report.
+
+    Attributes:
+        finished: The result that was written last, if any.
+    """
+
+    def __init__(self, invocation: Invocation[Any]) -> None:
+        self._invocation = invocation
+        self.finished: FinishedRun | None = None
+
+    def record(self, run: Run, result: Result) -> None:
+        """Write `result.json` and then the report, so that a plotting error cannot lose results."""
+        command = self._invocation.command
+        result = add_outcomes(result, self._invocation.gates)
+        result = replace(result, data_digest=compute_data_digest(run))
+        self.finished = FinishedRun(command, run.finish(result), run.path)
+        report = command.report
+        if report is None or run.path is None:
+            return
+        from mlscale.core.report.training import write_training_report
+
+        build_sections = import_reference(report.extra_sections) if report.extra_sections else None
+        write_training_report(
+            run,
+            result,
+            panels=report.panels,
+            next_commands=report.next_commands,
+            extra_sections=build_sections(run.config, run, result) if build_sections else (),
+        )
+        # The artifact list now includes the report.
+        self.finished = FinishedRun(command, run.finish(result), run.path)
+
+    def record_failure(self, run: Run, error: BaseException) -> None:
+        """Write a partial result, unless that fails too (e.g. because the disk is full)."""
+        with contextlib.suppress(MlscaleError):
+            self.record(run, self._make_partial_result(error))
+
+    def record_in_memory(self, error: BaseException) -> FinishedRun:
+        """Return the partial result of a run whose `result.json` could not be written."""
+        command = self._invocation.command
+        result = add_outcomes(self._make_partial_result(error), self._invocation.gates)
+        return FinishedRun(command, Run(command.name, self._invocation.config).finish(result), None)
+
+    def _make_partial_result(self, error: BaseException) -> Result:
+        study = self._invocation.command.name
+        if isinstance(error, KeyboardInterrupt):
+            return Result(study=study, status="interrupted")
+        if not isinstance(error, MlscaleError):
+            return Result(study=study, status="failed", error=summarize_error(error))
+        status: RunStatus = "interrupted" if isinstance(error, Interrupted) else "failed"
+        return replace(error.partial or Result(study=study, status=status), error=error.message)
+
+
+def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultRecorder) -> None:
+    command = invocation.command
     input_recording = record_inputs(run.inputs) if run.inputs else contextlib.nullcontext()
     try:
         with (
             input_recording,
             _explain_out_of_memory(command, run.config),
             _unmask_keyboard_interrupt(),
+            _reject_early_exit(),
         ):
+            if invocation.gates and run.path is not None:
+                record_pending_gates(run.path, invocation.gates)
             if command.prepare is not None:
                 command.prepare(run.config)
+            check_custom_task_names(command, run.config, invocation.gates)
             result: Result = import_reference(command.run)(run.config, run)
-    except KeyboardInterrupt:
-        _record_failure(command, run, Result(study=command.name, status="interrupted"))
+    except KeyboardInterrupt as interrupt:
+        recorder.record_failure(run, interrupt)
         if run.path is None:
             raise Interrupted("interrupted") from None
         hint = f"resume with: {format_resume_command(run.path, to_dict(run.config))}"
@@ -102,27 +180,26 @@ def _run_and_record(
         if isinstance(error, UserError) and error.partial is None:
             run.withdraw()
             raise
-        partial = error.partial or Result(study=command.name, status="failed")
         # torchrun signals all ranks as soon as one fails, which must not interrupt this write.
         with contextlib.suppress(KeyboardInterrupt), defer_interrupts():
-            document = _record_failure(command, run, partial)
-            if document is not None:
-                on_partial_result(FinishedRun(command, document, run.path))
+            recorder.record_failure(run, error)
         raise
-    except Exception:
-        _record_failure(command, run, Result(study=command.name, status="failed"))
+    except Exception as error:
+        recorder.record_failure(run, error)
         raise
-    return FinishedRun(command, _record_result(command, run, result), run.path)
+    recorder.record(run, result)
 
 
-def _run_worker_rank(command: Command[Any], config: Any) -> FinishedRun:
-    """Take part in a distributed run whose directory and output belong to rank 0."""
+def _run_worker_rank(invocation: Invocation[Any]) -> FinishedRun:
+    """Take part in a distributed run whose directory, output and gates belong to rank 0."""
+    command, config = invocation.command, invocation.config
     run = Run(command.name, config)
     with (
         exit_on_interrupt(),
         record_inputs(),  # The input fingerprints are compared with those of rank 0.
         _explain_out_of_memory(command, config),
     ):
+        check_custom_task_names(command, config, invocation.gates)
         try:
             import_reference(command.run)(config, run)
         except KeyboardInterrupt:  # Rank 0 was interrupted, and has saved a checkpoint.
@@ -135,8 +212,8 @@ def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Ru
     command, config = invocation.command, invocation.config
     if not command.creates_run_dir and invocation.out is None:
         return Run(command.name, config, reporter=reporter)
-    replace = _get_overwritten_policy(invocation)
-    if invocation.out is not None and replace is None:
+    overwritten = _get_overwritten_policy(invocation)
+    if invocation.out is not None and overwritten is None:
         with contextlib.suppress(UserError):  # a new run, or an error that `open_run` reports
             config = inherit_stored_values(config, read_run(invocation.out).config)
     return open_run(
@@ -146,7 +223,7 @@ def _open_run(invocation: Invocation[Any], label: str, reporter: Reporter) -> Ru
         name=label,
         reporter=reporter,
         policy=command.policy,
-        replace=replace,
+        replace=overwritten,
     )
 
 
@@ -167,31 +244,15 @@ def _get_overwritten_policy(invocation: Invocation[Any]) -> RunPolicy | None:
         return invocation.command.policy
 
 
-def _record_result(command: Command[Any], run: Run, result: Result) -> dict[str, Any]:
-    """Write `result.json` and then the training report, so a plotting error cannot lose results."""
-    document = run.finish(result)
-    report = command.report
-    if report is None or run.path is None:
-        return document
-    from mlscale.core.report.training import write_training_report
-
-    build_sections = import_reference(report.extra_sections) if report.extra_sections else None
-    write_training_report(
-        run,
-        result,
-        panels=report.panels,
-        next_commands=report.next_commands,
-        extra_sections=build_sections(run.config, run, result) if build_sections else (),
-    )
-    return run.finish(result)  # The artifact list now includes the report.
-
-
-def _record_failure(command: Command[Any], run: Run, partial: Result) -> dict[str, Any] | None:
-    """Write a partial result, or return None if that fails too (e.g. because the disk is full)."""
+@contextlib.contextmanager
+def _reject_early_exit() -> Iterator[None]:
+    """Treat `sys.exit(0)` in the user's code as a failure, because no gate has been evaluated."""
     try:
-        return _record_result(command, run, partial)
-    except MlscaleError:
-        return None
+        yield
+    except SystemExit as error:
+        if error.code:
+            raise
+        raise WorkFailed("sys.exit() was called before the run finished") from error
 
 
 @contextlib.contextmanager

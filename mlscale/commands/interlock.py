@@ -6,7 +6,9 @@ import contextlib
 from dataclasses import replace
 
 from mlscale.commands.base import Command, Invocation
+from mlscale.commands.task_metrics import TASK_CONDITIONS
 from mlscale.core.errors import UserError
+from mlscale.core.gates.declarations import MetricSet
 from mlscale.core.stored_runs import read_run
 from mlscale.core.tasks.options import make_task_defaults
 from mlscale.interlock.config import (
@@ -35,6 +37,17 @@ def _keep_stored_strategies(invocation: Invocation[BenchConfig]) -> Invocation[B
     return invocation
 
 
+TRAIN_METRICS = MetricSet(
+    higher=("accuracy",), lower=("test_loss",), task_metrics="{metric}", conditions=TASK_CONDITIONS
+)
+BENCH_METRICS = MetricSet(
+    higher=("{strategy}/accuracy",),
+    lower=("{strategy}/test_loss",),
+    placeholders=lambda config: {"strategy": config["strategies"]},
+    task_metrics="{strategy}/{metric}",
+    conditions=TASK_CONDITIONS,
+)
+
 INTERLOCK_TRAIN_COMMAND = Command(
     name="interlock.train",
     summary="Train a network that is partitioned into pipeline stages.",
@@ -45,6 +58,7 @@ INTERLOCK_TRAIN_COMMAND = Command(
     config_type=TrainConfig,
     run="mlscale.interlock.training.run:run",
     summarize="mlscale.interlock.terminal:summarize_train",
+    metrics=TRAIN_METRICS,
     presets=TRAIN_PRESETS,
     defaults=make_task_defaults(finetune=FINETUNING_DEFAULTS | {"lr": 5e-5}),
     label=lambda config: f"{config.task_label}-{config.strategy}",
@@ -57,6 +71,7 @@ INTERLOCK_BENCH_COMMAND = Command(
     config_type=BenchConfig,
     run="mlscale.interlock.bench.run:run",
     summarize="mlscale.interlock.terminal:summarize_bench",
+    metrics=BENCH_METRICS,
     presets=BENCH_PRESETS,
     defaults=make_task_defaults(finetune=FINETUNING_DEFAULTS | {"lrs": (2e-5, 5e-5), "seeds": 3}),
     label=lambda config: f"{config.task_label}-{config.stages}",

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class _Option(NamedTuple):
     key: str
     annotation: Any
-    is_argument: bool
+    keeps_commas: bool
 
 
 def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
@@ -37,13 +37,13 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
         if keyword not in known_options:
             listing = f"see `mlscale {command.name.replace('.', ' ')} --help`"
             raise make_unknown_name_error("option", keyword, known_options, listing=listing)
-        key, annotation, is_argument = known_options[keyword]
+        key, annotation, keeps_commas = known_options[keyword]
         if key in options:
             raise UserError(f"{keyword_by_key[key]} and {keyword} set the same option")
         if dataclasses.is_dataclass(annotation):
             raise UserError(f"{keyword} must be a dictionary of options, got {value!r}")
-        if is_argument and isinstance(value, str) and get_tuple_item_type(annotation):
-            value = [value]  # As on the command line, positional arguments are not split at commas.
+        if keeps_commas and isinstance(value, str) and get_tuple_item_type(annotation):
+            value = [value]  # As on the command line, this option is not split at commas.
         keyword_by_key[key] = keyword
         options[key] = _convert_value(value, annotation, keyword)
     return options
@@ -55,7 +55,8 @@ def _iter_options(config_type: Any, prefix: str = "") -> Iterator[tuple[str, _Op
         key, annotation = prefix + field.name, get_field_types(config_type)[field.name]
         if dataclasses.is_dataclass(unwrap_optional(annotation)):
             yield from _iter_options(unwrap_optional(annotation), f"{key}.")
-        option = _Option(key, annotation, bool(field.metadata.get("argument")))
+        keeps_commas = field.metadata.get("argument") or field.metadata.get("repeatable")
+        option = _Option(key, annotation, bool(keeps_commas))
         yield key, option
         if cli_name := field.metadata.get("cli_name"):
             yield cli_name.replace("-", "_"), option

@@ -13,6 +13,7 @@ from mlscale.commands.state_files import (
     TOKENIZER_FILES,
     in_directory,
 )
+from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
 from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
 from mlscale.pretrain.finetune.config import FINETUNE_PRESETS, FinetuneConfig
@@ -54,6 +55,51 @@ def _select_variant(invocation: Invocation[StudyConfig]) -> Invocation[StudyConf
     )
 
 
+_ACCURACIES = ("validation_words_right", "accuracy")
+_LOSSES = ("validation_loss", "validation_perplexity", "validation_nll_per_char", "loss")
+_SPEEDS = ("tokens_per_s", "flops_utilisation")
+RUN_METRICS = MetricSet(
+    higher=(*_ACCURACIES, *_SPEEDS),
+    lower=_LOSSES,
+    neither=(
+        "tokens",
+        "chars",
+        *prefix_names("initial_", *_ACCURACIES, *_LOSSES, "tokens", "chars"),
+    ),
+    timings=_SPEEDS,
+    conditions={
+        "corpus": "protocol.corpus",
+        **read_conditions("config", "validation", "validation_chars", "mask_frac"),
+    },
+)
+FINETUNE_METRICS = MetricSet(
+    higher=prefix_names(
+        "{model}/",
+        *("accuracy", "macro_f1", "micro_f1", "exact_match", "f1", "matthews"),
+        *("spearman", "pearson", "span_f1", "span_precision", "span_recall"),
+    ),
+    placeholders=lambda config: {"model": ["trained", *config["floors"]]},
+    conditions={
+        **read_conditions("protocol", "data", "kind", "measured_on"),
+        "stratify": "config.stratify",
+    },
+)
+PREDICT_METRICS = MetricSet(neither=("texts",), conditions={"texts": "config.texts"})
+_STUDY_CELL = "{scale}/{tokenizer}/{boundary}/"
+STUDY_METRICS = MetricSet(
+    higher=prefix_names(_STUDY_CELL, "{task}/trained", "{task}/random-start"),
+    lower=(_STUDY_CELL + "validation_nll_per_char",),
+    placeholders=lambda config: {"scale": config["scales"], "boundary": config["boundaries"]},
+    conditions={
+        "corpus": "protocol.data",
+        "tasks": lambda document: {
+            name: task["data"] for name, task in document["protocol"]["tasks"].items()
+        },
+        **read_conditions("config", "kind", "stratify"),
+    },
+)
+STUDY_PLAN_METRICS = MetricSet(lower=("hours",), neither=("chars", "trainings"))
+
 PRETRAIN_RUN_COMMAND = Command(
     name="pretrain.run",
     summary="Pretrain an encoder with masked language modeling.",
@@ -65,6 +111,7 @@ PRETRAIN_RUN_COMMAND = Command(
     config_type=RunConfig,
     run="mlscale.pretrain.training.run:run",
     summarize="mlscale.pretrain.terminal:summarize_run",
+    metrics=RUN_METRICS,
     presets=PRETRAIN_PRESETS,
     defaults=get_run_defaults,
     label=_label_pretraining_run,
@@ -100,6 +147,7 @@ PRETRAIN_FINETUNE_COMMAND = Command(
     config_type=FinetuneConfig,
     run="mlscale.pretrain.finetune.run:run",
     summarize="mlscale.pretrain.terminal:summarize_finetune",
+    metrics=FINETUNE_METRICS,
     presets=FINETUNE_PRESETS,
     label=lambda config: Path(config.task).stem,
     policy=RunPolicy(
@@ -128,6 +176,7 @@ PRETRAIN_PREDICT_COMMAND = Command(
     config_type=PredictConfig,
     run="mlscale.pretrain.predict.run:run",
     summarize="mlscale.pretrain.terminal:summarize_predict",
+    metrics=PREDICT_METRICS,
     details="--out names the predictions file, e.g. labels.csv or labels.jsonl.",
     rewrite=_resolve_output_file,
     creates_run_dir=False,
@@ -140,6 +189,7 @@ PRETRAIN_STUDY_COMMAND = Command(
     config_type=StudyConfig,
     run="mlscale.pretrain.study.run:run",
     summarize="mlscale.pretrain.terminal:summarize_study",
+    metrics=STUDY_METRICS,
     presets=STUDY_PRESETS,
     label=lambda config: "-".join(config.scales),
     rewrite=_select_variant,
@@ -161,6 +211,7 @@ PRETRAIN_STUDY_PLAN_COMMAND = replace(
     name="pretrain.study_plan",
     run="mlscale.pretrain.study.plan:run",
     summarize="mlscale.pretrain.terminal:summarize_plan",
+    metrics=STUDY_PLAN_METRICS,
     creates_run_dir=False,
     policy=RunPolicy(),
     hidden=True,

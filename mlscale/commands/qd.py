@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from mlscale.commands.base import Command, Invocation
+from mlscale.core.gates.declarations import MetricSet, read_conditions
 from mlscale.core.trust import is_untrusted_reference
 from mlscale.rl.qd.config import (
     RUN_PRESETS,
@@ -24,6 +25,19 @@ def _trust_named_task(invocation: Invocation[RunConfig]) -> Invocation[RunConfig
     return invocation
 
 
+RUN_METRICS = MetricSet(
+    higher=("qd_score", "coverage", "max_fitness"),
+    conditions={
+        **read_conditions("protocol", "task", "offset", "descriptors"),
+        **read_conditions("config", "cells", "genes", "gene_bounds"),
+    },
+)
+STUDY_METRICS = MetricSet(
+    higher=("batch_{size}/qd_score",),
+    placeholders=lambda config: {"size": config["batches"]},
+    conditions=read_conditions("protocol", "task", "cells"),
+)
+
 QD_RUN_COMMAND = Command(
     name="qd.run",
     summary="Run a quality-diversity search and plot the archive.",
@@ -31,6 +45,7 @@ QD_RUN_COMMAND = Command(
     config_type=RunConfig,
     run="mlscale.rl.qd.run:run",
     summarize="mlscale.rl.qd.terminal:summarize_run",
+    metrics=RUN_METRICS,
     presets=RUN_PRESETS,
     default_preset=select_default_preset,
     label=lambda config: config.task,
@@ -43,6 +58,7 @@ QD_STUDY_COMMAND = Command(
     config_type=StudyConfig,
     run="mlscale.rl.qd.study.run:run",
     summarize="mlscale.rl.qd.terminal:summarize_study",
+    metrics=STUDY_METRICS,
     presets=STUDY_PRESETS,
     label=lambda config: "batches",
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
 from mlscale.commands.state_files import (
@@ -10,12 +11,17 @@ from mlscale.commands.state_files import (
     MODEL_FILES,
     in_directory,
 )
+from mlscale.core.config import from_dict
+from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
 from mlscale.core.run_files import RunPolicy
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
 from mlscale.quant.recipe.config import PRESETS as RECIPE_PRESETS
 from mlscale.quant.recipe.config import RecipeConfig
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 
 def _select_variant(invocation: Invocation[RecipeConfig]) -> Invocation[RecipeConfig]:
@@ -27,6 +33,60 @@ def _select_variant(invocation: Invocation[RecipeConfig]) -> Invocation[RecipeCo
     )
 
 
+def _identify_data(source: Mapping[str, Any]) -> Any:
+    """Identify generated tokens by their kind, because they change with the seed and the model."""
+    return source["name"] if source["name"] in ("random tokens", "sampled tokens") else source
+
+
+def _list_recipes(values: Mapping[str, Any]) -> dict[str, list[str]]:
+    from mlscale.quant.recipe.conditions import make_conditions
+
+    config = from_dict(RecipeConfig, values, where="config.json")
+    return {"recipe": [condition.label for condition in make_conditions(config)]}
+
+
+PROBE_METRICS = MetricSet(
+    higher=("top1", "hidden_sqnr", "mean_sqnr", "worst_sqnr", "worst_weight_sqnr", "coverage"),
+    lower=("kl", "perplexity_change", "score_error"),
+    conditions={
+        "data": lambda document: _identify_data(document["protocol"]["text"]),
+        "scheme": "protocol.judged",
+        "length": "config.length",
+    },
+)
+QUANTIZE_METRICS = MetricSet(
+    higher=("top1", "hidden_sqnr_db", "task_accuracy", "task_accuracy_change"),
+    lower=(
+        *("bytes", "kl", "perplexity_change", "score_error", "box_error"),
+        *("task_perplexity", "task_perplexity_change"),
+    ),
+    neither=("bytes_before",),
+    conditions={
+        "data": lambda document: _identify_data(document["protocol"]["compared_on"]["text"]),
+        "task": "tables.task.source",
+        "length": "config.length",
+    },
+)
+DIFF_METRICS = MetricSet(
+    higher=("mean_sqnr_change", "least_sqnr_change"),
+    lower=("relative_change",),
+    neither=("same", "changed", "added", "removed", "reshaped"),
+    conditions=read_conditions("protocol", "compared", "judged"),
+)
+RECIPE_METRICS = MetricSet(
+    lower=prefix_names("{recipe}/", "loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl"),
+    placeholders=_list_recipes,
+    conditions={
+        "data": "protocol.data",
+        **read_conditions("config", "tokenizer", "length", "validation_sequences"),
+    },
+)
+RECIPE_PLAN_METRICS = MetricSet(
+    lower=("flops_per_training", "flops", "device_days", "memory_{dtype}"),
+    neither=("parameters", "tokens", "tokens_per_parameter", "trainings", "sum_of_learning_rates"),
+    placeholders=lambda config: {"dtype": config["formats"]},
+)
+
 QUANT_PROBE_COMMAND = Command(
     name="quant.probe",
     summary="Find activation outliers and the layers most sensitive to int8.",
@@ -37,6 +97,7 @@ QUANT_PROBE_COMMAND = Command(
     config_type=ProbeConfig,
     run="mlscale.quant.probe.run:run",
     summarize="mlscale.quant.probe.terminal:summarize_probe",
+    metrics=PROBE_METRICS,
     presets=PROBE_PRESETS,
     label=lambda config: config.ckpt.name,
 )
@@ -50,6 +111,7 @@ QUANT_QUANTIZE_COMMAND = Command(
     config_type=QuantizeConfig,
     run="mlscale.quant.quantize.run:run",
     summarize="mlscale.quant.terminal:summarize_quantize",
+    metrics=QUANTIZE_METRICS,
     presets=QUANTIZE_PRESETS,
     label=lambda config: f"{config.ckpt.name}-{config.scheme}",
     policy=ALWAYS_RECOMPUTE,
@@ -61,6 +123,7 @@ QUANT_DIFF_COMMAND = Command(
     config_type=DiffConfig,
     run="mlscale.quant.diff.run:run",
     summarize="mlscale.quant.terminal:summarize_diff",
+    metrics=DIFF_METRICS,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -71,6 +134,7 @@ QUANT_RECIPE_COMMAND = Command(
     config_type=RecipeConfig,
     run="mlscale.quant.recipe.run:run",
     summarize="mlscale.quant.recipe.terminal:summarize_recipe",
+    metrics=RECIPE_METRICS,
     presets=RECIPE_PRESETS,
     label=lambda config: config.grid,
     rewrite=_select_variant,
@@ -88,6 +152,7 @@ QUANT_RECIPE_PLAN_COMMAND = replace(
     name="quant.recipe_plan",
     run="mlscale.quant.recipe.plan:run",
     summarize="mlscale.quant.recipe.terminal:summarize_plan",
+    metrics=RECIPE_PLAN_METRICS,
     creates_run_dir=False,
     policy=RunPolicy(),
     hidden=True,

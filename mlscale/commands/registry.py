@@ -21,7 +21,7 @@ GROUP_SUMMARIES = {
     "quant": "Analyze activation outliers and quantize models.",
     "tokenize": "Train and evaluate tokenizers with or without word boundaries.",
     "pretrain": "Pretrain and fine-tune encoders with or without word boundaries.",
-    "runs": "List, show, compare and resume runs.",
+    "runs": "List, show, check, compare and resume runs.",
     "doctor": "Check the installation and suggest fixes.",
 }
 """One-line summary of each group. The keys are the names of modules in this package."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, TrainingReport
+from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
 from mlscale.core.report.panels import Panel
 from mlscale.rl.dqn.config import (
     EvalConfig,
@@ -12,6 +13,39 @@ from mlscale.rl.dqn.config import (
     WatchConfig,
 )
 from mlscale.rl.dqn.presets import EXPLORE_PRESETS, STUDY_PRESETS, TRAIN_PRESETS
+
+_ENV_CONDITIONS = {
+    **read_conditions("protocol", "env", "env_kwargs"),
+    **read_conditions("config", "success_return", "max_episode_steps"),
+}
+TRAIN_METRICS = MetricSet(
+    higher=("mean_return", "final_return", "best_return", "successes"),
+    lower=("first_success_step",),
+    neither=("episodes",),
+    conditions=_ENV_CONDITIONS,
+)
+EVAL_METRICS = MetricSet(
+    higher=("mean_return", "best_return", "successes"),
+    neither=("std_return", "mean_length"),
+    counts=("successes",),
+    conditions={**_ENV_CONDITIONS, "epsilon": "config.epsilon"},
+)
+WATCH_METRICS = MetricSet(
+    higher=("mean_return",),
+    neither=("mean_length",),
+    conditions={**_ENV_CONDITIONS, "max_steps": "config.max_steps"},
+)
+EXPLORE_METRICS = MetricSet(
+    higher=("{policy}/goals",),
+    placeholders=lambda config: {"policy": config["policies"]},
+    conditions={**_ENV_CONDITIONS, "episodes": "config.episodes"},
+)
+STUDY_METRICS = MetricSet(
+    higher=prefix_names("{agent}/", "successes", "auc", "final_return"),
+    lower=("{agent}/first_success_step",),
+    placeholders=lambda config: {"agent": config["agents"]},
+    conditions=_ENV_CONDITIONS,
+)
 
 RL_TRAIN_COMMAND = Command(
     name="rl.train",
@@ -23,6 +57,7 @@ RL_TRAIN_COMMAND = Command(
     config_type=TrainConfig,
     run="mlscale.rl.dqn.train:run",
     summarize="mlscale.rl.dqn.terminal:summarize_train",
+    metrics=TRAIN_METRICS,
     presets=TRAIN_PRESETS,
     label=lambda config: f"{config.agent}-{config.env}",
     report=TrainingReport(
@@ -43,6 +78,7 @@ RL_EVAL_COMMAND = Command(
     config_type=EvalConfig,
     run="mlscale.rl.dqn.evaluate:run",
     summarize="mlscale.rl.dqn.terminal:summarize_eval",
+    metrics=EVAL_METRICS,
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -53,6 +89,7 @@ RL_WATCH_COMMAND = Command(
     config_type=WatchConfig,
     run="mlscale.rl.dqn.watch:run",
     summarize="mlscale.rl.dqn.terminal:summarize_watch",
+    metrics=WATCH_METRICS,
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -63,6 +100,7 @@ RL_EXPLORE_COMMAND = Command(
     config_type=ExplorationConfig,
     run="mlscale.rl.dqn.explore:run",
     summarize="mlscale.rl.dqn.terminal:summarize_explore",
+    metrics=EXPLORE_METRICS,
     presets=EXPLORE_PRESETS,
     label=lambda config: config.env,
 )
@@ -73,6 +111,7 @@ RL_STUDY_COMMAND = Command(
     config_type=StudyConfig,
     run="mlscale.rl.dqn.study.run:run",
     summarize="mlscale.rl.dqn.terminal:summarize_study",
+    metrics=STUDY_METRICS,
     presets=STUDY_PRESETS,
     label=lambda config: config.env,
 )

@@ -1,4 +1,4 @@
-"""`mlscale runs`: list, show, compare and resume runs."""
+"""`mlscale runs`: list, show, check, compare and resume runs."""
 
 from __future__ import annotations
 
@@ -6,20 +6,25 @@ import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
+from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, import_reference
+from mlscale.commands.check import RUNS_CHECK_COMMAND, format_setting
 from mlscale.commands.registry import get_command
-from mlscale.core.config import SeededConfig, from_dict, opt, validate_fields
+from mlscale.core.config import SeededConfig, fill_missing_defaults, from_dict, opt, validate_fields
 from mlscale.core.errors import UserError
-from mlscale.core.report.numbers import MISSING_VALUE_TEXT
+from mlscale.core.gates.comparability import find_mismatches
+from mlscale.core.gates.report import format_change, format_ci, format_value, summarize_gates
+from mlscale.core.gates.thresholds import get_stored_gates
+from mlscale.core.report.units import format_unit
 from mlscale.core.results import Result
 from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.stored_runs import DEFAULT_RUNS_DIR, list_runs, read_run
-from mlscale.core.summary import StyledText, plain_table, short_table
+from mlscale.core.stored_runs import DEFAULT_RUNS_DIR, list_runs, read_result, read_run
+from mlscale.core.summary import StyledText, named_table, plain_table
 from mlscale.core.trust import TRUST_FIELD, check_run_trust
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from mlscale.core.gates.declarations import MetricSet
     from mlscale.core.runs import Run
     from mlscale.core.stored_runs import StoredRun
     from mlscale.core.summary import Document, SummaryBlock
@@ -128,34 +133,129 @@ def summarize_list(document: Document) -> Iterator[SummaryBlock]:
     yield StyledText("\n".join(lines), wrap=False)
 
 
+def summarize_run_markdown(document: Document) -> Iterator[SummaryBlock]:
+    """Yield the status, metrics, gates and notes of any result, with the names that gates use."""
+    yield f"status: {format_setting(document['status'])}"
+    if document.get("error"):
+        yield f"error: {format_setting(document['error'])}"
+    if document["metrics"]:
+        table = plain_table(
+            "metric", "value", "95% CI", "n", "unit", right=("value", "95% CI", "n")
+        )
+        for name, metric in document["metrics"].items():
+            numbers = format_value(metric["value"]), format_ci(metric["ci95"]), str(metric["n"])
+            table.add_row(
+                format_setting(name), *numbers, format_setting(format_unit(metric["unit"]))
+            )
+        yield table
+    elif document["status"] == "complete":
+        yield from import_reference(get_command(document["study"]).summarize)(document)
+    if document.get("gates"):
+        yield from summarize_gates(document["gates"])
+    yield from (f"Note: {format_setting(note)}" for note in document["notes"])
+
+
 def run_compare(config: CompareConfig, run: Run) -> Result:
     """Compare the settings and metrics of several runs, and write a report with their curves."""
     from mlscale.core.report.compared_runs import compare_runs
 
-    return compare_runs(run, config.runs, config.over)
+    reference, *others = (read_result(read_run(path).path) for path in config.runs)
+    differences = []
+    for number, document in enumerate(others, start=2):
+        metric_set = _get_shared_metric_set(document, reference, number, run)
+        for name, metric in document["metrics"].items():
+            value, before = metric["value"], reference["metrics"].get(name, {}).get("value")
+            if value is None or before is None:
+                continue
+            direction = metric_set.get_direction(name) if metric_set else "neither"
+            is_count = metric_set is not None and name in metric_set.counts
+            verdict = "better" if (value > before) == (direction == "higher") else "worse"
+            if is_count and metric.get("n") != reference["metrics"][name].get("n"):
+                verdict = ""
+            differences.append(
+                {
+                    "metric": name,
+                    "run": number,
+                    "change": value - before,
+                    "relative_change": (value - before) / abs(before) if before else None,
+                    "verdict": verdict if direction != "neither" and value != before else "",
+                }
+            )
+    return compare_runs(run, config.runs, config.over, differences)
 
 
-def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
-    """Yield the differing settings and the metrics, with one column per run."""
-    from mlscale.core.report.compared_runs import COMPARISON_TITLES, build_comparison_table
-
-    rows = document["tables"]["runs"]
-    for number, row in enumerate(rows, start=1):
-        yield f"run {number}: {escape_control_chars(row['path'])} ({row['study']}, {row['status']})"
-    shortened_rows = [
-        row | {"settings": {key: _format_setting(value) for key, value in row["settings"].items()}}
-        for row in rows
+def _get_shared_metric_set(
+    document: Document, reference: Document, number: int, run: Run
+) -> MetricSet | None:
+    """Return the declared metrics of two comparable results. Otherwise, note why they are not."""
+    if document["study"] != reference["study"]:
+        run.note(f"run {number} and run 1 come from different commands")
+        return None
+    try:
+        command = get_command(document["study"])
+    except UserError:  # The runs were stored by another version.
+        return None
+    if command.metrics is None or {document["status"], reference["status"]} != {"complete"}:
+        return None
+    filled = [
+        result | {"config": fill_missing_defaults(command.config_type, result["config"])}
+        for result in (document, reference)
     ]
-    for part in COMPARISON_TITLES:
-        table = build_comparison_table(shortened_rows, part)
+    if mismatches := find_mismatches(command.metrics, *filled):
+        run.note(
+            f"run {number} is not comparable with run 1 as its baseline: {'; '.join(mismatches)}"
+        )
+        return None
+    return command.metrics
+
+
+def summarize_compare(
+    document: Document, max_setting_width: int | None = MAX_SETTING_WIDTH
+) -> Iterator[SummaryBlock]:
+    """Yield the differing settings and the metrics, with one column per run, and their changes."""
+    rows = document["tables"]["runs"]
+    headers = [f"run {number}" for number in range(1, len(rows) + 1)]
+    for header, row in zip(headers, rows, strict=True):
+        path, study, status = (format_setting(row[key]) for key in ("path", "study", "status"))
+        yield f"{header}: {path} ({study}, {status})"
+    settings = [
+        [
+            name,
+            *(_shorten(format_setting(row["settings"][name]), max_setting_width) for row in rows),
+        ]
+        for name in rows[0]["settings"]
+    ]
+    values = {
+        name: [name, *(format_value(row["metrics"].get(name)) for row in rows)]
+        for name in dict.fromkeys(name for row in rows for name in row["metrics"])
+    }
+    changes = []
+    for difference in document["tables"].get("differences", ()):
+        name, index = difference["metric"], difference["run"] - 1
+        change = format_change(rows[index]["metrics"][name], rows[0]["metrics"][name])
+        changes.append([name, headers[index], change, difference["verdict"]])
+    tables = [named_table(["setting", *headers], settings, text_columns=headers)]
+    if len(rows) == 2 and changes:
+        by_name = {name: cells for name, _, *cells in changes}
+        merged = [[*cells, *by_name.get(name, ("-", ""))] for name, cells in values.items()]
+        tables.append(named_table(["metric", *headers, "change", ""], merged))
+    else:
+        tables.append(named_table(["metric", *headers], list(values.values())))
+        tables.append(named_table(["metric", "run", "change from run 1", ""], changes))
+    for table in tables:
         if table.rows:
             yield ""
-            yield short_table(table)
+            yield table
 
 
-def _format_setting(value: Any) -> str:
-    text = MISSING_VALUE_TEXT if value is None else escape_control_chars(str(value))
-    return text if len(text) <= MAX_SETTING_WIDTH else f"...{text[3 - MAX_SETTING_WIDTH :]}"
+def summarize_compare_markdown(document: Document) -> Iterator[SummaryBlock]:
+    """Yield the comparison with complete settings, and the notes."""
+    yield from summarize_compare(document, max_setting_width=None)
+    yield from (f"Note: {format_setting(note)}" for note in document["notes"])
+
+
+def _shorten(text: str, width: int | None) -> str:
+    return text if width is None or len(text) <= width else f"...{text[3 - width :]}"
 
 
 def _restore_invocation(invocation: Invocation[ResumeConfig]) -> Invocation[Any]:
@@ -179,7 +279,8 @@ def _restore_invocation(invocation: Invocation[ResumeConfig]) -> Invocation[Any]
         raise UserError("a run can only be resumed in its own directory", "omit --out")
     working_dir = _get_original_working_dir(stored)
     out = stored.path if working_dir is None else stored.path.resolve()
-    return Invocation(command=command, config=config, out=out, working_dir=working_dir)
+    gates = invocation.gates or (get_stored_gates(stored.result) if command.metrics else ())
+    return Invocation(command=command, config=config, out=out, working_dir=working_dir, gates=gates)
 
 
 def _get_original_working_dir(stored: StoredRun) -> Path | None:
@@ -207,22 +308,33 @@ RUNS_SHOW_COMMAND = Command(
     details="With --json, print the run's result.json.",
     examples=("mlscale runs show runs/cartpole --json",),
     config_type=ShowConfig,
+    markdown="mlscale.commands.runs:summarize_run_markdown",
 )
 RUNS_COMPARE_COMMAND = Command(
     name="runs.compare",
     summary="Compare the settings, metrics and curves of several runs.",
+    details="Changes are relative to the first run. To fail on a regression, use `runs check`.",
     examples=("mlscale runs compare runs/ring runs/exp",),
     config_type=CompareConfig,
     run="mlscale.commands.runs:run_compare",
     summarize="mlscale.commands.runs:summarize_compare",
+    markdown="mlscale.commands.runs:summarize_compare_markdown",
     policy=ALWAYS_RECOMPUTE,
 )
 RUNS_RESUME_COMMAND = Command(
     name="runs.resume",
     summary="Resume a run that was interrupted, was killed or failed.",
+    details="The run keeps its quality gates, unless --require gives others.",
     examples=("mlscale runs resume runs/cartpole",),
     config_type=ResumeConfig,
     rewrite=_restore_invocation,
+    forwards_gates=True,
 )
 
-GROUP_COMMANDS = (RUNS_LIST_COMMAND, RUNS_SHOW_COMMAND, RUNS_COMPARE_COMMAND, RUNS_RESUME_COMMAND)
+GROUP_COMMANDS = (
+    RUNS_LIST_COMMAND,
+    RUNS_SHOW_COMMAND,
+    RUNS_CHECK_COMMAND,
+    RUNS_COMPARE_COMMAND,
+    RUNS_RESUME_COMMAND,
+)

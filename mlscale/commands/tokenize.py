@@ -8,6 +8,7 @@ from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
 from mlscale.commands.state_files import (
     TOKEN_ID_FILES,
 )
+from mlscale.core.gates.declarations import MetricSet, read_conditions
 from mlscale.core.run_files import RunPolicy
 from mlscale.tokenize.compare.config import COMPARE_PRESETS, CompareConfig
 from mlscale.tokenize.encoding.config import EncodeConfig, resolve_output_path
@@ -26,6 +27,27 @@ def _get_train_label(config: TrainConfig) -> str:
     return f"{'-'.join(config.model)}-{'-'.join(config.spaces)}-{config.vocab_size}"
 
 
+_TEXT_CONDITIONS = read_conditions("protocol", "text", "golds")
+TRAIN_METRICS = MetricSet(
+    neither=("corpus_bytes", "corpus_words"), conditions={"corpus": "protocol.corpus"}
+)
+EVAL_METRICS = MetricSet(
+    higher=("{tokenizer}.{gold}.f1",),
+    lower=("{tokenizer}.{spaces}.fertility",),
+    conditions=_TEXT_CONDITIONS,
+)
+COMPARE_METRICS = MetricSet(
+    neither=("{model}.{size}.{gold}.f1_change",),
+    placeholders=lambda config: {"model": config["models"]},
+    conditions=_TEXT_CONDITIONS,
+)
+EXPORT_METRICS = MetricSet(neither=("pieces",))
+ENCODE_METRICS = MetricSet(
+    lower=("tokens", "unknown_tokens"),
+    neither=("documents", "words", "text_bytes"),
+    conditions={"text": "protocol.text_sha256"},
+)
+
 TOKENIZE_TRAIN_COMMAND = Command(
     name="tokenize.train",
     summary="Train BPE, WordPiece or Unigram tokenizers on a corpus.",
@@ -33,6 +55,7 @@ TOKENIZE_TRAIN_COMMAND = Command(
     config_type=TrainConfig,
     run="mlscale.tokenize.train.run:run",
     summarize="mlscale.tokenize.terminal:summarize_train",
+    metrics=TRAIN_METRICS,
     presets=TRAIN_PRESETS,
     label=_get_train_label,
 )
@@ -43,6 +66,7 @@ TOKENIZE_EVAL_COMMAND = Command(
     config_type=EvalConfig,
     run="mlscale.tokenize.evaluation.run:run",
     summarize="mlscale.tokenize.terminal:summarize_eval",
+    metrics=EVAL_METRICS,
     label=lambda config: config.tokenizers[0].name,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
@@ -54,6 +78,7 @@ TOKENIZE_COMPARE_COMMAND = Command(
     config_type=CompareConfig,
     run="mlscale.tokenize.compare.run:run",
     summarize="mlscale.tokenize.terminal:summarize_compare",
+    metrics=COMPARE_METRICS,
     presets=COMPARE_PRESETS,
     label=lambda config: "-".join(config.models),
 )
@@ -64,6 +89,7 @@ TOKENIZE_EXPORT_COMMAND = Command(
     config_type=ExportConfig,
     run="mlscale.tokenize.tokenizer.export:run",
     summarize="mlscale.tokenize.terminal:summarize_export",
+    metrics=EXPORT_METRICS,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -74,6 +100,7 @@ TOKENIZE_ENCODE_COMMAND = Command(
     config_type=EncodeConfig,
     run="mlscale.tokenize.encoding.run:run",
     summarize="mlscale.tokenize.terminal:summarize_encode",
+    metrics=ENCODE_METRICS,
     details="--out may name the output file itself, e.g. ids.bin or ids.parquet.",
     label=lambda config: config.tokenizer.name,
     rewrite=_resolve_output_file,

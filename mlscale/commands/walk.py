@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command
+from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
 from mlscale.core.run_files import RunPolicy
 from mlscale.rl.walk.config import EvalConfig, ExportConfig, StudyConfig, TrainConfig, WatchConfig
 from mlscale.rl.walk.presets import STUDY_PRESETS, TRAIN_PRESETS, select_default_preset
@@ -15,6 +18,34 @@ def _get_train_label(config: TrainConfig) -> str:
     return f"{label}-slopes" if config.slopes else label
 
 
+_TERRAIN_SUCCESSES = prefix_names(
+    "success_", "stairs_up", "stairs_down", "rough", "obstacles", "slope"
+)
+TRAIN_METRICS = MetricSet(
+    higher=("tracking", "slope_level", "terrain_level", *_TERRAIN_SUCCESSES),
+    lower=("fell",),
+    neither=("speed_at_0.5", "foot_clearance"),
+    conditions={
+        "robot": lambda document: Path(document["config"]["robot"] or "built-in").name,
+        **read_conditions("config", "commands", "terrain", "slopes", "ground.max_step_height"),
+    },
+)
+EVAL_METRICS = MetricSet(
+    higher=("tracking", "steepest_up", "steepest_down", *_TERRAIN_SUCCESSES),
+    lower=("fell", "foot_slip", "cost_of_transport"),
+    neither=("speed", "foot_clearance", "base_height"),
+    conditions=read_conditions("config", "speed", "terrain", "step_heights"),
+)
+WATCH_METRICS = MetricSet(
+    lower=("fell",),
+    conditions=read_conditions("protocol", "slope_degrees", "terrain", "step_height_m"),
+)
+STUDY_METRICS = MetricSet(
+    higher=("{num_envs}x{steps}/tracking",),
+    placeholders=lambda config: {"num_envs": config["split"]},
+    conditions={"commands": "config.commands"},
+)
+
 WALK_TRAIN_COMMAND = Command(
     name="walk.train",
     summary="Train a locomotion policy with PPO.",
@@ -25,6 +56,7 @@ WALK_TRAIN_COMMAND = Command(
     config_type=TrainConfig,
     run="mlscale.rl.walk.train:run",
     summarize="mlscale.rl.walk.terminal:summarize_train",
+    metrics=TRAIN_METRICS,
     presets=TRAIN_PRESETS,
     default_preset=select_default_preset,
     label=_get_train_label,
@@ -37,6 +69,7 @@ WALK_EVAL_COMMAND = Command(
     config_type=EvalConfig,
     run="mlscale.rl.walk.evaluate:run",
     summarize="mlscale.rl.walk.terminal:summarize_eval",
+    metrics=EVAL_METRICS,
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -47,6 +80,7 @@ WALK_WATCH_COMMAND = Command(
     config_type=WatchConfig,
     run="mlscale.rl.walk.watch:run",
     summarize="mlscale.rl.walk.terminal:summarize_watch",
+    metrics=WATCH_METRICS,
     label=lambda config: config.run.name,
     policy=ALWAYS_RECOMPUTE,
 )
@@ -67,6 +101,7 @@ WALK_STUDY_COMMAND = Command(
     config_type=StudyConfig,
     run="mlscale.rl.walk.study.run:run",
     summarize="mlscale.rl.walk.terminal:summarize_study",
+    metrics=STUDY_METRICS,
     presets=STUDY_PRESETS,
     label=lambda config: f"batch{config.batch}",
 )

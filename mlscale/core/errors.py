@@ -53,8 +53,14 @@ class DivergenceError(WorkFailed):
     """Training produced a NaN or infinite loss or gradient (exit code 1)."""
 
 
+class GateFailed(MlscaleError):
+    """The run finished, but its result failed a quality gate (exit code 3)."""
+
+    exit_code = 3
+
+
 class Interrupted(MlscaleError):
-    """The user interrupted the run with Ctrl-C. Completed work is saved (exit code 130)."""
+    """Ctrl-C or a signal interrupted the run. Completed work is saved (exit code 130)."""
 
     exit_code = 130
 

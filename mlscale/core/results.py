@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, NotRequired, TypedDict
 
 RESULT_SCHEMA_ID = "mlscale.result/1"
 
@@ -29,6 +29,25 @@ class Metric:
     ci95: tuple[float, float] | None = None
 
 
+class GateOutcome(TypedDict):
+    """An evaluated quality gate. It passes if `value OPERATOR threshold` holds for a complete run.
+
+    The threshold of a "baseline" gate is the baseline's value, worsened by the tolerance. `reason`
+    explains a failure, and is empty otherwise.
+    """
+
+    kind: Literal["threshold", "baseline"]
+    metric: str
+    operator: str
+    threshold: float | None
+    value: float | None
+    ci95: list[float | None] | None
+    passed: bool
+    reason: str
+    baseline: NotRequired[float | None]
+    baseline_ci95: NotRequired[list[float | None] | None]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
     """The result of one run. `docs/results.md` describes its JSON form.
@@ -41,6 +60,9 @@ class Result:
         notes: Notes on anything that was skipped, defaulted or approximated.
         status: "failed" and "interrupted" results contain the work completed so far. "unfinished"
             is written before the work starts, so it marks a run that was killed.
+        gates: The outcome of each quality gate.
+        error: Message of the error that ended the run, if any.
+        data_digest: Hash of the data of a `--task` or `--data` run, which baseline checks compare.
     """
 
     study: str
@@ -49,6 +71,9 @@ class Result:
     tables: Mapping[str, Any] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     status: RunStatus = "complete"
+    gates: tuple[GateOutcome, ...] = ()
+    error: str = ""
+    data_digest: str = ""
 
 
 def build_result_document(
@@ -60,26 +85,35 @@ def build_result_document(
     elapsed_s: float,
     environment: Mapping[str, Any],
 ) -> dict[str, Any]:
-    """Build the `result.json` document, with every NaN or infinity replaced by null.
-
-    A complete result with a non-finite metric has diverged, and gets the status "failed".
-    """
-    values = [metric.value for metric in result.metrics.values()]
-    diverged = any(value is not None and not math.isfinite(value) for value in values)
+    """Build the `result.json` document, with every NaN or infinity replaced by null."""
+    optional = {"gates": result.gates, "error": result.error, "data_digest": result.data_digest}
     return {
         "schema": RESULT_SCHEMA_ID,
         "study": result.study,
-        "status": "failed" if diverged and result.status == "complete" else result.status,
+        "status": get_final_status(result),
         "seed": seed,
         "config": to_jsonable(config),
         "protocol": to_jsonable(result.protocol),
-        "metrics": {name: _metric_to_json(metric) for name, metric in result.metrics.items()},
+        "metrics": metrics_to_json(result.metrics),
+        **{key: to_jsonable(value) for key, value in optional.items() if value},
         "tables": to_jsonable(result.tables),
         "notes": list(result.notes),
         "artifacts": artifacts,
         "elapsed_s": round(elapsed_s, 3),
         "environment": to_jsonable(environment),
     }
+
+
+def get_final_status(result: Result) -> RunStatus:
+    """Return the status to record. A complete result with a non-finite metric has diverged."""
+    values = [metric.value for metric in result.metrics.values()]
+    diverged = any(value is not None and not math.isfinite(value) for value in values)
+    return "failed" if diverged and result.status == "complete" else result.status
+
+
+def metrics_to_json(metrics: Mapping[str, Metric]) -> dict[str, Any]:
+    """Return the "metrics" entry of a result document."""
+    return {name: _metric_to_json(metric) for name, metric in metrics.items()}
 
 
 def _metric_to_json(metric: Metric) -> dict[str, Any]:

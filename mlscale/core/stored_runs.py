@@ -12,6 +12,7 @@ from typing import Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.files import from_json
+from mlscale.core.gates.thresholds import is_finite_number
 
 DEFAULT_RUNS_DIR = Path("runs")
 LIST_RUNS_HINT = "`mlscale runs list` shows the available runs"
@@ -71,6 +72,38 @@ def read_run(
         config=config,
         result=result,
     )
+
+
+def read_result(path: Path) -> dict[str, Any]:
+    """Read and validate the result of a run directory, or a file with the output of `--json`.
+
+    In the returned metrics, anything but a finite number is replaced with None.
+
+    Raises:
+        UserError: The path is missing, or does not contain an mlscale result.
+    """
+    hint = "pass a run directory, its result.json, or the saved output of --json"
+    if not path.exists():
+        raise UserError(f"{path}: no such file or directory", hint)
+    file = path / "result.json" if path.is_dir() else path
+    document = _read_object(file, missing_hint=hint, corrupt_hint=hint)
+    types = {"study": str, "status": str, "config": dict, "metrics": dict}
+    if not all(isinstance(document.get(key), kind) for key, kind in types.items()):
+        raise UserError(f"{file} is not an mlscale result file", hint)
+    for name, metric in document["metrics"].items():
+        ci95 = metric.get("ci95") if isinstance(metric, dict) else ""
+        if not (ci95 is None or (isinstance(ci95, list) and len(ci95) == 2)):
+            raise UserError(f"{file} is corrupt: invalid metric {name!r}", hint)
+        metric["value"] = _to_number(metric.get("value"))
+        metric["ci95"] = ci95 and [_to_number(bound) for bound in ci95]
+    return document
+
+
+def _to_number(value: Any) -> float | None:
+    """Return a finite JSON number unchanged, a boolean as 0 or 1, and None for anything else."""
+    if isinstance(value, bool):
+        return int(value)
+    return value if is_finite_number(value) else None
 
 
 def _read_object(path: Path, *, missing_hint: str, corrupt_hint: str) -> dict[str, Any]:

@@ -41,7 +41,7 @@ def test_runs_compare_tabulates_settings_metrics_and_curves(
     assert main.run_command(["runs", "show", out]) == 0
     shown = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert ["seed", "0", "1"] in shown
-    assert ["best_return", "2", "5"] in shown
+    assert ["best_return", "2", "5", "+3", "(+150.0%)", "better"] in shown
     results = (tmp_path / "both" / "tables" / "results.md").read_text()
     assert results.splitlines()[2] == "| best_return | 2 | 5 |"
 

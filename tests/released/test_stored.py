@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from commands import COMMANDS, INTERRUPTED, Command, read_records, resume, run
+from declared_metrics import find_undeclared_metrics
 from stored_models import (
     LOADERS,
     compute_onnx_actions,
@@ -159,6 +160,16 @@ def test_overwrite_finds_all_files_of_stored_run(name: str, stored: Path) -> Non
     path = stored / name
     files = [file for file in path.rglob("*") if file.is_file() or file.is_symlink()]
     assert find_run_files(path, get_command(read_result(path)["study"]).policy) == sorted(files)
+
+
+@pytest.mark.parametrize(("commit", "name"), get_cases(FINISHED))
+def test_stored_result_is_a_valid_baseline(name: str, stored: Path) -> None:
+    result = read_result(stored / name)
+    command = get_command(result["study"])
+    assert not find_undeclared_metrics(command, result)
+    directions = {command.metrics.get_direction(metric) for metric in result["metrics"]}
+    expected_code = 0 if directions - {"neither"} else 2
+    assert run_command(["runs", "check", name, "--baseline", name, "--json"]) == expected_code
 
 
 @pytest.mark.parametrize(("commit", "name"), get_cases(FINISHED))

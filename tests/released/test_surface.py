@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from commands import COMMANDS, ONLY_RESUMED, Command, run, write_decoder, write_inputs
+from declared_metrics import find_undeclared_metrics
 from names import ROOT, name_exists
 from surface import (
     describe_commands,
@@ -20,6 +21,8 @@ from surface import (
 )
 
 from mlscale.commands.registry import get_command
+from mlscale.core.config import fill_missing_defaults
+from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.run_files import find_run_files
 from mlscale.core.run_manifest import read_manifest
 
@@ -124,6 +127,34 @@ def test_result_keeps_released_keys(name: str, result_of: Callable[[str], dict[s
     assert released
     for commit, keys in released.items():
         assert not find_missing_keys(keys, today), commit
+
+
+@each_command
+def test_command_declares_the_metrics_of_its_result(name, result_of):
+    result = result_of(name)
+    command = get_command(result["study"])
+    assert not find_undeclared_metrics(command, result)
+    assert result["metrics"] or command.metrics is None
+
+
+@each_command
+def test_result_is_comparable_with_released_result(name, result_of):
+    commit = next(commit for commit in reversed(COMMANDS) if BY_OUT[name] in COMMANDS[commit])
+    result, released = result_of(name), read_released_results(commit).get(name)
+    command = get_command(result["study"])
+    if released and command.metrics:
+        config = fill_missing_defaults(command.config_type, released["config"])
+        assert not find_mismatches(command.metrics, result, released | {"config": config})
+
+
+@functools.cache
+def read_released_results(commit: str) -> dict[str, Any]:
+    with tarfile.open(Path(__file__).parent / commit / "runs.tar.xz") as archive:
+        return {
+            member.name.removesuffix("/result.json"): json.load(archive.extractfile(member))
+            for member in archive
+            if member.name.endswith("/result.json")
+        }
 
 
 @functools.cache

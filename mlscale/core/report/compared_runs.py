@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from mlscale.core.errors import UserError
+from mlscale.core.gates.comparability import flatten_config
 from mlscale.core.metrics_log import read_records
 from mlscale.core.report.blocks import Column, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
@@ -36,13 +36,16 @@ class ComparedRunRow(TypedDict):
     metrics: dict[str, float | None]
 
 
-def compare_runs(run: Run, paths: Sequence[Path], over: str | None) -> Result:
+def compare_runs(
+    run: Run, paths: Sequence[Path], over: str | None, differences: Sequence[Mapping[str, Any]] = ()
+) -> Result:
     """Compare the settings and metrics of several runs, and write a report with their curves.
 
     Args:
         run: The run that receives the report and notes.
         paths: Directories of the runs to compare, which may belong to different studies.
         over: Logged key to use as the x-axis. Default: the first of `X_AXIS_KEYS` that was logged.
+        differences: The change of each metric from the first run, as rows of a table.
 
     Returns:
         A result whose `runs` table has each run's study, status, differing settings and metrics.
@@ -76,7 +79,11 @@ def compare_runs(run: Run, paths: Sequence[Path], over: str | None) -> Result:
         }
         curves = shared or curves
     rows = _build_rows(stored, labels)
-    result = Result(study=run.study, protocol={"over": axis}, tables={"runs": rows})
+    result = Result(
+        study=run.study,
+        protocol={"over": axis},
+        tables={"runs": rows, "differences": list(differences)},
+    )
     _write_report(run, result, curves, axis or "")
     return result
 
@@ -95,7 +102,7 @@ def _make_run_labels(paths: Sequence[Path]) -> list[str]:
 
 
 def _build_rows(stored: Sequence[StoredRun], labels: Sequence[str]) -> list[ComparedRunRow]:
-    configs = [_flatten_config(run.config) for run in stored]
+    configs = [flatten_config(run.config) for run in stored]
     common = [name for name in configs[0] if all(name in config for config in configs)]
     differing = [name for name in common if len({repr(config[name]) for config in configs}) > 1]
     return [
@@ -111,19 +118,6 @@ def _build_rows(stored: Sequence[StoredRun], labels: Sequence[str]) -> list[Comp
     ]
 
 
-def _flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Flatten a nested config into dotted keys, as used by command-line flags."""
-    flat: dict[str, Any] = {}
-    for name, value in config.items():
-        if isinstance(value, dict) and name.endswith("_kwargs"):  # its keys differ between runs
-            flat[f"{prefix}{name}"] = json.dumps(value, sort_keys=True)
-        elif isinstance(value, dict):
-            flat |= _flatten_config(value, f"{prefix}{name}.")
-        else:
-            flat[f"{prefix}{name}"] = value
-    return flat
-
-
 def _write_report(run: Run, result: Result, curves: Mapping[str, list[Curve]], axis: str) -> None:
     sections = []
     if curves:
@@ -133,8 +127,35 @@ def _write_report(run: Run, result: Result, curves: Mapping[str, list[Curve]], a
         table = build_comparison_table(rows, part)
         if table.rows:
             sections.append(Section(title, (table,)))
+    if differences := result.tables["differences"]:
+        sections.append(Section("Differences", (_build_difference_table(rows, differences),)))
     title = f"Comparison of {len(rows)} runs"
     write_html_report(run, build_report(run, result, title=title, sections=tuple(sections)))
+
+
+def _build_difference_table(
+    rows: Sequence[Mapping[str, Any]], differences: Sequence[Mapping[str, Any]]
+) -> SortableTable:
+    return SortableTable(
+        caption=f"Changes from {rows[0]['run']}",
+        columns=(
+            Column("metric", "long"),
+            Column("run"),
+            Column("change", "mixed"),
+            Column("change, %", "percent", digits=1),
+            Column("direction"),
+        ),
+        rows=tuple(
+            (
+                row["metric"],
+                rows[row["run"] - 1]["run"],
+                row["change"],
+                row["relative_change"],
+                row["verdict"],
+            )
+            for row in differences
+        ),
+    )
 
 
 def build_comparison_table(rows: Sequence[Mapping[str, Any]], part: str) -> SortableTable:

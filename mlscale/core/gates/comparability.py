@@ -1,0 +1,100 @@
+"""Whether two results measure the same thing, and the settings in which they differ."""
+
+from __future__ import annotations
+
+import json
+import reprlib
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from mlscale.core.gates.declarations import ConditionSource, MetricSet
+
+NUM_SHOWN_HASH_CHARS = 12
+
+
+def find_mismatches(
+    metric_set: MetricSet, document: Mapping[str, Any], baseline: Mapping[str, Any]
+) -> list[str]:
+    """Describe each condition that differs between two results of one command."""
+    mismatches = []
+    for label, sources in metric_set.conditions.items():
+        for source in sources if isinstance(sources, tuple) else (sources,):
+            value, baseline_value = _read(source, document), _read(source, baseline)
+            if value is not None and baseline_value is not None:
+                break
+        if value != baseline_value:
+            mismatches.append(f"{label}: {_describe_mismatch(value, baseline_value)}")
+    return mismatches
+
+
+def _read(source: ConditionSource, document: Mapping[str, Any]) -> Any:
+    """Return the value of a condition, or None if the result does not record it."""
+    try:
+        value = read_path(document, source) if isinstance(source, str) else source(document)
+    except (AttributeError, LookupError, TypeError):
+        return None
+    return _replace_sources_with_hashes(value)
+
+
+def read_path(document: Mapping[str, Any], path: str) -> Any:
+    """Return the entry at a dotted path, or None if there is none."""
+    value: Any = document
+    for key in path.split("."):
+        value = value.get(key) if isinstance(value, Mapping) else None
+    return value
+
+
+def _replace_sources_with_hashes(value: Any) -> Any:
+    """Identify each `DataSource` by its content, so that a file may be moved or renamed."""
+    if not isinstance(value, Mapping):
+        return value
+    if "sha256" in value:
+        return f"sha256 {str(value['sha256'])[:NUM_SHOWN_HASH_CHARS]}"
+    return {key: _replace_sources_with_hashes(item) for key, item in value.items()} or None
+
+
+def _describe_mismatch(value: Any, baseline_value: Any) -> str:
+    if isinstance(value, list) and isinstance(baseline_value, list):
+        parts = [
+            f"{_shorten(extra)} only in the {name}"
+            for name, own, other in (
+                ("run", value, baseline_value),
+                ("baseline", baseline_value, value),
+            )
+            if (extra := [item for item in own if item not in other])
+        ]
+        if parts:
+            return ", ".join(parts)
+    return f"{_shorten(value)} in the run, {_shorten(baseline_value)} in the baseline"
+
+
+def _shorten(value: Any) -> str:
+    short_repr = reprlib.Repr()
+    short_repr.maxstring = short_repr.maxother = 80
+    return "none" if value is None else short_repr.repr(value)
+
+
+def flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Flatten a nested config into dotted keys, as used by command-line flags."""
+    flat: dict[str, Any] = {}
+    for name, value in config.items():
+        if isinstance(value, dict) and name.endswith("_kwargs"):  # its keys differ between runs
+            flat[f"{prefix}{name}"] = json.dumps(value, sort_keys=True)
+        elif isinstance(value, dict):
+            flat |= flatten_config(value, f"{prefix}{name}.")
+        else:
+            flat[f"{prefix}{name}"] = value
+    return flat
+
+
+def list_differences(
+    config: Mapping[str, Any], baseline_config: Mapping[str, Any]
+) -> list[dict[str, Any]]:
+    """Return one row for each setting that differs between a run and its baseline."""
+    settings, baseline_settings = flatten_config(config), flatten_config(baseline_config)
+    return [
+        {"setting": name, "run": value, "baseline": baseline_settings[name]}
+        for name, value in settings.items()
+        if baseline_settings.get(name, value) != value
+    ]

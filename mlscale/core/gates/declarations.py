@@ -1,0 +1,98 @@
+"""The declaration of a command's metrics, and of the conditions under which they are comparable."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeAlias
+
+Direction: TypeAlias = Literal["higher", "lower", "neither"]
+"""Which values of a metric are better. "neither" is for counts and diagnostics."""
+
+ConditionSource: TypeAlias = str | Callable[[Mapping[str, Any]], Any]
+"""A dotted path into a result document, or a function of the document."""
+
+_PLACEHOLDER = re.compile(r"\{(\w+)\}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MetricSet:
+    """The metrics that a command can produce.
+
+    A name may contain placeholders, e.g. "{agent}/final_return".
+
+    Args:
+        higher: Metrics for which higher is better.
+        lower: Metrics for which lower is better.
+        neither: Counts and diagnostics, which a baseline check skips by default.
+        timings: Metrics that depend on the machine's speed, which it also skips by default.
+        counts: Metrics that count successes among `n` samples, and are compared as rates.
+        placeholders: Maps a JSON config to the values of the placeholders that it determines.
+        task_metrics: Names of a custom task's own metrics, with the placeholder "{metric}".
+        conditions: What two runs must share to be comparable, by label. Of several sources, the
+            first one that both results record is compared.
+    """
+
+    higher: tuple[str, ...] = ()
+    lower: tuple[str, ...] = ()
+    neither: tuple[str, ...] = ()
+    timings: tuple[str, ...] = ()
+    counts: tuple[str, ...] = ()
+    placeholders: Callable[[Mapping[str, Any]], Mapping[str, Iterable[object]]] | None = None
+    task_metrics: str = ""
+    conditions: Mapping[str, ConditionSource | tuple[ConditionSource, ...]] = field(
+        default_factory=dict
+    )
+
+    @property
+    def patterns(self) -> tuple[str, ...]:
+        """The declared names, with their placeholders."""
+        return (*self.higher, *self.lower, *self.neither)
+
+    def find_pattern(self, name: str) -> str | None:
+        """Return the declared name that matches a metric, or None if there is none."""
+        if name in self.patterns:
+            return name
+        return next((pattern for pattern in self.patterns if match_pattern(pattern, name)), None)
+
+    def get_direction(self, name: str) -> Direction:
+        """Return the direction of a metric. An undeclared metric has the direction "neither"."""
+        pattern = self.find_pattern(name)
+        if pattern in self.higher:
+            return "higher"
+        return "lower" if pattern in self.lower else "neither"
+
+    def list_names(self, config: Mapping[str, Any], task_metrics: Iterable[str] = ()) -> list[str]:
+        """Return the declared names, with the placeholders that `config` determines filled in.
+
+        Args:
+            config: The command's configuration as JSON values.
+            task_metrics: Names of the metrics that the task defines.
+        """
+        values = {"metric": list(task_metrics)}
+        for key, items in (self.placeholders(config) if self.placeholders else {}).items():
+            values[key] = [str(item) for item in items]
+        names: list[str] = []
+        for pattern in filter(None, (*self.patterns, self.task_metrics)):
+            keys = _PLACEHOLDER.findall(pattern)
+            choices = itertools.product(*(values.get(key, [f"{{{key}}}"]) for key in keys))
+            names += [pattern.format_map(dict(zip(keys, row, strict=True))) for row in choices]
+        return list(dict.fromkeys(names))
+
+
+def match_pattern(pattern: str, name: str) -> re.Match[str] | None:
+    """Match a metric name against a declared name. Each placeholder is one group of the match."""
+    literals = _PLACEHOLDER.split(pattern)[::2]
+    return re.fullmatch("(.+)".join(map(re.escape, literals)), name, re.DOTALL)
+
+
+def prefix_names(prefix: str, *names: str) -> tuple[str, ...]:
+    """Return the names with a common prefix, e.g. "{agent}/"."""
+    return tuple(prefix + name for name in names)
+
+
+def read_conditions(section: str, *keys: str) -> dict[str, ConditionSource]:
+    """Declare conditions that are entries of a result's "config" or "protocol"."""
+    return {key: f"{section}.{key}" for key in keys}

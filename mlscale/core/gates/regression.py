@@ -1,0 +1,167 @@
+"""Regression gates, which compare the metrics of a run with those of a baseline."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Self
+
+from mlscale.core.errors import UserError
+from mlscale.core.gates.declarations import match_pattern
+from mlscale.core.gates.thresholds import (
+    Gate,
+    evaluate_gate,
+    is_finite_number,
+    make_unknown_metric_error,
+    parse_number,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from mlscale.core.gates.declarations import Direction, MetricSet
+    from mlscale.core.results import GateOutcome
+
+
+@dataclass(frozen=True, slots=True)
+class Tolerance:
+    """The largest acceptable change for the worse.
+
+    Args:
+        amount: A fraction of the baseline's magnitude, or an amount in the metric's own unit.
+        is_relative: Whether `amount` is a fraction.
+    """
+
+    amount: Decimal
+    is_relative: bool
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse a relative tolerance such as "2%", or an absolute one such as "0.02".
+
+        Raises:
+            UserError: If the text is not a nonnegative number or percentage.
+        """
+        amount = parse_number(text)
+        if amount is None or amount < 0:
+            raise UserError(
+                f"--tolerance must be a nonnegative percentage or number, got {text!r}",
+                "e.g. 2% of the baseline's value, or 0.02 in the metric's unit",
+            )
+        return cls(amount, is_relative=text.strip().endswith("%"))
+
+    def compute_limit(self, baseline: float, direction: Direction) -> float:
+        """Return the worst value that passes. Decimal arithmetic keeps round limits exact."""
+        reference = Decimal(repr(float(baseline)))
+        margin = self.amount * abs(reference) if self.is_relative else self.amount
+        limit = float(reference - margin if direction == "higher" else reference + margin)
+        if not is_finite_number(limit):
+            raise UserError("--tolerance is too large")
+        return limit
+
+
+def align_names(
+    metric_set: MetricSet, names: Iterable[str], baseline_names: Iterable[str]
+) -> dict[str, str]:
+    """Map the baseline's metric names to the run's, if each evaluates one differently named method.
+
+    For example, "bpe.kept.fertility" corresponds to "unigram.kept.fertility" if each run
+    evaluates a single tokenizer. Other names correspond to themselves and are omitted.
+    """
+    methods = set(_find_methods(metric_set, names).values())
+    baseline_methods = _find_methods(metric_set, baseline_names)
+    if len(methods) != 1 or len(set(baseline_methods.values())) != 1:
+        return {}
+    (method,) = methods
+    return {
+        name: method + name.removeprefix(old_method)
+        for name, old_method in baseline_methods.items()
+        if old_method != method
+    }
+
+
+def _find_methods(metric_set: MetricSet, names: Iterable[str]) -> dict[str, str]:
+    """Return the value of the leading placeholder of each name that has one."""
+    methods = {}
+    for name in names:
+        pattern = metric_set.find_pattern(name) or ""
+        if pattern.startswith("{") and (match := match_pattern(pattern, name)):
+            methods[name] = match[1]
+    return methods
+
+
+def select_metrics(
+    metric_set: MetricSet, names: Sequence[str], selectors: Sequence[str]
+) -> dict[str, Direction]:
+    """Return the metrics to compare, with their directions.
+
+    Args:
+        metric_set: The command's declaration.
+        names: The available metrics.
+        selectors: Names or `*` patterns, each optionally followed by ":higher" or ":lower".
+            Without selectors, every metric with a direction is selected, except for timings.
+
+    Raises:
+        UserError: If a selector matches no metric, or none with a known direction.
+    """
+    if not selectors:
+        return {
+            name: direction
+            for name in names
+            if (direction := metric_set.get_direction(name)) != "neither"
+            and metric_set.find_pattern(name) not in metric_set.timings
+        }
+    selected: dict[str, Direction] = {}
+    for selector in selectors:
+        glob, given_direction = _parse_selector(selector)
+        regex = ".*".join(map(re.escape, glob.split("*")))
+        matches = [glob] if glob in names else [name for name in names if re.fullmatch(regex, name)]
+        if not matches:
+            raise make_unknown_metric_error(glob, names)
+        directions = {name: given_direction or metric_set.get_direction(name) for name in matches}
+        if set(directions.values()) == {"neither"}:
+            raise UserError(
+                f"it is not known whether higher or lower values of {glob!r} are better",
+                f"use --only {glob + ':higher'!r} or --only {glob + ':lower'!r}",
+            )
+        selected |= {name: value for name, value in directions.items() if value != "neither"}
+    return selected
+
+
+def _parse_selector(selector: str) -> tuple[str, Direction | None]:
+    if selector.endswith(":higher"):
+        return selector.removesuffix(":higher"), "higher"
+    if selector.endswith(":lower"):
+        return selector.removesuffix(":lower"), "lower"
+    return selector, None
+
+
+def rescale_count(metric: Mapping[str, Any], num_samples: Any) -> dict[str, Any]:
+    """Return a count of successes as the count that its rate gives over `num_samples` samples."""
+    value, own_samples = metric["value"], metric.get("n")
+    if not all(map(is_finite_number, (value, own_samples, num_samples))) or not own_samples:
+        return dict(metric)
+    return {"value": value * num_samples / own_samples, "ci95": None, "n": num_samples}
+
+
+def evaluate_regression(
+    name: str,
+    direction: Direction,
+    document: Mapping[str, Any],
+    baseline_metric: Mapping[str, Any],
+    tolerance: Tolerance,
+) -> GateOutcome:
+    """Evaluate whether a metric of a result is within the tolerance of its baseline, or better."""
+    reference: Any = baseline_metric.get("value")
+    has_reference = is_finite_number(reference)
+    limit = tolerance.compute_limit(reference, direction) if has_reference else 0.0
+    gate = Gate(name, ">=" if direction == "higher" else "<=", limit)
+    outcome = evaluate_gate(gate, document["metrics"], document["status"])
+    outcome["kind"] = "baseline"
+    outcome["baseline"] = reference if has_reference else None
+    outcome["baseline_ci95"] = baseline_metric.get("ci95")
+    if not has_reference:
+        outcome["threshold"], outcome["passed"] = None, False
+        outcome["reason"] = "the baseline has no finite value"
+    return outcome

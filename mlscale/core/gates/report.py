@@ -1,0 +1,137 @@
+"""Evaluated gates as a table, as an error message and as JUnit XML."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+from xml.etree import ElementTree as ET
+
+from mlscale.core.gates.thresholds import format_distinct
+from mlscale.core.report.numbers import format_count, format_headline
+from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.summary import StyledText, TextColumn, TextTable, to_plain_text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from mlscale.core.results import GateOutcome
+    from mlscale.core.summary import SummaryBlock
+
+MAX_LISTED_FAILURES = 3
+_INVALID_XML_CHARS = {0xFFFE: "\\ufffe", 0xFFFF: "\\uffff"}
+
+
+def format_value(value: float | None) -> str:
+    """Format the value of a metric in ASCII."""
+    return to_plain_text(format_headline(value))
+
+
+def format_ci(ci95: Sequence[float | None] | None) -> str:
+    """Format a confidence interval as "[0.12, 0.34]", or return "" if there is none."""
+    return f"[{', '.join(map(format_value, ci95))}]" if ci95 else ""
+
+
+def format_change(value: float | None, reference: float | None) -> str:
+    """Format a signed difference, with its percentage of the reference unless that is zero."""
+    if value is None or reference is None:
+        return "-"
+    change = value - reference
+    text = f"{'+' if change > 0 else ''}{format_value(change)}"
+    return f"{text} ({change / abs(reference):+.1%})" if change and reference else text
+
+
+def summarize_gates(gates: Sequence[GateOutcome]) -> Iterator[SummaryBlock]:
+    """Yield a table of gates and the number that passed. Intervals go below their values."""
+    has_baseline = any(gate["kind"] == "baseline" for gate in gates)
+    headers = ("value", "required", *(("baseline", "change") if has_baseline else ()))
+    columns = [TextColumn("gate", overflow="truncate"), TextColumn("metric")]
+    table = TextTable([*columns, *(TextColumn(header, "right") for header in headers)])
+    for gate in gates:
+        value, threshold = _format_value_and_threshold(gate)
+        cells = [f"{value}\n{format_ci(gate['ci95'])}".strip(), f"{gate['operator']} {threshold}"]
+        if gate["kind"] == "baseline":
+            baseline = f"{format_value(gate['baseline'])}\n{format_ci(gate['baseline_ci95'])}"
+            change = format_change(gate["value"], gate["baseline"]).replace(" ", "\n")
+            cells += [baseline.strip(), change]
+        elif has_baseline:
+            cells += ["", ""]
+        verdict = StyledText("pass", "green") if gate["passed"] else StyledText("FAIL", "bold red")
+        table.add_row(verdict, escape_control_chars(gate["metric"]), *cells)
+    yield table
+    if any(gate["ci95"] or gate.get("baseline_ci95") for gate in gates):
+        yield "95% confidence intervals are in brackets; gates compare the values."
+    yield f"{sum(gate['passed'] for gate in gates)} of {format_count(len(gates), 'gate')} passed"
+
+
+def _format_value_and_threshold(gate: GateOutcome) -> tuple[str, str]:
+    value, threshold = gate["value"], gate["threshold"]
+    if value is None or threshold is None:
+        return format_value(value), format_value(threshold)
+    return format_distinct(value, threshold)
+
+
+def describe_failures(gates: Sequence[GateOutcome]) -> str:
+    """Describe the failed gates in one line, or return "" if all passed."""
+    failures = [f"{gate['metric']}: {gate['reason']}" for gate in gates if not gate["passed"]]
+    if not failures:
+        return ""
+    listed = "; ".join(failures[:MAX_LISTED_FAILURES])
+    num_more = len(failures) - MAX_LISTED_FAILURES
+    more = f" (and {num_more} more)" if num_more > 0 else ""
+    return f"{len(failures)} of {format_count(len(gates), 'gate')} failed: {listed}{more}"
+
+
+def to_junit(suite_name: str, gates: Sequence[GateOutcome], error: str = "") -> bytes:
+    """Format gates as a JUnit XML report with one test case each.
+
+    Args:
+        suite_name: Name of the test suite, and class name of its test cases.
+        gates: The evaluated gates.
+        error: Why the check could not be made, which is reported as an erroneous test case.
+    """
+    counts = {
+        "tests": len(gates) + bool(error),
+        "failures": sum(not gate["passed"] for gate in gates),
+        "errors": int(bool(error)),
+    }
+    root = ET.Element("testsuites", {key: str(count) for key, count in counts.items()})
+    suite = _add_element(root, "testsuite", {"name": suite_name, **counts, "skipped": 0, "time": 0})
+    for gate in gates:
+        # The names do not contain measured values, so that CI systems can track them over time.
+        name = f"{gate['metric']} vs. baseline"
+        if gate["kind"] == "threshold":
+            name = f"{gate['metric']} {gate['operator']} {gate['threshold']!r}"
+        case = _add_element(suite, "testcase", {"name": name, "classname": suite_name, "time": 0})
+        details = _describe_gate(gate)
+        if not gate["passed"]:
+            _add_element(case, "failure", {"message": gate["reason"], "type": "gate"}, details)
+        _add_element(case, "system-out", {}, details)
+    if error:
+        case = _add_element(suite, "testcase", {"name": "check", "classname": suite_name})
+        _add_element(case, "error", {"message": error, "type": "usage"}, error)
+    ET.indent(root)
+    xml: bytes = ET.tostring(root, encoding="utf-8", xml_declaration=True)
+    return xml + b"\n"
+
+
+def _describe_gate(gate: GateOutcome) -> str:
+    value, threshold = _format_value_and_threshold(gate)
+    parts = [f"value {value} {format_ci(gate['ci95'])}", f"required {gate['operator']} {threshold}"]
+    if gate["kind"] == "baseline":
+        parts.append(
+            f"baseline {format_value(gate['baseline'])} {format_ci(gate['baseline_ci95'])}"
+        )
+    return "; ".join(part.strip() for part in parts)
+
+
+def _add_element(
+    parent: ET.Element, tag: str, attributes: Mapping[str, Any], text: str = ""
+) -> ET.Element:
+    escaped = {key: _escape_text(str(value)) for key, value in attributes.items()}
+    element = ET.SubElement(parent, tag, escaped)
+    element.text = _escape_text(text) or None
+    return element
+
+
+def _escape_text(text: str) -> str:
+    """Escape the characters that XML 1.0 does not allow even as references."""
+    return escape_control_chars(text).translate(_INVALID_XML_CHARS)

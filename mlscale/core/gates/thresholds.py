@@ -1,0 +1,166 @@
+"""Threshold gates such as `accuracy>=0.9`: parsing, name checks and evaluation."""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.errors import UserError, make_unknown_name_error
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from mlscale.core.results import GateOutcome
+
+OPERATORS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
+MAX_LISTED_METRICS = 60
+_SCALES = {"": Decimal(1), "%": Decimal("0.01"), "k": Decimal(1_000), "M": Decimal(1_000_000)}
+# The last operator counts, because a metric's name may contain any character.
+_EXPRESSION = re.compile(r"(.*)(>=|<=|>(?!=)|<(?!=))([^<>]*)", re.DOTALL)
+_SYNTAX_HINT = "use METRIC>=VALUE, with >=, <=, > or <, e.g. --require 'accuracy>=0.9'"
+
+
+@dataclass(frozen=True, slots=True)
+class Gate:
+    """A threshold on one metric.
+
+    Args:
+        metric: Name of the metric.
+        operator: A key of `OPERATORS`.
+        threshold: The value that the metric is compared with.
+    """
+
+    metric: str
+    operator: str
+    threshold: float
+
+    def __str__(self) -> str:
+        return f"{self.metric}{self.operator}{self.threshold!r}"
+
+
+def parse_gates(expressions: object) -> tuple[Gate, ...]:
+    """Parse one expression or a list of expressions, omitting duplicates.
+
+    Raises:
+        UserError: If an expression is invalid.
+    """
+    if expressions is None:
+        return ()
+    items = expressions if isinstance(expressions, list | tuple) else [expressions]
+    return tuple(dict.fromkeys(map(_parse_gate, items)))
+
+
+def _parse_gate(text: object) -> Gate:
+    if not isinstance(text, str):
+        raise UserError(
+            f"require must be a string or a list of strings, got {text!r}", _SYNTAX_HINT
+        )
+    match = _EXPRESSION.fullmatch(text)
+    if match is None and text.strip() and "=" not in text:
+        raise UserError(
+            f"--require {text!r} has no comparison",
+            "quote the expression, e.g. --require 'accuracy>=0.9'; otherwise the shell treats > "
+            "as a redirection and writes the output to a file such as '=0.9'",
+        )
+    if match is None or not match[1].strip() or match[1].rstrip().endswith("="):
+        raise UserError(f"invalid gate {text!r}", _SYNTAX_HINT)
+    if re.search(r"[<>]=?\s*[-+]?[\d.]+%?\s*(,|;|&&|and |or )|^\s*[-+]?[\d.]+\s*[<>]", match[1]):
+        raise UserError(f"{text!r} contains several comparisons", "repeat --require for each one")
+    threshold = parse_number(match[3])
+    if threshold is None:
+        raise UserError(
+            f"invalid gate {text!r}: expected a finite number, got {match[3].strip()!r}",
+            "e.g. 0.9, 90%, 1e-3 or 400k",
+        )
+    return Gate(match[1].strip(), match[2], float(threshold))
+
+
+def parse_number(text: str) -> Decimal | None:
+    """Parse a finite number with an optional suffix (%, k or M), or return None."""
+    text = text.strip()
+    suffix = text[-1:] if text[-1:] in _SCALES else ""
+    try:
+        number = Decimal(text.removesuffix(suffix)) * _SCALES[suffix]
+        return number if math.isfinite(number) else None
+    except (ArithmeticError, ValueError):
+        return None
+
+
+def evaluate_gate(gate: Gate, metrics: Mapping[str, Any], status: str) -> GateOutcome:
+    """Evaluate a gate on the "metrics" and "status" entries of a result document."""
+    metric = metrics.get(gate.metric) or {}
+    value = metric.get("value")
+    if status != "complete":
+        reason = f"the run's status is {status}"
+    elif gate.metric not in metrics:
+        reason = "the metric is missing"
+    elif not is_finite_number(value):
+        reason = "the metric has no finite value"
+    elif not OPERATORS[gate.operator](value, gate.threshold):
+        shown, required = format_distinct(value, gate.threshold)
+        reason = f"{shown} is not {gate.operator} {required}"
+    else:
+        reason = ""
+    return {
+        "kind": "threshold",
+        "metric": gate.metric,
+        "operator": gate.operator,
+        "threshold": gate.threshold,
+        "value": value if is_finite_number(value) else None,
+        "ci95": metric.get("ci95"),
+        "passed": not reason,
+        "reason": reason,
+    }
+
+
+def is_finite_number(value: Any) -> bool:
+    """Return whether a JSON value is a number that converts to a finite float."""
+    try:
+        return isinstance(value, int | float) and math.isfinite(value)
+    except OverflowError:
+        return False
+
+
+def format_distinct(first: float, second: float) -> tuple[str, str]:
+    """Format two numbers with at least four significant digits, and enough to distinguish them."""
+    for digits in range(4, 18):
+        texts = _format_digits(first, digits), _format_digits(second, digits)
+        if first == second or float(texts[0]) != float(texts[1]):
+            break
+    return texts
+
+
+def _format_digits(value: float, digits: int) -> str:
+    integer_digits = len(f"{abs(value):.0f}") if abs(value) < 1e12 else 0
+    return f"{value:.{max(digits, integer_digits)}g}"
+
+
+def get_stored_gates(document: Mapping[str, Any]) -> tuple[Gate, ...]:
+    """Return the threshold gates that a result document records.
+
+    Raises:
+        UserError: If the record is malformed.
+    """
+    try:
+        outcomes = [gate for gate in document.get("gates", ()) if gate["kind"] == "threshold"]
+        return parse_gates(["{metric}{operator}{threshold}".format_map(gate) for gate in outcomes])
+    except (LookupError, TypeError):
+        raise UserError("the gates in the run's result.json are corrupt", _SYNTAX_HINT) from None
+
+
+def make_unknown_metric_error(name: str, valid_names: Iterable[str]) -> UserError:
+    """Create the error for an unknown metric, with the valid names in its hint."""
+    names = list(dict.fromkeys(valid_names))
+    return make_unknown_name_error("metric", name, names, listing=format_metric_names(names))
+
+
+def format_metric_names(names: Sequence[str]) -> str:
+    """List metric names in one line. Names that contain commas or spaces are quoted."""
+    shown = [repr(name) if re.search(r"[,\s]", name) else name for name in names]
+    if len(shown) > MAX_LISTED_METRICS:
+        shown[MAX_LISTED_METRICS:] = [f"and {len(shown) - MAX_LISTED_METRICS} more"]
+    return f"metrics: {', '.join(shown) or 'none'}"
