@@ -391,7 +391,7 @@ def test_command_has_common_flags_and_complete_help(command: Any) -> None:
     flags = {flag for item in options for flag in item.opts}
     common = {"--json", "--out", "--overwrite", "--seed", "--quiet", "--debug", "--config"}
     assert common <= flags
-    common |= flags & {"--require"}
+    common |= flags & {"--require", "--log-to"}
     if "--loader-workers" in flags:  # These commands share one set of task options.
         common |= flags & {format_flag(field.name) for field in dataclasses.fields(TaskOptions)}
     # New commands stay at 19. The exceptions have released flags that cannot be removed.

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from mlscale.core.gates.declarations import ConditionSource, MetricSet
 
 NUM_SHOWN_HASH_CHARS = 12
+LOGGING_SETTINGS = ("log_to", "tensorboard")
 
 
 def find_mismatches(
@@ -96,5 +97,5 @@ def list_differences(
     return [
         {"setting": name, "run": value, "baseline": baseline_settings[name]}
         for name, value in settings.items()
-        if baseline_settings.get(name, value) != value
+        if baseline_settings.get(name, value) != value and name not in LOGGING_SETTINGS
     ]
