@@ -165,6 +165,7 @@ def test_json_prints_result_that_cannot_be_written(monkeypatch, capsys):
 
     def fail_on_disk(run, result):
         if run.path is not None:
+            run._close_log()
             raise WorkFailed("no space left")
         return finish(run, result)
 
