@@ -24,11 +24,20 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.lazy import lazy_exports
 
-__all__ = ["load_quantized"]
+__all__ = ["OutlierMonitor", "OutlierMonitorCallback", "load_quantized", "probe_model"]
 
 if TYPE_CHECKING:
+    from mlscale.quant.in_memory.callback import OutlierMonitorCallback
+    from mlscale.quant.in_memory.monitor import OutlierMonitor
+    from mlscale.quant.in_memory.probe import probe_model
     from mlscale.quant.runtime.restore import load_quantized
 else:
     __getattr__, __dir__ = lazy_exports(
-        __name__, {"mlscale.quant.runtime.restore": ["load_quantized"]}
+        __name__,
+        {
+            "mlscale.quant.in_memory.callback": ["OutlierMonitorCallback"],
+            "mlscale.quant.in_memory.monitor": ["OutlierMonitor"],
+            "mlscale.quant.in_memory.probe": ["probe_model"],
+            "mlscale.quant.runtime.restore": ["load_quantized"],
+        },
     )

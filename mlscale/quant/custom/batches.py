@@ -22,7 +22,7 @@ from mlscale.core.user_code import translate_user_errors
 from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from torch import nn
 
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 BATCH_INDEX_KEY = "batch_index"
 MAX_GRADIENT_BATCHES = 2
+PADDING_NOTE = "the batches contain padding, which is measured like any other position"
 POSITIONAL_PARAMETER_KINDS = (
     inspect.Parameter.POSITIONAL_ONLY,
     inspect.Parameter.POSITIONAL_OR_KEYWORD,
@@ -62,9 +63,11 @@ class UserBatches(CalibrationData):
 
     Args:
         calls: The batches, by index.
+        num_gradient_batches: Number of leading batches on which gradients are computed.
     """
 
     calls: tuple[ForwardArguments, ...]
+    num_gradient_batches: int = MAX_GRADIENT_BATCHES
 
     @property
     def num_examples(self) -> int:
@@ -90,7 +93,7 @@ class UserBatches(CalibrationData):
 
     def select_single_batches(self, max_seq_len: int, token_budget: int) -> list[ModelInputs]:
         """Return the batches on which gradients are computed."""
-        return list(self.inputs[:MAX_GRADIENT_BATCHES])
+        return list(self.inputs[: self.num_gradient_batches])
 
 
 def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: str) -> UserBatches:
@@ -109,8 +112,7 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
     label = f"--model-factory {reference}"
     if isinstance(batches, Tensor | Mapping):
         batches = [batches]
-    is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__getitem__")
-    if not is_iterable or isinstance(batches, str):
+    if not is_batch_iterable(batches):
         raise UserError(
             f"{label} returned {type(batches).__name__} as its batches, expected an iterable",
             "return a list, DataLoader or generator of batches",
@@ -120,26 +122,47 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
     if not items:
         raise UserError(f"{label} returned no batches")
     notes: list[str] = []
-    calls = tuple(_to_call(map_tensors(item, _to_float32), model, notes) for item in items)
+    calls = [
+        to_forward_arguments(map_tensors(item, to_cpu_float32), model, notes) for item in items
+    ]
     if not all(call.tensors and call.size for call in calls):
         raise UserError(f"a batch of {label} is empty or contains no tensor")
     masks = [call.kwargs.get("attention_mask") for call in calls]
     if any(isinstance(mask, Tensor) and not mask.all() for mask in masks):
-        notes.append("the batches contain padding, which is measured like any other position")
-    source = DataSource(
-        name="the factory's batches",
-        origin=reference,
-        version="",
-        licence="",
-        sha256=hash_arrays(tensor.numpy() for call in calls for tensor in call.tensors),
-        hashed="type, shape and bytes of the tensors",
-    )
+        notes.append(PADDING_NOTE)
+    return make_user_batches(calls, "the factory's batches", reference, notes)
+
+
+def is_batch_iterable(batches: Any) -> bool:
+    """Return whether a value can be iterated over for batches."""
+    is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__getitem__")
+    return is_iterable and not isinstance(batches, str)
+
+
+def make_user_batches(
+    calls: Sequence[ForwardArguments], name: str, origin: str, notes: Iterable[str]
+) -> UserBatches:
+    """Wrap forward arguments on the CPU as calibration data with the given provenance."""
     return UserBatches(
         inputs=tuple({BATCH_INDEX_KEY: torch.tensor(index)} for index in range(len(calls))),
-        calls=calls,
-        source=source,
+        calls=tuple(calls),
+        source=describe_tensors(
+            (tensor for call in calls for tensor in call.tensors), name, origin
+        ),
         kind="batches",
         notes=tuple(dict.fromkeys(notes)),
+    )
+
+
+def describe_tensors(tensors: Iterable[Tensor], name: str, origin: str) -> DataSource:
+    """Return the provenance of calibration data that consists of CPU tensors."""
+    return DataSource(
+        name=name,
+        origin=origin,
+        version="",
+        licence="",
+        sha256=hash_arrays(tensor.numpy() for tensor in tensors),
+        hashed="type, shape and bytes of the tensors",
     )
 
 
@@ -155,12 +178,13 @@ def map_tensors(value: Any, function: Callable[[Tensor], Any]) -> Any:
     return value
 
 
-def _to_float32(tensor: Tensor) -> Tensor:
+def to_cpu_float32(tensor: Tensor) -> Tensor:
+    """Detach a tensor and move it to the CPU, in float32 if it is floating point."""
     tensor = tensor.detach().cpu()
     return tensor.float() if tensor.is_floating_point() else tensor
 
 
-def _to_call(batch: Any, model: nn.Module, notes: list[str]) -> ForwardArguments:
+def to_forward_arguments(batch: Any, model: nn.Module, notes: list[str]) -> ForwardArguments:
     """Turn a batch into arguments, dropping the labels that `forward` does not take."""
     params = inspect.signature(model.forward).parameters
     kinds = {param.kind for param in params.values()}

@@ -51,11 +51,12 @@ def make_custom_forward(
         WorkFailed: The unquantized output is not finite.
     """
     name = type(model).__name__
+    copy_input = make_input_copier(model)
 
     def call(inputs: ModelInputs) -> Any:
         batch = examples.get_call(inputs)
         # The module may modify its inputs in place, or sample noise even in evaluation mode.
-        args, kwargs = map_tensors((batch.args, batch.kwargs), Tensor.clone)
+        args, kwargs = map_tensors((batch.args, batch.kwargs), copy_input)
         with (
             torch.random.fork_rng(devices=[]),
             translate_user_errors(f"the forward pass of {name}"),
@@ -88,12 +89,21 @@ def make_custom_forward(
     are_probabilities = output == "logits" and _is_distribution(_flatten(first))
 
     def forward(inputs: ModelInputs) -> ForwardOutput:
-        values = _flatten(_select_tensor(call(inputs), name)[1])
+        values = _flatten(_select_tensor(call(inputs), name)[1]).float()
         if are_probabilities:
             values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
         return ForwardOutput(OUTPUT_KINDS[output], values)
 
     return forward
+
+
+def make_input_copier(model: nn.Module) -> Callable[[Tensor], Tensor]:
+    """Return a function that copies an input to the device and floating-point dtype of a model."""
+    weight = next((param for param in model.parameters() if param.is_floating_point()), None)
+    if weight is None:
+        return Tensor.clone
+    device, dtype = weight.device, weight.dtype
+    return lambda x: x.to(device, dtype if x.is_floating_point() else x.dtype, copy=True)
 
 
 def _select_tensor(result: Any, name: str) -> tuple[str, Tensor]:

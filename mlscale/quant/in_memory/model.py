@@ -1,0 +1,184 @@
+"""Borrow a model from a training loop for analysis, and return it unchanged.
+
+The model is not copied, because it may fill the device. Instead, each module's attribute dict is
+saved, and its parameters are replaced with detached aliases and its buffers with copies. The
+analysis can then set flags, add hooks and cache tensors freely. Restoring the attribute dicts
+brings back the original objects, which the optimizer, DDP and compiled graphs refer to.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import sys
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import Tensor, nn
+
+from mlscale.core.errors import UserError
+from mlscale.core.seeding import get_rng_states, seed_global_rngs, set_rng_states
+from mlscale.core.sharding import find_sharding, is_dtensor
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+CONTAINER_TYPES = (dict, OrderedDict, list, set)
+"""Types of module attributes that are copied, so that changes to their content are undone."""
+HALF_DTYPES = (torch.bfloat16, torch.float16)
+FSDP_PACKAGE = "torch.distributed.fsdp"
+
+
+@contextlib.contextmanager
+def borrow_model(model: nn.Module, *, upcast: bool, seed: int) -> Iterator[nn.Module]:
+    """Yield the unwrapped model in evaluation mode, and undo every change on exit.
+
+    Compilation and autocast are disabled, PEFT adapters are merged, and the global random number
+    generators are restored afterward. Under FSDP2, all ranks must enter the context, and each one
+    gathers the full parameters.
+
+    Args:
+        model: Model, possibly wrapped by DDP, `torch.compile` or PEFT.
+        upcast: Whether to replace 16-bit parameters and buffers with float32 copies.
+        seed: Seed of the global CPU generators inside the context.
+
+    Raises:
+        UserError: The model is not supported.
+    """
+    check_model(model)
+    find_sharding(model)  # rejects FSDP1 and tensor parallelism
+    devices = {param.device for param in model.parameters()}
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(torch.no_grad())
+        stack.enter_context(seed_global_rngs(seed))
+        for device in devices:
+            stack.callback(set_rng_states, get_rng_states(str(device)), str(device))
+            stack.enter_context(torch.autocast(device.type, enabled=False))
+        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled; the import is slow
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        modules = list(model.modules())
+        stack.enter_context(_restore_attributes(modules))
+        aliases: dict[int, Tensor] = {}
+        for module in modules:
+            _prepare_module(module, aliases, upcast=upcast)
+        yield _unwrap_recursively(model)
+
+
+def check_model(model: object) -> None:
+    """Raise a `UserError` unless the value is an eager module with unquantized, loaded weights."""
+    if not isinstance(model, nn.Module):
+        raise UserError(f"expected an nn.Module as the model, got {type(model).__name__}")
+    if any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):
+        raise UserError(
+            "the layers of a TorchScript module cannot be instrumented",
+            "pass the eager nn.Module that it was compiled from",
+        )
+    for name, param in model.named_parameters():
+        if nn.parameter.is_lazy(param):
+            raise UserError(f"parameter {name} is not initialized", "run a forward pass first")
+        if param.is_meta or hasattr(param, "ds_id"):
+            raise UserError(
+                f"parameter {name} is offloaded, on the meta device or partitioned by ZeRO-3",
+                "save a checkpoint and run `mlscale quant probe` on it",
+            )
+        if name.endswith("weight") and param.dim() > 1 and param.element_size() == 1:
+            raise UserError(
+                f"parameter {name} is already quantized to {param.dtype}",
+                "pass a model with unquantized weights",
+            )
+
+
+@contextlib.contextmanager
+def _restore_attributes(modules: Iterable[nn.Module]) -> Iterator[None]:
+    """Give the modules copies of their containers, and restore all attributes on exit."""
+    saved = [(vars(module), dict(vars(module))) for module in modules]
+    try:
+        for attributes, originals in saved:
+            for name, value in originals.items():
+                if type(value) in CONTAINER_TYPES:
+                    attributes[name] = copy.copy(value)
+        yield
+    finally:
+        for attributes, originals in saved:
+            attributes.clear()
+            attributes.update(originals)
+
+
+def _prepare_module(module: nn.Module, aliases: dict[int, Tensor], *, upcast: bool) -> None:
+    """Detach one module from training. `aliases` keeps tied tensors tied."""
+    attributes = vars(module)
+    attributes["training"] = False  # an overridden `eval()` may modify weights, as in loralib
+    if "_original_forward" in attributes:  # Accelerate wraps `forward` in autocast
+        attributes["forward"] = attributes["_original_forward"]
+    for hooks in (module._forward_pre_hooks, module._forward_hooks, module._state_dict_pre_hooks):  # noqa: SLF001
+        for key, hook in list(hooks.items()):
+            if str(getattr(hook, "__module__", "")).startswith(FSDP_PACKAGE):
+                del hooks[key]
+    renormalizes = getattr(module, "max_norm", None) is not None  # an embedding, in place
+    for tensors in (attributes["_parameters"], attributes["_buffers"], attributes):
+        for name, tensor in tensors.items():
+            if isinstance(tensor, Tensor):
+                if id(tensor) not in aliases:
+                    aliases[id(tensor)] = _make_alias(tensor, upcast=upcast, clone=renormalizes)
+                tensors[name] = aliases[id(tensor)]
+
+
+def _make_alias(tensor: Tensor, *, upcast: bool, clone: bool) -> Tensor:
+    """Return a detached replacement, which shares memory only with a parameter."""
+    is_parameter = isinstance(tensor, nn.Parameter)
+    values = tensor.detach()
+    if is_dtensor(values):
+        values = cast("Any", values).full_tensor()
+    keeps_dtype = not values.is_floating_point() or (values.dtype in HALF_DTYPES and not upcast)
+    values = values.to(
+        values.dtype if keeps_dtype else torch.float32, copy=clone or not is_parameter
+    )
+    return nn.Parameter(values, requires_grad=False) if is_parameter else values
+
+
+def _unwrap_recursively(module: nn.Module) -> nn.Module:
+    """Remove wrappers at every level, so that layers have the names of a saved checkpoint."""
+    while (inner := _unwrap(module)) is not module:
+        module = inner
+    children = vars(module)["_modules"]
+    for name, child in children.items():
+        if child is not None:
+            children[name] = _unwrap_recursively(child)
+    return module
+
+
+def _unwrap(module: Any) -> nn.Module:
+    """Return the module inside a wrapper, or the module itself if it is not a wrapper."""
+    children: dict[str, Any] = vars(module)["_modules"]
+    inner = module
+    if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
+        inner = module.module
+    elif names := children.keys() & {"_orig_mod", "_checkpoint_wrapped_module"}:
+        inner = children[names.pop()]
+    elif hasattr(type(module), "get_base_model") and "base_model" in children:
+        if module.active_peft_config.is_prompt_learning:
+            raise UserError(
+                "PEFT prompt learning is not supported",
+                "pass model.get_base_model() to analyze the model without its virtual tokens",
+            )
+        inner = module.get_base_model()
+    elif "base_layer" in children and hasattr(module, "merge"):
+        inner = _merge_adapter(module)
+    elif "original_module" in children and "modules_to_save" in children:
+        saved = [name for name in module.active_adapters if name in module.modules_to_save]
+        is_active = saved and not module.disable_adapters
+        inner = module.modules_to_save[saved[0]] if is_active else module.original_module
+    return cast("nn.Module", inner)
+
+
+def _merge_adapter(layer: Any) -> Any:
+    """Merge a PEFT layer into a copy of its base weights, and return the layer that it wraps."""
+    if not layer.disable_adapters and not layer.merged:
+        params = vars(layer.get_base_layer())["_parameters"]
+        for name, param in params.items():
+            if param is not None:
+                params[name] = nn.Parameter(param.clone(), requires_grad=False)
+        layer.merge()
+    return layer.base_layer
