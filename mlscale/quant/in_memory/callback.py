@@ -10,12 +10,12 @@ receive a log entry before a custom callback can add to it. The callback therefo
 from __future__ import annotations
 
 import inspect
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from transformers import Trainer, TrainerCallback
 
 from mlscale.core.errors import UserError
-from mlscale.quant.in_memory.batches import copy_batch
 from mlscale.quant.in_memory.monitor import (
     DEFAULT_INTERVAL,
     DEFAULT_MAX_EXAMPLES,
@@ -66,42 +66,61 @@ class OutlierMonitorCallback(TrainerCallback):
             "upcast": upcast,
         }
         self.monitor: OutlierMonitor | None = None
-        self._batch: Any = None
+        self._recorder: _BatchRecorder | None = None
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Create the monitor. It needs no saved state, because it follows the global step."""
+        self._stop_recording()  # an earlier run may have ended with an exception
         self.monitor = OutlierMonitor(kwargs["model"], **self._options)
-
-    def on_step_begin(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
-    ) -> None:
-        """Copy the first micro-batch of this step, if the monitor needs it."""
-        if self.monitor is None or not self.monitor.needs_batch(state.global_step + 1):
-            return
-        trainer = _find_calling_trainer()
-        attributes, training_step = vars(trainer), trainer.training_step
-        was_overridden = "training_step" in attributes
-
-        def record_batch(model: Any, inputs: Any, *arguments: Any, **keywords: Any) -> Any:
-            del attributes["training_step"]
-            if was_overridden:
-                attributes["training_step"] = training_step
-            self._batch = copy_batch(inputs)
-            return training_step(model, inputs, *arguments, **keywords)
-
-        attributes["training_step"] = record_batch
+        self._recorder = _BatchRecorder(_find_calling_trainer())
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Measure and log if the step is due, before the `Trainer` saves a checkpoint."""
-        batch, self._batch = self._batch, None
-        if self.monitor and (metrics := self.monitor.step(batch, step=state.global_step)):
+        if self.monitor is None or self._recorder is None:
+            return
+        batch, self._recorder.batch = self._recorder.batch, None
+        if metrics := self.monitor.step(batch, step=state.global_step):
             should_log = control.should_log
-            _find_calling_trainer().log(metrics)
+            self._recorder.trainer.log(metrics)
             control.should_log = should_log  # logging clears it, which would drop the loss entry
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Restore the `Trainer`'s own `training_step`."""
+        self._stop_recording()
+
+    def _stop_recording(self) -> None:
+        if self._recorder is not None:
+            self._recorder.remove()
+        self._recorder = None
+
+
+class _BatchRecorder:
+    """Wraps a `Trainer`'s `training_step` to keep a reference to a step's first micro-batch."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self.trainer = trainer
+        self.batch: Any = None
+        self._training_step = trainer.training_step
+        self._was_overridden = "training_step" in vars(trainer)
+        vars(trainer)["training_step"] = self
+
+    def __call__(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        if self.batch is None:  # `compute_loss` may pop keys
+            self.batch = dict(inputs) if isinstance(inputs, Mapping) else inputs
+        return self._training_step(model, inputs, *args, **kwargs)
+
+    def remove(self) -> None:
+        """Restore the wrapped method."""
+        if self._was_overridden:
+            vars(self.trainer)["training_step"] = self._training_step
+        else:
+            vars(self.trainer).pop("training_step", None)
 
 
 def _find_calling_trainer() -> Trainer:

@@ -112,7 +112,7 @@ def _prepare_module(module: nn.Module, aliases: dict[int, Tensor], *, upcast: bo
     attributes["training"] = False  # an overridden `eval()` may modify weights, as in loralib
     if "_original_forward" in attributes:  # Accelerate wraps `forward` in autocast
         attributes["forward"] = attributes["_original_forward"]
-    for hooks in (module._forward_pre_hooks, module._forward_hooks, module._state_dict_pre_hooks):  # noqa: SLF001
+    for hooks in (module._forward_pre_hooks, module._forward_hooks, module._state_dict_pre_hooks):
         for key, hook in list(hooks.items()):
             if str(getattr(hook, "__module__", "")).startswith(FSDP_PACKAGE):
                 del hooks[key]

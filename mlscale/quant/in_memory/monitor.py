@@ -95,12 +95,8 @@ class OutlierMonitor:
         self._is_checked = False
         self._notes: set[str] = set()
 
-    def needs_batch(self, step: int) -> bool:
-        """Return whether `step` runs the model on the batch that it is given at this step."""
-        return self._batches is None and (step % self.every == 0 or not self._is_checked)
-
     def step(self, batch: Any = None, *, step: int | None = None) -> dict[str, float]:
-        """Count one optimizer step, and measure if its number is a multiple of `every`.
+        """Count one optimizer step, and measure if the count reaches a multiple of `every`.
 
         The first call checks that the model runs on the batch, so that a mistake shows at once.
         After that, a failed measurement is skipped with a warning instead of ending the training.
@@ -115,8 +111,7 @@ class OutlierMonitor:
         Raises:
             UserError: On the first call, the batch is missing or the model fails on it.
         """
-        self.num_steps = self.num_steps + 1 if step is None else int(step)
-        is_due = self.num_steps % self.every == 0
+        is_due = self._advance(self.num_steps + 1 if step is None else int(step))
         if not is_due and self._is_checked:
             return {}
         metrics: dict[str, float] = {}
@@ -154,6 +149,13 @@ class OutlierMonitor:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the step count and the history from `state_dict`."""
         self.num_steps, self.history = state["num_steps"], list(state["history"])
+
+    def _advance(self, step: int) -> bool:
+        """Set the step count, which may repeat or jump, and return whether a measurement is due."""
+        previous, self.num_steps = self.num_steps, step
+        if step < previous or not self._is_checked:  # training was rolled back or resumed
+            previous = step - 1
+        return step // self.every > previous // self.every
 
     def _select_batches(self, batch: Any) -> list[Any]:
         if self._batches is not None:
