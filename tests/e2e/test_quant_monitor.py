@@ -9,13 +9,19 @@ import pytest
 
 pytest.importorskip("accelerate")
 import torch
-from training_loops import assert_same_weights, collate, make_llama, make_sequences
+from training_loops import (
+    IGNORE_CHECKPOINTING_RENAME,
+    assert_same_weights,
+    collate,
+    make_llama,
+    make_sequences,
+)
 from transformers import Trainer, TrainingArguments
 
 from mlscale.batching import BatchingTrainer
 from mlscale.quant import OutlierMonitor, OutlierMonitorCallback, probe_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, IGNORE_CHECKPOINTING_RENAME]
 SEQUENCES = make_sequences([5, 8, 6, 8] * 4)
 KEY = "outliers/max_abs"
 

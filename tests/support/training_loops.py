@@ -3,10 +3,13 @@
 import random
 
 import numpy as np
+import pytest
 import torch
 from torch import nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
+# The new name, `activation_checkpointing`, is missing from older supported Transformers versions.
+IGNORE_CHECKPOINTING_RENAME = pytest.mark.filterwarnings("ignore:`gradient_checkpointing")
 VOCAB_SIZE, OUTLIER_FEATURE = 40, 5
 SIZES = {
     "vocab_size": VOCAB_SIZE,

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import nn
 from training_loops import (
+    IGNORE_CHECKPOINTING_RENAME,
     OUTLIER_FEATURE,
     assert_same_weights,
     collate,
@@ -35,6 +36,7 @@ def train(*, monitored, reentrant):
     return model, monitor
 
 
+@IGNORE_CHECKPOINTING_RENAME
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_monitor_does_not_change_training(reentrant):
     model, monitor = train(monitored=True, reentrant=reentrant)

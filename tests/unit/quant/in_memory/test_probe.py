@@ -9,7 +9,15 @@ import torch
 import transformers
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-from training_loops import SIZES, collate, make_llama, make_sequences, pad, take_snapshot
+from training_loops import (
+    IGNORE_CHECKPOINTING_RENAME,
+    SIZES,
+    collate,
+    make_llama,
+    make_sequences,
+    pad,
+    take_snapshot,
+)
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
@@ -22,8 +30,9 @@ def get_perplexity(result):
     return result.tables["model"][0]["exact_perplexity"]
 
 
+@IGNORE_CHECKPOINTING_RENAME
 def test_probe_model_matches_command_and_leaves_model_unchanged(tmp_path):
-    model, sequences = make_llama().bfloat16(), make_sequences()
+    model, sequences = make_llama().bfloat16(), make_sequences((20, 17, 20))
     model.model.rotary_emb = make_llama().model.rotary_emb  # loading builds it in float32
     model.save_pretrained(tmp_path)
     np.save(tmp_path / "ids.npy", pad(sequences, -1).numpy())
