@@ -1,7 +1,8 @@
 """Groups of linear layers that inference engines fuse, and that therefore need one scheme.
 
 vLLM concatenates sibling layers such as q/k/v or gate/up into one layer. It rejects a checkpoint
-that ignores only part of a group, and applies a single scheme to a group of mixed bit widths.
+that ignores only part of a group, and applies a single scheme to a group of mixed bit widths. All
+routed experts of an MoE layer also form one group.
 
 Source: vLLM 0.35, the `packed_modules_mapping` of its models. Its Transformers backend also fuses
 sibling layers of any name that read the same input (`MergedColumnParallelFuser`).
@@ -52,6 +53,9 @@ def find_fused_groups(
     """
     members: dict[tuple[object, ...], list[str]] = {}
     for linear in linears:
+        if (experts := linear.experts_module_name) is not None:
+            members.setdefault((experts,), []).append(linear.name)
+            continue
         if linear.kind != "linear":
             continue
         parent, _, attribute = linear.name.rpartition(".")
@@ -74,7 +78,8 @@ def find_fused_groups(
 def split_into_fused_units(names: Iterable[str], groups: Sequence[FusedGroup]) -> list[FusedGroup]:
     """Map layer names to their fused groups, or to singletons, in order of first appearance."""
     group_by_name = {name: group for group in groups for name in group}
-    return list(dict.fromkeys(group_by_name.get(name, (name,)) for name in names))
+    units = (group_by_name.get(name, (name,)) for name in names)
+    return list({unit[0]: unit for unit in units}.values())
 
 
 def expand_to_fused_groups(names: Iterable[str], groups: Sequence[FusedGroup]) -> list[str]:

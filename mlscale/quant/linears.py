@@ -10,8 +10,8 @@
 A weight that is shared by several modules, or used by several calls, counts once.
 
 Embeddings and the LM head are excluded: the head is often tied to an embedding, and bitsandbytes
-and llm-compressor also keep it in 16 bits. Routers, recurrent weights and other convolutions are
-not supported, and count against the coverage.
+and llm-compressor also keep it in 16 bits. So are MoE routers, where a small error selects another
+expert. Routers, recurrent weights and other convolutions count against the coverage.
 
 Shape letters: E experts; O output and I input features.
 """
@@ -24,13 +24,27 @@ from typing import TYPE_CHECKING, Literal
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
+from mlscale.quant.experts import (
+    EXPERT_LAYER_PATTERN,
+    find_routers,
+    has_fused_experts,
+    iter_fused_parameter_names,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Container, Iterable, Iterator
 
 LinearKind = Literal["linear", "conv1d", "attention", "expert", "conv2d", "temporal"]
 """Storage type of a layer. "conv1d" is GPT-2's `Conv1D`; "temporal" is `nn.Conv1d`."""
-ExclusionReason = Literal["embedding", "output head", "convolution", "recurrent", "other"]
+ExclusionReason = Literal[
+    "embedding",
+    "output head",
+    "router",
+    "vision tower and projector",
+    "convolution",
+    "recurrent",
+    "other",
+]
 
 TRANSPOSED_WEIGHT_CLASSES = frozenset({"Conv1D", "Llama4TextExperts"})
 """Transformers classes that store weights as (I, O) and have no `is_transposed` attribute."""
@@ -83,6 +97,24 @@ class Linear:
         """Number of elements in the weight."""
         return self.tensor.numel()
 
+    @property
+    def expert(self) -> str | None:
+        """The routed expert that the layer belongs to, e.g. "mlp.experts.3"; None if none."""
+        if self.kind == "expert":
+            return f"{self.module_name}.{self.part}"
+        match = EXPERT_LAYER_PATTERN.fullmatch(self.name)
+        return f"{match['experts']}.{match['index']}" if match else None
+
+    @property
+    def experts_module_name(self) -> str | None:
+        """Name of the module that contains the layer's expert and its siblings; None if none."""
+        return None if (expert := self.expert) is None else expert.rpartition(".")[0]
+
+
+def is_expert(linear: Linear) -> bool:
+    """Return whether a layer belongs to a routed expert, so that its calls depend on the input."""
+    return linear.expert is not None
+
 
 @dataclass(frozen=True, slots=True)
 class ExcludedWeight:
@@ -102,12 +134,17 @@ class LayerCoverage:
         excluded: All other parameters with at least two dimensions.
         heads: Names of the LM heads, including those tied to an embedding.
         task_heads: Names of the classification or regression heads. These are also in `linears`.
+        routers: Names of the MoE routers and shared-expert gates, which are never quantized.
+        vision_modules: Linear modules of a vision tower and projector that the data does not
+            reach. They are not in `linears`.
     """
 
     linears: tuple[Linear, ...]
     excluded: tuple[ExcludedWeight, ...]
     heads: tuple[str, ...]
     task_heads: tuple[str, ...] = ()
+    routers: tuple[str, ...] = ()
+    vision_modules: tuple[str, ...] = ()
 
     @property
     def covered_weights(self) -> int:
@@ -129,7 +166,7 @@ class LayerCoverage:
         return self.covered_weights / max(1, self.covered_weights + self.unsupported_weights)
 
 
-EMBEDDING_AND_HEAD_REASONS = ("embedding", "output head")
+EMBEDDING_AND_HEAD_REASONS = ("embedding", "output head", "vision tower and projector")
 
 
 def find_linears(model: nn.Module) -> LayerCoverage:
@@ -139,8 +176,11 @@ def find_linears(model: nn.Module) -> LayerCoverage:
         UserError: The model has no supported layer.
     """
     heads = _find_lm_head_ids(model)
+    routers = find_routers(model)
     linears: dict[tuple[int, int], Linear] = {}
     for name, module in model.named_modules():
+        if name in routers:
+            continue
         for linear in _iter_module_linears(name, module):
             if id(linear.module) not in heads and linear.num_weights:
                 linears.setdefault(_get_storage_key(linear), linear)
@@ -153,10 +193,15 @@ def find_linears(model: nn.Module) -> LayerCoverage:
     covered = {id(getattr(layer.module, layer.parameter)) for layer in linears.values()}
     return LayerCoverage(
         tuple(linears.values()),
-        tuple(_iter_excluded_weights(model, covered, heads)),
+        tuple(_iter_excluded_weights(model, covered, heads, routers)),
         tuple(name for name, module in model.named_modules() if id(module) in heads),
         () if heads else tuple(_find_task_heads(model, linears.values())),
+        tuple(name for name, module in routers.items() if _has_weight_matrix(module)),
     )
+
+
+def _has_weight_matrix(module: nn.Module) -> bool:
+    return any(param.dim() > 1 for param in module.parameters(recurse=False))
 
 
 def _get_storage_key(linear: Linear) -> tuple[int, int]:
@@ -178,7 +223,7 @@ def _iter_module_linears(name: str, module: nn.Module) -> Iterator[Linear]:
         yield from _iter_attention_projections(name, module)
     elif type(module).__name__ == "Conv1D":
         yield Linear(name, "conv1d", name, module, "weight", transposed=True)
-    elif _has_fused_experts(module):
+    elif has_fused_experts(module):
         yield from _iter_expert_linears(name, module)
 
 
@@ -196,21 +241,15 @@ def _iter_attention_projections(name: str, module: nn.MultiheadAttention) -> Ite
         )
 
 
-def _has_fused_experts(module: nn.Module) -> bool:
-    names = type(module).__name__.lower(), *vars(module)
-    return any("expert" in name for name in names) and any(_iter_expert_parameter_names(module))
-
-
-def _iter_expert_parameter_names(module: nn.Module) -> Iterator[str]:
-    for name, tensor in module.named_parameters(recurse=False):
-        if tensor.dim() == 3 and "bias" not in name:
-            yield name
+def is_weight_transposed(experts: nn.Module) -> bool:
+    """Return whether a module stores its fused experts as (E, I, O)."""
+    is_known_transposed = type(experts).__name__ in TRANSPOSED_WEIGHT_CLASSES
+    return bool(getattr(experts, "is_transposed", is_known_transposed))
 
 
 def _iter_expert_linears(name: str, module: nn.Module) -> Iterator[Linear]:
-    is_known_transposed = type(module).__name__ in TRANSPOSED_WEIGHT_CLASSES
-    transposed = bool(getattr(module, "is_transposed", is_known_transposed))
-    for parameter in _iter_expert_parameter_names(module):
+    transposed = is_weight_transposed(module)
+    for parameter in iter_fused_parameter_names(module):
         for expert in range(getattr(module, parameter).shape[0]):
             yield Linear(
                 f"{name}.{parameter}.{expert}" if name else f"{parameter}.{expert}",
@@ -247,7 +286,7 @@ def _find_task_heads(model: nn.Module, linears: Iterable[Linear]) -> list[str]:
 
 
 def _iter_excluded_weights(
-    model: nn.Module, covered: Iterable[int], heads: set[int]
+    model: nn.Module, covered: Iterable[int], heads: set[int], routers: Container[str]
 ) -> Iterator[ExcludedWeight]:
     seen = set(covered)
     for prefix, module in model.named_modules():
@@ -258,6 +297,8 @@ def _iter_excluded_weights(
             reason: ExclusionReason = (
                 "output head" if id(module) in heads else _get_exclusion_reason(module, name)
             )
+            if prefix in routers:
+                reason = "router"
             yield ExcludedWeight(f"{prefix}.{name}" if prefix else name, tensor.numel(), reason)
 
 

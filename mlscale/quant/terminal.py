@@ -12,6 +12,7 @@ from mlscale.core.summary import (
     SummaryBlock,
     named_table,
 )
+from mlscale.quant.experts import ExpertsTable, describe_unreached_experts
 from mlscale.quant.loading.formatting import format_bytes, format_name_list
 from mlscale.quant.probe.report.identification import describe_identification
 
@@ -65,17 +66,14 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     tables, metrics, protocol = document["tables"], document["metrics"], document["protocol"]
     if "layers" not in tables:
         return
-    before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
     scheme = SCHEME_LABELS.get(protocol["scheme"], protocol["scheme"])
-    yield (
-        f"{protocol['model']}, {scheme}: {format_bytes(after)} "
-        f"({after / before:.0%} of {format_bytes(before)} in float32)"
-    )
+    yield _wrap(f"{protocol['model']}, {scheme}: {_describe_size(metrics)}")
     yield from summarize_identification(protocol)
     unquantized = [*tables["kept"], *tables["heads"]]
     yield f"{format_count(len(tables['layers']), 'linear layer')} quantized"
     if unquantized:
         yield _wrap(f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}")
+    yield from summarize_experts(tables.get("experts"))
     yield from _summarize_output_error(document)
     if tables.get("task"):
         yield _wrap(_describe_task(tables["task"]))
@@ -96,6 +94,24 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
         yield from _summarize_export(protocol.get("format", "mlscale"), tables.get("verification"))
     if findings := tables.get("severe_degradation"):
         yield from _summarize_degradation(findings)
+
+
+def _describe_size(metrics: Mapping[str, Any]) -> str:
+    if "input_bytes" not in metrics:  # older results
+        before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
+        return f"{format_bytes(after)} ({after / before:.0%} of {format_bytes(before)} in float32)"
+    before, after = metrics["input_bytes"]["value"], metrics["output_bytes"]["value"]
+    return f"{format_bytes(after)} ({after / before:.0%} of the {format_bytes(before)} input)"
+
+
+def summarize_experts(table: ExpertsTable | None) -> Iterator[SummaryBlock]:
+    """Yield the routers of a mixture-of-experts model, and the experts that calibration missed."""
+    if table is None:
+        return
+    if table["routers"]:
+        yield _wrap(f"routers kept in full precision: {format_name_list(table['routers'], 2)}")
+    if description := describe_unreached_experts(table):
+        yield _wrap(description)
 
 
 LOAD_INSTRUCTIONS = {

@@ -77,8 +77,9 @@ def write_quantization_advice(
         advice["damage"] = selection.error
         advice["is_below"] = selection.error < target
         advice["num_measured"] = selection.num_measured
+    kept_names = set(keep)
     for row in rows:
-        row["keep"] = row["name"] in keep
+        row["keep"] = row["name"] in kept_names
 
     # Build each tool's skip list. The tools do not offer the cheaper remedies.
     def select_skipped(scheme: str) -> list[str]:
@@ -88,7 +89,8 @@ def write_quantization_advice(
         expanded = expand_to_fused_groups(names, groups)
         if len(expanded) > len(names):
             run.note(
-                "the recommendation keeps fused layers (q/k/v, gate/up) together, as vLLM requires"
+                "the recommendation keeps fused layers (q/k/v, gate/up, experts) together, as vLLM "
+                "requires"
             )
         return expanded
 
@@ -212,10 +214,11 @@ def _meets_threshold(sqnr_db: float | None, floor_db: float) -> bool:
 
 
 def get_skip_modules(names: Sequence[str], coverage: LayerCoverage) -> list[str]:
-    """Return the module names of the given layers, plus the heads that tools skip by default."""
+    """Return the module names of the given layers, plus those that are never quantized."""
     skipped_names = {*names, *coverage.task_heads}
     modules = [linear.module_name for linear in coverage.linears if linear.name in skipped_names]
-    return list(dict.fromkeys(filter(None, [*modules, *coverage.heads])))
+    never_quantized = (*coverage.routers, *coverage.heads, *coverage.vision_modules)
+    return list(dict.fromkeys(filter(None, [*modules, *never_quantized])))
 
 
 def build_tool_settings(tool: str, skipped: Sequence[str], note: str = "") -> dict[str, Any]:

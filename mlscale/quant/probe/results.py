@@ -11,6 +11,7 @@ from mlscale.core.results import Metric
 from mlscale.quant.analysis.inputs import LARGEST_ROWS_SAMPLE_FRACTION, MAX_INPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME, MAX_OUTPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
+from mlscale.quant.analysis.rows import CoverageTable
 from mlscale.quant.analysis.sensitivity import (
     GRADIENT_RANKING_DESCRIPTION,
     GRADIENT_TOKEN_BUDGET,
@@ -18,6 +19,8 @@ from mlscale.quant.analysis.sensitivity import (
     select_gradient_inputs,
 )
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, estimate_num_tokens
+from mlscale.quant.experts import ExpertsTable, build_experts_table
+from mlscale.quant.linears import is_expert
 from mlscale.quant.metrics.outputs import none_if_lossless
 from mlscale.quant.metrics.values import (
     KURTOSIS_DEFINITION,
@@ -38,17 +41,16 @@ from mlscale.quant.schemes.smoothquant import DEFAULT_SMOOTHQUANT_ALPHA
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from mlscale.quant.analysis.inputs import InputStatisticsPass
+    from mlscale.quant.analysis.inputs import InputStatistics, InputStatisticsPass
     from mlscale.quant.analysis.outputs import OutputSqnrPass
     from mlscale.quant.analysis.prober import CalibrationStats, Prober
     from mlscale.quant.analysis.rows import (
-        CoverageTable,
         LayerRow,
         OutlierFeatureRow,
         OutlierRuleRow,
     )
     from mlscale.quant.calibration.examples import CalibrationData
-    from mlscale.quant.linears import LayerCoverage
+    from mlscale.quant.linears import LayerCoverage, Linear
     from mlscale.quant.loading.checkpoint import Checkpoint
 
 
@@ -86,7 +88,7 @@ def build_layer_rows(
             "rows_sampled": outputs.by_name[name].num_sampled,
             "features_in": linear.weight.shape[1],
             "features_out": linear.weight.shape[0],
-            "calls": prober.wiring.calls[name],
+            "calls": _count_calls(linear, input_stats, prober.wiring.calls[name]),
             "fed_by": norm,
             "sqnr_db": sqnr_db,
             "bitsandbytes_db": bitsandbytes_db,
@@ -101,6 +103,16 @@ def build_layer_rows(
         }
         rows.append(row)
     return rows
+
+
+def _count_calls(linear: Linear, inputs: InputStatistics, num_traced_calls: int) -> int:
+    """Return a layer's calls per forward pass; for an expert, whether calibration reached it.
+
+    The short trace misses most experts. Llama 4 passes zeros to the experts that it did not select.
+    """
+    if not is_expert(linear):
+        return num_traced_calls
+    return max(1, num_traced_calls) if inputs.maxima_I.any() else 0
 
 
 def rank_layers(scores: Mapping[str, float]) -> list[str]:
@@ -144,12 +156,19 @@ def select_heatmap_rows(
     return list(worst.values())[:NUM_HEATMAP_SITES]
 
 
-def build_coverage_table(coverage: LayerCoverage, rows: Sequence[LayerRow]) -> CoverageTable:
+class ProbeCoverageTable(CoverageTable):
+    """The `coverage` table with its `experts` entry, which is None for a dense model."""
+
+    experts: ExpertsTable | None
+
+
+def build_coverage_table(coverage: LayerCoverage, rows: Sequence[LayerRow]) -> ProbeCoverageTable:
     """Build the `coverage` table: the fraction of weights analyzed, and the excluded weights."""
     excluded: dict[str, int] = {}
     for exclusion in coverage.excluded:
         excluded[exclusion.reason] = excluded.get(exclusion.reason, 0) + exclusion.num_weights
     unseen = [row for row in rows if not row["calls"]]
+    experts = {linear.name: linear.expert for linear in coverage.linears}
     return {
         "linears": len(coverage.linears),
         "covered_weights": coverage.covered_weights,
@@ -158,6 +177,9 @@ def build_coverage_table(coverage: LayerCoverage, rows: Sequence[LayerRow]) -> C
         "left_out": excluded,
         "unseen": [row["name"] for row in unseen],
         "unseen_weights": sum(row["features_in"] * row["features_out"] for row in unseen),
+        "experts": build_experts_table(
+            experts.values(), (experts[row["name"]] for row in unseen), coverage.routers
+        ),
     }
 
 
@@ -190,6 +212,10 @@ def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[st
         metrics["mean_sqnr"] = Metric(sum(inexact) / len(inexact), "dB", len(inexact))
         metrics["worst_sqnr"] = Metric(min(inexact), "dB", len(ratios))
     metrics["coverage"] = Metric(tables["coverage"]["share"], "share of matrix weights", 1)
+    if experts := tables["coverage"].get("experts"):
+        metrics["unreached_experts"] = Metric(
+            len(experts["unreached"]), "experts", experts["num_experts"]
+        )
     return metrics
 
 
@@ -224,7 +250,9 @@ def build_probe_protocol(
             "sequences": examples.num_examples,
             "length": max(1, *map(estimate_num_tokens, examples.inputs)),
             "num_tokens": examples.num_positions,
-            "masked": bool(examples.targets) and DECODER_INPUT_IDS_KEY not in examples.inputs[0],
+            "masked": bool(examples.targets)
+            and examples.kind != "images"
+            and DECODER_INPUT_IDS_KEY not in examples.inputs[0],
         },
         "schemes": list(schemes),
         "judged": PRIMARY_SCHEME,

@@ -27,6 +27,7 @@ from mlscale.quant.terminal import (
     TERMINAL_WIDTH,
     TOKEN_KIND_PREFIXES,
     describe_examples,
+    summarize_experts,
     summarize_identification,
 )
 
@@ -70,6 +71,7 @@ def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
             f" in {format_count(tokens['sequences'], 'sequence')} of {tokens['length']}"
         )
     yield calibration_data
+    yield from summarize_experts(coverage.get("experts"))
     yield ""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,7 @@ from mlscale.quant.quantize.gguf import check_gguf_support
 from mlscale.quant.quantize.layers import calibrate_layers
 from mlscale.quant.quantize.transforms import SkippedLayer
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
+from mlscale.quant.runtime.experts import ExpertLinear, find_expert_layouts, find_expert_slices
 from mlscale.quant.runtime.gpt2 import (
     can_export_as_opt,
     map_gpt2_to_opt_names,
@@ -50,6 +52,8 @@ UNSUPPORTED_LAYER_LABELS = {
 """Layer kinds that compressed-tensors does not support. GPT-2 avoids `Conv1D` by export as OPT."""
 
 FOUR_BIT_SCHEMES = ("w4-group", "gptq")
+MIN_COMMON_GROUP_SIZE = 16
+"""In smaller groups, the float32 scales would take more than 2 bits per weight."""
 MIN_FOLDED_FRACTION = 0.5
 """If fewer of the norms can take SmoothQuant's scales, `--format auto` applies them at run time."""
 
@@ -62,11 +66,13 @@ class ExportPlan:
         export_format: "compressed-tensors", "mlscale" or "gguf".
         scheme: Quantization scheme; "w8a8" if SmoothQuant's scales were folded into the norms.
         skipped: Layers that stay unsmoothed.
+        unreached: Names of the layers without inputs in the calibration for folded scales.
     """
 
     export_format: str
     scheme: str
     skipped: Sequence[SkippedLayer] = ()
+    unreached: Sequence[str] = ()
 
 
 MAX_UNSUPPORTED_WEIGHT_FRACTION = 0.1
@@ -99,6 +105,28 @@ def exclude_unsupported_layers(
         f"{format_name_list(names, 2)}"
     )
     return [layer for layer in layers if layer.kind not in UNSUPPORTED_LAYER_LABELS], names
+
+
+def exclude_unloadable_experts(
+    config: QuantizeConfig, model: Any, layers: Sequence[Linear], run: Run
+) -> tuple[list[Linear], list[str]]:
+    """Keep the experts in 16 bits if the requested compressed-tensors format cannot store them.
+
+    Returns:
+        The layers to quantize, and the names of the excluded layers.
+    """
+    if config.format != COMPRESSED_TENSORS or _find_model_incompatibility(config, model):
+        return list(layers), []
+    slices, layouts = find_expert_slices(model), find_expert_layouts(model)
+    unloadable = {name for name, location in slices.items() if location.module not in layouts}
+    remaining = [layer for layer in layers if layer.name not in unloadable]
+    if len(remaining) in (0, len(layers)):
+        return list(layers), []
+    run.note(
+        f"the experts stay in 16 bits because transformers cannot load quantized experts into "
+        f"{type(model).__name__}; use --format mlscale to quantize them"
+    )
+    return remaining, [layer.name for layer in layers if layer.name in unloadable]
 
 
 def _find_model_incompatibility(config: QuantizeConfig, model: Any) -> str:
@@ -158,6 +186,7 @@ def select_export_format(
     reason = (
         _find_model_incompatibility(config, model)
         or _find_unsupported_layers(model, layers, reference)
+        or _find_expert_incompatibility(model, layers, schemes)
         or _find_packing_incompatibility(model, layers, schemes)
     )
     return _fall_back_to_mlscale_format(config, reason, run) if reason else COMPRESSED_TENSORS
@@ -208,6 +237,24 @@ def _convert_gpt2_to_opt(model: Any) -> Any:
     return opt_model.eval()
 
 
+def _find_expert_incompatibility(
+    model: Any, layers: Sequence[Linear], schemes: Mapping[str, str]
+) -> str:
+    """Return why Transformers cannot load these quantized experts, or ""."""
+    slices, layouts = find_expert_slices(model), find_expert_layouts(model)
+    experts = [linear for linear in layers if linear.name in slices]
+    if any(slices[linear.name].module not in layouts for linear in experts):
+        return f"transformers cannot load quantized experts into {type(model).__name__}"
+    used_schemes = {schemes[linear.name] for linear in experts}
+    if len(used_schemes) > 1:
+        return "transformers needs one bit width for the experts of all layers"
+    sizes = {choose_group_size(linear.weight.shape[1]) for linear in experts}
+    is_four_bit = not used_schemes.isdisjoint(FOUR_BIT_SCHEMES)
+    if is_four_bit and len(sizes) > 1 and math.gcd(*sizes) < MIN_COMMON_GROUP_SIZE:
+        return "transformers needs one group size for all projections of the experts"
+    return ""
+
+
 def _find_packing_incompatibility(
     model: Any, layers: Sequence[Linear], schemes: Mapping[str, str]
 ) -> str:
@@ -216,6 +263,7 @@ def _find_packing_incompatibility(
     With more than one format, transformers keeps 4-bit layers packed while it loads, so they have
     no `weight`. It then runs the model's initialization code, which in T5 and others reads it.
     """
+    layers = [linear for linear in layers if not isinstance(linear.module, ExpertLinear)]
     packed = [linear for linear in layers if schemes[linear.name] in FOUR_BIT_SCHEMES]
     group_sizes = {choose_group_size(linear.weight.shape[1]) for linear in packed}
     is_uniform = len(packed) == len(layers) and len(group_sizes) == 1
@@ -251,13 +299,14 @@ def prepare_export(
     """
     if config.scheme != "smoothquant" or export_format != COMPRESSED_TENSORS:
         return ExportPlan(export_format, config.scheme)
-    _, divisors = calibrate_layers(prober, layers, config.alpha, run)
+    maxima, divisors = calibrate_layers(prober, layers, config.alpha, run)
     plan = plan_norm_folds(prober, layers, divisors, reference)
     min_folds = (
         1 if config.format == COMPRESSED_TENSORS else max(1, MIN_FOLDED_FRACTION * plan.num_norms)
     )
     if len(plan.folds) >= min_folds:
         apply_norm_folds(plan.folds, reference)
-        return ExportPlan(export_format, "w8a8", plan.skipped)
+        unreached = [name for name, maxima_I in maxima.items() if not maxima_I.any()]
+        return ExportPlan(export_format, "w8a8", plan.skipped, unreached)
     reason = f"SmoothQuant scales cannot be folded into the norms of {type(prober.model).__name__}"
     return ExportPlan(_fall_back_to_mlscale_format(config, reason, run), config.scheme)

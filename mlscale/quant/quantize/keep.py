@@ -47,7 +47,9 @@ def select_layers(
         *irreplaceable,
         *(SkippedLayer(name, "replacement", REASON_FUSED_WITH_SKIPPED_LAYER) for name in siblings),
     ]
-    requested = resolve_kept_layers(keep, names, coverage.heads)
+    requested = resolve_kept_layers(
+        keep, names, (*coverage.heads, *coverage.routers, *coverage.vision_modules)
+    )
     expanded = expand_to_fused_groups(requested, groups)
     if added := expanded[len(requested) :]:
         run.note(
@@ -81,10 +83,14 @@ def resolve_kept_layers(
         UserError: A file cannot be read, or a name or pattern matches no layer.
     """
     always_kept = set(always_kept)
+    leaves = set(names) - {name[:end] for name in names for end in _find_dots(name)}
     kept: set[str] = set()
     for pattern in _expand_keep_files(keep):
+        if pattern in leaves:  # the advice for an MoE model can list thousands of layers
+            kept.add(pattern)
+            continue
         matches = [name for name in names if _matches_layer(name, pattern)]
-        if not matches and pattern not in always_kept:
+        if not matches and not any(_matches_layer(name, pattern) for name in always_kept):
             suggestion = find_closest_match(pattern, names)
             raise UserError(
                 f"--keep {sanitize_for_display(pattern)!r} matches no linear layer",
@@ -94,6 +100,10 @@ def resolve_kept_layers(
             )
         kept.update(matches)
     return [name for name in names if name in kept]
+
+
+def _find_dots(name: str) -> list[int]:
+    return [index for index, char in enumerate(name) if char == "."]
 
 
 def _matches_layer(name: str, pattern: str) -> bool:

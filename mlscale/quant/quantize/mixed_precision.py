@@ -4,7 +4,7 @@ All layers start at 4 bits and are greedily upgraded to 8 and 16 bits, in order 
 per byte. Each layer's quantization error is predicted independently, from one backward pass, so the
 order does not depend on the target. For a size target, the number of upgrades follows from the
 layer sizes. For a KL target, it is found by bisection, evaluating the whole model at each step. The
-layers of a fused group (q/k/v, gate/up) are always upgraded together.
+layers of a fused group (q/k/v, gate/up, the experts of a layer) are always upgraded together.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.fused import FusedGroup, split_into_fused_units
 from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import get_half_precision_params
+from mlscale.quant.runtime.experts import ExpertLinear
 from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.registry import SCHEMES
 
@@ -85,7 +87,11 @@ def allocate_bits(
         UserError: The target cannot be reached.
     """
     errors = {scheme: prober.predict(scheme=proxy) for scheme, proxy in PROXY_SCHEMES.items()}
-    upgrades = rank_upgrades(layers, errors, prober.wiring.fused)
+    groups = list(prober.wiring.fused)
+    if config.format == COMPRESSED_TENSORS:  # Transformers loads all experts with one scheme
+        experts = tuple(layer.name for layer in layers if isinstance(layer.module, ExpertLinear))
+        groups = [group for group in groups if group[0] not in experts] + [experts]
+    upgrades = rank_upgrades(layers, errors, groups)
     if config.target_mb:
         applied = _select_upgrades_for_size(config, prober.model, layers, upgrades)
     else:

@@ -14,13 +14,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.quant.linears import is_expert
 from mlscale.quant.quantize.transforms import SkippedLayer, bisect_failing_items
-from mlscale.quant.runtime.convert import (
-    find_modules_sharing_weight,
-    is_layer_replaceable,
-    replace_modules,
-)
+from mlscale.quant.runtime.convert import find_modules_sharing_weight, is_layer_replaceable
 from mlscale.quant.runtime.convolution import QuantizedConv
+from mlscale.quant.runtime.standalone import replace_modules
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -30,6 +28,7 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.transforms import ReferenceOutput
 
 REASON_PART_OF_FUSED_MODULE = "the weight is part of a fused module"
+REASON_UNSUPPORTED_EXPERTS = "these fused experts cannot be run as separate linear layers"
 REASON_CUSTOM_FORWARD = "the module computes more than a linear map"
 REASON_WEIGHT_READ_DIRECTLY = "the model uses the weight without calling the module"
 REASON_OUTPUT_CHANGED = "replacing the module changes the model's output"
@@ -61,17 +60,17 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
     """Return the layers that a quantized layer cannot replace. The model is left unchanged."""
     linears = prober.coverage.linears
     reasons = {
-        linear.name: REASON_PART_OF_FUSED_MODULE
-        if _is_part_of_module(linear)
-        else REASON_CUSTOM_FORWARD
+        linear.name: _get_irreplaceable_reason(linear)
         for linear in linears
         if not is_layer_replaceable(linear)
     }
 
-    # The search below would find these too, but with several forward passes for each
+    # The search below would find these too, but with several forward passes for each. Whether an
+    # expert is called depends on the input.
     candidates = [linear for linear in linears if linear.name not in reasons]
-    called = _count_module_calls(prober, candidates, reference)
-    for linear in candidates:
+    dense = [linear for linear in candidates if not is_expert(linear)]
+    called = _count_module_calls(prober, dense, reference)
+    for linear in dense:
         if prober.wiring.calls[linear.name] and not called[linear.name]:
             reasons[linear.name] = REASON_WEIGHT_READ_DIRECTLY
 
@@ -90,10 +89,12 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
     ]
 
 
-def _is_part_of_module(linear: Linear) -> bool:
-    """Return whether a layer is a fused expert or a projection of `nn.MultiheadAttention`."""
+def _get_irreplaceable_reason(linear: Linear) -> str:
+    if linear.kind == "expert":
+        return REASON_UNSUPPORTED_EXPERTS
     is_out_proj = isinstance(linear.module, nn.modules.linear.NonDynamicallyQuantizableLinear)
-    return is_out_proj or linear.kind in ("expert", "attention")
+    is_part = is_out_proj or linear.kind == "attention"
+    return REASON_PART_OF_FUSED_MODULE if is_part else REASON_CUSTOM_FORWARD
 
 
 def _count_module_calls(

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.results import Metric, Result
 from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.calibration.examples import CalibrationData
+from mlscale.quant.experts import ExpertsTable
+from mlscale.quant.loading.contents import locate_weights
 from mlscale.quant.quantize.task import build_task_metrics
 from mlscale.quant.quantize.transforms import SkippedLayer
 from mlscale.quant.runtime.convert import QuantizedLayerInfo, get_half_precision_params
@@ -25,7 +30,11 @@ METRIC_DEFINITIONS = {
     "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
     "bytes_before": "size of the whole model in float32",
     "bytes": "stored size: unquantized matrices in 16 bits, vectors in float32",
+    "input_bytes": "size of the input's weight files",
+    "output_bytes": "size of the exported weight files; the same as bytes if none were written",
+    "size_ratio": "output_bytes / input_bytes",
 }
+WEIGHT_FILE_SUFFIXES = (".safetensors", ".gguf")
 MIXED_PRECISION_SCHEME = "bits by matrix"
 """Scheme name stored in results when a target selects the bit width of each layer."""
 
@@ -43,6 +52,7 @@ class QuantizationSummary:
         calibration: Calibration data, or None if the scheme needs none.
         rtn_baseline: Metrics of the round-to-nearest baseline; None without GPTQ.
         skipped: Layers that failed a numerical check of a transform.
+        experts: The experts and routers of a mixture-of-experts model; None for other models.
     """
 
     export_format: str
@@ -53,6 +63,7 @@ class QuantizationSummary:
     calibration: CalibrationData | None
     rtn_baseline: OutputMetrics | None
     skipped: Sequence[SkippedLayer]
+    experts: ExpertsTable | None = None
 
     def describe_calibration(self) -> dict[str, Any] | None:
         """Return the source and token count of the calibration data, or None if none was used."""
@@ -69,6 +80,7 @@ def build_result(
     summary: QuantizationSummary,
     *,
     num_bytes_before: int,
+    num_input_bytes: int,
     eval_examples: CalibrationData,
     model_row: OutputMetrics | None,
     task_row: TaskMetricRow | None,
@@ -83,6 +95,7 @@ def build_result(
         checkpoint: Holds the quantized model.
         summary: Summary of the quantization.
         num_bytes_before: Size of the model in float32.
+        num_input_bytes: Size of the checkpoint's weight files.
         eval_examples: Held-out examples on which both models were evaluated.
         model_row: Comparison metrics, or None without held-out examples.
         task_row: Metrics on `--task`, or None without a task.
@@ -97,6 +110,16 @@ def build_result(
         )
     worst_first = sorted(summary.replaced, key=lambda layer: layer.weight_sqnr_db)
     metrics = _build_metrics(num_bytes_before, num_bytes, model_row, len(eval_examples.inputs))
+    num_output_bytes = _measure_output_bytes(run) or num_bytes
+    metrics |= {
+        "input_bytes": Metric(num_input_bytes, "bytes", 1),
+        "output_bytes": Metric(num_output_bytes, "bytes", 1),
+        "size_ratio": Metric(num_output_bytes / num_input_bytes, "fraction of the input size", 1),
+    }
+    if summary.experts and (unreached := summary.experts["unreached"]) is not None:
+        metrics["unreached_experts"] = Metric(
+            len(unreached), "experts", summary.experts["num_experts"]
+        )
     return Result(
         study=run.study,
         metrics=metrics | (build_task_metrics(task_row) if task_row else {}),
@@ -125,6 +148,7 @@ def build_result(
             "nearest": summary.rtn_baseline,
             "kept": list(summary.kept),
             "heads": list(summary.heads),
+            "experts": summary.experts,
             "task": task_row,
             "skipped": [dataclasses.asdict(layer) for layer in summary.skipped],
             "severe_degradation": list(degradation),
@@ -136,6 +160,33 @@ def build_result(
 def get_scheme_name(config: QuantizeConfig) -> str:
     """Return the scheme name that is stored in the result and in `mlscale_quant.json`."""
     return MIXED_PRECISION_SCHEME if config.has_target else config.scheme
+
+
+def measure_input_bytes(checkpoint: Checkpoint) -> int:
+    """Return the size of a checkpoint's weight files, including those of an adapter's base."""
+    num_bytes = _measure_weight_files(checkpoint.path)
+    base = checkpoint.identification.base_model
+    num_weights = sum(tensor.numel() for tensor in checkpoint.state.values())
+    # An adapter file that includes its base model has at least one byte per weight
+    if checkpoint.kind == "lora adapter" and base and num_bytes < num_weights:
+        num_bytes += _measure_weight_files(resolve_model_path(Path(base)))
+    return num_bytes
+
+
+def _measure_weight_files(path: Path) -> int:
+    source = locate_weights(path)
+    if source.format != "index":
+        return source.file.stat().st_size
+    shards = json.loads(source.file.read_text(encoding="utf-8-sig"))["weight_map"].values()
+    return sum((source.file.parent / name).stat().st_size for name in set(shards))
+
+
+def _measure_output_bytes(run: Run) -> int:
+    """Return the size of the exported weight files, or 0 if none were written."""
+    if run.path is None:
+        return 0
+    names = {name for name in run.artifacts if name.endswith(WEIGHT_FILE_SUFFIXES)}
+    return sum((run.path / name).stat().st_size for name in names)
 
 
 def compute_model_bytes(model: nn.Module) -> int:

@@ -15,11 +15,13 @@ from mlscale.quant.analysis.prober import Prober, ProgressCounter
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.calibration.load import load_calibration_data
+from mlscale.quant.experts import build_experts_table
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
 from mlscale.quant.quantize.export import export_model
 from mlscale.quant.quantize.formats import (
     check_export_format,
+    exclude_unloadable_experts,
     exclude_unsupported_layers,
     prepare_export,
     select_export_format,
@@ -29,9 +31,21 @@ from mlscale.quant.quantize.keep import select_layers
 from mlscale.quant.quantize.layers import CALIBRATED_SCHEMES, quantize_layers
 from mlscale.quant.quantize.mixed_precision import allocate_bits, evaluate_fake_quantized
 from mlscale.quant.quantize.replacement import find_irreplaceable_layers
-from mlscale.quant.quantize.results import QuantizationSummary, build_result, compute_model_bytes
+from mlscale.quant.quantize.results import (
+    QuantizationSummary,
+    build_result,
+    compute_model_bytes,
+    measure_input_bytes,
+)
 from mlscale.quant.quantize.task import TaskEvaluator, read_eval_task
-from mlscale.quant.quantize.transforms import ReferenceOutput, report_skipped_layers
+from mlscale.quant.quantize.transforms import ReferenceOutput, SkippedLayer, report_skipped_layers
+from mlscale.quant.quantize.unfuse import (
+    FusedExperts,
+    report_experts,
+    restore_kept_experts,
+    track_uncalled_experts,
+    unfuse_experts,
+)
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights
 from mlscale.quant.runtime.packing import describe_int8_backend
@@ -72,6 +86,9 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     task = read_eval_task(config.task, checkpoint, config.length) if config.task else None
     eval_examples, calibration = _load_examples(config, checkpoint, run)
     progress = ProgressCounter(run)
+    num_bytes_before = compute_model_bytes(checkpoint.model)
+    num_input_bytes = measure_input_bytes(checkpoint)
+    unfused = unfuse_experts(checkpoint.model)
     prober = Prober(
         checkpoint.model, calibration, batch_tokens=config.batch_tokens, on_progress=progress
     )
@@ -82,10 +99,11 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     sample_batches = batches or list(sample.batches(config.batch_tokens))
 
     # Evaluate, quantize and evaluate again
-    num_bytes_before = compute_model_bytes(checkpoint.model)
     reference_outputs = _compute_outputs(prober, sample_batches)
     task_evaluator = TaskEvaluator(task, prober.forward) if task else None
-    summary = _quantize_model(config, prober, reference, progress, run, batches, reference_outputs)
+    summary = _quantize_model(
+        config, prober, unfused, reference, progress, run, batches, reference_outputs
+    )
     sample_row, logit_error = _compare_outputs(prober, sample_batches, reference_outputs)
     model_row = sample_row if batches else None
     task_row = task_evaluator.compare() if task_evaluator else None
@@ -109,6 +127,7 @@ def run(config: QuantizeConfig, run: Run) -> Result:
         checkpoint,
         summary,
         num_bytes_before=num_bytes_before,
+        num_input_bytes=num_input_bytes,
         eval_examples=eval_examples,
         model_row=model_row,
         task_row=task_row,
@@ -138,6 +157,7 @@ def _load_examples(
 def _quantize_model(
     config: QuantizeConfig,
     prober: Prober,
+    unfused: dict[str, FusedExperts],
     reference: ReferenceOutput,
     progress: ProgressCounter,
     run: Run,
@@ -146,12 +166,7 @@ def _quantize_model(
 ) -> QuantizationSummary:
     """Select the layers, bit widths and export format, then quantize the model in place."""
     # Select the layers, their schemes and the export format
-    layers, kept, skipped = select_layers(
-        prober, config.keep, find_irreplaceable_layers(prober, reference), run
-    )
-    report_skipped_layers(skipped, run)
-    layers, excluded = exclude_unsupported_layers(config, prober.model, layers, run)
-    kept += excluded
+    layers, kept, skipped = _select_supported_layers(config, prober, reference, run)
     if config.has_target:
         progress.total += 2 * len(
             select_gradient_inputs(prober.examples)
@@ -163,13 +178,14 @@ def _quantize_model(
         schemes = allocate_bits(config, prober, layers, batches, reference_outputs, run)
         kept += [layer.name for layer in layers if layer.name not in schemes]
         layers = [layer for layer in layers if layer.name in schemes]
+    restore_kept_experts(unfused, layers)
     export_format = select_export_format(config, prober, schemes, reference, run)
     if config.scheme == "smoothquant" and export_format == COMPRESSED_TENSORS:
         progress.total += prober.num_batches()
     export_plan = prepare_export(config, prober, layers, export_format, reference, run)
     if export_plan.scheme != config.scheme:
         schemes = dict.fromkeys(schemes, export_plan.scheme)
-    unsmoothed = list(export_plan.skipped)
+    unsmoothed, unreached = list(export_plan.skipped), list(export_plan.unreached)
     is_calibrated = bool({config.scheme, *schemes.values()} & set(CALIBRATED_SCHEMES))
     if is_calibrated:
         run.note(prober.examples.source.format_summary())
@@ -185,18 +201,26 @@ def _quantize_model(
         replaced, excluded = fake_quantize_gguf_weights(layers, config.scheme)
         kept += excluded
     else:
-        replaced, unscalable = quantize_layers(
-            prober,
-            layers,
-            schemes,
-            list(prober.examples.batches(config.batch_tokens)),
-            alpha=config.alpha,
-            run=run,
-            on_progress=progress,
-        )
+        with track_uncalled_experts(layers) as uncalled:
+            replaced, unscalable = quantize_layers(
+                prober,
+                layers,
+                schemes,
+                list(prober.examples.batches(config.batch_tokens)),
+                alpha=config.alpha,
+                run=run,
+                on_progress=progress,
+            )
+        unreached += uncalled if set(schemes.values()) & set(CALIBRATED_SCHEMES) else ()
         unsmoothed += unscalable
         round_unquantized_weights(prober.model)
     report_skipped_layers(unsmoothed, run)
+    experts = build_experts_table(
+        (linear.expert for linear in layers),
+        (prober.linears[name].expert for name in unreached) if is_calibrated else None,
+        prober.coverage.routers,
+    )
+    report_experts(experts, prober.model, export_plan.export_format, run)
     return QuantizationSummary(
         export_format=export_plan.export_format,
         schemes=schemes,
@@ -206,7 +230,22 @@ def _quantize_model(
         calibration=prober.examples if is_calibrated else None,
         rtn_baseline=rtn_baseline,
         skipped=[*skipped, *unsmoothed],
+        experts=experts,
     )
+
+
+def _select_supported_layers(
+    config: QuantizeConfig, prober: Prober, reference: ReferenceOutput, run: Run
+) -> tuple[list[Linear], list[str], list[SkippedLayer]]:
+    """Return the layers to quantize, the names of all others, and those that failed a check."""
+    layers, kept, skipped = select_layers(
+        prober, config.keep, find_irreplaceable_layers(prober, reference), run
+    )
+    report_skipped_layers(skipped, run)
+    for exclude in (exclude_unsupported_layers, exclude_unloadable_experts):
+        layers, excluded = exclude(config, prober.model, layers, run)
+        kept += excluded
+    return layers, kept, skipped
 
 
 def _evaluate_rtn_baseline(

@@ -9,6 +9,8 @@ differ as much as either differs from float32. So the comparison has three parts
 3. With activation rounding bypassed in both models, their outputs must be equal up to float32
    rounding. This covers the config, the architecture and everything between the layers.
 
+Transformers fuses and dequantizes experts on loading, so part 2 does not apply to them there.
+
 Shape letters: T tokens, or images of a convolution; I input and O output features.
 """
 
@@ -28,10 +30,12 @@ from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, l2_norm, relative_error
+from mlscale.quant.linears import is_weight_transposed
 from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.quantize.consumers import get_loaders, silence_loaders
 from mlscale.quant.quantize.transforms import compute_output_error, is_output_finite
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
+from mlscale.quant.runtime.experts import find_expert_slices
 from mlscale.quant.runtime.gpt2 import can_export_as_opt, map_gpt2_to_opt_names
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, SmoothedInt8Linear
 from mlscale.quant.schemes.quantizers import compute_row_scales
@@ -168,9 +172,11 @@ def _compare_reloaded_model(
             for name, counterpart in layers.items()
             for part, opt_name in enumerate(names.get(name, [name]))
         }
+    fused = _compare_fused_experts(reloaded, model, layers)
     # The forward pass comes first because compressed-tensors dequantizes the weights during it
-    unchecked = set(layers)
-    actual = _run_unrounded(reloaded, layers, inputs, unchecked)
+    modules = {name: counterpart for name, counterpart in layers.items() if name not in fused}
+    unchecked = set(modules)
+    actual = _run_unrounded(reloaded, modules, inputs, unchecked)
     for name in sorted(unchecked):
         _compare_weights(name, reloaded.get_submodule(name), *layers[name].dequantize())
     if (
@@ -183,6 +189,22 @@ def _compare_reloaded_model(
             f"the model output has relative error {error:.2g} (tolerance {OUTPUT_TOLERANCE:g})"
         )
     return error
+
+
+def _compare_fused_experts(
+    reloaded: nn.Module, model: nn.Module, layers: Mapping[str, ReferenceLayer]
+) -> set[str]:
+    """Compare the weights of all experts that the loader fused, and return their layer names."""
+    names = set()
+    for name, location in find_expert_slices(model).items():
+        experts = reloaded.get_submodule(location.module)
+        parameter = getattr(experts, location.parameter)
+        if isinstance(parameter, Tensor):
+            weight = parameter.detach()[location.index]
+            weight = weight.T if is_weight_transposed(experts) else weight
+            _compare_tensor(f"{name}.weight", weight, layers[name].dequantize()[0])
+            names.add(name)
+    return names
 
 
 def _find_quantized_layers(model: nn.Module) -> dict[str, ReferenceLayer]:
@@ -255,16 +277,17 @@ def _bound_rounding_error(x: Tensor, output: Tensor, module: nn.Module, w_OI: Te
 
 def _compare_weights(name: str, reloaded: nn.Module, weight: Tensor, bias: Tensor | None) -> None:
     for part, expected in (("weight", weight), ("bias", bias)):
-        actual = getattr(reloaded, part, None)
-        if actual is None and expected is None:
-            continue
-        error = math.inf
-        if actual is not None and expected is not None:
-            error = relative_error(actual.detach().float(), expected)
-        if error > WEIGHT_TOLERANCE:
-            raise ExportMismatchError(
-                f"the reloaded tensor {name}.{part} has relative error {error:.2g}"
-            )
+        _compare_tensor(f"{name}.{part}", getattr(reloaded, part, None), expected)
+
+
+def _compare_tensor(name: str, actual: Tensor | None, expected: Tensor | None) -> None:
+    if actual is None and expected is None:
+        return
+    error = math.inf
+    if actual is not None and expected is not None:
+        error = relative_error(actual.detach().float(), expected)
+    if error > WEIGHT_TOLERANCE:
+        raise ExportMismatchError(f"the reloaded tensor {name} has relative error {error:.2g}")
 
 
 def _is_persistent(module: nn.Module, key: str) -> bool:

@@ -24,40 +24,50 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 COMPRESSED_TENSORS = "compressed-tensors"
-INT8_FORMAT, PACKED_INT4_FORMAT = "int-quantized", "pack-quantized"
-"""The compressed-tensors names for W8A8 layers, and for 4-bit weights packed into int32."""
+INT8_FORMAT, PACKED_FORMAT = "int-quantized", "pack-quantized"
+"""The compressed-tensors names for W8A8 layers, and for weights packed into int32."""
 INT4_VALUES_PER_WORD = 8
+EXPERTS_TARGET = r"re:.*experts\.\d+\..+"
+"""Transformers recognizes the experts' config group by a regular expression that mentions them."""
+
+LayerKind = tuple[str, int | None]
+"""The format of a layer, and its group size if it has 4 bits."""
 
 
 def build_quantization_config(
-    layers: Mapping[str, nn.Module], ignored: Sequence[str]
+    layers: Mapping[str, nn.Module],
+    ignored: Sequence[str],
+    experts: LayerKind | None = None,
 ) -> dict[str, Any]:
     """Build the `quantization_config` entry of `config.json`.
 
     Args:
         layers: Quantized layers by name.
         ignored: Names of the `nn.Linear` modules that are not quantized.
+        experts: Format and group size of the quantized fused experts, which `layers` omits.
     """
-    groups: dict[tuple[str, int | None], list[str]] = {}
+    groups: dict[LayerKind, list[str]] = {}
     for name, layer in layers.items():
         kind = (
-            (PACKED_INT4_FORMAT, layer.group)
-            if isinstance(layer, Int4Linear)
-            else (INT8_FORMAT, None)
+            (PACKED_FORMAT, layer.group) if isinstance(layer, Int4Linear) else (INT8_FORMAT, None)
         )
         groups.setdefault(kind, []).append(name)
-    largest = max(groups.values(), key=len)
-    formats = {layer_format for layer_format, _ in groups}
+    largest = max(groups.values(), key=len, default=[])
+    # Transformers can initialize T5 only with dequantized weights, which needs a single group
+    dequantize = [layer_format for layer_format, _ in groups] == [PACKED_FORMAT]
+    # Target the largest group by class, so that the base model loads without its head
+    targets = [(kind, ["Linear"] if names is largest else names) for kind, names in groups.items()]
+    if experts is not None and not (dequantize and experts in groups):
+        targets.append((experts, [EXPERTS_TARGET]))
+    formats = {layer_format for (layer_format, _), _ in targets}
     return {
         "quant_method": COMPRESSED_TENSORS,
-        # transformers can initialize T5 only with dequantized weights, which needs a single group
-        "dequantize": formats == {PACKED_INT4_FORMAT} and len(groups) == 1,
+        "dequantize": dequantize,
         "format": next(iter(formats)) if len(formats) == 1 else "mixed-precision",
         "quantization_status": "compressed",
         "config_groups": {
             f"group_{index}": {
-                # Target the largest group by class, so that the base model loads without its head
-                "targets": ["Linear"] if names is largest else names,
+                "targets": names,
                 "weights": _build_weights_config(group),
                 "input_activations": PER_TOKEN_INT8_ACTIVATIONS
                 if layer_format == INT8_FORMAT
@@ -65,7 +75,7 @@ def build_quantization_config(
                 "output_activations": None,
                 "format": layer_format,
             }
-            for index, ((layer_format, group), names) in enumerate(groups.items())
+            for index, ((layer_format, group), names) in enumerate(targets)
         },
         "ignore": list(ignored),
         "kv_cache_scheme": None,
@@ -129,7 +139,7 @@ def from_compressed_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def view_bytes_as_int32(pairs_OP: Tensor) -> Tensor:
-    """Repack 4-bit values from uint8 (O, P) to int32 (O, W), padding each row."""
+    """Repack values from uint8 (O, P) to int32 (O, W), padding each row."""
     missing = -pairs_OP.shape[1] % (INT4_VALUES_PER_WORD // 2)
     return F.pad(pairs_OP, (0, missing)).contiguous().view(torch.int32)
 

@@ -14,19 +14,22 @@ from torch.nn import functional as F
 
 from mlscale.core.errors import make_unknown_name_error
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, make_test_inputs, relative_error
+from mlscale.quant.experts import find_routers
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.runtime.convolution import QuantizedConv
+from mlscale.quant.runtime.experts import ExpertLinear
 from mlscale.quant.runtime.layers import (
     Int4Linear,
     Int8Linear,
     LlmInt8Linear,
     SmoothedInt8Linear,
 )
+from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales, require_calibration_maxima
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from mlscale.quant.linears import Linear
 
@@ -65,9 +68,11 @@ def is_layer_replaceable(linear: Linear) -> bool:
 
     The output projection of `nn.MultiheadAttention` is never called. Some convolutions pad by
     reflection or standardize their kernels. Subclasses of `nn.Linear` are tested numerically:
-    Falcon's is a plain linear map, while Llama 4's router also selects experts.
+    Falcon's is a plain linear map, but others compute more.
     """
     module = linear.module
+    if isinstance(module, ExpertLinear):
+        return True
     if isinstance(module, nn.Conv1d | nn.Conv2d):
         is_plain = type(module).forward in (nn.Conv1d.forward, nn.Conv2d.forward)
         return is_plain and module.padding_mode == "zeros"
@@ -105,10 +110,12 @@ def quantize_layer(
     for name, module in find_modules_sharing_weight(model, linear):
         layer = make_layer(w_OI, _copy_bias(module))
         layers.append((name, layer))
-        is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
-        replace_module(
-            model, module, QuantizedConv.from_conv(module, layer) if is_convolution else layer
-        )
+        if isinstance(module, ExpertLinear):
+            model.set_submodule(name, layer)
+        elif isinstance(module, nn.Conv1d | nn.Conv2d):
+            replace_module(model, module, QuantizedConv.from_conv(module, layer))
+        else:
+            replace_module(model, module, layer)
     setattr(
         linear.module, linear.parameter, None
     )  # free the weight; hooks may still hold the module
@@ -125,8 +132,15 @@ def round_unquantized_weights(model: nn.Module) -> None:
 
 
 def get_half_precision_params(model: nn.Module) -> list[nn.Parameter]:
-    """Return the parameters that are saved in 16 bits: all except vectors (gains, biases)."""
-    return [param for param in model.parameters() if param.dim() > 1 and param.is_floating_point()]
+    """Return the parameters that are saved in 16 bits: all except vectors and MoE routers."""
+    routers = {
+        id(param) for router in find_routers(model).values() for param in router.parameters()
+    }
+    return [
+        param
+        for param in model.parameters()
+        if param.dim() > 1 and param.is_floating_point() and id(param) not in routers
+    ]
 
 
 HALF_PRECISION_CHECK_CHUNK_SIZE = 1 << 18
@@ -147,17 +161,10 @@ def replace_module(model: nn.Module, old: nn.Module, new: nn.Module) -> None:
     replace_modules(model, {old: new})
 
 
-def replace_modules(model: nn.Module, replacements: Mapping[nn.Module, nn.Module]) -> None:
-    """Apply a mapping from old to new submodules in place, including shared references."""
-    modules = dict(model.named_modules(remove_duplicate=False))
-    for path, module in modules.items():
-        if path and module in replacements:
-            parent, _, name = path.rpartition(".")
-            setattr(modules[parent], name, replacements[module])
-
-
 def find_modules_sharing_weight(model: nn.Module, linear: Linear) -> list[tuple[str, nn.Module]]:
     """Return the layer's module and the modules of its class that share its weight, by name."""
+    if isinstance(linear.module, ExpertLinear):
+        return [(linear.module_name, linear.module)]
     tensor = getattr(linear.module, linear.parameter)
     return [
         (name, module)

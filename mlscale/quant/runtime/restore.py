@@ -21,8 +21,8 @@ from mlscale.quant.loading.formatting import format_name_list, sanitize_for_disp
 from mlscale.quant.loading.model_classes import NoModelClassError, make_config
 from mlscale.quant.loading.shards import read_safetensors, read_sharded_checkpoint
 from mlscale.quant.runtime.compressed import from_compressed_tensors
-from mlscale.quant.runtime.convert import replace_module
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
+from mlscale.quant.runtime.experts import from_stored_experts
 from mlscale.quant.runtime.gpt2 import (
     from_opt_state_dict,
     is_exported_as_opt,
@@ -36,6 +36,7 @@ from mlscale.quant.runtime.save import (
     WEIGHT_FILE_STEMS,
     save_quantized,
 )
+from mlscale.quant.runtime.standalone import install_expert_placeholders, replace_modules
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -68,8 +69,8 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
             tensors[name] = tensors[source]
     model = _build_empty_model(folder, metadata)
     try:
-        for name, layer in metadata["layers"].items():
-            _install_layer(model, name, _make_layer(layer, name, tensors))
+        install_expert_placeholders(model, metadata)
+        _install_layers(model, metadata["layers"], tensors)
     except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
         raise _corrupt_model_error(folder, sanitize_for_display(summarize_error(error))) from None
     expected = model.state_dict()
@@ -96,11 +97,17 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
     return model
 
 
-def _install_layer(model: nn.Module, name: str, layer: nn.Module) -> None:
-    """Replace the named module with a quantized layer, wrapped if the module is a convolution."""
-    owner = model.get_submodule(name.removesuffix(f".{CONV_INNER_LAYER}"))
-    is_convolution = isinstance(owner, nn.Conv1d | nn.Conv2d)
-    replace_module(model, owner, QuantizedConv.from_conv(owner, layer) if is_convolution else layer)
+def _install_layers(
+    model: nn.Module, layers: Mapping[str, Any], tensors: Mapping[str, Tensor]
+) -> None:
+    """Replace the named modules with quantized layers, wrapped if they are convolutions."""
+    replacements: dict[nn.Module, nn.Module] = {}
+    for name, entry in layers.items():
+        owner = model.get_submodule(name.removesuffix(f".{CONV_INNER_LAYER}"))
+        layer = _make_layer(entry, name, tensors)
+        is_convolution = isinstance(owner, nn.Conv1d | nn.Conv2d)
+        replacements[owner] = QuantizedConv.from_conv(owner, layer) if is_convolution else layer
+    replace_modules(model, replacements)
 
 
 def _make_save_pretrained(metadata: Mapping[str, Any]) -> Callable[..., None]:
@@ -203,7 +210,8 @@ def read_quantized_state_dict(directory: Path, metadata: Mapping[str, Any]) -> d
         try:
             if is_exported_as_opt(metadata, model_config):
                 state_dict = from_opt_state_dict(state_dict, map_gpt2_to_opt_names(model_config))
-        except (KeyError, RuntimeError, TypeError, ValueError) as error:
+            state_dict = from_stored_experts(state_dict, metadata)
+        except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
             raise _corrupt_model_error(
                 directory, sanitize_for_display(summarize_error(error))
             ) from None

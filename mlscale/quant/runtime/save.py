@@ -25,11 +25,21 @@ from torch import nn
 from transformers.pytorch_utils import Conv1D
 
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
+from mlscale.quant.experts import find_routers, has_fused_experts
 from mlscale.quant.runtime import standalone
 from mlscale.quant.runtime.compressed import (
     COMPRESSED_TENSORS,
+    PACKED_FORMAT,
     build_quantization_config,
     to_compressed_tensors,
+)
+from mlscale.quant.runtime.experts import (
+    ExpertsLayout,
+    describe_unfused_experts,
+    find_expert_layouts,
+    find_expert_slices,
+    find_stored_group_size,
+    to_stored_experts,
 )
 from mlscale.quant.runtime.gpt2 import (
     can_export_as_opt,
@@ -63,7 +73,8 @@ AUXILIARY_FILES = (
     "tokenizer.json", "tokenizer_config.json", "tokenizer.model", "special_tokens_map.json",
     "added_tokens.json", "vocab.json", "vocab.txt", "merges.txt", "spiece.model",
     "sentencepiece.bpe.model", "tekken.json", "chat_template.jinja", "generation_config.json",
-    "preprocessor_config.json", "processor_config.json",
+    "preprocessor_config.json", "processor_config.json", "chat_template.json",
+    "video_preprocessor_config.json",
 )  # fmt: skip
 """Tokenizer, generation and preprocessor files that are copied from the source checkpoint."""
 
@@ -105,8 +116,11 @@ def save_quantized(
     for source_key in ("auto_map", "quantization_config"):
         model_config.pop(source_key, None)
     model_config["architectures"] = [type(model).__name__]
+    layouts = find_expert_layouts(model) if export_format == COMPRESSED_TENSORS else {}
     if export_format == COMPRESSED_TENSORS:
-        tensors, model_config = _convert_to_compressed_format(model, layers, tensors, model_config)
+        tensors, model_config = _convert_to_compressed_format(
+            model, layers, layouts, tensors, model_config
+        )
     else:
         loader = f"{REMOTE_CODE_MODULE}.{QuantisedModel.__name__}"
         model_config["auto_map"] = dict.fromkeys(find_auto_classes(type(model).__name__), loader)
@@ -122,6 +136,8 @@ def save_quantized(
         **metadata,
         "layers": {name: _get_layer_metadata(module) for name, module in layers.items()},
         "tied": tied,
+        "experts": describe_unfused_experts(model),
+        "stored_experts": layouts,
     }
     write_atomic(directory / QUANT_METADATA_FILE, to_json(full_metadata) + "\n")
     return [*names, "config.json", QUANT_METADATA_FILE]
@@ -148,14 +164,18 @@ def find_auto_classes(class_name: str) -> tuple[str, ...]:
 def _convert_to_compressed_format(
     model: nn.Module,
     layers: Mapping[str, nn.Module],
+    layouts: Mapping[str, ExpertsLayout],
     tensors: Mapping[str, Tensor],
     model_config: dict[str, Any],
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Convert the state dict and `config.json` to the compressed-tensors format."""
-    tensors = _rename_quantized_tensors(tensors, layers)
+    slices = find_expert_slices(model)
+    layers = {name: layer for name, layer in layers.items() if name not in slices}
+    tensors = to_stored_experts(_rename_quantized_tensors(tensors, layers), layouts, model)
     float_layers = [
         name for name, module in model.named_modules() if isinstance(module, (nn.Linear, Conv1D))
     ]
+    float_layers = list(dict.fromkeys([*float_layers, *_list_float_moe_layers(model, layouts)]))
     has_optional_pooler = "add_pooling_layer" in inspect.signature(type(model)).parameters
     if has_optional_pooler and getattr(model, "pooler", None) is None:
         float_layers.append(
@@ -173,8 +193,21 @@ def _convert_to_compressed_format(
             for export_name in opt_names.get(name, [name])
         },
         [export_name for name in float_layers for export_name in opt_names.get(name, [name])],
+        (PACKED_FORMAT, find_stored_group_size(model)) if slices else None,
     )
     return tensors, model_config
+
+
+def _list_float_moe_layers(model: nn.Module, layouts: Mapping[str, ExpertsLayout]) -> list[str]:
+    """List the routers and unquantized fused experts, which vLLM treats as linear layers."""
+    names = list(find_routers(model))
+    for name, module in model.named_modules():
+        if has_fused_experts(module):
+            # The attribute name of the MoE block differs between Transformers and vLLM
+            layer = name.rsplit(".", 2)[0]
+            names.append(rf"re:{re.escape(layer)}\.(.+\.)?experts(\.\d+\..+)?$")
+    stored = (key for layout in layouts.values() for key in layout["renamed"].values())
+    return [*names, *(key.removesuffix(".weight") for key in stored if key.endswith(".weight"))]
 
 
 def _rename_quantized_tensors(
@@ -279,7 +312,13 @@ def _write_shard(path: Path, tensors: Mapping[str, Tensor]) -> None:
     from safetensors.torch import save_file
 
     temporary = path.with_name(f".{path.name}.tmp")
-    compact = {name: _downcast_if_lossless(tensor) for name, tensor in tensors.items()}
+    compact = {
+        # Transformers dequantizes in the dtype in which the scales are stored
+        name: _copy_contiguous(tensor)
+        if name.endswith(".weight_scale")
+        else _downcast_if_lossless(tensor)
+        for name, tensor in tensors.items()
+    }
     with translate_write_errors(path):
         try:
             temporary.touch()
@@ -309,4 +348,8 @@ def _downcast_if_lossless(tensor: Tensor) -> Tensor:
             downcast = tensor.to(dtype)
             if torch.equal(downcast.float(), tensor):
                 return downcast.contiguous()
-    return tensor.clone(memory_format=torch.contiguous_format)
+    return _copy_contiguous(tensor)
+
+
+def _copy_contiguous(tensor: Tensor) -> Tensor:
+    return tensor.detach().clone(memory_format=torch.contiguous_format)

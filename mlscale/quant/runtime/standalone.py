@@ -6,12 +6,14 @@ layers, which are faster.
 
 This file is copied verbatim into model directories, so it must not import mlscale.
 
-Shape letters: O output and I input features; P bytes per row of a packed 4-bit weight.
+Shape letters: O output and I input features; P bytes per row of a packed 4-bit weight; T tokens;
+H hidden size; E experts; K experts per token; R tokens routed to one expert.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import json
 from pathlib import Path
@@ -22,6 +24,9 @@ import transformers
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn import functional as F
+
+BATCHED_EXPERTS_CLASS = "Llama4TextExperts"
+"""Experts that receive every token, multiplied by a routing weight that is zero for most."""
 
 
 class QuantizedLayer(nn.Module):
@@ -112,6 +117,75 @@ def fake_quantize_rows(x: Tensor) -> Tensor:
     return (x / scale).round() * scale
 
 
+def install_expert_layers(experts: Any, layers: dict[str, list[Any]]) -> None:
+    """Replace the fused 3-D parameters of an experts module with one layer per expert."""
+    for name, modules in layers.items():
+        delattr(experts, name)
+        setattr(experts, name, nn.ModuleList(modules))
+    experts.forward = functools.partial(run_experts, experts)
+
+
+def run_experts(experts: Any, *args: Tensor, **kwargs: Tensor) -> Tensor:
+    """Compute the output (T, H) of an experts module after `install_expert_layers`.
+
+    The arguments are those of the module's own `forward`: the hidden states (T, H), and for each
+    token the indices and weights (T, K) of its experts.
+    """
+    if kwargs:
+        args = inspect.signature(type(experts).forward).bind(experts, *args, **kwargs).args[1:]
+    x_TH = args[0]
+    y_TH = torch.zeros_like(x_TH)
+    if type(experts).__name__ == BATCHED_EXPERTS_CLASS:
+        is_routed_ET = x_TH.ne(0).any(dim=-1).view(len(experts.down_proj), -1)
+        for index in is_routed_ET.any(dim=1).nonzero().flatten().tolist():
+            token_R = is_routed_ET[index].nonzero().flatten() + index * is_routed_ET.shape[1]
+            y_TH.index_add_(0, token_R, _run_expert(experts, index, x_TH[token_R]).to(y_TH.dtype))
+        return y_TH
+    _, index_TK, weight_TK = args
+    for index in index_TK.unique().tolist():  # type: ignore[no-untyped-call]
+        token_R, slot_R = torch.where(index_TK == index)
+        y_RH = _run_expert(experts, index, x_TH[token_R]) * weight_TK[token_R, slot_R, None]
+        y_TH.index_add_(0, token_R, y_RH.to(y_TH.dtype))
+    return y_TH
+
+
+def _run_expert(experts: Any, index: int, x_RH: Tensor) -> Tensor:
+    def project(name: str, x: Tensor) -> Any:
+        y, biases = getattr(experts, name)[index](x), getattr(experts, f"{name}_bias", None)
+        return y if biases is None else y + biases[index]
+
+    if not hasattr(experts, "gate_up_proj"):
+        hidden = experts.act_fn(project("up_proj", x_RH))
+    elif hasattr(experts, "_apply_gate"):
+        hidden = experts._apply_gate(project("gate_up_proj", x_RH))
+    else:
+        gate, up = project("gate_up_proj", x_RH).chunk(2, dim=-1)
+        hidden = experts.act_fn(gate) * up
+    y_RH: Tensor = project("down_proj", hidden)
+    if getattr(experts, "has_post_expert_norm", False):
+        y_RH = experts.post_expert_norm(y_RH)
+    return y_RH
+
+
+def install_expert_placeholders(model: nn.Module, metadata: dict[str, Any]) -> None:
+    """Unfuse the experts that the metadata lists, with placeholders for their quantized layers."""
+    for name, experts in metadata.get("experts", {}).items():
+        layers = {
+            parameter: [nn.Module() for _ in range(experts["num_experts"])]
+            for parameter in experts["parameters"]
+        }
+        install_expert_layers(model.get_submodule(name), layers)
+
+
+def replace_modules(model: nn.Module, replacements: dict[nn.Module, nn.Module]) -> None:
+    """Apply a mapping from old to new submodules in place, including shared references."""
+    modules = dict(model.named_modules(remove_duplicate=False))
+    for path, module in modules.items():
+        if path and module in replacements:
+            parent, _, name = path.rpartition(".")
+            setattr(modules[parent], name, replacements[module])
+
+
 def skip_initialization() -> Any:
     """Return a context manager that skips weight initialization, saving time and memory."""
     try:
@@ -156,21 +230,19 @@ class QuantisedModel:
         extra = {"add_pooling_layer": metadata["has_pooler"]} if has_optional_pooler else {}
         with skip_initialization():
             model = model_class(config, **extra)
+        install_expert_placeholders(model, metadata)
+        tensors_by_module: dict[str, dict[str, Tensor]] = {}
+        for name, tensor in tensors.items():
+            owner, _, key = name.rpartition(".")
+            tensors_by_module.setdefault(owner, {})[key] = tensor
+        replacements: dict[nn.Module, nn.Module] = {}
         for name, layer in metadata["layers"].items():
-            layer_tensors = {
-                key.rpartition(".")[2]: tensor
-                for key, tensor in tensors.items()
-                if key.rpartition(".")[0] == name
-            }
-            module_name = name.removesuffix(".matrix")
-            module = model.get_submodule(module_name)
+            module = model.get_submodule(name.removesuffix(".matrix"))
             is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
-            replacement = QuantizedLayer(layer, layer_tensors, module if is_convolution else None)
-            modules = dict(model.named_modules(remove_duplicate=False))
-            for path, child in modules.items():  # a module can have several names
-                if child is module:
-                    parent, _, key = path.rpartition(".")
-                    setattr(modules[parent], key, replacement)
+            replacements[module] = QuantizedLayer(
+                layer, tensors_by_module[name], module if is_convolution else None
+            )
+        replace_modules(model, replacements)
 
         # Load the remaining tensors as float32
         for name, tensor in tensors.items():

@@ -230,9 +230,9 @@ def _summarize_advice(advice: AdviceTable, protocol: Mapping[str, Any]) -> dict[
     facts = {"keep in 16-bit precision": num_kept}
     if skipped:
         facts["skip in W8A8 tools"] = (
-            f"{format_count(len(skipped), 'module')}: the heads, and the layers that w8a8 leaves "
-            "below "
-            "the SQNR threshold or that the error target requires"
+            f"{format_count(len(skipped), 'module')}: the heads, any MoE routers or unmeasured "
+            "vision tower, and the layers that w8a8 leaves below the SQNR threshold or that the "
+            "error target requires"
         )
     if advice["target"] is None:
         return facts

@@ -16,6 +16,7 @@ from mlscale.core.report.numbers import (
     format_significant,
 )
 from mlscale.core.results import to_jsonable
+from mlscale.quant.experts import describe_unreached_experts
 from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.probe.report import weights
 from mlscale.quant.probe.report.identification import build_identification_section
@@ -237,6 +238,8 @@ def build_coverage_section(table: CoverageTable | None) -> list[Section]:
         facts["not called on the calibration data"] = format_name_list(
             table["unseen"], MAX_LISTED_LAYERS
         )
+    if experts := table.get("experts"):
+        facts["experts"] = describe_unreached_experts(experts)
     return [Section("Coverage", (KeyValueList(facts),))]
 
 
