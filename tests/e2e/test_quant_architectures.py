@@ -55,8 +55,6 @@ CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
     "t5": ("AutoModelForSeq2SeqLM", T5),
 }
 IRREPLACEABLE = {
-    "llama4_text": {"router", "experts"},
-    "qwen3_next": {"experts"},
     "mamba": {"dt_proj"},
 }
 MAX_ERRORS = {"w8a8": 0.05, "llm-int8": 0.05, "smoothquant": 0.05, "w4-group": 0.35, "gptq": 0.35}

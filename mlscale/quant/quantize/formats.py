@@ -186,7 +186,7 @@ def select_export_format(
     reason = (
         _find_model_incompatibility(config, model)
         or _find_unsupported_layers(model, layers, reference)
-        or _find_expert_incompatibility(model, layers, schemes)
+        or _find_expert_incompatibility(config, model, layers, schemes)
         or _find_packing_incompatibility(model, layers, schemes)
     )
     return _fall_back_to_mlscale_format(config, reason, run) if reason else COMPRESSED_TENSORS
@@ -238,7 +238,7 @@ def _convert_gpt2_to_opt(model: Any) -> Any:
 
 
 def _find_expert_incompatibility(
-    model: Any, layers: Sequence[Linear], schemes: Mapping[str, str]
+    config: QuantizeConfig, model: Any, layers: Sequence[Linear], schemes: Mapping[str, str]
 ) -> str:
     """Return why Transformers cannot load these quantized experts, or ""."""
     slices, layouts = find_expert_slices(model), find_expert_layouts(model)
@@ -250,7 +250,9 @@ def _find_expert_incompatibility(
         return "transformers needs one bit width for the experts of all layers"
     sizes = {choose_group_size(linear.weight.shape[1]) for linear in experts}
     is_four_bit = not used_schemes.isdisjoint(FOUR_BIT_SCHEMES)
-    if is_four_bit and len(sizes) > 1 and math.gcd(*sizes) < MIN_COMMON_GROUP_SIZE:
+    # A common group size needs more scales, which a size target does not allow for
+    can_repeat_scales = not config.target_mb and math.gcd(*sizes) >= MIN_COMMON_GROUP_SIZE
+    if is_four_bit and len(sizes) > 1 and not can_repeat_scales:
         return "transformers needs one group size for all projections of the experts"
     return ""
 
