@@ -343,7 +343,7 @@ def _contains_run(path: Path) -> bool:
 
 def _has_corrupt_run(path: Path) -> bool:
     """Return whether a directory that is not a readable run has the files of one."""
-    return (path / "result.json").exists() and (path / "config.json").exists()
+    return sum((path / name).exists() for name in RUN_METADATA_FILES) > 1
 
 
 def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:

@@ -316,3 +316,14 @@ def test_load_checkpoint_arrays_reads_only_prefixed_tensors(tmp_path: Path) -> N
         load_checkpoint_arrays(tmp_path, 8, "net/")
     assert caught.value.message.startswith(f"{tmp_path / '8'} is not a readable checkpoint")
     assert caught.value.hint == "available checkpoints: [7]"
+
+
+def test_save_checkpoint_works_where_directories_cannot_be_opened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def open_as_on_windows(path: Path, *args: int) -> int:
+        raise PermissionError(13, "Permission denied", str(path))
+
+    monkeypatch.setattr("os.open", open_as_on_windows)
+    save_checkpoint(tmp_path, 1, {"x": torch.ones(2)}, {})
+    assert load_checkpoint(tmp_path, 1)[0]["x"].tolist() == [1.0, 1.0]

@@ -9,7 +9,14 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from mlscale.core import interrupts
-from mlscale.core.interrupts import INTERRUPT_SIGNALS, SIGNAL_DEBOUNCE_S, defer_interrupts
+from mlscale.core.interrupts import (
+    INTERRUPT_SIGNALS,
+    SIGNAL_DEBOUNCE_S,
+    TERMINATION_SIGNALS,
+    defer_interrupts,
+    raise_on_interrupt,
+)
+from mlscale.core.reporter import HangupSafeReporter, SilentReporter
 
 
 class Terminated(Exception):
@@ -135,3 +142,39 @@ def test_interrupts_are_not_deferred_outside_main_thread() -> None:
     thread.start()
     thread.join()
     assert seen == [(False, signal.default_int_handler)]
+
+
+@pytest.mark.parametrize("signum", TERMINATION_SIGNALS)
+def test_raise_on_interrupt_raises_once_and_spares_cleanup(signum: int) -> None:
+    before, is_cleaned_up = signal.getsignal(signum), False
+    with raise_on_interrupt():
+        try:
+            signal.raise_signal(signum)
+        except KeyboardInterrupt:
+            signal.raise_signal(signum)
+            is_cleaned_up = True
+    assert is_cleaned_up
+    assert signal.getsignal(signum) == before
+
+
+@pytest.mark.parametrize("signum", TERMINATION_SIGNALS)
+def test_ignored_signal_stays_ignored_as_under_nohup(signum: int) -> None:
+    signal.signal(signum, signal.SIG_IGN)
+    with raise_on_interrupt(), defer_interrupts() as state:
+        assert signal.getsignal(signum) == signal.SIG_IGN
+        signal.raise_signal(signum)
+    assert not state.pending
+
+
+def test_hangup_safe_reporter_ignores_broken_pipe_only_while_stopping() -> None:
+    class PipedReporter(SilentReporter):
+        def note(self, text: str) -> None:
+            raise BrokenPipeError
+
+    reporter = HangupSafeReporter(PipedReporter())
+    with defer_interrupts() as state:
+        state.pending = True
+        reporter.note("saving")
+        state.pending = False
+        with pytest.raises(BrokenPipeError):
+            reporter.note("training")

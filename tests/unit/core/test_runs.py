@@ -222,11 +222,11 @@ def test_open_run_rejects_corrupt_run_without_modifying_files(
 def test_open_run_rejects_paths_that_are_not_run_directories(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("mine")
     (tmp_path / "mine").mkdir()
-    (tmp_path / "mine" / "thesis.tex").write_text("mine")
+    (tmp_path / "mine" / "report.html").write_text("mine")
     expected_errors = {
         tmp_path / "file": "is a file",
         tmp_path / "file" / "run": "Not a directory",
-        tmp_path / "mine": "is not a run directory: result.json not found",
+        tmp_path / "mine": "is not a run directory, but contains report.html",
         tmp_path / ("a" * 300): "File name too long",
         Path("/proc/mlscale/run"): "cannot write /proc/mlscale/run: ",
     }
@@ -236,7 +236,7 @@ def test_open_run_rejects_paths_that_are_not_run_directories(tmp_path: Path) -> 
         assert message in caught.value.message
         assert "--out DIR" in (caught.value.hint or "")
     assert (tmp_path / "file").read_text() == "mine"
-    assert list_names(tmp_path / "mine") == ["thesis.tex"]
+    assert list_names(tmp_path / "mine") == ["report.html"]
 
 
 def test_open_run_reports_file_in_place_of_runs_directory(
