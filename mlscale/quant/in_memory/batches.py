@@ -48,6 +48,9 @@ if TYPE_CHECKING:
 
     from mlscale.quant.calibration.examples import CalibrationData
 
+KEY_PADDING_MASK_KEYS = ("src_key_padding_mask", "key_padding_mask")
+"""Masks in the convention of `torch.nn`, which are nonzero at padding positions."""
+
 
 def take_batches(batches: Any, max_batches: int) -> tuple[list[Any], list[str]]:
     """Return CPU copies of the first batches, and a note if there are more.
@@ -127,8 +130,8 @@ def build_calibration_data(
     if all(mask is None or mask.all() for mask in masks):
         if masks[0] is None and (names := _find_other_masks(calls[0], model)):
             notes.append(
-                f"padding is excluded only by an argument named {ATTENTION_MASK_KEY}; any that "
-                f"{names[0]} marks is measured like other positions"
+                f"any padding that {names[0]} marks is measured like other positions; to exclude "
+                f"it, pass a (batch, positions) {ATTENTION_MASK_KEY}"
             )
         return make_user_batches(calls, SOURCE_NAME, SOURCE_NAME, notes)
     parts = [_remove_padding(call, mask) for call, mask in zip(calls, masks, strict=True)]
@@ -159,10 +162,16 @@ def _name_arguments(call: ForwardArguments, model: nn.Module) -> dict[str, Any]:
 def _find_mask(batch: Any, call: ForwardArguments, model: nn.Module) -> Tensor | None:
     """Return the Boolean mask (B, N) of real tokens, even if `forward` does not take it."""
     named = batch if isinstance(batch, Mapping) else _name_arguments(call, model)
-    mask = named.get(ATTENTION_MASK_KEY)
-    if not isinstance(mask, Tensor) or mask.dim() != 2 or bool((mask < 0).any()):
-        return None
-    return mask != 0
+    for name in (ATTENTION_MASK_KEY, *KEY_PADDING_MASK_KEYS):
+        mask = named.get(name)
+        if not isinstance(mask, Tensor) or mask.dim() != 2:
+            continue
+        if name == ATTENTION_MASK_KEY:
+            return mask > (-1 if (mask < 0).any() else 0)  # an additive mask is 0 at real tokens
+        is_batch_first = all(getattr(module, "batch_first", True) for module in model.modules())
+        if is_batch_first and call.tensors[0].shape[:2] == mask.shape:
+            return mask == 0
+    return None
 
 
 def _find_other_masks(call: ForwardArguments, model: nn.Module) -> list[str]:

@@ -39,7 +39,6 @@ class OutlierMonitorCallback(TrainerCallback):
         batches: Fixed batches to measure on. Default: the first micro-batch of the step.
         max_examples: Maximum number of examples per measurement.
         per_layer: Whether to also log the metrics of every layer.
-        upcast: Whether to measure 16-bit weights in float32.
 
     Attributes:
         monitor: The monitor of the current or latest training run; None before the first one.
@@ -55,7 +54,6 @@ class OutlierMonitorCallback(TrainerCallback):
         batches: Any = None,
         max_examples: int = DEFAULT_MAX_EXAMPLES,
         per_layer: bool = False,
-        upcast: bool = True,
     ) -> None:
         check_counts(every=every, max_examples=max_examples)
         self._options: dict[str, Any] = {
@@ -63,7 +61,6 @@ class OutlierMonitorCallback(TrainerCallback):
             "batches": None if batches is None else read_fixed_batches(batches),
             "max_examples": max_examples,
             "per_layer": per_layer,
-            "upcast": upcast,
         }
         self.monitor: OutlierMonitor | None = None
         self._recorder: _BatchRecorder | None = None

@@ -4,6 +4,9 @@ The model is not copied, because it may fill the device. Instead, each module's 
 saved, and its parameters are replaced with detached aliases and its buffers with copies. The
 analysis can then set flags, add hooks and cache tensors freely. Restoring the attribute dicts
 brings back the original objects, which the optimizer, DDP and compiled graphs refer to.
+
+Weights in another dtype than float32, and those merged with an adapter, are lazy tensors: each is
+computed when a layer uses it, so the extra memory is that of one layer.
 """
 
 from __future__ import annotations
@@ -20,19 +23,21 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import get_rng_states, seed_global_rngs, set_rng_states
 from mlscale.core.sharding import find_sharding, is_dtensor
+from mlscale.quant.streaming.sources import ComputedSource
+from mlscale.quant.streaming.tensor import LazyTensor, materialize, to_lazy
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 CONTAINER_TYPES = (dict, OrderedDict, list, set)
 """Types of module attributes that are copied, so that changes to their content are undone."""
-HALF_DTYPES = (torch.bfloat16, torch.float16)
+ATTENTION_KERNEL_ATTRIBUTE = "_attn_implementation_internal"
 FSDP_PACKAGE = "torch.distributed.fsdp"
 
 
 @contextlib.contextmanager
-def borrow_model(model: nn.Module, *, upcast: bool, seed: int) -> Iterator[nn.Module]:
-    """Yield the unwrapped model in evaluation mode, and undo every change on exit.
+def borrow_model(model: nn.Module, *, seed: int) -> Iterator[nn.Module]:
+    """Yield the unwrapped model in float32 and evaluation mode, and undo every change on exit.
 
     Compilation and autocast are disabled, PEFT adapters are merged, and the global random number
     generators are restored afterward. Under FSDP2, all ranks must enter the context, and each one
@@ -40,7 +45,6 @@ def borrow_model(model: nn.Module, *, upcast: bool, seed: int) -> Iterator[nn.Mo
 
     Args:
         model: Model, possibly wrapped by DDP, `torch.compile` or PEFT.
-        upcast: Whether to replace 16-bit parameters and buffers with float32 copies.
         seed: Seed of the global CPU generators inside the context.
 
     Raises:
@@ -62,7 +66,12 @@ def borrow_model(model: nn.Module, *, upcast: bool, seed: int) -> Iterator[nn.Mo
         stack.enter_context(_restore_attributes(modules))
         aliases: dict[int, Tensor] = {}
         for module in modules:
-            _prepare_module(module, aliases, upcast=upcast)
+            _prepare_module(module, aliases)
+            # FlashAttention has no float32 kernel.
+            config = getattr(vars(module).get("config"), "__dict__", {})
+            if "flash" in str(kernel := config.get(ATTENTION_KERNEL_ATTRIBUTE)):
+                stack.callback(config.update, {ATTENTION_KERNEL_ATTRIBUTE: kernel})
+                config[ATTENTION_KERNEL_ATTRIBUTE] = "sdpa"
         yield _unwrap_recursively(model)
 
 
@@ -106,7 +115,7 @@ def _restore_attributes(modules: Iterable[nn.Module]) -> Iterator[None]:
             attributes.update(originals)
 
 
-def _prepare_module(module: nn.Module, aliases: dict[int, Tensor], *, upcast: bool) -> None:
+def _prepare_module(module: nn.Module, aliases: dict[int, Tensor]) -> None:
     """Detach one module from training. `aliases` keeps tied tensors tied."""
     attributes = vars(module)
     attributes["training"] = False  # an overridden `eval()` may modify weights, as in loralib
@@ -116,25 +125,28 @@ def _prepare_module(module: nn.Module, aliases: dict[int, Tensor], *, upcast: bo
         for key, hook in list(hooks.items()):
             if str(getattr(hook, "__module__", "")).startswith(FSDP_PACKAGE):
                 del hooks[key]
-    renormalizes = getattr(module, "max_norm", None) is not None  # an embedding, in place
+    # An embedding with `max_norm` renormalizes its weight in place, and cuDNN repacks an RNN's.
+    is_mutated = getattr(module, "max_norm", None) is not None or isinstance(module, nn.RNNBase)
     for tensors in (attributes["_parameters"], attributes["_buffers"], attributes):
         for name, tensor in tensors.items():
             if isinstance(tensor, Tensor):
                 if id(tensor) not in aliases:
-                    aliases[id(tensor)] = _make_alias(tensor, upcast=upcast, clone=renormalizes)
+                    aliases[id(tensor)] = _make_alias(tensor, clone=is_mutated)
                 tensors[name] = aliases[id(tensor)]
 
 
-def _make_alias(tensor: Tensor, *, upcast: bool, clone: bool) -> Tensor:
+def _make_alias(tensor: Tensor, *, clone: bool) -> Tensor:
     """Return a detached replacement, which shares memory only with a parameter."""
     is_parameter = isinstance(tensor, nn.Parameter)
     values = tensor.detach()
     if is_dtensor(values):
         values = cast("Any", values).full_tensor()
-    keeps_dtype = not values.is_floating_point() or (values.dtype in HALF_DTYPES and not upcast)
-    values = values.to(
-        values.dtype if keeps_dtype else torch.float32, copy=clone or not is_parameter
-    )
+    dtype = torch.float32 if values.is_floating_point() else values.dtype
+    if clone or not is_parameter:
+        values = values.to(dtype, copy=True)
+    elif values.dtype != dtype:
+        is_lazy = values.dim() > 1 and values.element_size() == 2
+        values = (to_lazy(values) if is_lazy else values).to(dtype)
     return nn.Parameter(values, requires_grad=False) if is_parameter else values
 
 
@@ -174,11 +186,34 @@ def _unwrap(module: Any) -> nn.Module:
 
 
 def _merge_adapter(layer: Any) -> Any:
-    """Merge a PEFT layer into a copy of its base weights, and return the layer that it wraps."""
-    if not layer.disable_adapters and not layer.merged:
-        params = vars(layer.get_base_layer())["_parameters"]
-        for name, param in params.items():
-            if param is not None:
-                params[name] = nn.Parameter(param.clone(), requires_grad=False)
+    """Return the layer that a PEFT layer wraps, with the active adapters merged into it."""
+    if layer.disable_adapters or layer.merged:
+        return layer.base_layer
+    base = layer.get_base_layer()
+    params = vars(base)["_parameters"]
+    originals = {name: param for name, param in params.items() if param is not None}
+
+    def merge_into_copies() -> None:
+        for name, param in originals.items():  # PEFT merges in place
+            params[name] = nn.Parameter(materialize(param).clone(), requires_grad=False)
+        layer.merged_adapters = []
         layer.merge()
-    return layer.base_layer
+
+    def compute_merged_weight() -> Tensor:
+        merge_into_copies()
+        merged_weight: Tensor = params["weight"].detach()
+        params.update(originals)
+        return merged_weight
+
+    merge_into_copies()
+    if "weight" not in originals or base is not layer.base_layer:  # fused attention or experts
+        return layer.base_layer
+    weight = originals["weight"]
+    source = ComputedSource(compute_merged_weight, weight.dtype)
+    lazy_weight = LazyTensor.from_source(source, weight.shape, weight.device)
+    merged = copy.copy(base)
+    vars(merged)["_parameters"] = params | {
+        "weight": nn.Parameter(lazy_weight, requires_grad=False)
+    }
+    params.update(originals)
+    return merged

@@ -60,7 +60,6 @@ class OutlierMonitor:
         max_examples: Maximum number of examples per measurement, as for `probe_model`.
         per_layer: Whether to also log the metrics of every layer.
         log: Called with the metrics and the step number after each measurement.
-        upcast: Whether to measure 16-bit weights in float32, as for `probe_model`.
 
     Attributes:
         num_steps: Number of the latest step.
@@ -81,7 +80,6 @@ class OutlierMonitor:
         max_examples: int = DEFAULT_MAX_EXAMPLES,
         per_layer: bool = False,
         log: Callable[[dict[str, float], int], object] | None = None,
-        upcast: bool = True,
     ) -> None:
         check_model(model)
         check_counts(every=every, max_examples=max_examples)
@@ -89,7 +87,7 @@ class OutlierMonitor:
         self.num_steps = 0
         self.history: list[dict[str, float]] = []
         self.tables: dict[str, Any] = {}
-        self._model, self._max_examples, self._upcast = model, max_examples, upcast
+        self._model, self._max_examples = model, max_examples
         self._per_layer, self._log = per_layer, log
         self._batches = None if batches is None else read_fixed_batches(batches)
         self._is_checked = False
@@ -168,7 +166,7 @@ class OutlierMonitor:
         return [copy_batch(batch)]
 
     def _measure_tables(self, batches: Sequence[Any], max_examples: int) -> dict[str, Any]:
-        with borrow_model(self._model, upcast=self._upcast, seed=0) as model:
+        with borrow_model(self._model, seed=0) as model:
             examples = build_calibration_data(batches, model, max_examples)
             forward = None
             if isinstance(examples, UserBatches):

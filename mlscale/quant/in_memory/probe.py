@@ -12,7 +12,7 @@ from torch import Tensor
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.quant.in_memory.batches import build_calibration_data, take_batches
-from mlscale.quant.in_memory.model import HALF_DTYPES, borrow_model
+from mlscale.quant.in_memory.model import borrow_model
 from mlscale.quant.in_memory.transformers_batches import is_transformers_model
 from mlscale.quant.loading.checkpoint import Checkpoint
 from mlscale.quant.loading.contents import drop_tied_weights
@@ -40,12 +40,11 @@ def probe_model(
     min_sqnr_db: float = 25.0,
     model_output: ModelOutput = "auto",
     batch_tokens: int = 1024,
-    upcast: bool = True,
     seed: int = 0,
 ) -> Result:
     """Analyze the quantization error of a model in memory, and leave it unchanged.
 
-    The model runs in evaluation mode on its own device. No file is written.
+    The model runs in evaluation mode and in float32, on its own device.
 
     Args:
         model: A Transformers model or any other module. It may be wrapped by DDP, `torch.compile`
@@ -60,7 +59,6 @@ def probe_model(
         min_sqnr_db: Output SQNR below which a layer gets a recommended remedy.
         model_output: Output type of a custom module: "logits", "scores", "features" or "auto".
         batch_tokens: Maximum number of tokens per forward pass of a Transformers model.
-        upcast: Whether to analyze 16-bit weights in float32, as the command does.
         seed: Seed of the random projections, and of a shuffling `DataLoader`.
 
     Returns:
@@ -83,11 +81,9 @@ def probe_model(
         seed=seed,
     )
     run = Run("quant.probe", config)
-    with borrow_model(model, upcast=upcast, seed=seed) as module:
+    with borrow_model(model, seed=seed) as module:
         items, notes = take_batches(batches, max_batches)
         examples = build_calibration_data(items, module, max_examples)
-        if any(param.dtype in HALF_DTYPES for param in module.parameters()):
-            notes.append("the model runs in 16 bits, so end-to-end errors include its rounding")
         for note in (*notes, *examples.notes):
             run.note(note)
         result = probe_run.probe_model(config, run, _wrap_as_checkpoint(module), examples)

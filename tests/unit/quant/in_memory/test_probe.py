@@ -42,11 +42,13 @@ def test_probe_model_matches_command_and_leaves_model_unchanged(tmp_path):
     model.gradient_checkpointing_enable()
     model.model.layers[0].eval().requires_grad_(False)
     model(**collate(sequences)).loss.backward()
+    model.config._attn_implementation_internal = "flash_attention_2"
     loader = DataLoader(sequences, batch_size=2, collate_fn=lambda rows: collate(rows, "left"))
     before = take_snapshot(model)
     with torch.inference_mode(), torch.autocast("cpu"):
         result = probe_model(model, loader)
     assert take_snapshot(model) == before
+    assert model.config._attn_implementation == "flash_attention_2"
     assert result.metrics == expected.metrics
     assert result.tables.keys() == expected.tables.keys()
     for name in result.tables.keys() - {"weights", "gains"}:  # these follow the file's order
@@ -120,6 +122,14 @@ def test_probe_model_excludes_padding_of_custom_module_and_restores_its_state():
     fixed_length = probe_model(StatefulTagger(length=20), batch)
     assert fixed_length.tables["layers"][0]["rows_in"] == 60
     assert any("contain padding" in note for note in fixed_length.notes)
+
+
+def test_probe_model_excludes_padding_of_key_padding_mask():
+    model = nn.TransformerEncoderLayer(4, 2, 4, batch_first=True)
+    x, is_padding = torch.randn(2, 5, 4), torch.arange(5) >= torch.tensor([[5], [3]])
+    x[is_padding] = 1000.0
+    result = probe_model(model, {"src": x, "src_key_padding_mask": is_padding})
+    assert result.tables["layers"][0]["max_abs"] == x[~is_padding].abs().max()
 
 
 @pytest.mark.parametrize(
