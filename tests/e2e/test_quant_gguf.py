@@ -17,7 +17,8 @@ from tokenizers import normalizers
 from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.load import load_checkpoint
-from mlscale.quant.quantize.gguf import writer as gguf_writer
+from mlscale.quant.quantize.gguf import tensors as gguf_tensors
+from mlscale.quant.streaming.tensor import LazyTensor
 
 pytestmark = pytest.mark.slow
 
@@ -137,6 +138,29 @@ def test_load_gguf_dequantizes_q8_0_weights_and_notes_it(tmp_path: Path) -> None
     assert checkpoint.weights_note.startswith("dequantized from 8-bit Q8_0")
 
 
+def test_load_gguf_streams_the_weights_that_transformers_loads(tmp_path: Path) -> None:
+    path = write_reference_gguf(tmp_path / "model.gguf", random_llama(), quantized=True)
+    loaded, streamed = load_checkpoint(path), load_checkpoint(path, max_eager_bytes=0)
+    assert list(streamed.state) == list(loaded.state)
+    for name, tensor in streamed.state.items():
+        assert isinstance(tensor, LazyTensor) == (tensor.dim() == 2), name
+        assert torch.equal(tensor, loaded.state[name]), name
+    name = "model.layers.1.mlp.down_proj.weight"  # a range that starts and ends inside blocks
+    assert torch.equal(streamed.state[name][3:5, 7:41], loaded.state[name][3:5, 7:41])
+    path.write_bytes(path.read_bytes()[:-100])
+    with pytest.raises(UserError, match="truncated"):
+        load_checkpoint(path, max_eager_bytes=0)
+
+
+def test_load_gguf_rejects_unstreamable_file_over_budget(tmp_path: Path) -> None:
+    experts = {"llama.expert_count": 8}
+    path = write_reference_gguf(
+        tmp_path / "m.gguf", random_llama(), quantized=True, metadata=experts
+    )
+    with pytest.raises(UserError, match=r"more than --max-memory 1MB allows.*cannot be streamed"):
+        load_checkpoint(path, max_eager_bytes=0, max_memory="1MB")
+
+
 def test_load_gguf_reports_missing_tensor(tmp_path: Path) -> None:
     model = random_llama()
     path = write_reference_gguf(tmp_path / "model.gguf", model, quantized=False)
@@ -233,7 +257,7 @@ def test_quantize_rejects_gguf_export_before_running_model(
 def test_quantize_fails_if_gguf_file_differs_from_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(gguf_writer, "interleave_rotary_halves", lambda tensor, _: tensor)
+    monkeypatch.setattr(gguf_tensors, "interleave_rotary_halves", lambda tensor, _: tensor)
     assert run_gguf_quantize(tmp_path, make_backend("llama3")) == 1
     assert "does not match" in capsys.readouterr().err
     assert not (tmp_path / "out" / "model" / "model.gguf").exists()

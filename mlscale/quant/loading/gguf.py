@@ -1,9 +1,10 @@
-"""Load GGUF files through Transformers, dequantizing their weights to float32."""
+"""Load GGUF files as Transformers models, dequantizing their weights to float32."""
 
 from __future__ import annotations
 
 import contextlib
 import io
+import math
 import tempfile
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -12,11 +13,14 @@ from typing import Any
 
 from transformers import PreTrainedConfig, PreTrainedModel
 
+from mlscale.core.allocator import get_resident_memory
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.resources import get_available_memory
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
+from mlscale.quant.loading.formatting import format_bytes, format_name_list, sanitize_for_display
 from mlscale.quant.loading.gguf_config import restore_gguf_config_values
 from mlscale.quant.loading.gguf_header import GgufHeader, read_gguf_header
+from mlscale.quant.loading.gguf_tensors import count_gguf_bytes, read_gguf_tensors_lazily
 from mlscale.quant.loading.gguf_vocabulary import build_tokenizer, read_vocabulary
 from mlscale.quant.loading.model_classes import (
     ConfigMismatchError,
@@ -24,11 +28,14 @@ from mlscale.quant.loading.model_classes import (
     check_layer_count,
     check_parameter_count,
 )
+from mlscale.quant.loading.tensor_names import find_shape_mismatch
+from mlscale.quant.options import parse_memory_size
+from mlscale.quant.streaming.tensor import defer_operations
 
 GGUF_REQUIRED_PACKAGES = ("gguf", "accelerate")
 """Packages that Transformers needs to read GGUF. The `gguf` extra installs both."""
 SUPPORTED_ARCHITECTURES = ("llama", "qwen2", "qwen3", "gpt2")
-"""Architectures whose tokenizer is built here rather than by transformers."""
+"""Architectures whose weights can be streamed, and whose tokenizer is built here."""
 UNQUANTIZED_GGML_TYPES = ("F64", "F32", "F16", "BF16")
 """GGML tensor types that are not quantized."""
 APPROXIMATE_TOKENIZER_ATTRIBUTE = "approximated_gguf_tokenizer"
@@ -54,11 +61,18 @@ class GgufModel:
     restored_settings: tuple[str, ...]
 
 
-def read_gguf(path: Path) -> GgufModel:
+def read_gguf(path: Path, *, max_eager_bytes: int | None = None, max_memory: str = "") -> GgufModel:
     """Load the model and tokenizer from a GGUF file.
 
+    Args:
+        path: The file.
+        max_eager_bytes: Float32 size above which the weights stay on disk, if the architecture is
+            one of `SUPPORTED_ARCHITECTURES`. Default: no limit.
+        max_memory: Value of `--max-memory`, which weights that cannot stay on disk must fit.
+
     Raises:
-        UserError: The `gguf` extra is missing, or the file is corrupt or unsupported.
+        UserError: The `gguf` extra is missing, the file is corrupt or unsupported, or its weights
+            neither fit in memory nor can stay on disk.
     """
     header = read_gguf_header(path)
     absent = [name for name in GGUF_REQUIRED_PACKAGES if find_spec(name) is None]
@@ -67,12 +81,18 @@ def read_gguf(path: Path) -> GgufModel:
             f"reading the GGUF file {path} requires {format_name_list(absent)}",
             "pip install 'mlscale[gguf]'",
         )
+    _check_complete(path, header)
+    num_bytes = 4 * sum(header.numel_by_type.values())
+    lazy = max_eager_bytes is not None and num_bytes > max_eager_bytes
+    if lazy and (header.architecture not in SUPPORTED_ARCHITECTURES or _has_experts(header)):
+        _check_fits(path, header, num_bytes + path.stat().st_size, max_memory)
+        lazy = False
     # Transformers prints a progress bar here that none of its settings disables.
     no_progress_bar = contextlib.redirect_stderr(io.StringIO())
     with tempfile.TemporaryDirectory() as directory, quiet_transformers(), no_progress_bar:
         isolated_path = Path(directory) / "model.gguf"
         isolated_path.symlink_to(path.resolve())  # keeps neighboring files from being read
-        model, restored_settings = _read_model(path, isolated_path, header)
+        model, restored_settings = _read_model(path, isolated_path, header, lazy=lazy)
         tokenizer, notes = _read_tokenizer(isolated_path, header)
     return GgufModel(
         model=model,
@@ -104,8 +124,41 @@ def describe_gguf_dequantization(header: GgufHeader) -> str:
     )
 
 
+def _check_complete(path: Path, header: GgufHeader) -> None:
+    """Reject a file that ends before its last tensor does, e.g. an interrupted download."""
+    import gguf
+
+    size, last = path.stat().st_size, max(header.tensors.values(), key=lambda info: info.offset)
+    if last.tensor_type not in gguf.GGML_QUANT_SIZES:  # the reader reports an unknown type
+        return
+    end = last.offset + count_gguf_bytes(math.prod(last.shape), last.tensor_type)
+    if end > size:
+        raise UserError(
+            f"{path} is truncated: its header declares {end:,} bytes, but the file has {size:,}",
+            "download it again",
+        )
+
+
+def _has_experts(header: GgufHeader) -> bool:
+    """Return whether the file has expert layers. Mixtral files use the `llama` architecture."""
+    return bool(header.metadata.get(f"{header.architecture}.expert_count"))
+
+
+def _check_fits(path: Path, header: GgufHeader, num_bytes: int, max_memory: str) -> None:
+    """Reject a file whose weights cannot be dequantized all at once."""
+    free, limit = get_available_memory(), "the available memory"
+    if max_memory and (remaining := parse_memory_size(max_memory) - get_resident_memory()) < free:
+        free, limit = remaining, f"--max-memory {max_memory} allows"
+    if num_bytes > free:
+        raise UserError(
+            f"dequantizing {path} needs about {format_bytes(num_bytes)}, more than {limit}, and "
+            f"GGUF files of this architecture ({header.architecture}) cannot be streamed",
+            "pass the original weights in safetensors format, which can be streamed",
+        )
+
+
 def _read_model(
-    path: Path, isolated_path: Path, header: GgufHeader
+    path: Path, isolated_path: Path, header: GgufHeader, *, lazy: bool
 ) -> tuple[PreTrainedModel, list[str]]:
     import torch
     import transformers
@@ -122,15 +175,21 @@ def _read_model(
     try:
         config = transformers.AutoConfig.from_pretrained(isolated_path.parent, **local_options)
         restored_settings = restore_gguf_config_values(config, header)
-        _check_sizes(config, header)
-        model, report = loader.from_pretrained(
-            isolated_path.parent,
-            config=config,
-            dtype=torch.float32,
-            output_loading_info=True,
-            **local_options,
-            **extra,
-        )
+        cls: Any = transformers.MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
+        _check_layer_count(config, header)
+        expected = build_meta_state_dict(cls, config)
+        check_parameter_count(expected, sum(header.numel_by_type.values()))
+        options = {"config": config, "dtype": torch.float32, "output_loading_info": True}
+        if lazy:
+            tensors = read_gguf_tensors_lazily(path, header, config, expected)
+            if mismatch := find_shape_mismatch(tensors, expected, cls.base_model_prefix):
+                raise ConfigMismatchError(mismatch)
+            with defer_operations():
+                model, report = cls.from_pretrained(None, state_dict=tensors, **options)
+        else:
+            model, report = loader.from_pretrained(
+                isolated_path.parent, **options, **local_options, **extra
+            )
     except Exception as error:  # noqa: BLE001 - a corrupt file can raise any exception
         reason = str(error) if isinstance(error, ConfigMismatchError) else summarize_error(error)
         raise UserError(
@@ -155,22 +214,18 @@ def _add_stop_tokens(model: Any, header: GgufHeader) -> None:
         model.generation_config.eos_token_id = stop_ids
 
 
-def _check_sizes(config: PreTrainedConfig, header: GgufHeader) -> None:
+def _check_layer_count(config: PreTrainedConfig, header: GgufHeader) -> None:
     """Reject a config larger than the file, whose missing weights would be initialized randomly.
 
     Raises:
-        ConfigMismatchError: The config has more layers or parameters than the file.
+        ConfigMismatchError: The config has more layers than the file.
     """
-    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
-
     declared = header.metadata.get(f"{header.architecture}.block_count")
     if not isinstance(declared, int) or declared > header.layers:
         raise ConfigMismatchError(
             f"the GGUF file declares {declared} layers but contains {header.layers}"
         )
     check_layer_count(config)
-    cls: Any = MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
-    check_parameter_count(build_meta_state_dict(cls, config), sum(header.numel_by_type.values()))
 
 
 def _read_tokenizer(isolated_path: Path, header: GgufHeader) -> tuple[Any | None, tuple[str, ...]]:

@@ -39,8 +39,8 @@ def restore_gguf_config_values(config: Any, header: GgufHeader) -> list[str]:
         settings = _read_decoder_settings(config, header)
     else:
         return []
-    if embedding_shape := header.shapes.get("token_embd.weight"):
-        settings["vocab_size"] = _get(header, "vocab_size", embedding_shape[0])
+    if embedding := header.tensors.get("token_embd.weight"):
+        settings["vocab_size"] = _get(header, "vocab_size", embedding.shape[0])
     changed = [name for name, value in settings.items() if getattr(config, name, None) != value]
     for name in changed:
         setattr(config, name, settings[name])
@@ -62,8 +62,8 @@ def _read_decoder_settings(config: Any, header: GgufHeader) -> dict[str, Any]:
         default = config.hidden_size // config.num_attention_heads
         settings["head_dim"] = _get(header, "attention.key_length", default)
     if config.model_type == "llama":
-        settings["attention_bias"] = "blk.0.attn_q.bias" in header.shapes
-        settings["mlp_bias"] = "blk.0.ffn_up.bias" in header.shapes
+        settings["attention_bias"] = "blk.0.attn_q.bias" in header.tensors
+        settings["mlp_bias"] = "blk.0.ffn_up.bias" in header.tensors
     if config.model_type == "mistral":
         settings["sliding_window"] = None
     settings["rope_parameters"] = config.rope_parameters | _read_rope_scaling(config, header)

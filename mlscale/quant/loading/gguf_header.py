@@ -30,6 +30,15 @@ ROPE_FACTORS_TENSOR = "rope_freqs.weight"
 """The tensor by which llama.cpp divides the RoPE frequencies."""
 
 
+class GgufTensorInfo(NamedTuple):
+    """A tensor's name, shape in PyTorch's dimension order, GGML type and offset in bytes."""
+
+    name: str
+    shape: tuple[int, ...]
+    tensor_type: int
+    offset: int
+
+
 @dataclass(frozen=True, slots=True)
 class GgufHeader:
     """The header of a GGUF file.
@@ -40,7 +49,7 @@ class GgufHeader:
         metadata: Scalar and string values by key.
         layers: Number of distinct layers that have tensors.
         arrays: Array values by key.
-        shapes: Tensor shapes by name, in PyTorch's dimension order.
+        tensors: Tensors by name, with offsets from the start of the file.
         rope_factors: Contents of the `ROPE_FACTORS_TENSOR` tensor; empty if there is none.
     """
 
@@ -49,7 +58,7 @@ class GgufHeader:
     metadata: dict[str, Any]
     layers: int
     arrays: dict[str, list[Any]] = field(default_factory=dict)
-    shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    tensors: dict[str, GgufTensorInfo] = field(default_factory=dict)
     rope_factors: tuple[float, ...] = ()
 
 
@@ -69,13 +78,6 @@ def read_gguf_header(path: Path) -> GgufHeader:
             f"{path} is a truncated or corrupt GGUF file: its header cannot be read",
             "download it again",
         ) from None
-
-
-class _TensorInfo(NamedTuple):
-    name: str
-    shape: tuple[int, ...]
-    tensor_type: int
-    offset: int
 
 
 class _Reader:
@@ -102,6 +104,11 @@ class _Reader:
             raise UserError(
                 f"{self.path} is a GGUF file without a model: it has only a vocabulary or metadata"
             )
+        alignment = metadata.get("general.alignment", DEFAULT_GGUF_ALIGNMENT)
+        if not isinstance(alignment, int) or alignment < 1:
+            raise ValueError("expected a positive GGUF alignment")
+        data_start = self.position + -self.position % alignment
+        tensors = [info._replace(offset=data_start + info.offset) for info in tensors]
         numel_by_type: dict[int, int] = {}
         rope_factors: tuple[float, ...] = ()
         for info in tensors:
@@ -109,19 +116,17 @@ class _Reader:
                 info.shape
             )
             if info.name == ROPE_FACTORS_TENSOR:
-                alignment = metadata.get("general.alignment", DEFAULT_GGUF_ALIGNMENT)
-                rope_factors = self.read_float_tensor(info, alignment)
+                rope_factors = self.read_float_tensor(info)
         layers = {
             int(match[1]) for info in tensors if (match := BLOCK_NAME_PATTERN.match(info.name))
         }
-        shapes = {info.name: info.shape for info in tensors}
         return GgufHeader(
             sanitize_for_display(architecture),
             numel_by_type,
             metadata,
             len(layers),
             arrays,
-            shapes,
+            {info.name: info for info in tensors},
             rope_factors,
         )
 
@@ -155,7 +160,7 @@ class _Reader:
         # Each item consumes at least 8 bytes, so the file's size bounds a corrupt count.
         return [self.read_value(item_type) for _ in range(count)]
 
-    def read_tensor_info(self) -> _TensorInfo:
+    def read_tensor_info(self) -> GgufTensorInfo:
         name = self.read_string()
         num_dims = self.read_scalar("I")
         if num_dims > MAX_TENSOR_DIMS:
@@ -167,11 +172,9 @@ class _Reader:
         # No tensor type takes less than one bit per element.
         if offset > len(self.raw) or math.prod(shape) > 32 * len(self.raw):
             raise ValueError("a GGUF tensor extends past the end of the file")
-        return _TensorInfo(name, shape, tensor_type, offset)
+        return GgufTensorInfo(name, shape, tensor_type, offset)
 
-    def read_float_tensor(self, info: _TensorInfo, alignment: Any) -> tuple[float, ...]:
-        """Read a float32 tensor. The position must be at the end of the header."""
-        if info.tensor_type != F32_TENSOR_TYPE or not isinstance(alignment, int) or alignment < 1:
-            raise ValueError("expected a float32 GGUF tensor and a positive alignment")
-        start = self.position + -self.position % alignment + info.offset
-        return struct.unpack_from(f"<{math.prod(info.shape)}f", self.raw, start)
+    def read_float_tensor(self, info: GgufTensorInfo) -> tuple[float, ...]:
+        if info.tensor_type != F32_TENSOR_TYPE:
+            raise ValueError("expected a float32 GGUF tensor")
+        return struct.unpack_from(f"<{math.prod(info.shape)}f", self.raw, info.offset)

@@ -66,7 +66,7 @@ def read_checkpoint(
         tokenizer=config.tokenizer,
     )
     if source.format == "gguf":
-        checkpoint = _load_gguf(source, overrides)
+        checkpoint = _load_gguf(source, overrides, max_eager_bytes, config.max_memory)
     else:
         weights = read_weights(source, trust=config.trust, max_eager_bytes=max_eager_bytes)
         if adapter := find_adapter(source, weights.state):
@@ -104,6 +104,7 @@ def load_checkpoint(
     heads: int | None = None,
     trust: bool = False,
     max_eager_bytes: int | None = None,
+    max_memory: str = "",
 ) -> Checkpoint:
     """Load a checkpoint from local files only, without identifying its base model.
 
@@ -113,6 +114,7 @@ def load_checkpoint(
         heads: Number of attention heads, if no config states it.
         trust: Whether to run the code that a pickle refers to.
         max_eager_bytes: Size above which the weights stay on disk. Default: no limit.
+        max_memory: Value of `--max-memory`, which a GGUF file that cannot stay on disk must fit.
 
     Raises:
         UserError: The checkpoint cannot be read, or the arguments contradict it.
@@ -123,7 +125,8 @@ def load_checkpoint(
         )
     source = locate_weights(path)
     if source.format == "gguf":
-        return _load_gguf(source, ModelOverrides(model_config=config, heads=heads))
+        overrides = ModelOverrides(model_config=config, heads=heads)
+        return _load_gguf(source, overrides, max_eager_bytes, max_memory)
     weights = read_weights(source, trust=trust, max_eager_bytes=max_eager_bytes)
     contents = validate_weights(source, weights)
     config_info = find_config(source.path, contents.settings, config, heads)
@@ -134,13 +137,15 @@ def load_checkpoint(
     return checkpoint.with_notes(*notes) if takes_text(checkpoint.model) else checkpoint
 
 
-def _load_gguf(source: WeightsFile, overrides: ModelOverrides) -> Checkpoint:
+def _load_gguf(
+    source: WeightsFile, overrides: ModelOverrides, max_eager_bytes: int | None, max_memory: str
+) -> Checkpoint:
     if overrides != ModelOverrides():
         raise UserError(
             f"{source.file} is a GGUF file, which contains its own config and tokenizer",
             "omit --model-config, --num-heads, --base-model and --tokenizer",
         )
-    gguf = read_gguf(source.file)
+    gguf = read_gguf(source.file, max_eager_bytes=max_eager_bytes, max_memory=max_memory)
     state = {name: tensor.detach() for name, tensor in gguf.model.state_dict().items()}
     check_finite(state, source.file)
     state, tied_notes = drop_tied_weights(state)

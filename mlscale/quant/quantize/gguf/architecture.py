@@ -57,7 +57,8 @@ def check_architecture(model: Any) -> list[str]:
     if config.model_type not in GGUF_ARCHITECTURES or model.get_output_embeddings() is None:
         raise UserError(
             f"GGUF export does not support {type(model).__name__}",
-            f"it supports causal language models of these types: {', '.join(GGUF_ARCHITECTURES)}",
+            f"it supports causal language models of these types: {', '.join(GGUF_ARCHITECTURES)}; "
+            "omit --format gguf for other models",
         )
     if getattr(config, "is_causal", True) is False:
         raise _unsupported_setting_error("is_causal=False")

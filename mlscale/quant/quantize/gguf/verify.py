@@ -1,5 +1,8 @@
 """Reload a GGUF file through llama.cpp and transformers, and compare it with its source.
 
+Both load the whole model. For a model that is streamed from disk, mlscale's own reader takes their
+place, and compares one tensor at a time.
+
 Shape letters: T tokens, V vocabulary.
 """
 
@@ -26,13 +29,19 @@ from mlscale.quant.quantize.gguf.source_tokenizer import (
     TOKENIZER_TEST_PROSE,
     describe_token_mismatch,
 )
+from mlscale.quant.quantize.gguf.tensors import GGUF_BLOCK_SIZE, round_to_blocks
 from mlscale.quant.quantize.gguf.vocabulary import ConvertedTokenizer, convert_tokenizer
-from mlscale.quant.quantize.gguf.writer import GGUF_BLOCK_SIZE, GGUF_FILE_NAME
+from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
+from mlscale.quant.streaming.pairs import iter_chunk_pairs
+from mlscale.quant.streaming.placement import has_lazy_tensors
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from torch import Tensor, nn
+
+    from mlscale.quant.quantize.rows import LoaderVerificationRow
 
 NUM_VERIFICATION_TOKENS = 64
 TRANSFORMERS_LOGIT_TOLERANCE = 1e-3
@@ -41,6 +50,9 @@ APPROXIMATE_LOGIT_TOLERANCE = 1e-2
 """Relative logit error allowed with float16 intermediates or the tanh approximation of GELU."""
 ACTIVATION_NOISE_MARGIN = 3.0
 """llama.cpp may deviate by this multiple of the error that int8 activations cause in PyTorch."""
+FLOAT16_RELATIVE_ERROR, FLOAT16_ABSOLUTE_ERROR = 2**-11, 2**-24
+"""Rounding error of normal and subnormal float16 values. Quantized tensors are stored exactly."""
+STREAMING_SKIP_REASON = "it loads the whole model, and the weights are streamed from disk"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,18 +61,32 @@ class GgufVerification:
 
     Args:
         loaders: The libraries that reloaded the file.
+        skipped_loaders: The libraries that were not run because the model is streamed.
         checks: The comparisons that passed, e.g. "token IDs in llama.cpp".
-        relative_error: Relative L2 error of the logits in transformers; None if not compared.
+        relative_error: Relative L2 error of the reloaded model's logits; None if not compared.
         llama_cpp_relative_error: Relative L2 error of the logits in llama.cpp, which also quantizes
             activations.
         notes: What could not be checked, and why.
     """
 
     loaders: tuple[str, ...]
+    skipped_loaders: tuple[str, ...] = ()
     checks: tuple[str, ...]
     relative_error: float | None
     llama_cpp_relative_error: float | None = None
     notes: tuple[str, ...]
+
+    def to_rows(self) -> list[LoaderVerificationRow]:
+        """Return one row of the verification table per loader."""
+        return [
+            {
+                "loader": name,
+                "status": "passed" if name in self.loaders else "skipped",
+                "output_error": None,
+                "reason": None if name in self.loaders else STREAMING_SKIP_REASON,
+            }
+            for name in (*self.loaders, *self.skipped_loaders)
+        ]
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields as a JSON object."""
@@ -68,13 +94,19 @@ class GgufVerification:
         return {name: list(value) if isinstance(value, tuple) else value for name, value in fields}
 
 
-def verify_gguf(directory: Path, model: Any, tokenizer: Any | None) -> GgufVerification:
+def verify_gguf(
+    directory: Path,
+    model: Any,
+    tokenizer: Any | None,
+    on_progress: Callable[[int, int, str], None] = lambda done, total, label: None,
+) -> GgufVerification:
     """Reload the file that `write_gguf` wrote through every installed loader and compare it.
 
     Args:
         directory: The directory that was passed to `write_gguf`.
-        model: The in-memory model, with the rounded weights.
+        model: The model with the rounded weights, in memory or streamed, on any device.
         tokenizer: Its tokenizer, or None.
+        on_progress: Called with the number of compared tensors, their total and a label.
 
     Raises:
         WorkFailed: A loader rejects the file, or its token IDs or logits differ from the source's.
@@ -84,6 +116,12 @@ def verify_gguf(directory: Path, model: Any, tokenizer: Any | None) -> GgufVerif
     checks: list[str] = []
     notes: list[str] = []
     llama_cpp_error = relative_error = None
+    is_streamed = has_lazy_tensors(model)
+    if is_streamed:
+        notes.append(
+            "the GGUF file was not run in llama.cpp or transformers: they load the whole model, "
+            "and the weights are streamed from disk"
+        )
 
     # The tokenizer, and the model in llama.cpp, whose programs only take text
     if tokenizer is None:
@@ -94,27 +132,37 @@ def verify_gguf(directory: Path, model: Any, tokenizer: Any | None) -> GgufVerif
         checks.append("stored vocabulary")
         try:
             _compare_llama_cpp_tokens(path, converted)
-            loaders.append("llama.cpp")
             checks.append("token IDs in llama.cpp")
-            llama_cpp_error = _compare_llama_cpp_logits(path, model, converted)
-            checks.append("logits in llama.cpp")
+            if not is_streamed:
+                loaders.append("llama.cpp")
+                llama_cpp_error = _compare_llama_cpp_logits(path, model, converted)
+                checks.append("logits in llama.cpp")
         except llama_cpp.LlamaCppUnavailableError as error:
             notes.append(f"{'logits ' if loaders else ''}not verified in llama.cpp: {error}")
 
-    # The model in transformers
+    # The model in transformers, or in mlscale's reader
+    loader = "mlscale" if is_streamed else "transformers"
     if missing := [name for name in GGUF_REQUIRED_PACKAGES if find_spec(name) is None]:
-        notes.append(f"not verified in transformers: {format_name_list(missing)} is not installed")
+        notes.append(f"not verified in {loader}: {format_name_list(missing)} is not installed")
     else:
-        relative_error, ignored_settings = _compare_transformers_logits(path, model)
-        loaders.append("transformers")
-        checks.append("logits in transformers")
-        if ignored_settings:
+        try:
+            reloaded = read_gguf(path, max_eager_bytes=0 if is_streamed else None)
+        except UserError as error:
+            raise _mismatch_error(error.message) from None
+        if is_streamed:
+            _compare_parameters(model, reloaded.model, on_progress)
+            checks.append("stored tensors")
+        relative_error = _compare_reloaded_logits(loader, model, reloaded.model)
+        loaders.append(loader)
+        checks.append(f"logits in {loader}")
+        if reloaded.restored_settings:
             notes.append(
                 "to load the GGUF file in transformers, pass the original config: its loader "
-                f"ignores {format_name_list(ignored_settings)}"
+                f"ignores {format_name_list(reloaded.restored_settings)}"
             )
     return GgufVerification(
         loaders=tuple(loaders),
+        skipped_loaders=("llama.cpp", "transformers") if is_streamed else (),
         checks=tuple(checks),
         relative_error=relative_error,
         llama_cpp_relative_error=llama_cpp_error,
@@ -175,18 +223,30 @@ def _compare_llama_cpp_logits(path: Path, model: Any, converted: ConvertedTokeni
     return _compare_logits("llama.cpp", expected_TV, actual_TV, tolerance)
 
 
-def _compare_transformers_logits(path: Path, model: Any) -> tuple[float, tuple[str, ...]]:
-    """Return the logit error in Transformers, and the settings that its GGUF loader ignores."""
-    try:
-        reloaded = read_gguf(path)
-    except UserError as error:
-        raise _mismatch_error(error.message) from None
+def _compare_parameters(
+    model: Any, reloaded: Any, on_progress: Callable[[int, int, str], None]
+) -> None:
+    """Compare each parameter with the file's, holding at most one layer of either in memory."""
+    params, stored_params = dict(model.named_parameters()), dict(reloaded.named_parameters())
+    for index, (name, param) in enumerate(params.items()):
+        stored = stored_params.get(name)
+        if stored is None or stored.shape != param.shape:
+            raise _mismatch_error(f"{name} is missing or has another shape")
+        chunks = iter_chunk_pairs(stored, param, "cpu")
+        if not all(
+            torch.allclose(*pair, FLOAT16_RELATIVE_ERROR, FLOAT16_ABSOLUTE_ERROR) for pair in chunks
+        ):
+            raise _mismatch_error(f"the stored values of {name} differ")
+        on_progress(index + 1, len(params), f"verifying {name}")
+
+
+def _compare_reloaded_logits(loader: str, model: Any, reloaded: Any) -> float:
     config = model.config
     if config.model_type != "gpt2":
         # RoPE scaling mostly changes low frequencies, which barely affect a short sequence.
         expected, actual = (
-            item.base_model.get_buffer("rotary_emb.inv_freq").float()
-            for item in (model, reloaded.model)
+            item.base_model.get_buffer("rotary_emb.inv_freq").float().cpu()
+            for item in (model, reloaded)
         )
         if expected.shape != actual.shape or not actual.allclose(expected, rtol=1e-4, atol=0):
             raise _mismatch_error("the RoPE frequencies differ")
@@ -194,30 +254,25 @@ def _compare_transformers_logits(path: Path, model: Any) -> tuple[float, tuple[s
     generator = torch.Generator().manual_seed(0)
     token_ids_T = torch.randint(config.vocab_size, (num_tokens,), generator=generator)
     expected_TV = _compute_logits(model, token_ids_T)
-    actual_TV = _compute_logits(reloaded.model, token_ids_T)
+    actual_TV = _compute_logits(reloaded, token_ids_T)
     tolerance = (
         APPROXIMATE_LOGIT_TOLERANCE if uses_exact_gelu(config) else TRANSFORMERS_LOGIT_TOLERANCE
     )
-    relative_error = _compare_logits("transformers", expected_TV, actual_TV, tolerance)
-    return relative_error, reloaded.restored_settings
+    return _compare_logits(loader, expected_TV, actual_TV, tolerance)
 
 
 def _round_activations(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-    import gguf
-
     if inputs[0].shape[-1] % GGUF_BLOCK_SIZE:
         return inputs
-    q8_0 = gguf.GGMLQuantizationType.Q8_0
-    blocks = gguf.quants.quantize(inputs[0].contiguous().numpy(), q8_0)
-    return torch.from_numpy(gguf.quants.dequantize(blocks, q8_0)), *inputs[1:]
+    return round_to_blocks(inputs[0], "Q8_0"), *inputs[1:]
 
 
 @torch.inference_mode()
 def _compute_logits(model: Any, token_ids_T: Tensor) -> Tensor:
     logits_TV: Tensor = model(
-        input_ids=token_ids_T[None], use_cache=False, return_dict=True
+        input_ids=token_ids_T[None].to(model.device), use_cache=False, return_dict=True
     ).logits[0]
-    return logits_TV
+    return logits_TV.cpu()
 
 
 def _compute_relative_error(expected_TV: Tensor, actual_TV: Tensor) -> float:

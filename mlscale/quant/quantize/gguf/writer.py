@@ -1,55 +1,55 @@
-"""Check that a model can be exported to GGUF, round its weights, and write the file.
+"""Check that a model can be exported to GGUF, and write the file one tensor at a time.
 
-GGUF quantizes weights only, in blocks of 32 input features with one float16 scale: Q8_0 and Q4_0.
-The in-memory model receives the dequantized weights, so its metrics describe the file.
-
-Shape letters: O output features, I input features.
-
-Source: the `gguf` package (tensor names and block formats), and ggml's `docs/gguf.md` (metadata).
+Source: ggml's `docs/gguf.md`.
 """
 
 from __future__ import annotations
 
+import io
 import re
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch
+import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.core.files import translate_write_errors
 from mlscale.quant.loading.formatting import sanitize_for_display
-from mlscale.quant.loading.gguf_header import ROPE_FACTORS_TENSOR
-from mlscale.quant.metrics.outputs import sqnr_db
+from mlscale.quant.loading.gguf_header import DEFAULT_GGUF_ALIGNMENT
 from mlscale.quant.quantize.gguf.architecture import (
     GGUF_ARCHITECTURES,
-    USE_OTHER_FORMAT_HINT,
     check_architecture,
-    compute_rope_factors,
     write_hyperparameters,
+)
+from mlscale.quant.quantize.gguf.tensors import (
+    GGUF_TENSOR_TYPES,
+    GgufTensor,
+    get_tensor_type,
+    list_gguf_tensors,
+    map_tensor_names,
 )
 from mlscale.quant.quantize.gguf.vocabulary import (
     check_tokenizer,
     convert_tokenizer,
     write_vocabulary,
 )
-from mlscale.quant.runtime.convert import QuantizedLayerInfo
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
-    from torch import Tensor
-
-    from mlscale.quant.linears import Linear
-
-GGUF_TENSOR_TYPES = {"w8a8": "Q8_0", "w4-group": "Q4_0"}
-"""The GGUF tensor type of each supported scheme."""
-GGUF_BLOCK_SIZE = 32
 GGUF_FILE_NAME = "model.gguf"
-MAX_FLOAT16_ERROR = 1e-5
-"""Relative error up to which bfloat16 weights are stored as F16, which more backends support."""
 WEIGHT_FILE_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors", ".gguf")
+
+
+def check_gguf_installed() -> None:
+    """Check that the package that writes GGUF files is installed.
+
+    Raises:
+        UserError: `gguf` is not installed.
+    """
+    if find_spec("gguf") is None:
+        raise UserError("GGUF export requires the gguf package", "pip install 'mlscale[gguf]'")
 
 
 def check_gguf_support(model: Any, scheme: str, tokenizer: Any | None = None) -> list[str]:
@@ -61,10 +61,9 @@ def check_gguf_support(model: Any, scheme: str, tokenizer: Any | None = None) ->
     Raises:
         UserError: The model, scheme or tokenizer is not supported, or `gguf` is not installed.
     """
-    if find_spec("gguf") is None:
-        raise UserError("GGUF export requires the gguf package", "pip install 'mlscale[gguf]'")
+    check_gguf_installed()
     notes = check_architecture(model)
-    _map_tensor_names(model)
+    map_tensor_names(model)
     if scheme not in GGUF_TENSOR_TYPES:
         raise UserError(
             f"GGUF export does not support --scheme {scheme}",
@@ -75,39 +74,22 @@ def check_gguf_support(model: Any, scheme: str, tokenizer: Any | None = None) ->
     return notes + check_tokenizer(tokenizer, model)
 
 
-def fake_quantize_gguf_weights(
-    linears: Sequence[Linear], scheme: str
-) -> tuple[list[QuantizedLayerInfo], list[str]]:
-    """Quantize and dequantize the weights of linear layers in place.
+def compute_gguf_bytes(
+    model: Any,
+    tokenizer: Any | None,
+    scheme: str,
+    quantized: Collection[str],
+    *,
+    name: str | None = None,
+) -> int:
+    """Return the size of the file that `write_gguf` writes for the same arguments.
 
-    Returns:
-        The quantized layers, and the names of the layers that were skipped because their number of
-        input features is not a multiple of the block size.
+    No weight is read, so the model need not be quantized yet.
     """
-    import gguf
-
-    tensor_type = gguf.GGMLQuantizationType[GGUF_TENSOR_TYPES[scheme]]
-    replaced, skipped = [], []
-    for linear in linears:
-        w_OI = linear.weight
-        if w_OI.shape[1] % GGUF_BLOCK_SIZE:
-            skipped.append(linear.name)
-            continue
-        before_OI = w_OI.clone()
-        blocks = gguf.quants.quantize(before_OI.contiguous().numpy(), tensor_type)
-        w_OI.copy_(torch.from_numpy(gguf.quants.dequantize(blocks, tensor_type)))
-        replaced.append(
-            QuantizedLayerInfo(
-                name=linear.name,
-                features_in=w_OI.shape[1],
-                features_out=w_OI.shape[0],
-                is_transposed=linear.transposed,
-                weight_sqnr_db=sqnr_db(before_OI, w_OI),
-                num_bytes=blocks.nbytes,
-                num_bytes_before=4 * w_OI.numel(),
-            )
-        )
-    return replaced, skipped
+    tensors = list_gguf_tensors(model, scheme, quantized)
+    header = _serialize_header(model, tokenizer, scheme, tensors, name)
+    sizes = [len(header), *(tensor.num_bytes for tensor in tensors)]
+    return sum(size + len(_get_padding(size)) for size in sizes)
 
 
 def write_gguf(
@@ -118,6 +100,7 @@ def write_gguf(
     quantized: Collection[str],
     *,
     name: str | None = None,
+    on_progress: Callable[[int, int, str], None] = lambda done, total, label: None,
 ) -> list[str]:
     """Write a model and its tokenizer as one GGUF file, and return the names of the files written.
 
@@ -128,48 +111,70 @@ def write_gguf(
         scheme: The scheme that was passed to `fake_quantize_gguf_weights`.
         quantized: Names of the quantized layers.
         name: The model's name, Hub ID or path. Default: the name in the model's config.
+        on_progress: Called after each tensor with the bytes written, their total and a label.
 
     Raises:
         UserError: The model or the tokenizer is not supported.
         WorkFailed: The disk is full.
     """
+    check_architecture(model)
+    tensors = [
+        tensor.with_exact_half_type() for tensor in list_gguf_tensors(model, scheme, quantized)
+    ]
+    header = _serialize_header(model, tokenizer, scheme, tensors, name)
+    num_written, total = 0, sum(tensor.num_bytes for tensor in tensors)
+    path, temporary = directory / GGUF_FILE_NAME, directory / f".{GGUF_FILE_NAME}.tmp"
+    with translate_write_errors(path):
+        directory.mkdir(parents=True, exist_ok=True)
+        try:
+            with temporary.open("wb") as file:
+                file.write(header + _get_padding(len(header)))
+                for tensor in tensors:
+                    file.writelines(tensor.iter_bytes())
+                    file.write(_get_padding(tensor.num_bytes))
+                    num_written += tensor.num_bytes
+                    on_progress(num_written, total, f"writing {tensor.name}")
+            temporary.replace(path)
+        except BaseException:
+            temporary.unlink(missing_ok=True)
+            raise
+    return [GGUF_FILE_NAME]
+
+
+def _get_padding(num_bytes: int) -> bytes:
+    return bytes(-num_bytes % DEFAULT_GGUF_ALIGNMENT)
+
+
+def _serialize_header(
+    model: Any, tokenizer: Any | None, scheme: str, tensors: Sequence[GgufTensor], name: str | None
+) -> bytes:
+    """Return the metadata and the tensor index, which precede the tensor data."""
     import gguf
 
-    check_architecture(model)
-    architecture = GGUF_ARCHITECTURES[model.config.model_type]
-    temporary = directory / f".{GGUF_FILE_NAME}.tmp"
-    writer = gguf.GGUFWriter(temporary, architecture)
+    config, quantized_type = model.config, GGUF_TENSOR_TYPES[scheme]
+    is_quantized = any(tensor.type_name == quantized_type for tensor in tensors)
+    writer = gguf.GGUFWriter(None, GGUF_ARCHITECTURES[config.model_type])
     writer.add_string("general.type", "model")
-    writer.add_name(_get_model_name(name or model.config.name_or_path, model.config.model_type))
-    writer.add_file_type(
-        gguf.LlamaFileType[f"MOSTLY_{GGUF_TENSOR_TYPES[scheme] if quantized else 'F16'}"]
-    )
+    writer.add_name(_get_model_name(name or config.name_or_path, config.model_type))
+    writer.add_file_type(gguf.LlamaFileType[f"MOSTLY_{quantized_type if is_quantized else 'F16'}"])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     write_hyperparameters(writer, model)
     if tokenizer is None:
         writer.add_tokenizer_model("no_vocab")
     else:
         write_vocabulary(writer, convert_tokenizer(tokenizer, model).vocabulary)
-    _add_tensors(writer, model, GGUF_TENSOR_TYPES[scheme], set(quantized))
-    with translate_write_errors(directory / GGUF_FILE_NAME):
-        directory.mkdir(parents=True, exist_ok=True)
-        try:
-            writer.write_header_to_file()
-            writer.write_kv_data_to_file()
-            writer.write_tensors_to_file()
-        finally:
-            writer.close()
-        temporary.replace(directory / GGUF_FILE_NAME)
-    return [GGUF_FILE_NAME]
-
-
-def interleave_rotary_halves(tensor: Tensor, num_heads: int) -> Tensor:
-    """Reorder the rows of a query or key projection for llama.cpp's `llama` architecture.
-
-    llama.cpp rotates adjacent features together, and transformers features half a head apart.
-    """
-    halves = tensor.view(num_heads, 2, -1, *tensor.shape[1:])
-    return halves.transpose(1, 2).reshape(tensor.shape)
+    for tensor in tensors:
+        shape, tensor_type = tuple(tensor.values.shape), get_tensor_type(tensor.type_name)
+        writer.add_tensor_info(
+            tensor.name, shape, np.dtype(np.float32), tensor.num_bytes, tensor_type
+        )
+    # The writer only takes paths, so the buffer takes the place of the file that it would open.
+    buffer: Any = io.BytesIO()
+    writer.fout, writer.state = [buffer], gguf.WriterState.EMPTY
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_ti_data_to_file()
+    return bytes(buffer.getvalue())
 
 
 def _get_model_name(source: str | None, default: str) -> str:
@@ -183,62 +188,3 @@ def _get_model_name(source: str | None, default: str) -> str:
     # Phi-3 and ModernBERT, and transformers adds a sliding window if the name is "mistral".
     name = re.sub(r"(?i)(phi)-?(?=3)|(modern)-(?=bert)", r"\1\2 ", name)
     return "Mistral" if name == "mistral" else name
-
-
-def _map_tensor_names(model: Any) -> dict[str, str]:
-    """Return the GGUF name of each parameter. A tied LM head is omitted.
-
-    Raises:
-        UserError: A parameter has no counterpart in llama.cpp.
-    """
-    import gguf
-
-    architecture = GGUF_ARCHITECTURES[model.config.model_type]
-    key = next(key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
-    name_map = gguf.get_tensor_name_map(key, model.config.num_hidden_layers)
-    embedding = model.get_input_embeddings().weight
-    names = {}
-    for name, param in model.named_parameters(remove_duplicate=False):
-        if name.startswith("lm_head") and param is embedding:
-            continue
-        gguf_name = name_map.get_name(name, try_suffixes=(".weight", ".bias"))
-        if gguf_name is None:
-            raise UserError(
-                f"GGUF export does not support the parameter {name}", USE_OTHER_FORMAT_HINT
-            )
-        names[name] = gguf_name
-    return names
-
-
-def _add_tensors(writer: Any, model: Any, quantized_type: str, quantized: set[str]) -> None:
-    import gguf
-
-    config = model.config
-    num_rotary_heads = {}
-    if GGUF_ARCHITECTURES[config.model_type] == "llama":
-        num_rotary_heads["q_proj"] = config.num_attention_heads
-        num_rotary_heads["k_proj"] = config.num_key_value_heads
-    if (rope_factors := compute_rope_factors(model)) is not None:
-        writer.add_tensor(ROPE_FACTORS_TENSOR, rope_factors.numpy())
-    for name, gguf_name in _map_tensor_names(model).items():
-        module_name = name.rpartition(".")[0]
-        tensor = model.get_parameter(name).detach().float()
-        if type(model.get_submodule(module_name)).__name__ == "Conv1D":
-            tensor = tensor.t()
-        if num_heads := num_rotary_heads.get(module_name.rpartition(".")[2]):
-            tensor = interleave_rotary_halves(tensor, num_heads)
-        if tensor.dim() == 1:
-            type_name = "F32"
-        else:
-            type_name = quantized_type if module_name in quantized else _choose_half_type(tensor)
-        tensor_type = gguf.GGMLQuantizationType[type_name]
-        data = gguf.quants.quantize(tensor.contiguous().numpy(), tensor_type)
-        writer.add_tensor(gguf_name, data, raw_dtype=tensor_type)
-
-
-def _choose_half_type(tensor: Tensor) -> str:
-    """Return "F16", or "BF16" for values that overflow or underflow float16."""
-    float16_error = (tensor - tensor.half()).norm()
-    if float16_error <= MAX_FLOAT16_ERROR * tensor.norm():
-        return "F16"
-    return "F16" if float16_error <= (tensor - tensor.bfloat16()).norm() else "BF16"

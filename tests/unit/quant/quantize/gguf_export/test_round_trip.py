@@ -17,13 +17,16 @@ from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize.gguf import (
     GGUF_FILE_NAME,
     check_gguf_support,
+    compute_gguf_bytes,
     fake_quantize_gguf_weights,
     llama_cpp,
+    tensors,
     verify_gguf,
     write_gguf,
-    writer,
 )
 from mlscale.quant.runtime.convert import round_unquantized_weights
+from mlscale.quant.streaming import files, pairs
+from mlscale.quant.streaming.tensor import LazyTensor
 
 pytestmark = pytest.mark.slow
 
@@ -119,6 +122,40 @@ def test_write_gguf_matches_source_in_llama_cpp(case: str, tmp_path: Path) -> No
     assert verification.llama_cpp_relative_error < 0.05
 
 
+@pytest.mark.usefixtures("without_llama_cpp")
+@pytest.mark.parametrize(
+    ("case", "scheme"),
+    [("gpt2", "w8a8"), ("biases", "w4-group"), ("llama3", "w8a8"), ("qwen3", "w4-group")],
+)
+def test_write_gguf_writes_same_file_for_streamed_model(
+    case: str, scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    family, style, settings = CASES[case]
+    model = make_model(family, **settings)
+    model.save_pretrained(tmp_path)
+    tokenizer = save_tokenizer(make_backend(style), tmp_path)
+    streamed = load_checkpoint(tmp_path, max_eager_bytes=0).model.requires_grad_(False)
+    layers = find_linears(streamed).linears
+    size = compute_gguf_bytes(streamed, tokenizer, scheme, [item.name for item in layers], name="m")
+    expected = export(model, tokenizer, tmp_path / "loaded", scheme, name="m").read_bytes()
+    for module in (files, pairs):
+        monkeypatch.setattr(module, "READ_CHUNK_NUMEL", 3000)
+    path = export(streamed, tokenizer, tmp_path / "streamed", scheme, name="m")
+    assert path.read_bytes() == expected
+    assert size == len(expected)
+    assert all(isinstance(layer.weight, LazyTensor) for layer in layers)
+
+    verification = verify_gguf(path.parent, streamed, tokenizer)
+    statuses = {row["loader"]: row["status"] for row in verification.to_rows()}
+    assert statuses == {"mlscale": "passed", "llama.cpp": "skipped", "transformers": "skipped"}
+    assert verification.relative_error < 1e-5
+    corrupt = bytearray(expected)
+    corrupt[max(gguf.GGUFReader(path).tensors, key=lambda item: item.n_bytes).data_offset + 1] ^= 1
+    path.write_bytes(corrupt)
+    with pytest.raises(WorkFailed, match="stored values of"):
+        verify_gguf(path.parent, streamed, tokenizer)
+
+
 @pytest.mark.parametrize(("scheme", "file_type"), [("w8a8", 7), ("w4-group", 2)])
 def test_write_gguf_writes_required_metadata(scheme: str, file_type: int, tmp_path: Path) -> None:
     model = make_model("llama")
@@ -166,11 +203,11 @@ def test_write_gguf_sets_model_name_metadata(
 
 def test_write_gguf_stores_llama3_rope_as_frequency_divisors(tmp_path: Path) -> None:
     path = export(make_model("llama", **LLAMA31), None, tmp_path)
-    tensors = {tensor.name: tensor.data for tensor in gguf.GGUFReader(path).tensors}
+    stored = {tensor.name: tensor.data for tensor in gguf.GGUFReader(path).tensors}
     # Wavelengths are 2 pi 10000^(i / 8). Only i = 6 lies between 8192 / 4 and 8192.
     smooth = (8192 / (2 * torch.pi * 1000) - 1) / 3
     expected = [1] * 6 + [1 / ((1 - smooth) / 8 + smooth), 8]
-    assert tensors["rope_freqs.weight"].tolist() == pytest.approx(expected, rel=1e-5)
+    assert stored["rope_freqs.weight"].tolist() == pytest.approx(expected, rel=1e-5)
     assert load_checkpoint(path).model.config.rope_parameters == LLAMA31["rope_parameters"]
 
 
@@ -225,7 +262,7 @@ def test_verify_gguf_detects_corrupt_metadata(
 def test_verify_gguf_detects_wrong_weight_layout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "interleave_rotary_halves", lambda tensor, _: tensor)
+    monkeypatch.setattr(tensors, "interleave_rotary_halves", lambda tensor, _: tensor)
     model, tokenizer, _ = export_case("linear", tmp_path)
     loader = "llama.cpp" if shutil.which("llama-results") else "transformers"
     with pytest.raises(WorkFailed, match=f"logits in {loader}"):

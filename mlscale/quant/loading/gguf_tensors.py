@@ -1,0 +1,118 @@
+"""Lazy tensors backed by a GGUF file, under the names and layouts that Transformers uses."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from mlscale.quant.streaming.files import WeightsReader
+from mlscale.quant.streaming.sources import CPU_CONVERSION_CHUNK_NUMEL, ComputedSource
+from mlscale.quant.streaming.tensor import LazyTensor, materialize
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from mlscale.quant.loading.gguf_header import GgufHeader, GgufTensorInfo
+
+
+@dataclass(frozen=True, slots=True)
+class GgufSource:
+    """A tensor in a GGUF file. A read dequantizes only the blocks that it covers."""
+
+    file: WeightsReader
+    offset: int
+    tensor_type: Any
+    dtype = torch.float32
+    is_seekable = True
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Read and dequantize the values in [start, stop), and move them to the device."""
+        import gguf
+
+        block_numel, block_bytes = gguf.GGML_QUANT_SIZES[self.tensor_type]
+        values = torch.empty(stop - start)
+        for first in range(start, stop, CPU_CONVERSION_CHUNK_NUMEL):
+            count = min(stop - first, CPU_CONVERSION_CHUNK_NUMEL)
+            first_block, skip = divmod(first, block_numel)
+            num_blocks = math.ceil((skip + count) / block_numel)
+            data = torch.empty(num_blocks * block_bytes, dtype=torch.uint8).numpy()
+            self.file.read_into(data.data, self.offset + first_block * block_bytes)
+            chunk = torch.from_numpy(gguf.quants.dequantize(data, self.tensor_type))
+            values[first - start : first - start + count] = chunk[skip : skip + count]
+        return values.to(device)
+
+
+def read_gguf_tensors_lazily(
+    path: Path, header: GgufHeader, config: Any, names: Iterable[str]
+) -> dict[str, Tensor]:
+    """Return the named tensors of a Transformers model, omitting those that the file lacks.
+
+    Raises:
+        ValueError: A tensor is invalid.
+        NotImplementedError: The `gguf` package cannot dequantize a tensor type.
+    """
+    file, tensors = WeightsReader(path), {}
+    for name, gguf_name in get_gguf_names(header.architecture, config, names).items():
+        if gguf_name not in header.tensors:
+            continue
+        tensor = _open_tensor(file, header.tensors[gguf_name])
+        if num_heads := count_rotary_heads(header.architecture, config, gguf_name):
+            tensor = _separate_rotary_halves(tensor, num_heads)
+        if tensor.dim() < 2:
+            tensor = materialize(tensor)
+        elif header.architecture == "gpt2" and gguf_name.startswith("blk."):  # Conv1D layers
+            tensor = tensor.t()
+        tensors[name] = tensor
+    return tensors
+
+
+def get_gguf_names(architecture: str, config: Any, names: Iterable[str]) -> dict[str, str]:
+    """Map Transformers tensor names to GGUF names, omitting those without a counterpart."""
+    import gguf
+
+    key = next(key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
+    name_map = gguf.get_tensor_name_map(key, config.num_hidden_layers)
+    return {
+        name: gguf_name
+        for name in names
+        if (gguf_name := name_map.get_name(name, try_suffixes=(".weight", ".bias")))
+    }
+
+
+def count_rotary_heads(architecture: str, config: Any, gguf_name: str) -> int:
+    """Return the number of heads whose rows llama.cpp interleaves in a tensor; 0 for none."""
+    if architecture != "llama":
+        return 0
+    num_heads = {"attn_q": config.num_attention_heads, "attn_k": config.num_key_value_heads}
+    return int(num_heads.get(gguf_name.split(".")[-2], 0))
+
+
+def count_gguf_bytes(numel: int, tensor_type: Any) -> int:
+    """Return the size of `numel` values in a GGML tensor type."""
+    import gguf
+
+    block_numel, block_bytes = gguf.GGML_QUANT_SIZES[tensor_type]
+    return int(numel // block_numel * block_bytes)
+
+
+def _open_tensor(file: WeightsReader, info: GgufTensorInfo) -> Tensor:
+    import gguf
+
+    tensor_type = gguf.GGMLQuantizationType(info.tensor_type)
+    if not info.shape or info.shape[-1] % gguf.GGML_QUANT_SIZES[tensor_type][0]:
+        raise ValueError(f"{info.name} has an invalid shape for {tensor_type.name}")
+    source = GgufSource(file, info.offset, tensor_type)
+    source.read(0, 1, torch.device("cpu"))  # fails for a type that cannot be dequantized
+    return LazyTensor.from_source(source, info.shape)
+
+
+def _separate_rotary_halves(tensor: Tensor, num_heads: int) -> Tensor:
+    """Reorder each head's rows from llama.cpp's adjacent pairs to Transformers' two halves."""
+    pairs = tensor.view(num_heads, -1, 2, *tensor.shape[1:])
+    source = ComputedSource(lambda: materialize(pairs).transpose(1, 2), tensor.dtype)
+    return LazyTensor.from_source(source, tensor.shape)

@@ -1,0 +1,199 @@
+"""The tensors of a GGUF file: their names, types and bytes, computed one chunk at a time.
+
+GGUF quantizes weights only, in blocks of 32 input features with one float16 scale: Q8_0 and Q4_0.
+The model receives the dequantized weights, so its metrics describe the file.
+
+Shape letters: O output features, I input features.
+
+Source: the `gguf` package (tensor names and block formats).
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from mlscale.core.errors import UserError
+from mlscale.quant.loading.gguf_header import ROPE_FACTORS_TENSOR
+from mlscale.quant.loading.gguf_tensors import count_gguf_bytes, count_rotary_heads, get_gguf_names
+from mlscale.quant.metrics.outputs import sqnr_db, sum_of_squares
+from mlscale.quant.quantize.gguf.architecture import (
+    GGUF_ARCHITECTURES,
+    USE_OTHER_FORMAT_HINT,
+    compute_rope_factors,
+)
+from mlscale.quant.runtime.convert import QuantizedLayerInfo
+from mlscale.quant.streaming.chunked import CPU_CHUNK_NUMEL, split_rows
+from mlscale.quant.streaming.files import iter_chunks
+from mlscale.quant.streaming.tensor import LazyTensor, materialize, update_
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Sequence
+
+    from mlscale.quant.linears import Linear
+
+GGUF_TENSOR_TYPES = {"w8a8": "Q8_0", "w4-group": "Q4_0"}
+"""The GGUF tensor type of each supported scheme."""
+GGUF_BLOCK_SIZE = 32
+MAX_FLOAT16_ERROR = 1e-5
+"""Relative error up to which bfloat16 weights are stored as F16, which more backends support."""
+
+
+@dataclass(frozen=True, slots=True)
+class GgufTensor:
+    """A tensor to be written to a GGUF file.
+
+    Args:
+        name: Name in the file.
+        values: A view of the model's parameter, possibly lazy and on any device.
+        type_name: GGML tensor type, e.g. "Q8_0".
+        num_rotary_heads: Number of heads whose rows are interleaved in the file; 0 for none.
+    """
+
+    name: str
+    values: Tensor
+    type_name: str
+    num_rotary_heads: int = 0
+
+    @property
+    def num_bytes(self) -> int:
+        """Size in the file, without padding."""
+        return count_gguf_bytes(self.values.numel(), get_tensor_type(self.type_name))
+
+    def with_exact_half_type(self) -> GgufTensor:
+        """Replace F16 with BF16, which has the same size, if the values do not fit float16."""
+        if self.type_name != "F16":
+            return self
+        signal = float16_error = bfloat16_error = 0.0
+        for chunk in iter_chunks(self.values):
+            signal += sum_of_squares(chunk)
+            float16_error += sum_of_squares(chunk - chunk.half())
+            bfloat16_error += sum_of_squares(chunk - chunk.bfloat16())
+        fits = float16_error <= max(MAX_FLOAT16_ERROR**2 * signal, bfloat16_error)
+        return self if fits else replace(self, type_name="BF16")
+
+    def iter_bytes(self) -> Iterator[bytes]:
+        """Yield the tensor's bytes in the file, in chunks."""
+        import gguf
+
+        values, tensor_type = self.values, get_tensor_type(self.type_name)
+        if self.num_rotary_heads:
+            values = interleave_rotary_halves(materialize(values), self.num_rotary_heads)
+        for chunk in iter_chunks(values):
+            yield gguf.quants.quantize(chunk.cpu().contiguous().numpy(), tensor_type).tobytes()
+
+
+def get_tensor_type(type_name: str) -> Any:
+    """Return the `gguf.GGMLQuantizationType` with the given name."""
+    import gguf
+
+    return gguf.GGMLQuantizationType[type_name]
+
+
+def fake_quantize_gguf_weights(
+    linears: Sequence[Linear], scheme: str, on_progress: Callable[[str], None] = lambda name: None
+) -> tuple[list[QuantizedLayerInfo], list[str]]:
+    """Quantize and dequantize the weights of linear layers in place, or on every read if lazy.
+
+    Returns:
+        The quantized layers, and the names of the layers that were skipped because their number of
+        input features is not a multiple of the block size.
+    """
+    type_name = GGUF_TENSOR_TYPES[scheme]
+    round_weight = functools.partial(round_to_blocks, type_name=type_name)
+    replaced, skipped = [], []
+    for linear in linears:
+        on_progress(linear.name)
+        w_OI = linear.weight
+        if w_OI.shape[1] % GGUF_BLOCK_SIZE:
+            skipped.append(linear.name)
+            continue
+        before_OI = materialize(w_OI)
+        after_OI = round_weight(before_OI)
+        replaced.append(
+            QuantizedLayerInfo(
+                name=linear.name,
+                features_in=w_OI.shape[1],
+                features_out=w_OI.shape[0],
+                is_transposed=linear.transposed,
+                weight_sqnr_db=sqnr_db(before_OI, after_OI),
+                num_bytes=count_gguf_bytes(w_OI.numel(), get_tensor_type(type_name)),
+                num_bytes_before=4 * w_OI.numel(),
+            )
+        )
+        if isinstance(w_OI, LazyTensor):
+            update_(w_OI, round_weight)
+        else:
+            w_OI.copy_(after_OI)
+        del before_OI, after_OI
+    return replaced, skipped
+
+
+def round_to_blocks(values: Tensor, type_name: str) -> Tensor:
+    """Quantize a tensor in blocks along its last dimension, and return the dequantized values."""
+    import gguf
+
+    tensor_type = get_tensor_type(type_name)
+    rounded = torch.empty_like(values)
+    for source, target in zip(
+        split_rows(values, CPU_CHUNK_NUMEL), split_rows(rounded, CPU_CHUNK_NUMEL), strict=True
+    ):
+        blocks = gguf.quants.quantize(source.cpu().contiguous().numpy(), tensor_type)
+        target.copy_(torch.from_numpy(gguf.quants.dequantize(blocks, tensor_type)))
+    return rounded
+
+
+def list_gguf_tensors(model: Any, scheme: str, quantized: Collection[str]) -> list[GgufTensor]:
+    """List the tensors of a model's GGUF file in order, without reading any weight."""
+    architecture, quantized = GGUF_ARCHITECTURES[model.config.model_type], set(quantized)
+    tensors = []
+    if (rope_factors := compute_rope_factors(model)) is not None:
+        tensors.append(GgufTensor(ROPE_FACTORS_TENSOR, rope_factors, "F32"))
+    for name, gguf_name in map_tensor_names(model).items():
+        module_name = name.rpartition(".")[0]
+        values = model.get_parameter(name).detach().float()
+        if type(model.get_submodule(module_name)).__name__ == "Conv1D":
+            values = values.t()
+        if values.dim() == 1:
+            type_name = "F32"
+        elif module_name in quantized and not values.shape[1] % GGUF_BLOCK_SIZE:
+            type_name = GGUF_TENSOR_TYPES[scheme]
+        else:
+            type_name = "F16"
+        num_heads = count_rotary_heads(architecture, model.config, gguf_name)
+        tensors.append(GgufTensor(gguf_name, values, type_name, num_heads))
+    return tensors
+
+
+def map_tensor_names(model: Any) -> dict[str, str]:
+    """Return the GGUF name of each parameter. A tied LM head is omitted.
+
+    Raises:
+        UserError: A parameter has no counterpart in llama.cpp.
+    """
+    config, embedding = model.config, model.get_input_embeddings().weight
+    names = [
+        name
+        for name, param in model.named_parameters(remove_duplicate=False)
+        if not (name.startswith("lm_head") and param is embedding)
+    ]
+    gguf_names = get_gguf_names(GGUF_ARCHITECTURES[config.model_type], config, names)
+    for name in names:
+        if name not in gguf_names:
+            raise UserError(
+                f"GGUF export does not support the parameter {name}", USE_OTHER_FORMAT_HINT
+            )
+    return gguf_names
+
+
+def interleave_rotary_halves(tensor: Tensor, num_heads: int) -> Tensor:
+    """Reorder the rows of a query or key projection for llama.cpp's `llama` architecture.
+
+    llama.cpp rotates adjacent features together, and transformers features half a head apart.
+    """
+    halves = tensor.view(num_heads, 2, -1, *tensor.shape[1:])
+    return halves.transpose(1, 2).reshape(tensor.shape)
