@@ -23,6 +23,7 @@ MEMORY_HINTS = {
     "pretrain.study": 'use smaller --scales, or lower "batch_chars" in a --config file',
     "qd.run": "lower --batch-size or --cells",
     "qd.study": "lower the largest of --batch-sizes, or --cells",
+    "quant.diff": "use --device cpu",
     "quant.recipe": 'lower --batch-size, or "micro_batch" in a --config file to keep the batch',
     "walk.train": "lower --num-envs",
 }

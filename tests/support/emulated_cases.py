@@ -114,6 +114,13 @@ LANGUAGE_CASES = (
         interrupt="checkpoint",
     ),
     Case(
+        "quant-diff",
+        "quant diff cpu/pretrain cpu/finetune --dtype bfloat16 --max-memory 8GB",
+        interrupt=None,
+        has_run_dir=False,
+        dtype=None,
+    ),
+    Case(
         "recipe",
         f"{RECIPE} --formats float16",
         interrupt="checkpoint",

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from mlscale.core.config import SeededConfig, opt
+from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.devices import check_device_name
+from mlscale.quant.options import HARDWARE_HELP_SECTION, ComputeDtype, parse_memory_size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,3 +28,34 @@ class DiffConfig(SeededConfig):
         False,
         help="Allow pickled checkpoints to execute arbitrary code. Use only with files you trust.",
     )
+    dtype: ComputeDtype = opt(
+        "float32",
+        help=(
+            "Dtype to which both checkpoints are rounded before they are compared. With bfloat16, "
+            "a float32 checkpoint equals its bfloat16 copy."
+        ),
+    )
+    device: str = opt(
+        "auto",
+        help="Device to compare the tensors on: auto, cpu, cuda, cuda:N or mps.",
+        section=HARDWARE_HELP_SECTION,
+        may_change=True,
+        legacy="cpu",
+    )
+    max_memory: str = opt(
+        "",
+        help=(
+            "Budget for the process's peak memory, e.g. 2GB. Tensors are always read from disk in "
+            "chunks. Default: the available memory."
+        ),
+        metavar="SIZE",
+        section=HARDWARE_HELP_SECTION,
+        may_change=True,
+    )
+
+    def __post_init__(self) -> None:
+        """Validate the fields, the device name and the memory budget."""
+        validate_fields(self)
+        check_device_name(self.device)
+        if self.max_memory:
+            parse_memory_size(self.max_memory)

@@ -2,29 +2,42 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+import torch
+
+from mlscale.core.allocator import get_peak_resident_memory, get_resident_memory
 from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.devices import resolve_device
 from mlscale.core.errors import UserError
+from mlscale.core.resources import get_available_memory
 from mlscale.core.results import Metric, Result
+from mlscale.quant.diff.checkpoints import read_checkpoint_pair
 from mlscale.quant.diff.probes import compare_probes, is_probe_run, read_probe_result
-from mlscale.quant.diff.tensors import (
-    compare_tensors,
-    compute_total_relative_change,
-    read_checkpoint_pair,
-)
+from mlscale.quant.diff.tensors import compare_tensors, compute_total_relative_change
+from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.options import parse_memory_size
+from mlscale.quant.streaming.pairs import count_unchunked_values
+from mlscale.quant.streaming.placement import RESERVED_BYTES
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.diff.config import DiffConfig
+
+CHUNK_MEMORY_BYTES = 200 * 10**6
+"""Memory for one chunk of each tensor, and for the temporaries of dequantizing and comparing it."""
+UNCHUNKED_BYTES_PER_VALUE = 8
+"""A tensor that is read whole takes float32 values, and as much again while they are computed."""
 
 
 def run(config: DiffConfig, run: Run) -> Result:
     """Compare two checkpoints tensor by tensor, or two probe runs layer by layer.
 
     Raises:
-        UserError: An input cannot be read, or only one of the inputs is a probe run.
+        UserError: An input cannot be read, only one of the inputs is a probe run, the device is
+            not available, or the memory does not suffice.
     """
     probes = [is_probe_run(path) for path in (config.first, config.second)]
     if all(probes):
@@ -39,15 +52,41 @@ def run(config: DiffConfig, run: Run) -> Result:
 
 
 def _diff_checkpoints(config: DiffConfig, run: Run) -> Result:
+    run.device = resolve_device(config.device)
+    peak_at_start = get_peak_resident_memory()
+    _check_memory(config, RESERVED_BYTES)
     first, second = read_checkpoint_pair(
-        resolve_model_path(config.first), resolve_model_path(config.second), trust=config.trust
+        resolve_model_path(config.first),
+        resolve_model_path(config.second),
+        trust=config.trust,
+        max_memory=config.max_memory,
     )
     for note in dict.fromkeys((*first.notes, *second.notes)):
         run.note(note)
 
-    rows = compare_tensors(
-        first.tensors, second.tensors, on_progress=_make_progress_callback(run, len(first.tensors))
+    num_unchunked = max(
+        (
+            sum(count_unchunked_values(side.tensors[name].values) for side in (first, second))
+            for name in first.tensors.keys() & second.tensors.keys()
+        ),
+        default=0,
     )
+    _check_memory(config, CHUNK_MEMORY_BYTES + UNCHUNKED_BYTES_PER_VALUE * num_unchunked)
+    rows = compare_tensors(
+        first.tensors,
+        second.tensors,
+        device=run.device,
+        dtype=getattr(torch, config.dtype),
+        on_progress=_make_progress_callback(run, len(first.tensors)),
+    )
+    peak = get_peak_resident_memory()
+    if config.max_memory and peak > max(parse_memory_size(config.max_memory), peak_at_start):
+        run.note(
+            f"WARNING: the peak memory of {format_bytes(peak)} exceeded --max-memory "
+            f"{config.max_memory}"
+        )
+    if config.dtype != "float32":
+        run.note(f"both checkpoints were rounded to {config.dtype} before they were compared")
     if not any(row["relative_change"] is not None for row in rows):
         run.note(
             "no tensor has the same name and shape in both checkpoints; the architectures may "
@@ -68,11 +107,29 @@ def _diff_checkpoints(config: DiffConfig, run: Run) -> Result:
             "compared": "tensors",
             "first": first.kind,
             "second": second.kind,
+            "dtype": config.dtype,
             "relative_change": "|second - first| / |first|, Euclidean norms",
             "sqnr": "10 log10(|first|^2 / |second - first|^2)",
         },
         tables={"tensors": rows},
     )
+
+
+def _check_memory(config: DiffConfig, num_bytes: int) -> None:
+    """Check that the budget and the machine have room for `num_bytes` more."""
+    total = get_resident_memory() + num_bytes
+    if config.max_memory and total > parse_memory_size(config.max_memory):
+        raise UserError(
+            f"--max-memory {config.max_memory} is too small: comparing these checkpoints needs "
+            f"about {format_bytes(total)}",
+            f"use at least --max-memory {math.ceil(total / 10**8 + 0.5) / 10:g}GB",
+        )
+    if num_bytes > (available := get_available_memory()):
+        raise UserError(
+            f"comparing these checkpoints needs about {format_bytes(num_bytes)} of free memory, "
+            f"but only {format_bytes(available)} is available",
+            "free some memory, or use another machine",
+        )
 
 
 def _diff_probe_runs(config: DiffConfig, run: Run) -> Result:

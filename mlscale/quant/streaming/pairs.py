@@ -4,37 +4,42 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.quant.streaming.chunked import CPU_CHUNK_NUMEL, split_rows
+import torch
+from torch import Tensor
+
+from mlscale.quant.streaming.chunked import split_rows
 from mlscale.quant.streaming.files import READ_CHUNK_NUMEL
 from mlscale.quant.streaming.tensor import LazyTensor, materialize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from torch import Tensor
-
 
 def iter_chunk_pairs(first: Tensor, second: Tensor, device: str) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the same rows of both tensors, as ordinary tensors on the device.
-
-    A lazy tensor whose rows cannot be read separately, such as a dequantized layer, is read whole.
-    """
-    first, second = first.detach(), second.detach()
-    if first.dim() > 2 and first[:1].numel() > READ_CHUNK_NUMEL:  # e.g. fused experts
-        for pair in zip(first.unbind(), second.unbind(), strict=True):
-            yield from iter_chunk_pairs(*pair, device)
-        return
-    chunk_numel = CPU_CHUNK_NUMEL if device == "cpu" else READ_CHUNK_NUMEL
-    first_chunks, second_chunks = (
-        _iter_rows(tensor, device, chunk_numel) for tensor in (first, second)
-    )
-    yield from zip(first_chunks, second_chunks, strict=True)
+    """Yield the same rows of both tensors, as ordinary float32 tensors on the device."""
+    return zip(_iter_rows(first.detach(), device), _iter_rows(second.detach(), device), strict=True)
 
 
-def _iter_rows(tensor: Tensor, device: str, chunk_numel: int) -> Iterator[Tensor]:
-    if isinstance(tensor, LazyTensor) and not (
-        tensor.lazy_storage.source.is_seekable and tensor.is_contiguous()
-    ):
+def count_unchunked_values(tensor: Tensor) -> int:
+    """Return the number of values that `iter_chunk_pairs` must read at once, beyond one chunk."""
+    if _must_read_whole(tensor):
+        return tensor.numel()
+    return count_unchunked_values(tensor[0]) if tensor.dim() > 2 and len(tensor) else 0
+
+
+def _must_read_whole(tensor: Tensor) -> bool:
+    """Return whether a lazy tensor's rows cannot be read separately, e.g. if it is transposed."""
+    if not isinstance(tensor, LazyTensor):
+        return False
+    has_row_order = tensor.is_contiguous() or tensor.stride(0) == max(tensor.stride())
+    return not (tensor.lazy_storage.source.is_seekable and has_row_order)
+
+
+def _iter_rows(tensor: Tensor, device: str) -> Iterator[Tensor]:
+    if _must_read_whole(tensor):
         tensor = materialize(tensor)
     for rows in split_rows(tensor, READ_CHUNK_NUMEL):
-        yield from split_rows(materialize(rows).to(device), chunk_numel)
+        if rows.dim() > 2 and len(rows) == 1:  # e.g. one expert of a fused weight
+            yield from _iter_rows(rows[0], device)
+        else:
+            yield from split_rows(materialize(rows).to(device, torch.float32))

@@ -14,10 +14,14 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.quant.diff import run as diff
+from mlscale.quant.diff.checkpoints import read_checkpoint_pair
 from mlscale.quant.diff.config import DiffConfig
+from mlscale.quant.diff.tensors import compare_tensors
 from mlscale.quant.linears import find_linears
 from mlscale.quant.runtime.save import save_quantized
 from mlscale.quant.schemes.quantizers import fake_quantize_rows
+from mlscale.quant.streaming import pairs
+from mlscale.quant.streaming.sources import FileSource
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,8 +35,8 @@ def offline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
 
 
-def run_diff(first: Path, second: Path) -> tuple[Result, Run]:
-    config = DiffConfig(first=first, second=second)
+def run_diff(first: Path, second: Path, **options: Any) -> tuple[Result, Run]:
+    config = DiffConfig(first=first, second=second, **options)
     run = Run("quant.diff", config)
     return diff.run(config, run), run
 
@@ -101,6 +105,44 @@ def test_diff_from_zero_tensor_has_infinite_relative_change(tmp_path: Path) -> N
     assert row["sqnr_db"] == -math.inf
 
 
+def test_diff_reads_tensors_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    generator = torch.Generator().manual_seed(0)
+    before, change = torch.randn(2, 3, 10, 8, generator=generator)
+    paths = [
+        save_tensors(tmp_path / name, a_weight=values.flatten(0, 1), b_weight=values.clone())
+        for name, values in (("a.pt", before), ("b.pt", before + change))
+    ]
+    first, second = read_checkpoint_pair(*paths, trust=False)
+    lengths, read = [], FileSource.read
+    monkeypatch.setattr(pairs, "READ_CHUNK_NUMEL", 32)
+    monkeypatch.setattr(
+        FileSource,
+        "read",
+        lambda self, a, b, device: lengths.append(b - a) or read(self, a, b, device),
+    )
+    for row in compare_tensors(first.tensors, second.tensors):
+        assert row["relative_change"] == pytest.approx(float(change.norm() / before.norm()))
+        assert row["max_change"] == pytest.approx(float(change.abs().max()))
+    assert (max(lengths), sum(lengths)) == (32, 4 * before.numel())
+
+
+def test_diff_dtype_rounds_both_checkpoints(tmp_path: Path) -> None:
+    values = torch.tensor([[1 + 2**-10, 1e6]])
+    first = save_tensors(tmp_path / "a.pt", a_weight=values)
+    second = save_tensors(tmp_path / "b.pt", a_weight=values.bfloat16())
+    assert run_diff(first, second)[0].metrics["changed"].value == 1
+    for paths in ((first, second), (second, first)):
+        result, _ = run_diff(*paths, dtype="bfloat16")
+        assert (result.metrics["same"].value, result.protocol["dtype"]) == (1, "bfloat16")
+    with pytest.raises(UserError, match=r"a\.weight has values outside the range of float16"):
+        run_diff(first, second, dtype="float16")
+
+
+def test_diff_rejects_small_budget_before_reading(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="--max-memory 10MB is too small"):
+        run_diff(tmp_path / "a.pt", tmp_path / "b.pt", max_memory="10MB")
+
+
 def test_diff_notes_when_checkpoints_share_no_tensor(tmp_path: Path) -> None:
     first = save_tensors(tmp_path / "a.pt", a_weight=torch.ones(2, 2))
     second = save_tensors(tmp_path / "b.pt", b_weight=torch.ones(2, 2))
@@ -110,7 +152,10 @@ def test_diff_notes_when_checkpoints_share_no_tensor(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["w8a8", "w4-group", "smoothquant", "llm-int8"])
-def test_diff_dequantizes_model_before_comparing_with_source(scheme: str, tmp_path: Path) -> None:
+def test_diff_dequantizes_model_before_comparing_with_source(
+    scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pairs, "READ_CHUNK_NUMEL", 1000)
     torch.manual_seed(0)
     model = GPT2LMHeadModel(
         GPT2Config(vocab_size=40, n_embd=32, n_layer=1, n_head=4, n_positions=32)

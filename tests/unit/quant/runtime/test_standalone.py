@@ -14,7 +14,8 @@ import torch
 import transformers
 from quantized_models import quantize_model
 
-from mlscale.quant.diff.tensors import compare_tensors, read_checkpoint_pair
+from mlscale.quant.diff.checkpoints import read_checkpoint_pair
+from mlscale.quant.diff.tensors import compare_tensors
 from mlscale.quant.linears import find_linears
 from mlscale.quant.runtime.convert import RUNTIME_SCHEMES
 from mlscale.quant.runtime.restore import load_quantized
