@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from mlscale.quant.analysis.intercept import MatmulCall, intercept_matmuls
 from mlscale.quant.fused import FusedGroup, find_fused_groups
+from mlscale.quant.linears import is_expert
 from mlscale.quant.multimodal import find_vision_prefixes
 
 if TYPE_CHECKING:
@@ -95,9 +96,11 @@ def trace_connectivity(
         x, name = product.x, product.linear.name
         calls[name] += 1
         order[name] = None
-        fed_by[name] = fed_by[name] or written.get(_get_feature_view_key(x), "")
-        if not fed_by[name] and norm_outputs and torch.equal(x, norm_outputs[-1][1]):
-            fed_by[name] = norm_outputs[-1][0]
+        # An expert may receive all tokens of the trace by chance, but it usually sees a subset.
+        if not fed_by[name] and not is_expert(product.linear):
+            fed_by[name] = written.get(_get_feature_view_key(x), "")
+            if not fed_by[name] and norm_outputs and torch.equal(x, norm_outputs[-1][1]):
+                fed_by[name] = norm_outputs[-1][0]
         if id(x) not in first_readers or first_readers[id(x)][0]() is not x:  # IDs are reused
             first_readers[id(x)] = weakref.ref(x), name
         same_input_as.setdefault(name, first_readers[id(x)][1])

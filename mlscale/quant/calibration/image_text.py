@@ -57,8 +57,6 @@ if TYPE_CHECKING:
 INSTRUCTION = "Describe this image."
 MAX_IMAGE_SIDE = 896
 """Larger images are downscaled, because some processors produce tokens in proportion to area."""
-MAX_SAMPLED_TOKENS = 64
-"""Maximum length of a sampled description. Each token costs one pass over the weights."""
 FILE_COLUMN_NAMES = ("file_name", "filename", "image", "image_path", "file", "path")
 CAPTION_COLUMN_NAMES = ("caption", *TEXT_COLUMN_NAMES, "description")
 PROCESSOR_HINT = (
@@ -118,10 +116,12 @@ def load_image_text_examples(
             "images understates the vision tower's error"
         )
     else:
-        responses = sample_responses(
-            model, examples, min(length, MAX_SAMPLED_TOKENS), seed=config.seed, reporter=reporter
+        responses = sample_responses(model, examples, length, seed=config.seed, reporter=reporter)
+        notes.append(
+            "each image is followed by a description of up to "
+            f"{max(map(len, responses))} tokens sampled from the model; pass a table of captions "
+            "to --text for longer text"
         )
-        notes.append("each image is followed by a description sampled from the model")
     if config.text:
         _check_no_image_token(responses, model, config.text)
         source = replace(

@@ -29,6 +29,9 @@ if TYPE_CHECKING:
 
 CAUSAL_LM_SUFFIXES = ("ForCausalLM", "LMHeadModel")
 SAMPLING_BATCH_SIZE = 32
+MAX_SAMPLING_PARAMETERS = 1.5e9
+"""Sampling from a larger model is too slow: each token costs one pass over the weights."""
+MAX_RESPONSE_TOKENS = 64
 RESPONSE_BATCH_TOKENS = 16384
 """Maximum number of prompt tokens and image patches per batch when sampling responses."""
 MIN_RESPONSE_TOKENS = 16
@@ -48,10 +51,17 @@ def is_causal_lm(model: Any) -> bool:
     return type(model).__name__.endswith(CAUSAL_LM_SUFFIXES) and hasattr(model, "generate")
 
 
+def is_too_large_to_sample(model: Any) -> bool:
+    """Return whether sampling long sequences from a model would take longer than analyzing it."""
+    return bool(sum(param.numel() for param in model.parameters()) > MAX_SAMPLING_PARAMETERS)
+
+
 def sample_sequences(
     model: Any, num_sequences: int, length: int, *, seed: int, reporter: Reporter | None = None
 ) -> CalibrationData | None:
-    """Sample sequences at temperature 1; None if generation fails, e.g. on non-finite logits."""
+    """Sample sequences at temperature 1; None if the model is too large or generation fails."""
+    if is_too_large_to_sample(model):
+        return None
     vocab_size = model.get_input_embeddings().num_embeddings
     bos_id = getattr(get_text_config(model), "bos_token_id", None)
     try:
@@ -91,6 +101,8 @@ def sample_responses(
 ) -> list[torch.Tensor]:
     """Sample a response (N,) to each image-text prompt at temperature 1, up to its EOS token.
 
+    The length is also limited to `MAX_RESPONSE_TOKENS`, or `MIN_RESPONSE_TOKENS` for a large model.
+
     Raises:
         UserError: The model cannot generate from the prompts.
     """
@@ -100,9 +112,11 @@ def sample_responses(
             f"{name} has no LM head, so it cannot describe the images",
             "pass captions or other text with --text FILE",
         )
+    limit = MIN_RESPONSE_TOKENS if is_too_large_to_sample(model) else MAX_RESPONSE_TOKENS
+    max_tokens = min(max_tokens, limit)
     eos_id = model.generation_config.eos_token_id
     eos_ids = eos_id if isinstance(eos_id, list) else [] if eos_id is None else [eos_id]
-    options = {"min_new_tokens": min(MIN_RESPONSE_TOKENS, max_tokens)}
+    options: dict[str, Any] = {"min_new_tokens": min(MIN_RESPONSE_TOKENS, max_tokens)}
     if eos_ids:
         options |= {"eos_token_id": eos_ids, "pad_token_id": eos_ids[0]}
     responses: dict[int, torch.Tensor] = {}
