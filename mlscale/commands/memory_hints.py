@@ -1,4 +1,4 @@
-"""The options that reduce each command's GPU memory, for its out-of-memory error."""
+"""The options that reduce each command's memory, for its out-of-memory error."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ MEMORY_HINTS = {
 
 
 def get_memory_hint(command_name: str, config: object) -> str:
-    """Return the advice for a command that ran out of GPU memory with the given configuration."""
+    """Return the advice for a command that ran out of memory with the given configuration."""
     hint = MEMORY_HINTS.get(command_name, DEFAULT_HINT)
     if (getattr(config, "workers", None) or 1) > 1:
-        return f"{hint}; if jobs share a GPU, lower --workers"
+        return f"{hint}; if jobs share a device, lower --workers"
     return hint

@@ -124,7 +124,12 @@ def get_memory_bytes(device: str = "cpu") -> int:
     if device.startswith("cuda"):
         import torch
 
-        return int(torch.cuda.mem_get_info(device)[0])
+        # PyTorch reuses the memory that it has cached, e.g. after an earlier run in this process.
+        stats = torch.cuda.memory_stats(device) if torch.cuda.is_initialized() else {}
+        cached = stats.get("reserved_bytes.all.current", 0) - stats.get(
+            "allocated_bytes.all.current", 0
+        )
+        return int(torch.cuda.mem_get_info(device)[0] + cached)
     return get_available_memory()
 
 

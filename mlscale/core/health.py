@@ -39,6 +39,8 @@ REQUIRED_PACKAGES = (
 OPTIONAL_EXTRAS = {
     "ray": ("ray", "multi-node execution: --engine ray"),
     "tensorboard": ("tensorboard", "training curves in TensorBoard"),
+    "wandb": ("wandb", "Weights & Biases logging: --log-to wandb"),
+    "mlflow": ("mlflow", "MLflow logging: --log-to mlflow"),
     "video": ("imageio_ffmpeg", "video recording of episodes"),
     "gpu": ("mujoco_warp", "GPU robot simulation: mlscale walk train"),
     "sb3": ("stable_baselines3", "Stable-Baselines3 policies"),

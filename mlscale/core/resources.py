@@ -23,6 +23,8 @@ UNLIMITED = sys.maxsize
 """The value of a limit that does not exist or that the operating system does not report."""
 MIN_UNLIMITED_BYTES = 2**60
 """cgroup v1 and some rlimits express "no limit" as a number close to 2**63."""
+MAX_ADDRESS_SPACE_BYTES = 2**47
+DEFAULT_THREAD_STACK_BYTES = 2 * 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +94,24 @@ def get_max_threads() -> int:
     if sys.platform == "linux" and os.getuid() != 0:
         limits.append(_get_rlimit("RLIMIT_NPROC"))
     return min((limit for limit in limits if limit is not None), default=UNLIMITED)
+
+
+def get_max_open_files() -> int:
+    """Return the limit on this process's open files, or `UNLIMITED`."""
+    return _get_rlimit("RLIMIT_NOFILE") or UNLIMITED
+
+
+def get_thread_stack_bytes() -> int:
+    """Return the address space that each thread reserves for its stack with glibc."""
+    return _get_rlimit("RLIMIT_STACK") or DEFAULT_THREAD_STACK_BYTES
+
+
+def get_max_array_bytes() -> int:
+    """Return the largest allocation that Linux grants even if it is never written to."""
+    sizes = _read_sizes(SYSTEM_ROOT / "proc/meminfo")
+    if "MemTotal" not in sizes or _read_int(SYSTEM_ROOT / "proc/sys/vm/overcommit_memory") == 1:
+        return MAX_ADDRESS_SPACE_BYTES
+    return sizes["MemTotal"] + sizes.get("SwapTotal", 0)
 
 
 def _read_machine_memory() -> Iterator[MemoryLimit]:

@@ -78,6 +78,15 @@ def test_translate_out_of_memory_recognizes_runtime_errors(message, expected):
     assert translated.message == translate_out_of_memory(translated).message == expected
 
 
+@pytest.mark.parametrize("allocate", [torch.empty, bytearray])
+def test_translate_out_of_memory_recognizes_host_allocations(allocate):
+    with pytest.raises((MemoryError, RuntimeError)) as caught:
+        allocate(2**58)
+    assert translate_out_of_memory(caught.value).message.startswith("host out of memory")
+    reported = WorkFailed(f"seed 0: {summarize_error(caught.value)}")
+    assert translate_out_of_memory(reported).message.startswith("seed 0: host out of memory")
+
+
 def test_translate_out_of_memory_ignores_other_errors():
     after_recovery = ValueError("a bug")
     after_recovery.__context__ = torch.OutOfMemoryError(CUDA_MESSAGE)

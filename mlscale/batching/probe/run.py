@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.batching.config import TrainConfig
 from mlscale.batching.controllers.schedules import FixedBatchSize
+from mlscale.batching.memory import make_training_estimator
 from mlscale.batching.probe.branches import BatchSizeBranches
 from mlscale.batching.probe.report import write_report
 from mlscale.batching.probe.results import build_probe_result
@@ -14,6 +15,7 @@ from mlscale.batching.training.metrics import TaskMetrics
 from mlscale.batching.training.run import prepare_task, train_and_save
 from mlscale.batching.training.trainer import AdaptiveBatchTrainer
 from mlscale.core.devices import resolve_device, set_torch_threads
+from mlscale.core.size_checks import check_sizes
 
 if TYPE_CHECKING:
     from mlscale.batching.config import ProbeConfig
@@ -31,6 +33,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
     set_torch_threads()
     run.device = device = resolve_device(config.device)
     config, task = prepare_task(config, run)
+    check_sizes(config, make_training_estimator(config, task, device))
     controller = FixedBatchSize(measures=True)
     settings = make_train_config(config)
     fit_batch_sizes(settings, task, controller, run)

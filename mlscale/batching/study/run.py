@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import DEFAULT_FIXED_BATCH_SIZES, TrainConfig
+from mlscale.batching.memory import make_training_estimator
 from mlscale.batching.study.report import write_report
 from mlscale.batching.study.results import (
     FIXED_BATCH_NAME_PREFIX,
@@ -32,6 +33,7 @@ from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import DivergenceError
+from mlscale.core.size_checks import fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
 from mlscale.core.tasks.registry import load_task
@@ -65,6 +67,9 @@ def run(config: StudyConfig, run: Run) -> Result:
     config, task = prepare_task(config, run)
     config = _drop_oversized_defaults(config, task, run)
     sweep, metrics = make_batch_size_sweep(config), TaskMetrics.from_task(task)
+    estimate = make_training_estimator(config, task, engine.device or "cpu")
+    jobs_per_seed = len(sweep.axes["contender"]) * len(config.lrs)
+    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
     methods = {name: _configure_method(config, name, task, run) for name in sweep.axes["contender"]}
     num_samples = count_training_samples(config, task)
     del task  # each job loads its own

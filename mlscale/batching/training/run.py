@@ -6,6 +6,7 @@ import math
 from typing import TYPE_CHECKING, TypeVar
 
 from mlscale.batching.config import TrainingRecipe
+from mlscale.batching.memory import make_training_estimator
 from mlscale.batching.training.batch_sizes import count_training_samples, fit_batch_sizes
 from mlscale.batching.training.metrics import TaskMetrics
 from mlscale.batching.training.trainer import (
@@ -16,6 +17,7 @@ from mlscale.batching.training.trainer import (
 from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Metric, Result
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.training.loop import run_training_loop
@@ -40,6 +42,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     run.device = device = resolve_device(config.device)
     resolve_controller(config.controller, 1)  # fail before the task is loaded
     config, task = prepare_task(config, run)
+    check_sizes(config, make_training_estimator(config, task, device))
     controller = resolve_controller(config.controller, count_training_samples(config, task))
     config = fit_batch_sizes(config, task, controller, run)
     with AdaptiveBatchTrainer(config, task, device, run.log, controller) as trainer:

@@ -21,11 +21,13 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.tasks.saving import serialize_model
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import train_simulated
+from mlscale.decentral.training.memory import make_replica_estimator
 from mlscale.decentral.training.observer import EpochEvaluator
 from mlscale.decentral.training.run import build_checked_model
 from mlscale.decentral.training.setup import build_training_setup
@@ -109,7 +111,9 @@ def _train(
     if run.device.startswith("cuda"):  # the current device is a setting of each thread
         torch.cuda.set_device(run.device)
     setup = build_training_setup(config)
-    observer = PerTensorEvaluator(setup, run, build_checked_model(setup, run.device, config.gpus))
+    model = build_checked_model(setup, run.device)
+    check_sizes(config, make_replica_estimator(setup, run.device, model))  # for Ray nodes
+    observer = PerTensorEvaluator(setup, run, model)
     stream.is_loading = False
     if config.engine == "processes":
         train_in_processes(setup, run, observer, payload.get("devices", ()))

@@ -10,18 +10,16 @@ protocol is unpublished, so mlscale defines its own.
 from __future__ import annotations
 
 import re
-import sys
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import get_memory_bytes
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.environment import get_default_num_workers
 from mlscale.core.grid import JobGrid
 from mlscale.core.seeding import derive_seed
+from mlscale.core.size_checks import fit_sweep, override
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
 from mlscale.core.tasks.registry import apply_task_lr, load_task
@@ -33,16 +31,15 @@ from mlscale.decentral.bench.training_runs import (
     collect_training_runs,
     compute_training_length,
 )
-from mlscale.decentral.training.checks import check_memory, estimate_memory_bytes
+from mlscale.decentral.training.memory import make_replica_estimator
 from mlscale.decentral.training.run import choose_device
 from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
-    from torch import nn
-
+    from mlscale.core.allocations import Allocation
     from mlscale.core.engine.jobs import JobEngine
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
@@ -55,7 +52,7 @@ PRELOADED_MODULES = ("torch._dynamo",)
 """Modules that the first `torch.func` gradient would otherwise import."""
 UNFINISHED_RUNS_DIR = "unfinished"
 """The directory for the checkpoints of training runs in progress."""
-MEMORY_MARGIN = 2.0
+MEMORY_MARGIN = 2
 """The assumed ratio of a job's peak memory to its lower bound."""
 JOB_KEY_FIELDS = ("algorithm", "graph", "n", "seed")
 
@@ -76,7 +73,7 @@ def run(config: BenchConfig, run: Run) -> Result:
     scales = {n: compute_training_length(config, task, n) for n in config.n}
     model = task.make_model(config.seed)
     cells = build_bench_cells(config, task, model, run)
-    engine = make_bench_engine(config, task, model, run)
+    engine = make_bench_engine(config, task, len(cells), run)
     del task, model  # each job loads its own
     if config.judged < max(config.n):
         run.note(
@@ -112,7 +109,7 @@ def run(config: BenchConfig, run: Run) -> Result:
 
 
 def make_bench_engine(
-    config: BenchConfig, task: TrainingTask, model: nn.Module, run: Run
+    config: BenchConfig, task: TrainingTask, jobs_per_seed: int, run: Run
 ) -> JobEngine:
     """Create the engine, with no more parallel jobs than fit in this machine's memory.
 
@@ -124,16 +121,18 @@ def make_bench_engine(
     num_processes = num_replicas if config.replicas == "processes" else 1
     if config.engine == "local":  # the jobs of a Ray cluster check their own machines
         config = replace(config, device=choose_device(largest))
-    if config.engine == "local" and config.device == "cpu":
-        setup = build_training_setup(largest, task)
-        check_memory(setup, model, "cpu", num_replicas)
-        job_bytes = MEMORY_MARGIN * estimate_memory_bytes(setup, model, num_replicas)
-        num_fitting = max(1, int((get_memory_bytes() or sys.maxsize) / job_bytes))
-        if config.workers is None and num_fitting < get_default_num_workers(num_processes):
-            run.note(f"memory limits the parallel training runs to {num_fitting}; see --workers")
-            config = replace(config, workers=num_fitting)
-    return make_job_engine(
+    engine = make_job_engine(
         config, PRELOADED_MODULES, processes_per_job=num_processes, gpus_per_job=num_processes
+    )
+    setup = build_training_setup(largest, task)
+    estimate_replicas = make_replica_estimator(setup, engine.device or "cpu")
+
+    def estimate(bench: BenchConfig) -> Iterable[Allocation]:
+        sizes = {name: getattr(bench, name) for name in ("batch", "seq_len", "loader_workers")}
+        return estimate_replicas(override(largest, gpus=max(bench.n), **sizes))
+
+    return fit_sweep(
+        config, run, engine, estimate, jobs_per_seed=jobs_per_seed, margin=MEMORY_MARGIN
     )
 
 

@@ -10,16 +10,18 @@ import torch
 from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.precision import check_dtype_supported
-from mlscale.decentral.training.checks import check_memory, check_optimizer
+from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import train_simulated
 from mlscale.decentral.training.engines.torchrun import (
     join_replica_process_group,
     train_torchrun_replica,
 )
+from mlscale.decentral.training.memory import estimate_topology, make_replica_estimator
 from mlscale.decentral.training.observer import EpochEvaluator
 from mlscale.decentral.training.records import list_task_metrics
 from mlscale.decentral.training.setup import build_training_setup
@@ -56,6 +58,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         KeyboardInterrupt: Ctrl-C or a termination signal. The current step was saved.
     """
     set_torch_threads()
+    check_sizes(config, estimate_topology)
     with contextlib.ExitStack() as stack:
         # Replicas run either on this machine or in one torchrun process each.
         world, session = torchrun_world(), None
@@ -70,10 +73,8 @@ def run(config: TrainConfig, run: Run) -> Result:
             setup = build_training_setup(config)
             observer = None
             if world is None or world.rank == 0:
-                num_local = world.local_size if world else config.gpus
-                observer = EpochEvaluator(
-                    setup, run, build_checked_model(setup, run.device, num_local)
-                )
+                check_sizes(config, make_replica_estimator(setup, run.device))
+                observer = EpochEvaluator(setup, run, build_checked_model(setup, run.device))
         for note in (
             *setup.warnings,
             *setup.task.notes,
@@ -99,16 +100,15 @@ def run(config: TrainConfig, run: Run) -> Result:
     return build_result(setup, run, "complete")
 
 
-def build_checked_model(setup: TrainingSetup, device: str, num_local: int) -> nn.Module:
-    """Build the task's model on the CPU, and check that `num_local` replicas of it can train.
+def build_checked_model(setup: TrainingSetup, device: str) -> nn.Module:
+    """Build the task's model on the CPU, and check that it can be trained.
 
     Raises:
-        UserError: The dtype or optimizer is not supported, or the replicas do not fit in memory.
+        UserError: The dtype or optimizer is not supported.
     """
     check_dtype_supported(setup.config.dtype, device)
     model = setup.task.make_model(setup.config.seed)
     check_optimizer(setup.config, setup.task, model)
-    check_memory(setup, model, device, num_local)
     return model
 
 

@@ -17,6 +17,7 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import DivergenceError
 from mlscale.core.seeding import derive_seed
+from mlscale.core.size_checks import check_sizes, fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
 from mlscale.core.tasks.registry import apply_task_lr, load_task
@@ -28,6 +29,7 @@ from mlscale.interlock.bench.results import compare_strategies_with_1f1b, make_s
 from mlscale.interlock.config import TrainConfig
 from mlscale.interlock.training.learner import build_stage_trainers, check_stages
 from mlscale.interlock.training.loop import SingleProcessRunner, train_steps
+from mlscale.interlock.training.memory import estimate_stages, make_pipeline_estimator
 from mlscale.interlock.training.observer import (
     check_test_loss,
     copy_trained_weights,
@@ -57,12 +59,16 @@ def run(config: BenchConfig, run: Run) -> Result:
             stages.
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
+    check_sizes(config, estimate_stages)
     task = load_task(config)
     config = apply_task_lr(config, task)
+    engine = make_job_engine(config, preload=list_preloaded_modules())
+    estimate = make_pipeline_estimator(config, task, engine.device or "cpu")
+    jobs_per_seed = len(config.strategies) * len(config.lrs)
+    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
     pipeline = build_pipeline_setup(
         config.training("end-to-end", config.lrs[0], config.seed), task=task
     )
-    engine = make_job_engine(config, preload=list_preloaded_modules())
     _check_strategies(config, pipeline, run)
 
     def make_payload(strategy: str, lr: float, seed: int) -> dict[str, Any]:

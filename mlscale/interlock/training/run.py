@@ -20,6 +20,8 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.interrupts import defer_interrupts
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed
+from mlscale.core.size_checks import check_sizes
+from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.trust import format_resume_command
@@ -32,6 +34,7 @@ from mlscale.interlock.training.checkpoints import (
 from mlscale.interlock.training.devices import place_stages
 from mlscale.interlock.training.learner import build_stage_trainers, check_stages
 from mlscale.interlock.training.loop import SingleProcessRunner, train_steps
+from mlscale.interlock.training.memory import estimate_stages, make_pipeline_estimator
 from mlscale.interlock.training.observer import (
     PipelineEvaluator,
     copy_trained_weights,
@@ -68,6 +71,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: A stage failed, exited or timed out. The checkpoints are kept.
     """
     set_torch_threads()
+    check_sizes(config, estimate_stages)
     with contextlib.ExitStack() as stack:
         temporary = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mlscale-")))
         directory, world = run.path or temporary, torchrun_world()
@@ -137,7 +141,9 @@ def _explain_failure(error: WorkFailed, pipeline: PipelineSetup, run: Run) -> No
 
 def prepare_pipeline(config: TrainConfig, run: Run, directory: Path) -> tuple[PipelineSetup, int]:
     """Build and validate the pipeline, and return it with the number of finished steps."""
-    pipeline = build_pipeline_setup(config, _read_split_points(directory))
+    task = load_task(config)
+    check_sizes(config, make_pipeline_estimator(config, task, run.device))
+    pipeline = build_pipeline_setup(config, _read_split_points(directory), task)
     if config.strategy in BASELINE_STRATEGIES:
         from mlscale.interlock.training.baselines import check_fixed_shapes
 

@@ -13,10 +13,12 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.grid import GridProgress, JobGrid, run_grid
+from mlscale.core.size_checks import Estimator, fit_sweep
 from mlscale.pretrain.finetune.finetuner import tokenize_examples
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
     PRETRAINED_MODEL,
+    RANDOM_INIT_BASELINE,
     check_dataset_unchanged,
     load_configured_task,
     make_paths_absolute,
@@ -26,18 +28,21 @@ from mlscale.pretrain.finetune.model import get_candidate_model_dir, select_best
 from mlscale.pretrain.finetune.report import write_report
 from mlscale.pretrain.finetune.results import build_finetune_result
 from mlscale.pretrain.finetune.stored_scores import collect_final_records, retrain_outdated_models
+from mlscale.pretrain.memory import NUM_MEASURED_EXAMPLES, EncoderSize, estimate_finetuning
 from mlscale.pretrain.runs import (
     has_legacy_tokenization,
     record_dtype,
     record_tokenization,
     resolve_run_dtype,
 )
-from mlscale.pretrain.trained import load_trained
+from mlscale.pretrain.trained import LoadedEncoder, load_trained
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
+    from mlscale.core.allocations import Allocation
+    from mlscale.core.data.labeled.base import LabeledDataset
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.pretrain.finetune.config import FinetuneConfig
@@ -66,6 +71,9 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     if max(trained.tokenizer.vocabulary.values()) >= trained.num_embeddings:
         for split in (select_train_examples(task, config), task.dev, task.test):
             tokenize_examples(trained, task, split, config.length)  # fail before the jobs start
+    estimate = _make_estimator(config, trained, task, engine.device or "cpu")
+    jobs_per_seed = 1 + (RANDOM_INIT_BASELINE in config.floors)
+    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
     run.note(task.source.format_summary())
     for note in (*trained.notes, *task.notes):
         run.note(note)
@@ -115,6 +123,26 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     if best_model and trained.for_finetuning().boundary.table:
         run.note("the model takes boundary_ids in addition to input_ids; see model/README.md")
     return grid_result.raise_on_failure(result)
+
+
+def _make_estimator(
+    config: FinetuneConfig, trained: LoadedEncoder, task: LabeledDataset, device: str
+) -> Estimator[FinetuneConfig]:
+    """Measure a sample of the training examples and return the estimator of one job."""
+    examples, size = select_train_examples(task, config), EncoderSize.from_model(trained.model)
+    sample = examples[:: max(1, len(examples) // NUM_MEASURED_EXAMPLES)]
+    texts = tokenize_examples(trained, task, sample, config.length).texts
+
+    def estimate(sizes: FinetuneConfig) -> list[Allocation]:
+        lengths = [min(len(text.ids_T), sizes.length) for text in texts]
+        # A batch is padded to its longest example.
+        length = max(lengths) if sizes.batch >= len(examples) else sum(lengths) // len(lengths)
+        num_tokens = min(sizes.batch, len(examples)) * length
+        return estimate_finetuning(
+            size, num_tokens=num_tokens, dtype=config.number_format, device=device
+        )
+
+    return estimate
 
 
 def is_best_model_candidate(record: Mapping[str, Any]) -> bool:

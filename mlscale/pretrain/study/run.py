@@ -10,6 +10,7 @@ and its baselines are specific to mlscale.
 
 from __future__ import annotations
 
+import functools
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,12 +19,14 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.errors import UserError
 from mlscale.core.files import remove_if_only_run_files
 from mlscale.core.grid import GridProgress, JobGrid, run_grid
+from mlscale.core.size_checks import fit_sweep, override
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.steps import DocumentSampler
 from mlscale.pretrain.export import MODEL_DIR_NAME
 from mlscale.pretrain.finetune.job import check_dataset_unchanged, load_configured_task
 from mlscale.pretrain.finetune.stored_scores import retrain_outdated_models
+from mlscale.pretrain.memory import MIN_TOKENS_PER_CHAR, EncoderSize, estimate_pretraining
 from mlscale.pretrain.runs import record_dtype, resolve_run_dtype
 from mlscale.pretrain.study.cells import make_grid_cells, prepare_corpora
 from mlscale.pretrain.study.jobs import (
@@ -34,8 +37,10 @@ from mlscale.pretrain.study.jobs import (
     is_job_done,
 )
 from mlscale.pretrain.study.results import build_study_result
+from mlscale.pretrain.training.config import MODEL_SCALES, RunConfig
 
 if TYPE_CHECKING:
+    from mlscale.core.allocations import Allocation
     from mlscale.core.data.labeled.base import LabeledDataset
     from mlscale.core.engine.jobs import Job
     from mlscale.core.results import Result
@@ -61,6 +66,8 @@ def run(config: StudyConfig, run: Run) -> Result:
     engine = make_job_engine(config, PRELOADED_MODULES)
     tasks = load_study_tasks(config, run)
     cells = make_grid_cells(config)
+    estimate = functools.partial(_estimate_job, device=engine.device or "cpu")
+    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(cells))
     with open_corpus_directory(run) as directory:
         texts = prepare_corpora(config, cells, run, directory)
         for scale in config.scales:  # fail if the corpus is smaller than one batch
@@ -98,6 +105,18 @@ def run(config: StudyConfig, run: Run) -> Result:
         begin=lambda: record_dtype(number_format, run),
     )
     return ended.raise_on_failure(build_study_result(run, setup, status=ended.status))
+
+
+def _estimate_job(config: StudyConfig, device: str) -> list[Allocation]:
+    """Return what pretraining needs at the largest scale."""
+    scale = max(config.scales, key=lambda name: MODEL_SCALES[name].width)
+    return estimate_pretraining(
+        override(RunConfig(), scale=scale, batch_chars=config.batch_chars),
+        EncoderSize.from_scale(scale, 0),
+        tokens_per_char=MIN_TOKENS_PER_CHAR,
+        dtype="bfloat16",
+        device=device,
+    )
 
 
 def load_study_tasks(config: StudyConfig, run: Run) -> dict[str, LabeledDataset]:

@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from mlscale.core.allocations import Allocation, estimate_torch_threads, in_workers
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.devices import count_cores_per_rank, describe_compute_setup, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.core.transformers_models import quiet_transformers
@@ -23,6 +25,7 @@ from mlscale.pretrain.data.distributed import load_tokenizer_and_corpus
 from mlscale.pretrain.data.steps import MAX_UNSPACED_WORD_TOKENS, StepLoader
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
 from mlscale.pretrain.export import MODEL_DIR_NAME, export_model
+from mlscale.pretrain.memory import MIN_TOKENS_PER_CHAR, EncoderSize, estimate_pretraining
 from mlscale.pretrain.model.batches import PackedBatch
 from mlscale.pretrain.model.build import (
     MAX_SEQUENCE_LENGTHS,
@@ -109,6 +112,8 @@ def run(config: RunConfig, run: Run) -> Result:
         if config.init_from is not None:
             config, initial = _load_initial_model(config, run, group)
         boundary = initial.boundary if initial else get_boundary_method(str(config.boundary))
+        # Tokenizing can take long, so the memory is checked before it and, more exactly, after it.
+        _check_memory(config, initial, group, number_format, 0, MIN_TOKENS_PER_CHAR)
         tokenizer, corpus = load_tokenizer_and_corpus(
             config, boundary, run, group, corpus_dir, initial=initial
         )
@@ -121,6 +126,9 @@ def run(config: RunConfig, run: Run) -> Result:
             specials=specials,
             text_ids=get_regular_token_ids(tokenizer),
             maskable_space_ids=tokenizer.space_ids if initial and initial.library else (),
+        )
+        _check_memory(
+            config, initial, group, number_format, len(tokenizer.vocabulary), corpus.tokens_per_char
         )
         if corpus.is_unspaced and boundary.sample_mask is sample_whole_word_mask:
             run.note(
@@ -166,6 +174,36 @@ def run(config: RunConfig, run: Run) -> Result:
             trainer.copy_weights_to(model)
         export_model(model.cpu(), tokenizer, boundary.stream, boundary.name, run, initial=initial)
         return build_pretraining_result(run, protocol, "complete")
+
+
+def _check_memory(
+    config: RunConfig,
+    initial: LoadedEncoder | None,
+    group: TrainingGroup,
+    dtype: str,
+    vocab_size: int,
+    tokens_per_char: float,
+) -> None:
+    """Check that the ranks on this machine fit in its memory, or each in that of its GPU."""
+    size = (
+        EncoderSize.from_model(initial.model)
+        if initial
+        else EncoderSize.from_scale(config.scale or "very-low", vocab_size)
+    )
+    world = torchrun_world()
+
+    def estimate(sizes: RunConfig) -> list[Allocation]:
+        rank = estimate_pretraining(
+            sizes,
+            size,
+            tokens_per_char=tokens_per_char,
+            dtype=dtype,
+            device=group.device,
+            world_size=group.size,
+        )
+        return in_workers(rank, world.local_size if group.device == "cpu" else 1) if world else rank
+
+    check_sizes(config, estimate)
 
 
 def _load_initial_model(
@@ -289,6 +327,7 @@ def _check_unfinished(run: Run) -> None:
 
 def _check_sizes(config: RunConfig, world_size: int) -> None:
     """Reject a sequence length above the model's limit, or a batch too small for the world size."""
+    check_sizes(config, lambda sizes: [estimate_torch_threads(sizes.threads)])
     max_length = MAX_SEQUENCE_LENGTHS.get(str(config.architecture), 0)
     if config.init_from is None and config.length and config.length > max_length:
         raise UserError(

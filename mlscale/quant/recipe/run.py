@@ -6,6 +6,7 @@ the same initial weights and batches, so comparisons are paired by seed.
 
 from __future__ import annotations
 
+import functools
 import re
 import shutil
 from typing import TYPE_CHECKING, Any
@@ -17,7 +18,9 @@ from mlscale.core.errors import UserError
 from mlscale.core.grid import GridProgress, JobGrid, run_grid
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.seeding import derive_seed
+from mlscale.core.size_checks import fit_sweep, override
 from mlscale.quant.recipe.conditions import make_conditions, parse_condition
+from mlscale.quant.recipe.memory import estimate_training
 from mlscale.quant.recipe.plan import count_parameters, estimate_training_flops
 from mlscale.quant.recipe.results import build_result
 from mlscale.quant.recipe.text import load_tokens, write_tokens
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
+    from mlscale.core.engine.jobs import JobEngine
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.quant.recipe.config import RecipeConfig
@@ -47,12 +51,12 @@ def run(config: RecipeConfig, run: Run) -> Result:
         UserError: The sweep is too large for a CPU, or the training text cannot be read.
         WorkFailed: A training run failed; `partial` holds the result of the others.
     """
-    engine = make_job_engine(config)
-    if engine.device == "cpu":
-        check_cpu_budget(config)
+    engine = _fit_to_machine(config, run, make_job_engine(config))
 
     # Tokenize the corpus once for all training runs
     tokens, vocab_size, source = load_tokens(config)
+    if vocab_size > config.num_words:
+        engine = _fit_to_machine(override(config, vocabulary=vocab_size), run, engine)
     epochs = config.tokens / len(tokens.train)
     if epochs > EPOCH_WARNING_THRESHOLD:
         size = f"{len(tokens.train):,} tokens"
@@ -80,6 +84,28 @@ def run(config: RecipeConfig, run: Run) -> Result:
 
     result = build_result(run, config, source=source, epochs=epochs, status=grid_outcome.status)
     return grid_outcome.raise_on_failure(result)
+
+
+def _fit_to_machine(config: RecipeConfig, run: Run, engine: JobEngine) -> JobEngine:
+    """Check the memory and the CPU budget, and report both if both are exceeded."""
+    device, jobs_per_seed = engine.device or "cpu", len(make_conditions(config))
+    errors = []
+    try:
+        estimate = functools.partial(estimate_training, device=device)
+        engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
+    except UserError as error:
+        errors.append(error)
+    try:
+        if device == "cpu":
+            check_cpu_budget(config)
+    except UserError as error:
+        errors.append(error)
+    if errors:
+        raise UserError(
+            "; ".join(error.message for error in errors),
+            "; ".join(error.hint for error in errors if error.hint),
+        )
+    return engine
 
 
 def check_cpu_budget(config: RecipeConfig) -> None:

@@ -24,6 +24,7 @@ from mlscale.core.files import to_json
 from mlscale.core.grid import JobGrid, run_grid
 from mlscale.core.report.exports import ExportTable, to_csv
 from mlscale.core.results import Result
+from mlscale.core.size_checks import check_sizes, fit_sweep
 from mlscale.rl.atari.agents.base import PolicyOutputError
 from mlscale.rl.atari.agents.files import CLEANRL_SUFFIX, SB3_SUFFIX
 from mlscale.rl.atari.agents.registry import check_games_supported, choose_observation, find_agent
@@ -41,6 +42,8 @@ from mlscale.rl.atari.play.jobs import (
     EVAL_JOB_FUNCTION,
     THREADS_PER_WORKER,
     check_observation_unchanged,
+    estimate_eval_job,
+    estimate_records,
     get_recorded_observation,
     make_eval_jobs,
     resolve_protocol,
@@ -102,6 +105,9 @@ def run(config: EvalConfig, run: Run) -> Result:
 
     # One job per game and seed
     engine = _make_eval_engine(config, entry)
+    check_sizes(config, lambda sizes: estimate_records(sizes, len(games)))
+    estimate = functools.partial(estimate_eval_job, observation=observation)
+    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(games))
     fire = resolve_fire_reset(config.fire, entry, games, run)
     grid = JobGrid(
         work=EVAL_JOB_FUNCTION,

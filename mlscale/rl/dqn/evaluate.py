@@ -15,6 +15,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.intervals import mean_interval
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed, make_rng
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.stored_runs import read_run
 from mlscale.core.trust import format_resume_command
 from mlscale.core.user_code import isolate_user_output
@@ -27,6 +28,7 @@ from mlscale.rl.dqn.envs.inspection import (
 )
 from mlscale.rl.dqn.envs.stored import resolve_stored_env
 from mlscale.rl.dqn.learning.networks import NumpyNetwork, load_prefixed_state_dict, make_q_network
+from mlscale.rl.dqn.memory import estimate_evaluation
 from mlscale.rl.dqn.training.environments import VectorEnv
 
 if TYPE_CHECKING:
@@ -79,6 +81,7 @@ def run(config: EvalConfig, run: Run) -> Result:
         UserError: The agent or its environment cannot be loaded; see `load_agent`.
         WorkFailed: The environment failed or returned an invalid value.
     """
+    check_sizes(config, estimate_evaluation)
     agent = load_agent(config, run)
     cap = agent.env_info.get_episode_cap(config.max_episode_steps)
     seed = derive_seed(config.seed, "eval")

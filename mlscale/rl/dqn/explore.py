@@ -13,6 +13,7 @@ from mlscale.core.devices import set_torch_threads
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import make_rng
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.user_code import isolate_user_output
 from mlscale.rl.dqn.config import DEFAULT_POLICIES
 from mlscale.rl.dqn.envs.inspection import (
@@ -24,6 +25,7 @@ from mlscale.rl.dqn.envs.inspection import (
 from mlscale.rl.dqn.exploration.base import UniformExplorer
 from mlscale.rl.dqn.exploration.dynamics import ORACLE_ENV_ID, MountainCarDynamics, make_dynamics
 from mlscale.rl.dqn.exploration.mbe import ModelBasedExplorer
+from mlscale.rl.dqn.memory import estimate_exploration
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer, get_transition_bytes
 from mlscale.rl.dqn.training.components import VectorObsCollector
 from mlscale.rl.dqn.training.environments import VectorEnv
@@ -56,6 +58,7 @@ def run(config: ExplorationConfig, run: Run) -> Result:
     """
     set_torch_threads()
     info = inspect_environment(config, run)
+    check_sizes(config, lambda sizes: estimate_exploration(sizes, info.obs_dim))
     policies = select_policies(config, info, run)
     cap = info.get_episode_cap(config.max_episode_steps)
     pairs = [

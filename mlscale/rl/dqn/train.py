@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.results import Result
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.training.loop import CheckpointManager
 from mlscale.core.user_code import isolate_user_output
 from mlscale.rl.dqn.envs.inspection import (
@@ -13,7 +14,8 @@ from mlscale.rl.dqn.envs.inspection import (
     inspect_environment,
     note_unknown_success,
 )
-from mlscale.rl.dqn.training.components import check_replay_memory, make_vector_obs_components
+from mlscale.rl.dqn.memory import estimate_training
+from mlscale.rl.dqn.training.components import make_vector_obs_components
 from mlscale.rl.dqn.training.episodes import compute_episode_metrics
 from mlscale.rl.dqn.training.loop import TrainingBudget, train_agent
 from mlscale.rl.dqn.training.trainer import DqnTrainer
@@ -39,7 +41,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     """
     set_torch_threads()
     info = inspect_environment(config, run)
-    check_replay_memory(config, info.obs_dim)
+    check_sizes(config, lambda sizes: estimate_training(sizes, [config.agent], info.obs_dim))
     components = make_vector_obs_components(config, config.agent)
     trainer = DqnTrainer(config, config.agent, components)
     run.reporter.note(describe_compute_setup("float32", run.device))

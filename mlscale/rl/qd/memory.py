@@ -1,48 +1,43 @@
-"""Up-front check that the archive and one batch fit in memory."""
+"""Lower bound of the memory that a search takes."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import get_memory_bytes
-from mlscale.core.errors import UserError
+from mlscale.core.allocations import FLOAT32_BYTES, Allocation
+from mlscale.rl.qd.cells import CVT_PREFIX, CVT_SAMPLES_PER_CELL, count_cells
+from mlscale.rl.qd.emitters.cma_me import MAX_CMA_GENES, OFFSPRING_PER_STRATEGY
+from mlscale.rl.qd.tasks.custom import CustomTask
 
 if TYPE_CHECKING:
+    from mlscale.rl.qd.config import RunConfig
     from mlscale.rl.qd.tasks.base import QdTask
 
-BYTES_PER_GB = 1e9
-FLOAT32_BYTES = 4
-MEMORY_OVERHEAD_BYTES = 24
+SCRATCH_BYTES = 12
 """Scratch memory per cell or solution, in addition to its genes, fitness and descriptors."""
-NUM_BATCH_COPIES = 5
-"""Batch-sized tensors alive at once: parents, directions, noise, offspring and task scratch."""
+NUM_BATCH_COPIES = {"map-elites": 3, "cma-me": 3, "random": 1}
+"""Batch-sized tensors that are alive at once, such as parents, noise and offspring."""
+NUM_COVARIANCE_COPIES = 4
+"""Matrices that a CMA-ME update holds per strategy: covariance, eigenvectors and two updates."""
 
 
-def check_search_fits_memory(task: QdTask, num_cells: int, batch: int, device: str) -> None:
-    """Check that the archive and one batch fit in the device's memory.
-
-    Raises:
-        UserError: They do not fit; the hint gives the largest cell count or batch size that does.
-    """
-    total_bytes = get_memory_bytes(device)
-    if total_bytes is None:
-        return
-    num_floats = task.num_genes + len(task.descriptors) + 1
-    cell_bytes = FLOAT32_BYTES * num_floats + MEMORY_OVERHEAD_BYTES
-    solution_bytes = NUM_BATCH_COPIES * FLOAT32_BYTES * num_floats + MEMORY_OVERHEAD_BYTES
-    archive_bytes, batch_bytes = num_cells * cell_bytes, batch * solution_bytes
-    # If both are too large, reserve half of the memory for the batch.
-    available_bytes = total_bytes - min(batch_bytes, total_bytes // 2)
-    if archive_bytes > available_bytes:
-        raise UserError(
-            f"--cells: {num_cells:,} cells need {archive_bytes / BYTES_PER_GB:,.1f} GB, but the "
-            f"device has {total_bytes / BYTES_PER_GB:,.1f} GB of memory",
-            f"use at most {available_bytes // cell_bytes:,} cells",
-        )
-    if batch_bytes > total_bytes - archive_bytes:
-        raise UserError(
-            f"--batch-size {batch:,} needs {batch_bytes / BYTES_PER_GB:,.1f} GB, but only "
-            f"{(total_bytes - archive_bytes) / BYTES_PER_GB:,.1f} GB of memory remain after "
-            "allocating the archive",
-            f"use at most --batch-size {(total_bytes - archive_bytes) // solution_bytes}",
-        )
+def estimate_search(config: RunConfig, task: QdTask, device: str) -> list[Allocation]:
+    """Return what the archive and one batch need."""
+    num_genes = config.genes if isinstance(task, CustomTask) and config.genes else task.num_genes
+    num_floats, num_cells = num_genes + len(task.descriptors) + 1, count_cells(config.cells)
+    cell_bytes = FLOAT32_BYTES * num_floats + SCRATCH_BYTES
+    solution_bytes = NUM_BATCH_COPIES[config.search] * FLOAT32_BYTES * num_floats + SCRATCH_BYTES
+    if config.search == "cma-me" and num_genes <= MAX_CMA_GENES:
+        strategy_bytes = NUM_COVARIANCE_COPIES * FLOAT32_BYTES * num_genes**2
+        solution_bytes += strategy_bytes // OFFSPRING_PER_STRATEGY
+    archive_bytes = num_cells * cell_bytes
+    if config.cells.startswith(CVT_PREFIX) and not device.startswith("cuda"):
+        # k-means runs first, with float64 coordinates, a distance and an index for each sample.
+        sample_bytes = 8 * (len(task.descriptors) + 2)
+        archive_bytes = max(archive_bytes, num_cells * CVT_SAMPLES_PER_CELL * sample_bytes)
+    return [
+        Allocation(
+            f"the archive of {num_cells:,} cells", archive_bytes, ("cells", "genes"), device
+        ),
+        Allocation("a batch", config.batch * solution_bytes, ("batch", "batches", "genes"), device),
+    ]

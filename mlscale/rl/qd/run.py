@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.training.loop import run_training_loop
-from mlscale.rl.qd.cells import count_cells
 from mlscale.rl.qd.evolution import QdSearchLoop
-from mlscale.rl.qd.memory import check_search_fits_memory
+from mlscale.rl.qd.memory import estimate_search
 from mlscale.rl.qd.results import finalize_search
 from mlscale.rl.qd.tasks.registry import make_task
 
@@ -68,7 +68,7 @@ def make_search_loop(
     set_torch_threads()
     keep_freed_memory()
     task = make_task(config)
-    check_search_fits_memory(task, count_cells(config.cells), config.batch, device)
+    check_sizes(config, lambda candidate: estimate_search(candidate, task, device))
     return QdSearchLoop(config, task, make_emitter(config, task), device, on_generation)
 
 

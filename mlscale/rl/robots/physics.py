@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
+from mlscale.core.resources import count_usable_cpus
 from mlscale.rl.robots.robot import NUM_FEET
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ class CpuPhysics:
 
         mujoco.set_mju_user_warning(_ignore_warning)  # count divergence instead of logging it
         self._robot = robot
-        self._batch = Batch(robot.model, num_robots, threads or 0)
+        self._batch = Batch(robot.model, num_robots, threads or count_usable_cpus())
         self._qpos, self._qvel, self._targets, self._sensors = (
             self._batch.bind(name) for name in ("qpos", "qvel", "ctrl", "sensordata")
         )

@@ -12,9 +12,11 @@ from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.evaluate import build_gait_metrics, finite_mean
+from mlscale.rl.walk.memory import estimate_training
 from mlscale.rl.walk.report import write_report
 from mlscale.rl.walk.rollouts import (
     SETTLING_TIME_S,
@@ -59,7 +61,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     """
     set_torch_threads()
     config = apply_legacy_values(config, to_dict(run.config))
-    run.device = resolve_sim_device(config.device)
+    run.device = _select_device(config)
     robot = load_robot(config, run)
     source = None
     if config.init_from is not None and not CheckpointManager(run).steps():
@@ -139,6 +141,13 @@ def evaluate_final_policy(trained: TrainedPolicy) -> dict[str, Metric]:
         "foot_clearance": gait_metrics["foot_clearance"],
         **build_success_metrics(rows),
     }
+
+
+def _select_device(config: TrainConfig) -> str:
+    """Resolve the device, and check that the training run fits on it."""
+    device = resolve_sim_device(config.device)
+    check_sizes(config, lambda sizes: estimate_training(sizes, device, sizes.threads))
+    return device
 
 
 def resolve_sim_device(name: str) -> str:

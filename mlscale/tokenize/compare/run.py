@@ -10,7 +10,8 @@ from mlscale.tokenize.compare.results import TokenizerPairEvaluator, summarize_f
 from mlscale.tokenize.compare.segmentations import build_segmentation_tables
 from mlscale.tokenize.compare.training import TokenizerPairTrainer
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
-from mlscale.tokenize.evaluation.bootstrap import warn_about_small_samples
+from mlscale.tokenize.evaluation.bootstrap import check_bootstrap_memory, warn_about_small_samples
+from mlscale.tokenize.evaluation.boundaries import WORD_COUNT_FIELDS
 from mlscale.tokenize.evaluation.caveats import describe_caveats
 from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
 from mlscale.tokenize.evaluation.run import load_tokenizers
@@ -46,6 +47,9 @@ def run(config: CompareConfig, run: Run) -> Result:
     )
 
     # Read the corpus once, collecting the counts for both training and evaluation.
+    check_bootstrap_memory(
+        config, [(len(gold.words), 2 * len(WORD_COUNT_FIELDS)) for gold in golds]
+    )
     text = TextCounts()
     corpus, words = count_corpus_words(
         config, run, on_block=text.add, pre_tokenization=get_pre_tokenization_version(run)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.allocations import in_workers
 from mlscale.core.config import to_dict
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.data.hub_models import resolve_model_path
@@ -19,6 +20,7 @@ from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.core.results import Metric, Result
+from mlscale.core.size_checks import check_sizes
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
 from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
 from mlscale.tokenize.encoding.shards import (
@@ -230,7 +232,11 @@ class CorpusEncodingRun:
 
     def encode(self, missing: list[int], shards: Sequence[CorpusShard], plan: str) -> None:
         """Encode the given shards, distributed over worker processes."""
-        num_workers = self._config.workers or get_default_num_workers(1)
+        check_sizes(
+            self._config,
+            lambda sizes: in_workers([], min(sizes.workers or 1, len(missing)), "workers"),
+        )
+        num_workers = min(self._config.workers or get_default_num_workers(1), len(missing))
         tokenizer = self._get_worker_tokenizer_path()
         jobs = [
             Job(

@@ -10,12 +10,20 @@ from typing import TYPE_CHECKING
 import numpy as np
 from threadpoolctl import threadpool_limits
 
+from mlscale.core.allocations import Allocation
+from mlscale.core.size_checks import check_sizes
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from numpy.typing import NDArray
 
+    from mlscale.tokenize.compare.config import CompareConfig
+    from mlscale.tokenize.evaluation.config import EvalConfig
+
 NUM_RESAMPLES = 10_000
+BYTES_PER_SUM = 16
+"""A sum is held in float32 twice and in float64 once."""
 MIN_RESAMPLES = 100
 MAX_BOOTSTRAP_DRAWS = 100_000_000
 """Limit on units sampled over all resamples; large sets get fewer, down to `MIN_RESAMPLES`."""
@@ -35,6 +43,26 @@ def warn_about_small_samples(sizes: Iterable[tuple[str, int]], note: Callable[[s
             )
 
 
+def check_bootstrap_memory(
+    config: EvalConfig | CompareConfig, samples: Iterable[tuple[int, int]]
+) -> None:
+    """Check that `bootstrap_sums` fits in memory for each (units, counts per unit) in `samples`."""
+    shapes = list(samples)
+
+    def estimate(sizes: EvalConfig | CompareConfig) -> list[Allocation]:
+        num_sums = max(
+            (_limit_resamples(sizes.resamples, units) * counts for units, counts in shapes),
+            default=0,
+        )
+        return [Allocation("the bootstrap resamples", num_sums * BYTES_PER_SUM, ("resamples",))]
+
+    check_sizes(config, estimate)
+
+
+def _limit_resamples(num_resamples: int, num_units: int) -> int:
+    return min(num_resamples, max(MIN_RESAMPLES, MAX_BOOTSTRAP_DRAWS // max(1, num_units)))
+
+
 def bootstrap_sums(
     counts_WK: NDArray[np.int64], *, num_resamples: int = NUM_RESAMPLES, seed: int = 0
 ) -> NDArray[np.float64]:
@@ -44,7 +72,7 @@ def bootstrap_sums(
     `num_resamples`, or fewer if `MAX_BOOTSTRAP_DRAWS` would be exceeded.
     """
     num_words = len(counts_WK)
-    num_resamples = min(num_resamples, max(MIN_RESAMPLES, MAX_BOOTSTRAP_DRAWS // num_words))
+    num_resamples = _limit_resamples(num_resamples, num_words)
     rng, chunk_size = np.random.default_rng(seed), max(1, BOOTSTRAP_DRAWS_PER_CHUNK // num_words)
     small_WK = counts_WK.astype(np.float32)  # exact for sums below 2^24
     sums = []

@@ -10,7 +10,8 @@ from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
-from mlscale.tokenize.evaluation.bootstrap import warn_about_small_samples
+from mlscale.tokenize.evaluation.bootstrap import check_bootstrap_memory, warn_about_small_samples
+from mlscale.tokenize.evaluation.boundaries import WORD_COUNT_FIELDS
 from mlscale.tokenize.evaluation.caveats import describe_caveats
 from mlscale.tokenize.evaluation.classification import (
     compare_classification_f1,
@@ -58,6 +59,8 @@ def run(config: EvalConfig, run: Run) -> Result:
     sizes += [("labeled texts", len(texts.texts)) for texts in labeled]
     sizes += [("parallel lines", len(parallel.lines[0]))] if parallel else []
     warn_about_small_samples(sizes, run.note)
+    samples = [(len(gold.words), len(WORD_COUNT_FIELDS) * len(tokenizers)) for gold in golds]
+    check_bootstrap_memory(config, [*samples, *((size, len(tokenizers)) for _, size in sizes)])
     corpus, text = count_evaluation_text(config, run)
 
     # Corpus metrics: token counts, fertility and vocabulary usage.

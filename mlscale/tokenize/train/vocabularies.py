@@ -47,6 +47,9 @@ REQUIRED_WHITESPACE = (" ", "\n", "\t")
 PRINTABLE_ASCII = tuple(map(chr, range(0x21, 0x7F)))
 """Printable ASCII characters, which are included even if absent from the corpus."""
 WORD_DELIMITER = "\0"
+MAX_RESERVED_TOKENS = 2_000_000
+"""Exceeds the seed vocabulary of Unigram. BPE yields at most three tokens per distinct word's
+character: the character, its continuation form and a merge."""
 MAX_REPEATS_PER_TEXT = 1_000
 """Maximum number of words in each text that is passed to a trainer."""
 UNIGRAM_SCORE_DECIMALS = 6
@@ -80,6 +83,8 @@ def train_vocabulary(
     initial_alphabet = get_initial_alphabet(variant, alphabet)
     check_vocab_size(variant, counts, size, initial_alphabet)
     size -= len(variant.special_tokens)
+    # The trainers reserve memory for the requested size, even if the corpus cannot yield it.
+    size = min(size, MAX_RESERVED_TOKENS + 3 * sum(map(len, counts)))
     if variant.model == "unigram":
         vocabulary = train_unigram(counts, size, initial_alphabet)
     elif variant.marks_continuations:

@@ -12,8 +12,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from mlscale.core.allocations import (
+    ACTIVATIONS_PER_FEATURE,
+    FLOAT32_BYTES,
+    LOGIT_COPIES,
+    Allocation,
+)
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
+from mlscale.core.size_checks import check_sizes, override
+from mlscale.core.tasks.custom import NUM_FORWARD_EXAMPLES
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import HELD_OUT_FRACTION, PretrainedTask, describe_data
@@ -107,6 +115,7 @@ def build_language_modeling_task(
     if is_masked and tokenizer.mask_token_id is None:
         raise UserError(f"masked-lm needs a mask token, but the tokenizer of {model.name} has none")
     seq_len = model.choose_seq_len(options.seq_len, objective)
+    _check_memory(model, override(options, seq_len=seq_len))
     prefix, suffix = _find_special_tokens(tokenizer)
     pack = functools.partial(
         PackedSequences, seq_len=seq_len, prefix=prefix, suffix=suffix if is_masked else []
@@ -139,6 +148,25 @@ def build_language_modeling_task(
     definition = Task(model=functools.partial(model.build, objective), train=train, test=test)
     source = describe_data(data, [digest], "the token IDs of the text")
     return PretrainedTask(definition, tokenizer, source, notes)
+
+
+def _check_memory(model: PretrainedModel, options: TaskOptions) -> None:
+    """Check that the trial batch, which validates the task on the CPU, fits in memory."""
+    num_layers, width, vocab_size = (
+        getattr(model.config, name, None) or 0
+        for name in ("num_hidden_layers", "hidden_size", "vocab_size")
+    )
+    num_values = ACTIVATIONS_PER_FEATURE * num_layers * width + LOGIT_COPIES * vocab_size
+
+    def estimate(sizes: TaskOptions) -> list[Allocation]:
+        num_bytes = NUM_FORWARD_EXAMPLES * (sizes.seq_len or 0) * num_values * FLOAT32_BYTES
+        return [
+            Allocation(
+                f"a trial batch of {NUM_FORWARD_EXAMPLES} sequences", num_bytes, ("seq_len",)
+            )
+        ]
+
+    check_sizes(options, estimate)
 
 
 def _find_special_tokens(tokenizer: Any) -> tuple[list[int], list[int]]:

@@ -12,6 +12,7 @@ import itertools
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.allocations import Allocation
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.work import limit_threads
 from mlscale.core.errors import UserError
@@ -19,8 +20,13 @@ from mlscale.core.seeding import derive_seed
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.registry import choose_observation, find_agent, make_agent
-from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
-from mlscale.rl.atari.play.async_env import EpisodeSeeds, split_into_chunks
+from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, ObservationSpec
+from mlscale.rl.atari.play.async_env import (
+    MAX_CHUNK_EPISODES,
+    MIN_EPISODE_CHUNKS,
+    EpisodeSeeds,
+    split_into_chunks,
+)
 from mlscale.rl.atari.play.episodes import RolloutHeartbeat, play_episodes
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 
@@ -32,6 +38,9 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.observations import ObservationSpec
 
 EVAL_JOB_FUNCTION = "mlscale.rl.atari.play.jobs:run_eval_job"
+EMULATOR_BYTES = 500_000
+EPISODE_BYTES = 250
+"""Memory for the record of one episode, at least."""
 THREADS_PER_WORKER = 2  # one emulates while the other acts
 POLICY_THREADS = 1  # a second thread would spin-wait for the emulators' core
 
@@ -77,6 +86,25 @@ def make_eval_jobs(
             },
         )
         for game, seed in itertools.product(games, seeds)
+    ]
+
+
+def estimate_records(config: EvalConfig, num_games: int) -> list[Allocation]:
+    """Return the memory for the records of all episodes."""
+    num_bytes = num_games * config.seeds * config.episodes * EPISODE_BYTES
+    return [Allocation("the episode records", num_bytes, ("episodes", "seeds"))]
+
+
+def estimate_eval_job(config: EvalConfig, observation: ObservationSpec) -> list[Allocation]:
+    """Return what the emulators of one job need. Each has a thread, unless it observes the RAM."""
+    num_envs = min(
+        config.lanes,
+        config.episodes,
+        max(MIN_EPISODE_CHUNKS, config.episodes // MAX_CHUNK_EPISODES),
+    )
+    num_threads = 0 if observation.kind == "ram" else num_envs
+    return [
+        Allocation("the emulators", num_envs * EMULATOR_BYTES, ("lanes",), num_threads=num_threads)
     ]
 
 

@@ -15,12 +15,13 @@ from mlscale.core.devices import (
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.safe_text import format_shell_command
+from mlscale.core.size_checks import check_sizes
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.components import make_pqn_components, make_replay_components
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
+from mlscale.rl.dqn.atari.memory import estimate_training
 from mlscale.rl.dqn.atari.presets import note_atari100k_deviation
-from mlscale.rl.dqn.replay.buffer import warn_if_buffer_exceeds_ram
 from mlscale.rl.dqn.training.episodes import compute_episode_metrics
 from mlscale.rl.dqn.training.loop import TrainingBudget, train_agent
 from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
@@ -56,9 +57,10 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     config = dataclasses.replace(config, game=games[0].rom_id)  # normalizes Pong and ALE/Pong-v5
     note_atari100k_deviation(config, run)
 
+    run.device = resolve_device(config.device)
+    check_sizes(config, lambda sizes: estimate_training(sizes, [config.agent], run.device))
     set_torch_threads(config.threads)
     keep_freed_memory()
-    run.device = resolve_device(config.device)
     fastest_dtype = resolve_dtype("auto", run.device)
     if config.number_format == "bfloat16" != fastest_dtype:
         run.note(
@@ -74,7 +76,6 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
         trainer = PqnTrainer(config, make_pqn_components(config, run.device))
     else:
         components = make_replay_components(config, run.device, report)
-        warn_if_buffer_exceeds_ram(components.experience.buffer, config.steps, run)
         trainer = DqnTrainer(config, config.agent, components)
 
     dtype = resolve_dtype(config.number_format, run.device)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.devices import get_memory_bytes
 from mlscale.core.errors import UserError
 from mlscale.rl.dqn.replay.step_ring import StepRingBuffer
 
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
     from numpy.typing import DTypeLike, NDArray
     from torch import Tensor
 
-    from mlscale.core.runs import Run
 
 BYTES_PER_GB = 1e9
 MAX_ARRAY_BYTES = 2**63 - 1
@@ -56,18 +54,6 @@ def catch_buffer_allocation_error(
 def get_transition_bytes(obs_dim: int) -> int:
     """Return the size in bytes of one transition with float32 vector observations."""
     return 2 * 4 * obs_dim + StepRingBuffer.BYTES_PER_STEP
-
-
-def warn_if_buffer_exceeds_ram(buffer: BaseReplayBuffer, steps: int, run: Run) -> None:
-    """Add a note if the replay buffer will outgrow the machine's RAM within `steps` steps."""
-    fill_fraction = min(1.0, steps / (buffer.steps.num_rows * buffer.steps.num_envs))
-    needed_bytes, ram_bytes = fill_fraction * buffer.nbytes, get_memory_bytes()
-    if ram_bytes is not None and needed_bytes > ram_bytes:
-        run.note(
-            f"the replay buffer will grow to {needed_bytes / BYTES_PER_GB:,.1f} GB, but this "
-            f"machine has {ram_bytes / BYTES_PER_GB:,.1f} GB of memory; lower learn.replay_steps "
-            "in a --config file"
-        )
 
 
 class TransitionBatch(NamedTuple):

@@ -13,14 +13,15 @@ from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
-from mlscale.core.environment import get_default_num_workers
+from mlscale.core.size_checks import fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.core.user_code import isolate_user_output
 from mlscale.rl.dqn.config import AgentConfig
 from mlscale.rl.dqn.envs.inspection import inspect_environment
+from mlscale.rl.dqn.memory import estimate_training
 from mlscale.rl.dqn.study.report import write_report
 from mlscale.rl.dqn.study.results import compare_agents, make_sweep
-from mlscale.rl.dqn.training.components import check_replay_memory, make_vector_obs_components
+from mlscale.rl.dqn.training.components import make_vector_obs_components
 from mlscale.rl.dqn.training.trainer import DqnTrainer
 
 if TYPE_CHECKING:
@@ -45,12 +46,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
     info = inspect_environment(config, run)  # fail here rather than in every job
-    if config.engine == "local":
-        num_workers = config.workers or get_default_num_workers(1)
-        num_jobs = len(config.agents) * config.seeds
-        check_replay_memory(config, info.obs_dim, num_runs=min(num_workers, num_jobs))
     _note_exploration_only(config, run)
-    grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     engine = make_engine(
         config.engine,
         num_workers=config.workers,
@@ -58,6 +54,14 @@ def run(config: StudyConfig, run: Run) -> Result:
         silence_limit_s=config.silence_limit_s,
         preload=("torch", "gymnasium"),
     )
+    engine = fit_sweep(
+        config,
+        run,
+        engine,
+        lambda sizes: estimate_training(sizes, config.agents, info.obs_dim),
+        jobs_per_seed=len(config.agents),
+    )
+    grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     outcome = run_sweep(run, grid, engine, unit="step", job_size=config.steps)
     result = compare_agents(config, run, info.success, status=outcome.status)
     if config.report and run.path is not None and result.tables["agents"]:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
-from mlscale.core.devices import get_memory_bytes
-from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.exploration.base import UniformExplorer
 from mlscale.rl.dqn.exploration.dynamics import make_dynamics
@@ -16,7 +14,7 @@ from mlscale.rl.dqn.exploration.mbe import ModelBasedExplorer
 from mlscale.rl.dqn.exploration.rnd import RndExplorer
 from mlscale.rl.dqn.learning.learner import DqnLearner
 from mlscale.rl.dqn.learning.networks import NumpyNetwork, make_q_network
-from mlscale.rl.dqn.replay.buffer import BYTES_PER_GB, ReplayBuffer, get_transition_bytes
+from mlscale.rl.dqn.replay.buffer import ReplayBuffer
 from mlscale.rl.dqn.training.environments import VectorEnv
 
 if TYPE_CHECKING:
@@ -110,22 +108,6 @@ class DqnComponents(NamedTuple):
     q_function: QFunction
     explorer: ExplorationStrategy
     success: SuccessCriterion
-
-
-def check_replay_memory(config: AgentConfig, obs_dim: int, num_runs: int = 1) -> None:
-    """Raise UserError if the replay buffers of `num_runs` concurrent runs would outgrow the RAM."""
-    num_transitions = min(config.steps, config.learn.replay_steps)
-    transition_bytes, ram_bytes = num_runs * get_transition_bytes(obs_dim), get_memory_bytes()
-    if ram_bytes is not None and num_transitions * transition_bytes > ram_bytes:
-        runs = f" in {num_runs} concurrent runs" if num_runs > 1 else ""
-        raise UserError(
-            f"not enough memory for the replay buffer of {num_transitions:,} transitions{runs}: "
-            f"{num_transitions * transition_bytes / BYTES_PER_GB:,.1f} GB, but this machine has "
-            f"{ram_bytes / BYTES_PER_GB:,.1f} GB",
-            f"set learn.replay_steps in a --config file to well under "
-            f"{ram_bytes // transition_bytes:,}, or reduce the {obs_dim:,} values per observation "
-            f"of {config.env}",
-        )
 
 
 def make_vector_obs_components(config: AgentConfig, agent: str) -> DqnComponents:

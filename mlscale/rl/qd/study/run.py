@@ -13,15 +13,19 @@ from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import list_job_devices
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Progress, Record
+from mlscale.core.size_checks import fit_sweep, override
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.qd.config import RunConfig
+from mlscale.rl.qd.memory import estimate_search
 from mlscale.rl.qd.run import make_search_loop
 from mlscale.rl.qd.study.report import write_report
 from mlscale.rl.qd.study.results import compare_batch_sizes, make_sweep
+from mlscale.rl.qd.tasks.registry import make_task
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from mlscale.core.allocations import Allocation
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.rl.qd.config import StudyConfig
@@ -40,8 +44,15 @@ def run(config: StudyConfig, run: Run) -> Result:
         WorkFailed: A search failed; `partial` holds the results of the others.
     """
     engine = make_job_engine(config, ("torch",))
+    largest = config.make_run_config(max(config.batches), config.seed)
+    task, device = make_task(largest), engine.device or "cpu"
+
+    def estimate(study: StudyConfig) -> list[Allocation]:
+        search = override(largest, batch=max(study.batches), cells=study.cells)
+        return estimate_search(search, task, device)
+
+    engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(config.batches))
     if not engine.is_remote:  # fail here rather than in every job
-        largest = config.make_run_config(max(config.batches), config.seed)
         make_search_loop(largest, list_job_devices(engine.device or "cpu")[0])
 
     def make_payload(batch: int, seed: int) -> dict[str, Any]:

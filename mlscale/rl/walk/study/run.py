@@ -13,9 +13,11 @@ from mlscale.core.config import apply_legacy_values, from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
+from mlscale.core.size_checks import fit_sweep, override
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import LocomotionConfig
+from mlscale.rl.walk.memory import estimate_training
 from mlscale.rl.walk.rollouts import VelocityCommand, evaluate_tracking, spawn_robots
 from mlscale.rl.walk.study.report import write_report
 from mlscale.rl.walk.study.results import compare_env_counts, make_sweep
@@ -24,6 +26,7 @@ from mlscale.rl.walk.trainer import PpoTrainer
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from mlscale.core.allocations import Allocation
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.rl.walk.config import StudyConfig
@@ -40,15 +43,25 @@ def run(config: StudyConfig, run: Run) -> Result:
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
     config = apply_legacy_values(config, to_dict(run.config))
-    grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     engine = make_engine(
         config.engine, num_workers=config.workers, threads_per_worker=1, preload=("torch", "mujoco")
     )
+    engine = fit_sweep(config, run, engine, _estimate_job, jobs_per_seed=len(config.split))
+    grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     outcome = run_sweep(run, grid, engine, unit="steps", job_size=config.samples)
     result = compare_env_counts(config, run, status=outcome.status)
     if run.path is not None and result.tables["splits"]:
         write_report(run, result)
     return outcome.raise_on_failure(result)
+
+
+def _estimate_job(config: StudyConfig) -> list[Allocation]:
+    """Return what the job with the most robots needs. All jobs have the same batch size."""
+    robots = max(config.split)
+    job = override(
+        LocomotionConfig(), robots=robots, steps=config.batch // robots, learn=config.learn
+    )
+    return estimate_training(job)
 
 
 def make_jobs(config: StudyConfig) -> list[Job]:

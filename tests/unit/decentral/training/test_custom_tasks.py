@@ -23,9 +23,11 @@ from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.core.tasks.registry import load_task
-from mlscale.decentral.training import checks, setup
+from mlscale.decentral.training import setup
 from mlscale.decentral.training.config import TrainConfig
+from mlscale.decentral.training.memory import make_replica_estimator
 from mlscale.decentral.training.run import run as run_training
+from mlscale.decentral.training.setup import build_training_setup
 from mlscale.decentral.training.trainer import Trainer
 
 if TYPE_CHECKING:
@@ -152,11 +154,9 @@ def test_training_rejects_unsupported_tasks(config: TrainConfig, message: str) -
         run_training(config, Run("decentral.train", config))
 
 
-def test_memory_check_counts_weights_gradients_and_state(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_estimate_counts_weights_gradients_and_state() -> None:
     config = make_config("digits", algorithm="tracking", optimizer="adam", max_train=64)
-    needed = (3 * (2 + 2 + 2) + 1) * 4_810 * 4
-    monkeypatch.setattr(checks, "get_memory_bytes", lambda device: needed - 1)
-    with pytest.raises(UserError, match="3 replicas and the mean model need at least"):
-        run_training(config, Run("decentral.train", config))
-    monkeypatch.setattr(checks, "get_memory_bytes", lambda device: needed)
-    run_training(config, Run("decentral.train", config))
+    setup = build_training_setup(config)
+    estimate = make_replica_estimator(setup, "cpu", setup.task.make_model(0))
+    needed = sum(item.num_copies * item.num_bytes for item in estimate(config))
+    assert needed == (3 * (2 + 2 + 2) + 1) * 4_810 * 4

@@ -1,7 +1,6 @@
 """Tests of complete quality-diversity searches: scores, seeding, resuming and the arm task."""
 
 import math
-import re
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,6 @@ from mlscale.core.errors import UserError
 from mlscale.core.metrics_log import read_records
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.rl.qd import memory
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import GridCells
@@ -141,21 +139,6 @@ def test_qd_point_initialization_clusters_population_near_center() -> None:
     assert (evolution.archive.elites().genomes_FD - 0.5).abs().max() < 0.06
     evolution.advance()
     assert (evolution.step, evolution.generation) == (150, 2)
-
-
-@pytest.mark.parametrize(("cells", "batch"), [(10**9, 10), (10, 10**9), (10**9, 10**9)])
-def test_check_memory_hint_suggests_size_that_fits(
-    cells: int, batch: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(memory, "get_memory_bytes", lambda _: 10**9)
-    while cells + batch > 10**8:
-        with pytest.raises(UserError) as caught:
-            memory.check_search_fits_memory(ArmTask(), cells, batch, "cpu")
-        hint = caught.value.hint or ""
-        fits = int(re.sub("[^0-9]", "", hint))
-        cells, batch = (fits, batch) if "cells" in hint else (cells, fits)
-    memory.check_search_fits_memory(ArmTask(), cells, batch, "cpu")
-    assert 68 * cells + 244 * batch > 0.99 * 10**9
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,10 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, JobProgressed, JobWorkspace
 from mlscale.core.errors import UserError
 from mlscale.core.grid import GridProgress
+from mlscale.core.size_checks import fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.atari.games import parse_games
+from mlscale.rl.dqn.atari.memory import estimate_training
 from mlscale.rl.dqn.atari.study.job import count_training_frames
 from mlscale.rl.dqn.atari.study.reference_curves import read_reference_curves
 from mlscale.rl.dqn.atari.study.report import write_report
@@ -50,6 +52,14 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
     )
     engine = make_job_engine(config, ("torch.optim",), threads_per_worker=config.threads)
 
+    device = engine.device or "cpu"
+    engine = fit_sweep(
+        config,
+        run,
+        engine,
+        lambda sizes: estimate_training(sizes, config.agents, device),
+        jobs_per_seed=len(games) * len(config.agents),
+    )
     jobs = make_jobs(config, games, run.path.absolute())
     grid = make_sweep(config, games).make_grid(JOB_FUNCTION_PATH, jobs)
     grid = dataclasses.replace(grid, cleanup=lambda _: None)  # the checkpoints are the output

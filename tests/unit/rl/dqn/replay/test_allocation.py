@@ -1,20 +1,18 @@
-"""Tests for replay buffers that exceed the machine's memory: errors and advance warnings."""
+"""Tests for replay buffers that exceed the machine's memory."""
 
 import dataclasses
-import re
 from typing import Any
 
-import numpy as np
 import pytest
 
+from mlscale.core import resources
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
 from mlscale.rl.dqn.atari.presets import make_tiny_preset
 from mlscale.rl.dqn.atari.train import run as train_atari
 from mlscale.rl.dqn.config import LearnConfig, TrainConfig
-from mlscale.rl.dqn.replay import buffer as buffer_module
-from mlscale.rl.dqn.replay.buffer import ReplayBuffer, warn_if_buffer_exceeds_ram
+from mlscale.rl.dqn.replay.buffer import ReplayBuffer
 from mlscale.rl.dqn.replay.sampling import PrioritizedSampler
 from mlscale.rl.dqn.train import run as train
 
@@ -67,43 +65,19 @@ def test_rl_train_and_atari_train_reject_oversized_replay_buffer() -> None:
         learn=dataclasses.replace(base.learn, replay_steps=UNALLOCATABLE_CAPACITY),
         game="breakout",
     )
-    pattern = re.escape(f"replay buffer of {UNALLOCATABLE_CAPACITY:,} transitions: ")
+    pattern = r"replay buffer: the run needs at least .* TB"
     with pytest.raises(UserError, match=pattern):
         train(flat, Run("rl.train", flat))
     with pytest.raises(UserError, match=pattern):
         train_atari(frames, Run("atari.train", frames))
 
 
-@pytest.mark.parametrize(
-    ("steps", "ram_bytes", "warns"),
-    [
-        (1_000, 38 * 100, False),  # capacity is 100 transitions
-        (1_000, 38 * 100 - 1, True),
-        (50, 38 * 50, False),  # only half the buffer gets filled
-        (50, 38 * 50 - 1, True),
-        (1_000, None, False),
-    ],
-)
-def test_warn_if_buffer_exceeds_ram_notes_only_when_exceeded(
-    monkeypatch: pytest.MonkeyPatch, steps: int, ram_bytes: int | None, warns: bool
-) -> None:
-    monkeypatch.setattr(buffer_module, "get_memory_bytes", lambda: ram_bytes)
-    run = Run("rl.train", TrainConfig())
-    warn_if_buffer_exceeds_ram(ReplayBuffer(100, 2, 3), steps, run)
-    assert bool(run.notes) == warns
-    assert not warns or "grow to 0.0 GB" in run.notes[0]
-
-
-def test_machine_memory_size_is_plausible() -> None:
-    number = buffer_module.get_memory_bytes()
-    assert number is None or number > np.zeros(1_000).nbytes
-
-
-def test_train_rejects_replay_buffer_that_outgrows_ram(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mlscale.rl.dqn.training.components.get_memory_bytes", lambda: 30 * 10)
+def test_train_counts_only_filled_part_of_replay_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = [resources.MemoryLimit("RAM", 10**6, 10**6)]
+    monkeypatch.setattr(resources, "list_memory_limits", lambda: limits)
     config = TrainConfig(steps=10, agent="dqn", learn=LearnConfig(hidden=(2,)))
-    train(config, Run("rl.train", config))  # a MountainCar transition takes 30 bytes
-    config = dataclasses.replace(config, steps=11)
-    with pytest.raises(UserError, match="replay buffer of 11 transitions") as caught:
+    train(config, Run("rl.train", config))
+    config = dataclasses.replace(config, steps=100_000)  # a MountainCar transition takes 30 bytes
+    with pytest.raises(UserError, match=r"replay buffer: .* at least 3 MB") as caught:
         train(config, Run("rl.train", config))
     assert "learn.replay_steps" in str(caught.value.hint)

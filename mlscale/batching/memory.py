@@ -1,0 +1,31 @@
+"""Lower bound of the memory that a training run with micro-batches takes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.allocations import Allocation
+from mlscale.core.tasks.memory import estimate_loader_workers, measure_task
+
+if TYPE_CHECKING:
+    from mlscale.batching.config import TrainingRecipe
+    from mlscale.core.size_checks import Estimator
+    from mlscale.core.tasks.base import TrainingTask
+
+
+def make_training_estimator(
+    config: TrainingRecipe, task: TrainingTask, device: str
+) -> Estimator[TrainingRecipe]:
+    """Measure the task and return the estimator. Only the micro-batch size affects the memory."""
+    footprint = measure_task(task, config, device, config.micro_batch)
+
+    def estimate(recipe: TrainingRecipe) -> list[Allocation]:
+        num_copies = 2 + footprint.count_optimizer_states(recipe.optimizer, recipe.momentum)
+        model_bytes = num_copies * footprint.trainable_bytes + footprint.frozen_bytes
+        return [
+            Allocation("the model and its optimizer", model_bytes, device=device),
+            footprint.estimate_activations(recipe, recipe.micro_batch, device, "micro_batch"),
+            *estimate_loader_workers(recipe),
+        ]
+
+    return estimate

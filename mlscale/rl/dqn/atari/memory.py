@@ -1,0 +1,97 @@
+"""Lower bound of the memory and threads that training an Atari agent takes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.allocations import (
+    ADAM_BYTES_PER_PARAM,
+    FLOAT32_BYTES,
+    Allocation,
+    count_mlp_parameters,
+    estimate_torch_threads,
+)
+from mlscale.core.devices import resolve_dtype
+from mlscale.rl.dqn.atari.frame_buffer import FRAME_BYTES, FRAME_SHAPE, FRAME_STACK_SIZE
+from mlscale.rl.dqn.atari.mbe import CANDIDATES_PER_SAMPLE
+from mlscale.rl.dqn.atari.networks import COMPACT_FRAME_SIZE, ENCODER_SPECS
+from mlscale.rl.dqn.memory import estimate_replay, estimate_rnd
+from mlscale.rl.dqn.replay.buffer import get_transition_bytes
+from mlscale.rl.dqn.replay.step_ring import StepRingBuffer
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from mlscale.rl.dqn.atari.config import AtariAgentConfig
+
+STACK_BYTES = FRAME_STACK_SIZE * FRAME_BYTES
+EMULATOR_BYTES = 500_000
+NUM_ACTIVATIONS = {"compact": 7_000, "small": 38_000, "nature": 49_000, "impala": 280_000}
+"""Values per frame stack that each network keeps for the backward pass, rounded down."""
+HELD_STEP_BYTES = 16
+"""Memory per candidate transition and held step while the dynamics model samples a batch."""
+
+
+def estimate_training(
+    config: AtariAgentConfig, agents: Collection[str], device: str
+) -> Iterator[Allocation]:
+    """Yield what a training run of the largest of `agents` needs."""
+    yield estimate_torch_threads(config.threads)
+    yield Allocation("the emulators", config.lanes * EMULATOR_BYTES, ("lanes",))
+    if config.learner == "parallel":
+        batch_size, key = min(config.rollout.batch, config.steps_at_once), "rollout.batch"
+        yield from _estimate_rollout(config)
+    else:
+        batch_size = config.learn.batch if config.learn.batch <= config.steps else 0
+        key = "learn.batch"
+        yield from _estimate_replay_learner(config, batch_size)
+    dtype = resolve_dtype(config.number_format, device) if device == "cpu" else config.number_format
+    value_bytes = FLOAT32_BYTES if dtype == "float32" else 2
+    num_bytes = batch_size * NUM_ACTIVATIONS[config.network] * value_bytes
+    yield Allocation("the activations", num_bytes, (key,), device)
+    explorers: list[list[Allocation]] = [[]]
+    if "dqn_mbe" in agents:
+        explorers.append(_estimate_mbe(config))
+    if "dqn_rnd" in agents and config.learner == "replay":
+        explorers.append(estimate_rnd(config.rnd, ENCODER_SPECS["small"].num_features, batch_size))
+    yield from max(explorers, key=lambda items: sum(item.num_bytes for item in items))
+
+
+def _estimate_rollout(config: AtariAgentConfig) -> Iterator[Allocation]:
+    is_compact = config.network == "compact"
+    stack_bytes = FRAME_STACK_SIZE * COMPACT_FRAME_SIZE**2 if is_compact else STACK_BYTES
+    feature_bytes = get_transition_bytes(ENCODER_SPECS[config.network].num_features)
+    num_bytes = config.steps_at_once * (stack_bytes + feature_bytes)
+    held_bytes = (config.explore.hold_steps - 1) * config.lanes * feature_bytes
+    settings = ("rollout.steps", "explore.hold_steps", "lanes")
+    yield Allocation("a rollout", num_bytes, settings, reserved_bytes=num_bytes + held_bytes)
+
+
+def _estimate_replay_learner(config: AtariAgentConfig, batch_size: int) -> Iterator[Allocation]:
+    learn = config.learn
+    transition_bytes = FRAME_BYTES + 1 + StepRingBuffer.BYTES_PER_STEP
+    yield from estimate_replay(learn, config.steps, config.lanes, transition_bytes)
+    padded_bytes = FRAME_STACK_SIZE * (FRAME_SHAPE[0] + 2 * learn.shift_pixels) ** 2
+    sample_bytes = 2 * STACK_BYTES + (padded_bytes if learn.shift_pixels else 0)
+    yield Allocation("a batch", batch_size * sample_bytes, ("learn.batch", "learn.shift_pixels"))
+
+
+def _estimate_mbe(config: AtariAgentConfig) -> list[Allocation]:
+    mbe, num_features = config.mbe, ENCODER_SPECS[config.network].num_features
+    # A checkpoint copies the whole window, even if it is not filled.
+    window_bytes = mbe.window * FLOAT32_BYTES * num_features
+    num_params = count_mlp_parameters(num_features, mbe.hidden, num_features)
+    sample_bytes = FLOAT32_BYTES * (2 * num_features + mbe.hidden)
+    sample_bytes += CANDIDATES_PER_SAMPLE * config.explore.hold_steps * HELD_STEP_BYTES
+    if config.learner == "replay":
+        sample_bytes += 2 * STACK_BYTES
+    batch_size = mbe.batch if mbe.fit_from_steps <= config.steps else 0
+    return [
+        Allocation("the window of recent states", window_bytes, ("mbe.window",)),
+        Allocation("the dynamics model", num_params * ADAM_BYTES_PER_PARAM, ("mbe.hidden",)),
+        Allocation(
+            "a batch of the dynamics model",
+            batch_size * sample_bytes,
+            ("mbe.batch", "mbe.hidden", "explore.hold_steps"),
+        ),
+    ]

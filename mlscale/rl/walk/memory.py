@@ -1,0 +1,48 @@
+"""Lower bound of the memory and threads that locomotion training takes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.allocations import (
+    ADAM_BYTES_PER_PARAM,
+    FLOAT32_BYTES,
+    Allocation,
+    count_mlp_parameters,
+)
+from mlscale.rl.walk.observations import ObservationLayout
+from mlscale.rl.walk.policy import NUM_ACTIONS
+
+if TYPE_CHECKING:
+    from mlscale.rl.walk.config import LocomotionConfig
+
+ROBOT_BYTES = 2_000
+"""Memory for the simulation state of one robot."""
+STEP_BYTES = 4_000
+"""Memory for the tensor objects of one rollout step, regardless of the number of robots."""
+ROBOT_SETTINGS = ("robots", "split")
+"""The number of robots in `walk train` and in `walk study`."""
+
+
+def estimate_training(
+    config: LocomotionConfig, device: str = "cpu", threads: int | None = None
+) -> list[Allocation]:
+    """Return what the simulation, the networks, a rollout and a PPO update need."""
+    layout, learn = ObservationLayout.from_config(config), config.learn
+    num_params = count_mlp_parameters(layout.num_actor_observations, *learn.hidden, NUM_ACTIONS)
+    num_params += count_mlp_parameters(layout.num_observations, *learn.hidden, 1)
+    num_samples, rollout_settings = config.robots * config.steps, ("batch", "steps", "robots")
+    # Observations, actions and action means are stored per step and then concatenated.
+    sample_bytes = 2 * FLOAT32_BYTES * (layout.num_observations + 2 * NUM_ACTIONS)
+    activation_bytes = num_samples // learn.minibatches * FLOAT32_BYTES * sum(learn.hidden)
+    num_threads = min(threads or 1, config.robots) - 1 if device == "cpu" else 0
+    return [
+        Allocation("the robots", config.robots * ROBOT_BYTES, ROBOT_SETTINGS, device),
+        Allocation("the networks", num_params * ADAM_BYTES_PER_PARAM, ("learn.hidden",), device),
+        Allocation("a rollout", num_samples * sample_bytes, rollout_settings, device),
+        Allocation("the rollout steps", config.steps * STEP_BYTES, ("batch", "steps")),
+        Allocation(
+            "the activations", activation_bytes, ("learn.hidden", *rollout_settings), device
+        ),
+        Allocation("the threads", 0, ("threads",), num_threads=num_threads),
+    ]
