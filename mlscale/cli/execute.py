@@ -71,8 +71,7 @@ def run_from_flags(command: Command[Any], flags: Mapping[str, Any]) -> None:
     invocation = Invocation(
         command=command, config=config, out=flags["out"], overwrite=flags["overwrite"], gates=gates
     )
-    markdown_option = {"as_markdown": True} if as_markdown else {}
-    run_and_print(invocation, as_json=flags["json"], quiet=flags["quiet"], **markdown_option)
+    run_and_print(invocation, as_json=flags["json"], quiet=flags["quiet"], as_markdown=as_markdown)
 
 
 def run_and_print(

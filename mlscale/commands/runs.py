@@ -12,8 +12,8 @@ from mlscale.commands.registry import get_command
 from mlscale.core.config import SeededConfig, fill_missing_defaults, from_dict, opt, validate_fields
 from mlscale.core.errors import UserError
 from mlscale.core.gates.comparability import find_mismatches
-from mlscale.core.gates.report import format_change, format_ci, format_value, summarize_gates
-from mlscale.core.gates.thresholds import get_stored_gates
+from mlscale.core.gates.report import format_change, format_ci, summarize_gates
+from mlscale.core.gates.thresholds import format_value, get_stored_gates
 from mlscale.core.report.units import format_unit
 from mlscale.core.results import Result
 from mlscale.core.safe_text import escape_control_chars

@@ -123,6 +123,14 @@ def _metric_to_json(metric: Metric) -> dict[str, Any]:
     return cleaned
 
 
+def is_finite_number(value: Any) -> bool:
+    """Return whether a JSON value is a number that converts to a finite float."""
+    try:
+        return isinstance(value, int | float) and math.isfinite(value)
+    except OverflowError:
+        return False
+
+
 def to_jsonable(value: Any) -> Any:
     """Convert NumPy values and tuples to JSON types, and non-finite floats to None."""
     if hasattr(value, "tolist"):

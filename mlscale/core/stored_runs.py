@@ -12,7 +12,7 @@ from typing import Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.files import from_json
-from mlscale.core.gates.thresholds import is_finite_number
+from mlscale.core.results import is_finite_number
 
 DEFAULT_RUNS_DIR = Path("runs")
 LIST_RUNS_HINT = "`mlscale runs list` shows the available runs"

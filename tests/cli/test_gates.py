@@ -52,7 +52,7 @@ def test_require_sets_exit_code_and_rerun_evaluates_new_gates(capsys):
     assert run_command([*SCORE, "--require", "hns_mean>=49%", "--require", "hns_gap < 0.4"]) == 3
     out, err = capsys.readouterr()
     assert "1 of 2 gates passed" in out
-    assert "hns_gap: 0.5 is not < 0.4" in err
+    assert "hns_gap: 0.5000 is not < 0.4000" in err
     result = read_result()
     assert result["status"] == "complete"
     assert [(gate["metric"], gate["threshold"], gate["passed"]) for gate in result["gates"]] == [

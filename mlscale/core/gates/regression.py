@@ -12,10 +12,10 @@ from mlscale.core.gates.declarations import match_pattern
 from mlscale.core.gates.thresholds import (
     Gate,
     evaluate_gate,
-    is_finite_number,
     make_unknown_metric_error,
     parse_number,
 )
+from mlscale.core.results import is_finite_number
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

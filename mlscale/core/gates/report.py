@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree as ET
 
-from mlscale.core.gates.thresholds import format_distinct
-from mlscale.core.report.numbers import format_count, format_headline
+from mlscale.core.gates.thresholds import format_distinct, format_value
+from mlscale.core.report.numbers import format_count
 from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.summary import StyledText, TextColumn, TextTable, to_plain_text
+from mlscale.core.summary import StyledText, TextColumn, TextTable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -18,11 +18,6 @@ if TYPE_CHECKING:
 
 MAX_LISTED_FAILURES = 3
 _INVALID_XML_CHARS = {0xFFFE: "\\ufffe", 0xFFFF: "\\uffff"}
-
-
-def format_value(value: float | None) -> str:
-    """Format the value of a metric in ASCII."""
-    return to_plain_text(format_headline(value))
 
 
 def format_ci(ci95: Sequence[float | None] | None) -> str:

@@ -10,6 +10,9 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.report.numbers import format_headline, format_magnitude
+from mlscale.core.results import is_finite_number
+from mlscale.core.summary import to_plain_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -93,7 +96,7 @@ def parse_number(text: str) -> Decimal | None:
 def evaluate_gate(gate: Gate, metrics: Mapping[str, Any], status: str) -> GateOutcome:
     """Evaluate a gate on the "metrics" and "status" entries of a result document."""
     metric = metrics.get(gate.metric) or {}
-    value = metric.get("value")
+    value: Any = metric.get("value")
     if status != "complete":
         reason = f"the run's status is {status}"
     elif gate.metric not in metrics:
@@ -117,26 +120,22 @@ def evaluate_gate(gate: Gate, metrics: Mapping[str, Any], status: str) -> GateOu
     }
 
 
-def is_finite_number(value: Any) -> bool:
-    """Return whether a JSON value is a number that converts to a finite float."""
-    try:
-        return isinstance(value, int | float) and math.isfinite(value)
-    except OverflowError:
-        return False
+def format_value(value: float | None) -> str:
+    """Format the value of a metric in ASCII."""
+    return to_plain_text(format_headline(value))
 
 
 def format_distinct(first: float, second: float) -> tuple[str, str]:
-    """Format two numbers with at least four significant digits, and enough to distinguish them."""
-    for digits in range(4, 18):
-        texts = _format_digits(first, digits), _format_digits(second, digits)
-        if first == second or float(texts[0]) != float(texts[1]):
+    """Format two numbers, with more digits than usual if they would otherwise look equal."""
+    texts = format_value(first), format_value(second)
+    for digits in range(5, 18):
+        if first == second or len({float(text.replace(",", "")) for text in texts}) == 2:
             break
+        texts = (
+            to_plain_text(format_magnitude(first, digits)),
+            to_plain_text(format_magnitude(second, digits)),
+        )
     return texts
-
-
-def _format_digits(value: float, digits: int) -> str:
-    integer_digits = len(f"{abs(value):.0f}") if abs(value) < 1e12 else 0
-    return f"{value:.{max(digits, integer_digits)}g}"
 
 
 def get_stored_gates(document: Mapping[str, Any]) -> tuple[Gate, ...]:
