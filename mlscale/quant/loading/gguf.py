@@ -173,7 +173,10 @@ def _read_model(
         extra["quantization_config"] = transformers.GgufConfig(dequantize=True)
     loader: Any = transformers.AutoModelForCausalLM
     try:
-        config = transformers.AutoConfig.from_pretrained(isolated_path.parent, **local_options)
+        if lazy:
+            config = _read_config_only(isolated_path.parent, header, local_options)
+        else:
+            config = transformers.AutoConfig.from_pretrained(isolated_path.parent, **local_options)
         restored_settings = restore_gguf_config_values(config, header)
         cls: Any = transformers.MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
         _check_layer_count(config, header)
@@ -204,6 +207,20 @@ def _read_model(
         )
     _add_stop_tokens(model, header)
     return model.eval(), restored_settings
+
+
+def _read_config_only(directory: Path, header: GgufHeader, options: dict[str, Any]) -> Any:
+    """Read the config from a copy of the header that lacks the vocabulary.
+
+    The `gguf` package, which Transformers uses, takes about 600 MB to parse Llama 3's vocabulary.
+    """
+    from transformers import AutoConfig
+
+    path = directory / "config.gguf"
+    path.write_bytes(header.serialize_config_only())
+    config = AutoConfig.from_pretrained(directory, **options | {"gguf_file": path.name})
+    config.vocab_size = len(header.arrays.get("tokenizer.ggml.tokens", ())) or config.vocab_size
+    return config
 
 
 def _add_stop_tokens(model: Any, header: GgufHeader) -> None:

@@ -51,6 +51,7 @@ class GgufHeader:
         arrays: Array values by key.
         tensors: Tensors by name, with offsets from the start of the file.
         rope_factors: Contents of the `ROPE_FACTORS_TENSOR` tensor; empty if there is none.
+        config_entries: The serialized metadata entries, except for the tokenizer's arrays.
     """
 
     architecture: str
@@ -60,6 +61,17 @@ class GgufHeader:
     arrays: dict[str, list[Any]] = field(default_factory=dict)
     tensors: dict[str, GgufTensorInfo] = field(default_factory=dict)
     rope_factors: tuple[float, ...] = ()
+    config_entries: tuple[bytes, ...] = ()
+
+    def serialize_config_only(self) -> bytes:
+        """Return a GGUF file with the same settings, no vocabulary and one value per tensor."""
+        counts = struct.pack("<IQQ", 3, len(self.tensors), len(self.config_entries))
+        tensor_index = [
+            struct.pack(f"<Q{len(name)}sIQIQ", len(name), name, 1, 1, F32_TENSOR_TYPE, 0)
+            for name in map(str.encode, self.tensors)
+        ]
+        padding_and_data = bytes(2 * DEFAULT_GGUF_ALIGNMENT)
+        return b"".join([b"GGUF", counts, *self.config_entries, *tensor_index, padding_and_data])
 
 
 def read_gguf_header(path: Path) -> GgufHeader:
@@ -94,10 +106,15 @@ class _Reader:
         num_tensors, num_values = self.read_scalar("Q"), self.read_scalar("Q")
         metadata: dict[str, Any] = {}
         arrays: dict[str, list[Any]] = {}
+        config_entries = []
         for _ in range(num_values):
+            start = self.position
             key = self.read_string()
             value = self.read_value(self.read_scalar("I"))
             (arrays if isinstance(value, list) else metadata)[key] = value
+            is_vocabulary = isinstance(value, list) and key.startswith("tokenizer.")
+            if not is_vocabulary and key != "general.alignment":
+                config_entries.append(self.raw[start : self.position])
         tensors = [self.read_tensor_info() for _ in range(num_tensors)]
         architecture = metadata.get("general.architecture")
         if not isinstance(architecture, str) or not tensors:
@@ -128,6 +145,7 @@ class _Reader:
             arrays,
             {info.name: info for info in tensors},
             rope_factors,
+            tuple(config_entries),
         )
 
     def read_bytes(self, num_bytes: int) -> bytes:

@@ -107,6 +107,10 @@ def test_write_gguf_round_trips_model_and_tokenizer(case: str, tmp_path: Path) -
     with torch.inference_mode():
         expected, actual = (item(input_ids).logits for item in (model, reloaded.model))
     torch.testing.assert_close(actual, expected, atol=1e-3, rtol=0)
+    streamed = load_checkpoint(path, max_eager_bytes=0)
+    assert streamed.config | {"_name_or_path": ""} == reloaded.config | {"_name_or_path": ""}
+    with torch.inference_mode():
+        torch.testing.assert_close(streamed.model(input_ids).logits, actual, atol=1e-4, rtol=0)
 
 
 @requires_llama_cpp
