@@ -58,9 +58,9 @@ QUANTIZE_METRICS = MetricSet(
     higher=("top1", "hidden_sqnr_db", "task_accuracy", "task_accuracy_change"),
     lower=(
         *("bytes", "kl", "perplexity_change", "score_error", "box_error"),
-        *("task_perplexity", "task_perplexity_change"),
+        *("task_perplexity", "task_perplexity_change", "output_bytes", "size_ratio"),
     ),
-    neither=("bytes_before",),
+    neither=("bytes_before", "input_bytes"),
     conditions={
         "data": lambda document: _identify_data(document["protocol"]["compared_on"]["text"]),
         "task": "tables.task.source",

@@ -144,7 +144,11 @@ def test_result_is_comparable_with_released_result(name, result_of):
     command = get_command(result["study"])
     if released and command.metrics:
         config = fill_missing_defaults(command.config_type, released["config"])
-        assert not find_mismatches(command.metrics, result, released | {"config": config})
+        mismatches = find_mismatches(command.metrics, result, released | {"config": config})
+        # A decoder without a tokenizer is evaluated on its own samples, not on random tokens.
+        assert set(mismatches) <= {
+            "data: 'sampled tokens' in the run, 'random tokens' in the baseline"
+        }
 
 
 @functools.cache
