@@ -20,6 +20,7 @@ from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE
 from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.multimodal import find_vision_prefixes
 from mlscale.quant.quantize.fold import apply_norm_folds, plan_norm_folds
 from mlscale.quant.quantize.gguf import check_gguf_support
 from mlscale.quant.quantize.layers import calibrate_layers
@@ -271,6 +272,9 @@ def _find_packing_incompatibility(
     is_uniform = len(packed) == len(layers) and len(group_sizes) == 1
     if not packed or is_uniform or can_export_as_opt(model):
         return ""
+    vision_prefixes = find_vision_prefixes(model)
+    if any(f"{linear.name}.".startswith(vision_prefixes) for linear in layers):
+        return "transformers cannot run a quantized vision tower with mixed bit widths or groups"
     with quiet_transformers(), torch.device("meta"):
         skeleton = type(model)(copy.deepcopy(model.config))
     for module in skeleton.modules():

@@ -233,7 +233,7 @@ class QuantisedModel:
         install_expert_placeholders(model, metadata)
         tensors_by_module: dict[str, dict[str, Tensor]] = {}
         for name, tensor in tensors.items():
-            owner, _, key = name.rpartition(".")
+            owner, _dot, key = name.rpartition(".")
             tensors_by_module.setdefault(owner, {})[key] = tensor
         replacements: dict[nn.Module, nn.Module] = {}
         for name, layer in metadata["layers"].items():

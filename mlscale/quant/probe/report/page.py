@@ -53,7 +53,8 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.rows import CoverageTable, LayerRow
+    from mlscale.quant.analysis.rows import LayerRow
+    from mlscale.quant.probe.results import ProbeCoverageTable
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -217,7 +218,7 @@ def build_definitions_section(protocol: Mapping[str, Any], *, has_model: bool) -
     )
 
 
-def build_coverage_section(table: CoverageTable | None) -> list[Section]:
+def build_coverage_section(table: ProbeCoverageTable | None) -> list[Section]:
     """Build the section on the fraction of the model's weights that was analyzed."""
     if not table:
         return []

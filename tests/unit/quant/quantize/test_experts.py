@@ -56,6 +56,7 @@ def build_moe_with_dead_expert() -> Any:
     """Return a Mixtral whose router never selects expert 3, because feature 0 is positive."""
     model = build_moe("mixtral")
     model.model.embed_tokens.weight.data[:, 0] = 4
+    model.model.layers[0].self_attn.o_proj.weight.data *= 0.01
     model.model.layers[0].mlp.gate.weight.data[:, 0] = torch.tensor([0, 0, 0, -100])
     return model
 
