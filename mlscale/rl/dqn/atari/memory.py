@@ -26,8 +26,9 @@ if TYPE_CHECKING:
 
 STACK_BYTES = FRAME_STACK_SIZE * FRAME_BYTES
 EMULATOR_BYTES = 500_000
-NUM_ACTIVATIONS = {"compact": 7_000, "small": 38_000, "nature": 49_000, "impala": 280_000}
-"""Values per frame stack that each network keeps for the backward pass, rounded down."""
+NUM_ACTIVATIONS = {"compact": 2_000, "small": 38_000, "nature": 49_000, "impala": 280_000}
+"""Values per frame stack that each network keeps for the backward pass, at least. The compact
+network may compute its first layer only once for identical patches."""
 HELD_STEP_BYTES = 16
 """Memory per candidate transition and held step while the dynamics model samples a batch."""
 

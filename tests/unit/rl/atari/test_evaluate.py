@@ -47,6 +47,7 @@ class ScriptedEngine:
     """A fake engine that yields scripted events by job key, or else one record per episode."""
 
     device = "cpu"
+    is_remote = False
 
     def __init__(self, **events: list[Any]) -> None:
         self.events = {key.replace("__", "/"): job_events for key, job_events in events.items()}
