@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 import sys
 import time
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
 from rich.console import Console
@@ -81,6 +83,29 @@ def to_single_line(text: str) -> str:
     return escape_control_chars(re.sub(r"\s*\n\s*", " ", text.strip()))
 
 
+@dataclass(slots=True)
+class _Phase:
+    """A stretch of progress toward one total, from which the remaining time is estimated."""
+
+    total: float | None
+    started_s: float
+    initial_done: float
+    done: float
+
+    def describe_remaining_time(self, now_s: float) -> str:
+        """Return e.g. ", about 12 min left", or "" if there is no estimate."""
+        if not self.total or not self.initial_done < self.done < self.total:
+            return ""
+        seconds = (
+            (now_s - self.started_s) * (self.total - self.done) / (self.done - self.initial_done)
+        )
+        if seconds < 90:
+            return f", about {max(seconds, 1):.0f} s left"
+        if seconds < 90 * 60:
+            return f", about {seconds / 60:.0f} min left"
+        return f", about {seconds / 3600:.1f} h left"
+
+
 class TerminalReporter:
     """Prints notes and progress: a progress bar on a terminal, and periodic lines otherwise.
 
@@ -95,6 +120,7 @@ class TerminalReporter:
         self._bar: Progress | None = None
         self._use_bar = sys.stderr.isatty() and not plain and not quiet
         self._last_line_s = time.monotonic()
+        self._phase: _Phase | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -120,9 +146,18 @@ class TerminalReporter:
         text = to_single_line(text)
         if self._use_bar:
             self._update_bar(done, total, text)
-        elif time.monotonic() - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
-            self._last_line_s = time.monotonic()
-            self._console.print(f"{_format_count(done, total) if total else f'{done:,.0f}'} {text}")
+        else:
+            self._print_line(done, total, text)
+
+    def _print_line(self, done: float, total: float | None, text: str) -> None:
+        now_s, phase = time.monotonic(), self._phase
+        if phase is None or total != phase.total or done < phase.done:
+            phase = self._phase = _Phase(total, now_s, initial_done=done, done=done)
+        phase.done = done
+        if now_s - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
+            self._last_line_s = now_s
+            count = _format_count(done, total) if total else f"{math.floor(done):,}"
+            self._console.print(f"{count} {text}{phase.describe_remaining_time(now_s)}")
 
     def _update_bar(self, done: float, total: float | None, text: str) -> None:
         count = _format_count(done, total)
@@ -143,7 +178,8 @@ class TerminalReporter:
 
 
 def _format_count(done: float, total: float | None) -> str:
-    """Format progress as e.g. 3/7 or 100M/737M."""
+    """Format progress as e.g. 3/7 or 100M/737M. Partly completed units do not count."""
+    done = math.floor(done)
     if total is None:
         return f"{done:,.0f}/?"
     if total < MIN_ABBREVIATED_COUNT:

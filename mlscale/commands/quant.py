@@ -47,7 +47,7 @@ def _list_recipes(values: Mapping[str, Any]) -> dict[str, list[str]]:
 
 PROBE_METRICS = MetricSet(
     higher=("top1", "hidden_sqnr", "mean_sqnr", "worst_sqnr", "worst_weight_sqnr", "coverage"),
-    lower=("kl", "perplexity_change", "score_error"),
+    lower=("kl", "perplexity_change", "score_error", "unreached_experts"),
     conditions={
         "data": lambda document: _identify_data(document["protocol"]["text"]),
         "scheme": "protocol.judged",
@@ -59,6 +59,7 @@ QUANTIZE_METRICS = MetricSet(
     lower=(
         *("bytes", "kl", "perplexity_change", "score_error", "box_error"),
         *("task_perplexity", "task_perplexity_change", "output_bytes", "size_ratio"),
+        "unreached_experts",
     ),
     neither=("bytes_before", "input_bytes"),
     conditions={

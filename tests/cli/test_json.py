@@ -213,6 +213,8 @@ def test_reporter_prints_periodic_lines_when_piped(
     with render.TerminalReporter(quiet=False, plain=False) as reporter:
         for done in range(40):
             clock[0] += 1.0
-            reporter.progress(done, 40, "playing [x]")
+            reporter.progress(done + 0.75, 200, "playing [x]")
         reporter.progress(40, None, "late")
-    assert capsys.readouterr().err == "14/40 playing [x]\n29/40 playing [x]\n"
+    assert capsys.readouterr().err == (
+        "14/200 playing [x], about 3 min left\n29/200 playing [x], about 3 min left\n"
+    )
