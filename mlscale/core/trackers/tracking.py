@@ -107,7 +107,7 @@ class TrackerListener:
         series, values = "", _select_numbers(record)
         if self._run.get_series is not None:
             with contextlib.suppress(KeyError):
-                series = f"{self._run.get_series(record)}/"
+                series = f"{self._run.get_series(record)}/".lstrip("/")
         step, has_steps = self._steps_by_series.get(series, (-1, False))
         if step_key := next((key for key in STEP_KEYS if key in values), None):
             step, has_steps = int(values[step_key]), True

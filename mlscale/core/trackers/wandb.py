@@ -43,13 +43,13 @@ class WandbTracker:
             resume="allow",
             project=project or wandb.setup().settings.project or DEFAULT_PROJECT,
             entity=state.get("entity") or None,
-            name=None if state else os.environ.get("WANDB_NAME") or run_path.name,
+            name=None if "project" in state else os.environ.get("WANDB_NAME") or run_path.name,
             job_type=os.environ.get("WANDB_JOB_TYPE") or info.study,
             dir=os.environ.get("WANDB_DIR") or run_path,
             settings=wandb.Settings(console="off", silent=True),
         )
-        if not self._run.name:
-            self._run.name = run_path.name
+        if not self._run.name:  # Only a server remembers the name of a resumed run.
+            self._run.name = os.environ.get("WANDB_NAME") or run_path.name
         write_state(
             state_file, {"id": run_id, "project": self._run.project, "entity": self._run.entity}
         )
