@@ -45,7 +45,8 @@ def parse_yaml(text: str) -> Any:
     import yaml  # type: ignore[import-untyped, unused-ignore]
 
     events = yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
-    builder, documents = _Builder(events), []
+    builder = _Builder(events)
+    documents: list[Any] = []
     try:
         for event in events:
             if isinstance(event, yaml.DocumentStartEvent):

@@ -26,15 +26,19 @@ fcntl.ioctl(2, termios.TIOCSCTTY, 0)
 main()
 """
 SIMULATOR_ENV = """
-import subprocess
+import itertools, os, signal, subprocess, time
 import gymnasium
 
 class Simulated(gymnasium.Wrapper):
     def __init__(self):
         super().__init__(gymnasium.make("CartPole-v1"))
         self.server = subprocess.Popen(["cat"], stdin=-1, stdout=-1, bufsize=0)
+        self.steps = itertools.count()
 
     def step(self, action):
+        if next(self.steps) == 200:
+            os.killpg(0, signal.SIGUSR1)
+            time.sleep(0.1)
         self.server.stdin.write(b"x")
         assert self.server.stdout.read(1) == b"x"
         return super().step(action)
@@ -106,8 +110,6 @@ def test_group_signal_spares_subprocess_of_environment(tmp_path: Path) -> None:
     process = start_mlscale(
         *train, "--checkpoint-every-steps", "1M", cwd=tmp_path, start_new_session=True
     )
-    wait_for_records(tmp_path / "run", process)
-    os.killpg(process.pid, signal.SIGUSR1)
     check_interrupted(tmp_path / "run", process, "*")
 
 

@@ -53,7 +53,8 @@ class WandbTracker:
         write_state(
             state_file, {"id": run_id, "project": self._run.project, "entity": self._run.entity}
         )
-        self._run.config.update(info.config, allow_val_change=True)
+        run_config: Any = self._run.config
+        run_config.update(info.config, allow_val_change=True)
         self._next_position = self._run.step
         self._series: set[str] = set()
 
