@@ -24,6 +24,8 @@ MEMORY_HINTS = {
     "qd.run": "lower --batch-size or --cells",
     "qd.study": "lower the largest of --batch-sizes, or --cells",
     "quant.diff": "use --device cpu",
+    "quant.probe": "lower --batch-tokens or --seq-len",
+    "quant.quantize": "lower --batch-tokens or --seq-len",
     "quant.recipe": 'lower --batch-size, or "micro_batch" in a --config file to keep the batch',
     "walk.train": "lower --num-envs",
 }

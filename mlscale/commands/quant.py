@@ -115,7 +115,8 @@ QUANT_QUANTIZE_COMMAND = Command(
     metrics=QUANTIZE_METRICS,
     presets=QUANTIZE_PRESETS,
     label=lambda config: f"{config.ckpt.name}-{config.scheme}",
-    policy=ALWAYS_RECOMPUTE,
+    # Finished blocks carry a fingerprint of their inputs, so they cannot become stale.
+    policy=RunPolicy(recomputes=True, state=("unfinished/*block-*.safetensors*",)),
 )
 QUANT_DIFF_COMMAND = Command(
     name="quant.diff",

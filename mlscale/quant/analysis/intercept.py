@@ -29,6 +29,8 @@ from mlscale.quant.streaming.tensor import materialize
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+EXPERTS_ATTRIBUTE = "_experts_implementation"
+
 
 @dataclass(frozen=True, slots=True)
 class MatmulCall:
@@ -76,22 +78,30 @@ def intercept_matmuls(
         yield
 
 
-@contextlib.contextmanager
-def _use_eager_experts(model: nn.Module) -> Iterator[None]:
-    """Make Transformers run mixture-of-experts layers with one matmul per expert."""
-    name = "_experts_implementation"
+def select_eager_experts(model: nn.Module) -> list[tuple[Any, str]]:
+    """Make Transformers run mixture-of-experts layers with one matmul per expert.
+
+    Returns:
+        Each config that was changed, with its previous implementation.
+    """
     configs = {
         id(module.config): module.config for module in model.modules() if hasattr(module, "config")
     }
-    before = [(config, getattr(config, name, None)) for config in configs.values()]
-    changed = [(config, value) for config, value in before if value not in (None, "eager")]
+    before = [(config, getattr(config, EXPERTS_ATTRIBUTE, "")) for config in configs.values()]
+    changed = [(config, value) for config, value in before if value and value != "eager"]
     for config, _ in changed:
-        setattr(config, name, "eager")
+        setattr(config, EXPERTS_ATTRIBUTE, "eager")
+    return changed
+
+
+@contextlib.contextmanager
+def _use_eager_experts(model: nn.Module) -> Iterator[None]:
+    changed = select_eager_experts(model)
     try:
         yield
     finally:
         for config, value in changed:
-            setattr(config, name, value)
+            setattr(config, EXPERTS_ATTRIBUTE, value)
 
 
 class _InterceptionMode(TorchFunctionMode):

@@ -8,6 +8,8 @@ Shape letters: N positions; I features; T, C rows and columns of a heatmap.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -32,9 +34,10 @@ from mlscale.quant.analysis.sensitivity import SensitivityEstimator, select_grad
 from mlscale.quant.analysis.wiring import trace_connectivity
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.linears import find_linears
+from mlscale.quant.multimodal import exclude_vision_layers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from torch import nn
@@ -62,11 +65,31 @@ class ProgressCounter:
 
     def __init__(self, run: Run) -> None:
         self._reporter, self._done, self.total = run.reporter, 0, 0
+        self._fraction = 0.0
 
     def __call__(self, description: str) -> None:
         """Report one completed step, with a description of it."""
-        self._done += 1
+        self._done, self._fraction = self._done + 1, 0.0
         self._reporter.progress(min(self._done, self.total), self.total, description)
+
+    def report_status(self, description: str) -> None:
+        """Report what the current step is doing."""
+        done = min(self._done + self._fraction, self.total)
+        self._reporter.progress(done, self.total or None, description)
+
+    @contextlib.contextmanager
+    def track_blocks(self, model: nn.Module, blocks: Sequence[str]) -> Iterator[None]:
+        """Also report each block that runs, since one pass over a large model takes minutes."""
+
+        def report(index: int, *_: object) -> None:
+            self._fraction = max(self._fraction, index / len(blocks))
+            self.report_status(f"block {index + 1} of {len(blocks)}")
+
+        with contextlib.ExitStack() as hooks:
+            for index, name in enumerate(blocks):
+                hook = functools.partial(report, index)
+                hooks.enter_context(model.get_submodule(name).register_forward_pre_hook(hook))
+            yield
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +148,8 @@ class Prober:
         self.model, self.examples, self._batch_tokens = model, examples, batch_tokens
         self._on_progress = on_progress
         self.coverage = find_linears(model)
+        if not examples.has_images:
+            self.coverage = exclude_vision_layers(self.coverage, model)
         self.linears = {linear.name: linear for linear in self.coverage.linears}
         self.device = self.coverage.linears[0].tensor.device
         self._dtype, self._scratch_dir = dtype, scratch_dir

@@ -37,7 +37,10 @@ class ProbeConfig(ModelExecutionConfig):
     )
     images: Path | None = opt(
         None,
-        help="Directory of calibration images for vision models. Default: sample photographs.",
+        help=(
+            "Directory of calibration images for vision and vision-language models. Default: "
+            "sample photographs, or only text for a vision-language model."
+        ),
         metavar="DIR",
         section=DATA_HELP_SECTION,
     )

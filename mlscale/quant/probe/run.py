@@ -143,17 +143,18 @@ def probe_model(
         + len(select_gradient_inputs(examples))
         + 1
     )
-    weights = build_weight_tables(checkpoint, device=prober.device)
+    weights = build_weight_tables(checkpoint, steps.report_status, prober.device)
     steps("weight statistics")
 
     # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
-    calibration = prober.calibrate()
-    outputs, comparisons = prober.measure(
-        calibration, schemes=(*schemes, BITSANDBYTES_SCHEME), end_to_end=end_to_end_schemes
-    )
+    with steps.track_blocks(prober.model, prober.wiring.blocks):
+        calibration = prober.calibrate()
+        outputs, comparisons = prober.measure(
+            calibration, schemes=(*schemes, BITSANDBYTES_SCHEME), end_to_end=end_to_end_schemes
+        )
+        scores, ranking = _compute_sensitivity_scores(prober, outputs, run, config.seed)
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
-    scores, ranking = _compute_sensitivity_scores(prober, outputs, run, config.seed)
     rows = build_layer_rows(prober, calibration, outputs, scores, floor_db=config.floor_db)
     additivity = None
     if config.sweep:

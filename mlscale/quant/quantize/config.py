@@ -78,7 +78,10 @@ class QuantizeConfig(ModelExecutionConfig):
     )
     images: Path | None = opt(
         None,
-        help="Directory of calibration images for vision models. Default: built-in photographs.",
+        help=(
+            "Directory of calibration images for vision and vision-language models. Default: "
+            "sample photographs, or only text for a vision-language model."
+        ),
         metavar="DIR",
         section="Calibration data",
     )

@@ -19,11 +19,18 @@ from transformers import dynamic_module_utils
 from transformers.utils.import_utils import is_compressed_tensors_available
 
 from mlscale.core.transformers_models import quiet_transformers
+from mlscale.quant.analysis.intercept import select_eager_experts
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.gpt2 import GPT2_TO_OPT_CLASSES, can_export_as_opt
 from mlscale.quant.runtime.layers import Int4Linear
-from mlscale.quant.runtime.restore import load_quantized
+from mlscale.quant.runtime.restore import (
+    load_quantized,
+    read_stored_tensors,
+    restore_quantized_model,
+)
 from mlscale.quant.runtime.save import find_auto_classes
+from mlscale.quant.streaming.placement import has_lazy_tensors
+from mlscale.quant.streaming.tensor import defer_operations
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -67,17 +74,28 @@ class ExportLoader:
 
 
 def get_loaders(model: nn.Module, export_format: str) -> list[ExportLoader]:
-    """Return the loaders for a model's export in the compressed-tensors or mlscale format."""
+    """Return the loaders for a model's export in the compressed-tensors or mlscale format.
+
+    If the model is streamed, so are the models that the loaders return.
+    """
+    is_lazy = has_lazy_tensors(model)
     if export_format == COMPRESSED_TENSORS:
         missing = "compressed-tensors is not installed (pip install 'mlscale[compressed]')"
         unavailable = "" if _has_compressed_tensors() else missing
-        external = ExportLoader("transformers", _load_compressed, unavailable)
+        external = ExportLoader(
+            "transformers", _stream_compressed if is_lazy else _load_compressed, unavailable
+        )
     else:
         missing = f"no AutoModel class loads {type(model).__name__}"
         unavailable = "" if find_auto_classes(type(model).__name__) else missing
+        if is_lazy:
+            unavailable = unavailable or "it would load the whole model into memory"
         external = ExportLoader("transformers (remote code)", _load_remote_code, unavailable)
     # `load_quantized` makes the allocator keep freed memory, so it goes last
-    return [external, ExportLoader("load_quantized", load_quantized)]
+    return [
+        external,
+        ExportLoader("load_quantized", _stream_quantized if is_lazy else load_quantized),
+    ]
 
 
 def find_vllm_incompatibility(model: nn.Module, export_format: str) -> str:
@@ -130,6 +148,26 @@ def _load_compressed(directory: Path) -> nn.Module:
     model: nn.Module = _get_loading_class(directory).from_pretrained(
         directory, local_files_only=True, trust_remote_code=False
     )
+    return model
+
+
+def _stream_compressed(directory: Path) -> nn.Module:
+    """Load an export with Transformers from lazy tensors, which decompress on every use."""
+    config = transformers.AutoConfig.from_pretrained(directory, trust_remote_code=False)
+    with defer_operations():
+        model: Any = getattr(transformers, config.architectures[0]).from_pretrained(
+            None, config=config, state_dict=read_stored_tensors(directory, lazy=True)
+        )
+        if quantizer := getattr(model, "hf_quantizer", None):  # None if it dequantized on loading
+            quantizer.compressor.decompress_model(model)
+    select_eager_experts(model)
+    reloaded: nn.Module = model
+    return reloaded
+
+
+def _stream_quantized(directory: Path) -> nn.Module:
+    model = restore_quantized_model(directory, lazy=True)
+    select_eager_experts(model)
     return model
 
 

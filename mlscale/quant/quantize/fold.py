@@ -23,6 +23,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, relative_error
 from mlscale.quant.linears import Linear
 from mlscale.quant.quantize.transforms import SkippedLayer, bisect_failing_items
+from mlscale.quant.streaming.tensor import defer_operations
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -227,7 +228,8 @@ def _divide_parameters(
 
 @contextlib.contextmanager
 def _apply_temporarily(folds: Sequence[NormFold]) -> Iterator[None]:
-    originals = [(tensor, tensor.clone()) for fold in folds for tensor in fold.tensors]
+    with defer_operations():
+        originals = [(tensor, tensor.clone()) for fold in folds for tensor in fold.tensors]
     try:
         for fold in folds:
             fold.apply()

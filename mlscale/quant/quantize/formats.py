@@ -34,6 +34,7 @@ from mlscale.quant.runtime.gpt2 import (
     to_opt_state_dict,
 )
 from mlscale.quant.schemes.plain import choose_group_size
+from mlscale.quant.streaming.tensor import defer_operations
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -229,7 +230,8 @@ def _find_unsupported_layers(
 def _convert_gpt2_to_opt(model: Any) -> Any:
     """Return a float GPT-2 converted to OPT as the export converts it, sharing its memory."""
     config_dict = model.config.to_dict() | {"architectures": [type(model).__name__]}
-    tensors = to_opt_state_dict(model.state_dict(), map_gpt2_to_opt_names(config_dict))
+    with defer_operations():
+        tensors = to_opt_state_dict(model.state_dict(), map_gpt2_to_opt_names(config_dict))
     config_dict = to_opt_config(config_dict)
     with quiet_transformers(), torch.device("meta"):
         config = transformers.OPTConfig.from_dict(config_dict)

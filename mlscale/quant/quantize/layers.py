@@ -5,19 +5,30 @@ Shape letters: O, I output and input features.
 
 from __future__ import annotations
 
+import itertools
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.equivalence import preserves_layer_output
+from mlscale.quant.linears import is_expert
 from mlscale.quant.loading.formatting import format_name_list
-from mlscale.quant.quantize.sequential import quantize_sequentially
+from mlscale.quant.quantize.blocks import QuantizedPart
+from mlscale.quant.quantize.sequential import SequentialCalibrator, split_into_blocks
 from mlscale.quant.quantize.transforms import SkippedLayer
-from mlscale.quant.runtime.convert import make_quantized_linear, quantize_layer
+from mlscale.quant.runtime.convert import (
+    QuantizedLayerInfo,
+    build_quantized_layers,
+    install_quantized_layers,
+    make_quantized_linear,
+)
 from mlscale.quant.runtime.layers import Int4Linear, pack_int4
 from mlscale.quant.schemes.gptq import HessianError, quantize_gptq
 from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
+from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -28,11 +39,27 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationBatch
     from mlscale.quant.linears import Linear
-    from mlscale.quant.runtime.convert import QuantizedLayerInfo
+    from mlscale.quant.quantize.blocks import BlockStore
+    from mlscale.quant.quantize.sequential import LayerBlock
 
 CALIBRATED_SCHEMES = ("llm-int8", "smoothquant", "gptq")
 """Schemes that need activation statistics from calibration data."""
 REASON_SCALES_CHANGE_OUTPUT = "the scales change the layer's output"
+
+
+@dataclass(frozen=True, slots=True)
+class QuantizedLayers:
+    """The outcome of `quantize_layers`.
+
+    Args:
+        records: The quantized layers in processing order.
+        unsmoothed: Layers that could not be smoothed.
+        unreached: Names of the layers that needed calibration data but received none.
+    """
+
+    records: list[QuantizedLayerInfo] = field(default_factory=list)
+    unsmoothed: list[SkippedLayer] = field(default_factory=list)
+    unreached: list[str] = field(default_factory=list)
 
 
 def quantize_layers(
@@ -44,8 +71,9 @@ def quantize_layers(
     alpha: float,
     run: Run,
     on_progress: Callable[[str], None],
-) -> tuple[list[QuantizedLayerInfo], list[SkippedLayer]]:
-    """Quantize linear layers in place.
+    store: BlockStore | None = None,
+) -> QuantizedLayers:
+    """Quantize linear layers in place, one block at a time.
 
     Args:
         prober: Holds the model, which is modified.
@@ -53,58 +81,122 @@ def quantize_layers(
         schemes: Quantization scheme by layer name.
         batches: Calibration batches.
         alpha: SmoothQuant migration strength.
-        run: Receives a note about layers that calibration never reached.
+        run: Receives notes about resumed blocks, and layers that calibration never reached.
         on_progress: Progress callback, called after each layer.
-
-    Returns:
-        The quantized layers in processing order, and the layers that could not be smoothed.
+        store: Receives each finished block, and supplies those of an interrupted run.
 
     Raises:
-        WorkFailed: A layer's GPTQ Hessian is not finite or cannot be inverted.
+        WorkFailed: A layer's GPTQ Hessian is not finite or cannot be inverted, or the disk is full.
     """
-    records: list[QuantizedLayerInfo] = []
-    used_schemes = set(schemes.values())
-    maxima: dict[str, Tensor] = {}
-    divisors: dict[str, Tensor] = {}
-    if used_schemes & {"llm-int8", "smoothquant"}:
-        maxima, divisors = calibrate_layers(prober, layers, alpha, run)
-    skipped = []
-    for linear in layers:
-        if schemes[linear.name] == "smoothquant" and not _can_smooth(linear, divisors[linear.name]):
-            divisors[linear.name] = divisors[linear.name].new_ones(linear.weight.shape[1])
-            skipped.append(SkippedLayer(linear.name, "smoothing", REASON_SCALES_CHANGE_OUTPUT))
+    uses_hessians = "gptq" in schemes.values()
+    blocks = split_into_blocks(prober, layers, uses_hessians=uses_hessians)
+    if store is not None:
+        _begin_or_resume(store, blocks, schemes, run)
+    quantizer = _PartQuantizer(prober, layers, schemes, alpha, run, on_progress)
+    calibrator = SequentialCalibrator(prober, layers, batches) if uses_hessians else None
+    outcome = QuantizedLayers(unsmoothed=quantizer.unsmoothed)
+    indices = itertools.count()
+    for block in blocks:
+        replacements: dict[str, nn.Module] = {}
+        for linears in block.parts:
+            index = next(indices)
+            if store is not None and store.has(index):
+                part = store.load(index, prober.device)
+                for linear in linears:
+                    on_progress(linear.name)
+            else:
+                part = quantizer.quantize(block.name, linears, calibrator)
+                if store is not None:
+                    store.save(index, part)
+                    part = store.load(index, prober.device) if store.is_lazy else part
+            replacements |= part.layers
+            outcome.records.extend(part.records)
+            outcome.unreached.extend(part.unreached)
+        install_quantized_layers(prober.model, list(itertools.chain(*block.parts)), replacements)
+        if calibrator is not None:
+            calibrator.finish_block(block.name)
+        return_freed_memory()
+    return outcome
 
-    def replace(linear: Linear, hessian_II: Tensor | None) -> None:
-        scheme, name = schemes[linear.name], linear.name
-        if scheme == "gptq" and hessian_II is not None:
-            make: Callable[..., nn.Module] = partial(make_gptq_linear, hessian_II=hessian_II)
-        else:  # GPTQ falls back to round-to-nearest for a layer without calibration inputs
-            rtn_scheme = "w4-group" if scheme == "gptq" else scheme
-            make = partial(
-                make_quantized_linear,
-                rtn_scheme,
-                maxima_I=maxima.get(name),
-                divisor_I=divisors.get(name),
-            )
-        try:
-            records.extend(quantize_layer(prober.model, linear, make))
-        except HessianError as error:
-            raise WorkFailed(
-                f"GPTQ failed for layer {name}: {error}",
-                "check the checkpoint for divergence, or exclude the layer with --keep",
-            ) from None
-        on_progress(name)
 
-    if "gptq" in used_schemes:
-        quantize_sequentially(prober, layers, batches, replace)
-    else:
+def _begin_or_resume(
+    store: BlockStore, blocks: Sequence[LayerBlock], schemes: Mapping[str, str], run: Run
+) -> None:
+    parts = [part for block in blocks for part in block.parts]
+    if store.begin([[(linear.name, schemes[linear.name]) for linear in part] for part in parts]):
+        run.note("discarded unfinished work that is incomplete or had other inputs or options")
+    if num_finished := sum(len(part) for index, part in enumerate(parts) if store.has(index)):
+        run.note(f"resuming: {num_finished} of {len(schemes)} layers are already quantized")
+
+
+class _PartQuantizer:
+    """Builds quantized layers without modifying the model. Calibrates on construction if needed."""
+
+    def __init__(
+        self,
+        prober: Prober,
+        layers: Sequence[Linear],
+        schemes: Mapping[str, str],
+        alpha: float,
+        run: Run,
+        on_progress: Callable[[str], None],
+    ) -> None:
+        self._model, self._schemes, self._on_progress = prober.model, schemes, on_progress
+        self._maxima: dict[str, Tensor] = {}
+        self._divisors: dict[str, Tensor] = {}
+        self.unsmoothed: list[SkippedLayer] = []
+        if {"llm-int8", "smoothquant"} & set(schemes.values()):
+            self._maxima, self._divisors = calibrate_layers(prober, layers, alpha, run)
         for linear in layers:
-            replace(linear, None)
-    return records, skipped
+            name = linear.name
+            if schemes[name] == "smoothquant" and not _can_smooth(linear, self._divisors[name]):
+                self._divisors[name] = self._divisors[name].new_ones(linear.weight.shape[1])
+                self.unsmoothed.append(SkippedLayer(name, "smoothing", REASON_SCALES_CHANGE_OUTPUT))
+
+    def quantize(
+        self, block_name: str, linears: Sequence[Linear], calibrator: SequentialCalibrator | None
+    ) -> QuantizedPart:
+        """Quantize the layers of one part of a block."""
+        gptq_linears = [linear for linear in linears if self._schemes[linear.name] == "gptq"]
+        hessians = {}
+        if calibrator is not None and gptq_linears:
+            hessians = calibrator.compute_hessians(block_name, gptq_linears)
+        unreached = [linear.name for linear in gptq_linears if linear.name not in hessians] + [
+            linear.name
+            for linear in linears
+            if linear.name in self._maxima and not bool(self._maxima[linear.name].any())
+        ]
+        layers: dict[str, nn.Module] = {}
+        records: list[QuantizedLayerInfo] = []
+        for linear in linears:
+            make_layer = self._get_layer_factory(linear.name, hessians.pop(linear.name, None))
+            try:
+                built = build_quantized_layers(self._model, linear, make_layer)
+            except HessianError as error:
+                raise WorkFailed(
+                    f"GPTQ failed for layer {linear.name}: {error}",
+                    "check the checkpoint for divergence, or exclude the layer with --keep",
+                ) from None
+            layers |= {record.name: layer for layer, record in built}
+            records += [record for _, record in built]
+            self._on_progress(linear.name)
+        return QuantizedPart(layers, records, unreached)
+
+    def _get_layer_factory(self, name: str, hessian_II: Tensor | None) -> Callable[..., nn.Module]:
+        if hessian_II is not None:
+            return partial(make_gptq_linear, hessian_II=hessian_II)
+        # GPTQ falls back to round-to-nearest for a layer without calibration inputs
+        scheme = "w4-group" if self._schemes[name] == "gptq" else self._schemes[name]
+        return partial(
+            make_quantized_linear,
+            scheme,
+            maxima_I=self._maxima.get(name),
+            divisor_I=self._divisors.get(name),
+        )
 
 
 def _can_smooth(linear: Linear, divisor_I: Tensor) -> bool:
-    w_OI = linear.weight
+    w_OI = materialize(linear.weight)
     return preserves_layer_output(w_OI, w_OI * divisor_I, lambda x_TI: x_TI / divisor_I)
 
 
@@ -122,13 +214,15 @@ def calibrate_layers(
     inputs = prober.calibrate().inputs.by_name
     layers = {linear.name: linear for linear in linears}
     maxima = {name: inputs[name].maxima_I for name in layers}
-    if unseen := [name for name in layers if not prober.wiring.calls[name]]:
+    # Experts have their own report
+    dense = [linear.name for linear in linears if not is_expert(linear)]
+    if unseen := [name for name in dense if not inputs[name].num_rows]:
         run.note(f"layers that the calibration data never reached: {format_name_list(unseen, 3)}")
     divisors: dict[str, Tensor] = {}
     for group in prober.wiring.groups():
         members = [name for name in group if name in layers]
         if members:
-            weights = [layers[name].weight for name in members]
+            weights = (materialize(layers[name].weight) for name in members)
             divisors |= dict.fromkeys(
                 members, compute_smoothquant_scales(maxima[members[0]], weights, alpha)
             )

@@ -258,7 +258,7 @@ def evaluate_fake_quantized(
         scheme = SCHEMES[PROXY_SCHEMES[schemes[product.linear.name]]]
         if not len(product.rows):
             return product.exact()
-        prepared = scheme.prepare(product.linear.weight, None)
+        prepared = scheme.prepare(product.load_weight(), None)
         return product.shaped(prepared.output(product.rows))
 
     quantized = [layer for layer in layers if layer.name in schemes]

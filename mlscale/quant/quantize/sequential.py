@@ -1,32 +1,109 @@
 """Sequential calibration for GPTQ: each block sees the outputs of the quantized blocks before it.
 
-To limit memory, Hessians are kept for one block at a time, and only the output of the last finished
-block is cached for each calibration batch.
+To limit memory, Hessians are kept for one part of a block at a time, and only the output of the
+last finished block is cached for each calibration batch.
 
 Shape letters: T tokens; I input features.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
-from mlscale.core.allocator import return_freed_memory
 from mlscale.quant.analysis.block_replay import can_skip_blocks, capture_outputs, replay_outputs
 from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.prober import TRACE_SEQ_LEN
+from mlscale.quant.calibration.examples import to_truncated_batch
+from mlscale.quant.linears import Linear, is_expert
+from mlscale.quant.streaming.workload import FLOAT32_BYTES, MAX_PART_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from torch import Tensor
 
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationBatch
-    from mlscale.quant.linears import Linear
+
+
+@dataclass(frozen=True, slots=True)
+class LayerBlock:
+    """Linear layers that are calibrated together, before any of them is replaced.
+
+    Args:
+        name: Module name of the block; "" for layers outside any block.
+        parts: The layers, divided so that the Hessians and results of each part fit in memory.
+    """
+
+    name: str
+    parts: tuple[tuple[Linear, ...], ...]
+
+
+def split_into_blocks(
+    prober: Prober, linears: Sequence[Linear], *, uses_hessians: bool
+) -> list[LayerBlock]:
+    """Group linear layers by the block that contains them, in execution order."""
+    wiring = prober.wiring
+    names = {*itertools.chain(*wiring.stacks), *_find_standalone_blocks(wiring.stacks, linears)}
+    block_by_name = {
+        linear.name: next((name for name in _list_parents(linear.name) if name in names), "")
+        for linear in linears
+    }
+    # The trace does not reach every expert, so those follow the first traced layer of their block.
+    order = {name: index for index, name in enumerate(wiring.order)}
+    block_starts: dict[str, int] = {}
+    for name, index in order.items():
+        if block_by_name.get(name):
+            block_starts.setdefault(block_by_name[name], index)
+
+    def get_position(linear: Linear) -> int:
+        return order.get(linear.name, block_starts.get(block_by_name[linear.name], len(order)))
+
+    leaders = _find_group_leaders(prober, linears)
+    runs = itertools.groupby(
+        sorted(linears, key=get_position), key=lambda linear: block_by_name[linear.name]
+    )
+    return [
+        LayerBlock(name, tuple(_split_into_parts(list(layers), leaders, uses_hessians)))
+        for name, layers in runs
+    ]
+
+
+def _list_parents(name: str) -> list[str]:
+    return [name[:index] for index, char in enumerate(name) if char == "."]
+
+
+def _find_group_leaders(prober: Prober, linears: Sequence[Linear]) -> dict[str, str]:
+    """Map each layer to the first of the given layers that reads the same input."""
+    names = {linear.name for linear in linears}
+    groups = ([name for name in group if name in names] for group in prober.wiring.groups())
+    return {name: group[0] for group in groups for name in group}
+
+
+def _split_into_parts(
+    linears: Sequence[Linear], leaders: dict[str, str], uses_hessians: bool
+) -> Iterator[tuple[Linear, ...]]:
+    part: list[Linear] = []
+    part_leaders: set[str] = set()
+    num_bytes = 0
+    for linear in linears:
+        hessian_bytes = FLOAT32_BYTES * linear.weight.shape[1] ** 2 if uses_hessians else 0
+        cost = linear.num_weights + (0 if leaders[linear.name] in part_leaders else hessian_bytes)
+        if part and num_bytes + cost > MAX_PART_BYTES:
+            yield tuple(part)
+            part, part_leaders, num_bytes = [], set(), 0
+            cost = linear.num_weights + hessian_bytes
+        part.append(linear)
+        part_leaders.add(leaders[linear.name])
+        num_bytes += cost
+    yield tuple(part)
 
 
 class StopForward(Exception):
@@ -37,13 +114,12 @@ class _HessianAccumulator:
     """A layer hook that accumulates the GPTQ Hessian, the sum of x x^T over the layer's inputs.
 
     Args:
-        groups: Layer names, grouped by shared input. Each group has one Hessian.
-        calls: Number of calls per forward pass, by layer name.
+        leaders: For each layer, the first layer with the same input. They share one Hessian.
+        expected_calls: Number of calls after which the forward pass ends; None if it varies.
     """
 
-    def __init__(self, groups: Sequence[Sequence[str]], calls: dict[str, int]) -> None:
-        self._group_leader = {name: group[0] for group in groups for name in group}
-        self._expected_calls = sum(calls[name] for name in self._group_leader)
+    def __init__(self, leaders: dict[str, str], expected_calls: int | None) -> None:
+        self._leaders, self._expected_calls = leaders, expected_calls
         self._num_calls = 0
         self._hessians: dict[str, Tensor] = {}
 
@@ -54,8 +130,7 @@ class _HessianAccumulator:
     def __call__(self, product: MatmulCall) -> Tensor:
         """Add a layer's inputs to its Hessian, and stop the forward pass after the last layer."""
         name = product.linear.name
-        if self._group_leader[name] == name and len(product.rows):
-            x_TI = product.rows
+        if self._leaders[name] == name and len(x_TI := product.rows):
             if name not in self._hessians:
                 self._hessians[name] = x_TI.new_zeros(x_TI.shape[1], x_TI.shape[1])
             self._hessians[name].addmm_(x_TI.T, x_TI)
@@ -64,93 +139,108 @@ class _HessianAccumulator:
             raise StopForward
         return product.exact()
 
-    def get_hessian(self, name: str) -> Tensor | None:
-        """Return a layer's Hessian (I, I), or None if it received no input."""
-        return self._hessians.get(self._group_leader[name])
+    def get_hessians(self) -> dict[str, Tensor]:
+        """Return the Hessian (I, I) of each layer that received any input."""
+        return {
+            name: self._hessians[leader]
+            for name, leader in self._leaders.items()
+            if leader in self._hessians
+        }
 
 
-def quantize_sequentially(
-    prober: Prober,
-    linears: Sequence[Linear],
-    batches: Sequence[CalibrationBatch],
-    replace: Callable[[Linear, Tensor | None], None],
-) -> None:
-    """Accumulate Hessians and quantize linear layers one block at a time.
+class SequentialCalibrator:
+    """Computes Hessians block by block, without recomputing the blocks that are finished.
 
     Args:
-        prober: Holds the model, which is modified.
+        prober: Holds the model, in which no layer has been replaced yet.
         linears: Layers to quantize.
         batches: Calibration batches.
-        replace: Called with each layer and its Hessian (I, I), or None if it received no input.
     """
-    # Find the blocks, and those whose output can be cached instead of recomputed
-    standalone_blocks = _find_standalone_blocks(prober.wiring.stacks, linears)
-    block_names = (*prober.wiring.stacks, *((name,) for name in standalone_blocks))
-    stacks = _find_cacheable_stacks(prober, block_names, batches[0]) or _find_cacheable_stacks(
-        prober, prober.wiring.stacks, batches[0]
-    )
-    cacheable = {module for stack in stacks for module in stack}
 
-    output_caches: list[dict[nn.Module, Any]] = [{} for _ in batches]
-    finished: list[nn.Module] = []
-    for block_name, group in _group_by_block(list(itertools.chain(*block_names)), prober, linears):
-        names = {linear.name for linear in group}
-        groups = [
-            [name for name in same_input if name in names] for same_input in prober.wiring.groups()
+    def __init__(
+        self, prober: Prober, linears: Sequence[Linear], batches: Sequence[CalibrationBatch]
+    ) -> None:
+        self._prober, self._batches = prober, batches
+        standalone = _find_standalone_blocks(prober.wiring.stacks, linears)
+        candidates = [
+            [prober.model.get_submodule(name) for name in names]
+            for names in (*prober.wiring.stacks, *((name,) for name in standalone))
         ]
+        self._stacks = _find_cacheable_stacks(prober, candidates)
+        self._outputs: list[dict[nn.Module, Any]] = [{} for _ in batches]
+        self._last_finished: dict[int, nn.Module] = {}
+
+    def compute_hessians(self, block_name: str, linears: Sequence[Linear]) -> dict[str, Tensor]:
+        """Return the Hessian (I, I) of each given layer of a block that received any input."""
+        prober = self._prober
+        is_routed = any(map(is_expert, linears))
+        num_calls = sum(prober.wiring.calls[linear.name] for linear in linears)
         accumulator = _HessianAccumulator(
-            [members for members in groups if members], prober.wiring.calls
+            _find_group_leaders(prober, linears), None if is_routed else num_calls
         )
-        for batch, outputs in zip(batches, output_caches, strict=True):
+        for batch, outputs in zip(self._batches, self._outputs, strict=True):
             accumulator.start_forward()
-            cached_outputs = {
-                block: _get_latest_cached_output(block, stacks, outputs) for block in finished[:-1]
-            }
-            try:
-                with (
-                    torch.inference_mode(),
-                    capture_outputs(finished[-1:], outputs),
-                    replay_outputs(cached_outputs),
-                    intercept_matmuls(prober.model, group, accumulator),
-                ):
-                    prober.forward(batch.inputs)
-            except StopForward:
-                pass
-            _evict_stale_outputs(stacks, outputs)
-        for linear in group:
-            replace(linear, accumulator.get_hessian(linear.name))
-            return_freed_memory()
-        if block_name and (module := prober.model.get_submodule(block_name)) in cacheable:
-            finished.append(module)
+            uncached = [block for block in self._last_finished.values() if block not in outputs]
+            with (
+                contextlib.suppress(StopForward),
+                torch.inference_mode(),
+                capture_outputs(uncached, outputs),
+                replay_outputs(self._get_replayed_outputs(outputs)),
+                self._stop_after(block_name) if is_routed else contextlib.nullcontext(),
+                intercept_matmuls(prober.model, linears, accumulator),
+            ):
+                prober.lazy_logits_forward(batch.inputs)
+            for stack in self._stacks:
+                for block in [block for block in stack if block in outputs][:-1]:
+                    del outputs[block]
+        return accumulator.get_hessians()
+
+    def finish_block(self, block_name: str) -> None:
+        """Record that a block and all before it are final, so that its output may be cached."""
+        block = self._prober.model.get_submodule(block_name)
+        for index, stack in enumerate(self._stacks):
+            if block in stack:
+                self._last_finished[index] = block
+
+    def _get_replayed_outputs(self, outputs: dict[nn.Module, Any]) -> dict[nn.Module, Any]:
+        """Map each block up to the cached one of its stack to that block's output."""
+        return {
+            block: outputs[cached]
+            for stack in self._stacks
+            for index, cached in enumerate(stack)
+            if cached in outputs
+            for block in stack[: index + 1]
+        }
+
+    @contextlib.contextmanager
+    def _stop_after(self, block_name: str) -> Iterator[None]:
+        """End the forward pass after a block, if the model calls that block only once."""
+
+        def stop(*_: Any) -> None:
+            raise StopForward
+
+        block = self._prober.model.get_submodule(block_name)
+        if not any(block in stack for stack in self._stacks):
+            yield
+            return
+        with block.register_forward_hook(stop):
+            yield
 
 
 @torch.inference_mode()
 def _find_cacheable_stacks(
-    prober: Prober, block_names: Sequence[Sequence[str]], batch: CalibrationBatch
-) -> list[list[nn.Module]]:
-    """Return the block stacks if a cached output can replace the blocks before it, or else []."""
-    stacks = [[prober.model.get_submodule(name) for name in names] for names in block_names]
-    is_cacheable = bool(stacks) and can_skip_blocks(
-        stacks, lambda: prober.lazy_logits_forward(batch.inputs).values
-    )
-    return stacks if is_cacheable else []
+    prober: Prober, stacks: Sequence[Sequence[nn.Module]]
+) -> list[Sequence[nn.Module]]:
+    """Return the block stacks in which a cached output can replace the blocks before it.
 
-
-def _get_latest_cached_output(
-    module: nn.Module, stacks: Sequence[Sequence[nn.Module]], outputs: Any
-) -> Any:
-    """Return the cached output of the last finished block in the stack that contains `module`."""
-    stack = next(stack for stack in stacks if module in stack)
-    return next(outputs[block] for block in reversed(stack) if block in outputs)
-
-
-def _evict_stale_outputs(
-    stacks: Sequence[Sequence[nn.Module]], outputs: dict[nn.Module, Any]
-) -> None:
-    """Drop all cached outputs except that of the last finished block of each stack."""
-    for stack in stacks:
-        for block in [block for block in stack if block in outputs][:-1]:
-            del outputs[block]
+    Each stack is checked separately, because replaying a later stack hides errors in earlier ones.
+    """
+    inputs = to_truncated_batch(prober.examples.inputs[0], TRACE_SEQ_LEN)
+    return [
+        stack
+        for stack in stacks
+        if can_skip_blocks([stack], lambda: prober.lazy_logits_forward(inputs).values)
+    ]
 
 
 def _find_standalone_blocks(
@@ -160,27 +250,11 @@ def _find_standalone_blocks(
     prefixes = [f"{name}." for names in stacks for name in names]
     blocks: dict[str, None] = {}
     for linear in linears:
-        parts = linear.module_name.split(".")
-        ancestors = [".".join(parts[:size]) for size in range(1, len(parts))]
         if not linear.module_name.startswith(tuple(prefixes)):
             candidates = (
                 name
-                for name in ancestors
+                for name in _list_parents(linear.module_name)
                 if not any(prefix.startswith(f"{name}.") for prefix in prefixes)
             )
             blocks.update(dict.fromkeys(itertools.islice(candidates, 1)))
     return list(blocks)
-
-
-def _group_by_block(
-    blocks: Sequence[str], prober: Prober, linears: Sequence[Linear]
-) -> Iterator[tuple[str, list[Linear]]]:
-    """Yield (block name, linear layers) in execution order. The name is "" outside any block."""
-    order = {name: index for index, name in enumerate(prober.wiring.order)}
-    block_by_name = {
-        linear.name: next((name for name in blocks if linear.name.startswith(f"{name}.")), "")
-        for linear in linears
-    }
-    ordered = sorted(linears, key=lambda linear: order.get(linear.name, len(order)))
-    for block, group in itertools.groupby(ordered, key=lambda linear: block_by_name[linear.name]):
-        yield block, list(group)

@@ -10,6 +10,7 @@ import torch
 
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.analysis.prober import run_on_device
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, relative_error
 from mlscale.quant.loading.formatting import format_name_list
@@ -92,7 +93,7 @@ class ReferenceOutput:
         self._prober = prober
         self.inputs = to_truncated_batch(prober.examples.inputs[0], MAX_EQUIVALENCE_CHECK_TOKENS)
         with torch.inference_mode():
-            self.output = prober.forward(self.inputs)
+            self.output = prober.exact_forward(self.inputs)
         if not is_output_finite(self.output):
             raise WorkFailed(
                 f"{self._locate_overflow()} is NaN or infinite in float32",
@@ -102,8 +103,12 @@ class ReferenceOutput:
     @torch.inference_mode()
     def measure_error(self, forward: Callable[[ModelInputs], ForwardOutput] | None = None) -> float:
         """Run the model in its current state, or `forward`, and return the relative error."""
+        prober = self._prober
+        forward = run_on_device(forward, prober.device) if forward else prober.exact_forward
         try:
-            output = (forward or self._prober.forward)(self.inputs)
+            output = forward(self.inputs)
+        except WorkFailed:  # a streamed weight cannot be read
+            raise
         except Exception:  # noqa: BLE001 - a transform can break model code in any way
             return math.inf
         return compute_output_error(output, self.output)
@@ -125,7 +130,7 @@ class ReferenceOutput:
             torch.inference_mode(),
             intercept_matmuls(prober.model, prober.coverage.linears, check_input),
         ):
-            prober.forward(self.inputs)
+            prober.exact_forward(self.inputs)
         return f"the input of {names[0]}" if names else "the model's output"
 
 

@@ -8,8 +8,6 @@ Shape letters: T tokens; H hidden size; K experts per token.
 
 from __future__ import annotations
 
-import contextlib
-import functools
 from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -25,14 +23,14 @@ from mlscale.quant.experts import (
     has_fused_experts,
     iter_fused_parameter_names,
 )
-from mlscale.quant.linears import is_expert, is_weight_transposed
+from mlscale.quant.linears import is_weight_transposed
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.experts import ExpertLinear, find_unfused_experts
 from mlscale.quant.runtime.layers import Int8Linear
 from mlscale.quant.runtime.standalone import BATCHED_EXPERTS_CLASS, install_expert_layers
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from mlscale.core.runs import Run
     from mlscale.quant.linears import Linear
@@ -95,23 +93,6 @@ def restore_kept_experts(unfused: dict[str, FusedExperts], quantized: Iterable[L
         name, experts = unfused.popitem()
         if name not in names:
             experts.restore()
-
-
-@contextlib.contextmanager
-def track_uncalled_experts(layers: Iterable[Linear]) -> Iterator[set[str]]:
-    """Yield the names of the experts' layers; each is removed when it receives a token."""
-    uncalled: set[str] = set()
-
-    def record(name: str, module: nn.Module, args: tuple[Tensor, ...]) -> None:
-        if not args or args[0].numel():
-            uncalled.discard(name)
-
-    with contextlib.ExitStack() as hooks:
-        for linear in filter(is_expert, layers):
-            uncalled.add(linear.name)
-            hook = functools.partial(record, linear.name)
-            hooks.enter_context(linear.module.register_forward_pre_hook(hook))
-        yield uncalled
 
 
 def report_experts(

@@ -27,9 +27,11 @@ from mlscale.quant.runtime.layers import (
 from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales, require_calibration_maxima
+from mlscale.quant.streaming.files import iter_chunks
+from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Mapping
 
     from mlscale.quant.linears import Linear
 
@@ -71,7 +73,8 @@ def is_layer_replaceable(linear: Linear) -> bool:
     Falcon's is a plain linear map, but others compute more.
     """
     module = linear.module
-    if isinstance(module, ExpertLinear):
+    has_hooks = module._forward_hooks or module._forward_pre_hooks or "forward" in vars(module)
+    if type(module) in (nn.Linear, ExpertLinear) and not has_hooks:
         return True
     if isinstance(module, nn.Conv1d | nn.Conv2d):
         is_plain = type(module).forward in (nn.Conv1d.forward, nn.Conv2d.forward)
@@ -105,21 +108,38 @@ def quantize_layer(
         linear: A layer for which `is_layer_replaceable` is true.
         make_layer: Builds the quantized layer from the weight (O, I) and the bias (O,) or None.
     """
-    w_OI = linear.weight.contiguous()
-    layers = []
-    for name, module in find_modules_sharing_weight(model, linear):
-        layer = make_layer(w_OI, _copy_bias(module))
-        layers.append((name, layer))
-        if isinstance(module, ExpertLinear):
-            model.set_submodule(name, layer)
-        elif isinstance(module, nn.Conv1d | nn.Conv2d):
-            replace_module(model, module, QuantizedConv.from_conv(module, layer))
-        else:
-            replace_module(model, module, layer)
-    setattr(
-        linear.module, linear.parameter, None
-    )  # free the weight; hooks may still hold the module
-    return [_describe_quantized_layer(linear, name, w_OI, layer) for name, layer in layers]
+    built = build_quantized_layers(model, linear, make_layer)
+    install_quantized_layers(model, [linear], {record.name: layer for layer, record in built})
+    return [record for _, record in built]
+
+
+def build_quantized_layers(
+    model: nn.Module, linear: Linear, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
+) -> list[tuple[nn.Module, QuantizedLayerInfo]]:
+    """Build and describe a quantized layer for each module that uses a linear layer's weight."""
+    w_OI = materialize(linear.weight).contiguous()
+    layers = {
+        name: make_layer(w_OI, _copy_bias(module))
+        for name, module in find_modules_sharing_weight(model, linear)
+    }
+    return [
+        (layer, _describe_quantized_layer(linear, name, w_OI, layer))
+        for name, layer in layers.items()
+    ]
+
+
+def install_quantized_layers(
+    model: nn.Module, linears: Iterable[Linear], layers: Mapping[str, nn.Module]
+) -> None:
+    """Replace the named modules with quantized layers, and free the weights of `linears`."""
+    replacements: dict[nn.Module, nn.Module] = {}
+    for name, layer in layers.items():
+        module = model.get_submodule(name)
+        is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
+        replacements[module] = QuantizedConv.from_conv(module, layer) if is_convolution else layer
+    replace_modules(model, replacements)
+    for linear in linears:
+        setattr(linear.module, linear.parameter, None)  # hooks may still hold the module
 
 
 def round_unquantized_weights(model: nn.Module) -> None:
@@ -143,17 +163,17 @@ def get_half_precision_params(model: nn.Module) -> list[nn.Parameter]:
     ]
 
 
-HALF_PRECISION_CHECK_CHUNK_SIZE = 1 << 18
-"""Values converted at a time. Copying a whole embedding table would raise the peak memory."""
-
-
 def to_half_precision(values: Tensor) -> Tensor:
     """Convert to bfloat16 if that is lossless or float16 would overflow, otherwise to float16."""
-    chunks = torch.split(values.flatten(), HALF_PRECISION_CHECK_CHUNK_SIZE)
-    use_bfloat16 = all(
-        torch.equal(chunk.bfloat16().float(), chunk.float()) for chunk in chunks
-    ) or any(chunk.half().isinf().any() for chunk in chunks)
+    use_bfloat16 = is_lossless_in(values, torch.bfloat16) or any(
+        chunk.half().isinf().any() for chunk in iter_chunks(values)
+    )
     return values.bfloat16() if use_bfloat16 else values.half()
+
+
+def is_lossless_in(values: Tensor, dtype: torch.dtype) -> bool:
+    """Return whether a dtype represents all values exactly, without copying the whole tensor."""
+    return all(torch.equal(chunk.to(dtype).float(), chunk.float()) for chunk in iter_chunks(values))
 
 
 def replace_module(model: nn.Module, old: nn.Module, new: nn.Module) -> None:

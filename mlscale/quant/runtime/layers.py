@@ -31,6 +31,7 @@ from mlscale.quant.schemes.quantizers import (
     quantize_groups,
     quantize_rows,
 )
+from mlscale.quant.streaming.tensor import LazyTensor, materialize
 
 SMALL_LAYER_MAX_WEIGHTS = 700_000
 """Layers up to this size use a cached float32 weight for single-token inputs. Quantizing the token
@@ -78,6 +79,9 @@ class Int8Linear(Int8WeightModule):
         """Return the outputs (..., O) for inputs (..., I), in the input dtype."""
         if x.requires_grad:
             x = x.detach()
+        if torch.is_autocast_enabled(x.device.type):  # the integer sums must stay exact
+            with torch.autocast(x.device.type, enabled=False):
+                return self.forward(x)
         if self._is_small and x.numel() == self.in_features:
             return self._forward_single_token(x)
         y_TO = self._matmul(x.reshape(-1, self.in_features).float())
@@ -97,7 +101,9 @@ class Int8Linear(Int8WeightModule):
     def _forward_single_token(self, x: Tensor) -> Tensor:
         weight_OI = self._small_weight
         if weight_OI is None:
-            weight_OI = self._small_weight = self.weight
+            weight_OI = self.weight
+            if not isinstance(self.codes, LazyTensor):
+                self._small_weight = weight_OI
         if x.dtype is torch.float32:
             return F.linear(x, weight_OI, self.bias)
         return F.linear(x.float(), weight_OI, self.bias).to(x.dtype)
@@ -271,8 +277,8 @@ class Int4Linear(nn.Module):
     @property
     def weight(self) -> Tensor:
         """The dequantized float32 weight (O, I), computed on each access."""
-        codes = unpack_int4(self.pairs, self.in_features)
-        return QuantizedTensor(codes, self.scale, self.group).dequantize()
+        codes = unpack_int4(materialize(self.pairs), self.in_features)
+        return QuantizedTensor(codes, materialize(self.scale), self.group).dequantize()
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the outputs (..., O) for inputs (..., I), in the input dtype."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import json
 import types
@@ -37,6 +38,7 @@ from mlscale.quant.runtime.save import (
     save_quantized,
 )
 from mlscale.quant.runtime.standalone import install_expert_placeholders, replace_modules
+from mlscale.quant.streaming.tensor import defer_operations, materialize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -61,13 +63,21 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
     Raises:
         UserError: The directory has no quantized model, or its files are corrupt or inconsistent.
     """
-    folder = find_quantized_model_dir(Path(folder))
+    model = restore_quantized_model(Path(folder))
+    keep_freed_memory()
+    return model
+
+
+def restore_quantized_model(folder: Path, *, lazy: bool = False) -> PreTrainedModel:
+    """Like `load_quantized`, without side effects. With `lazy`, the weights stay on disk."""
+    folder = find_quantized_model_dir(folder)
     metadata = read_quant_metadata(folder)
-    tensors = read_quantized_state_dict(folder, metadata)
+    tensors = read_quantized_state_dict(folder, metadata, lazy=lazy)
     for name, source in metadata["tied"].items():
         if source in tensors:
             tensors[name] = tensors[source]
-    model = _build_empty_model(folder, metadata)
+    with _skip_parameter_allocation() if lazy else contextlib.nullcontext():
+        model = _build_empty_model(folder, metadata)
     try:
         install_expert_placeholders(model, metadata)
         _install_layers(model, metadata["layers"], tensors)
@@ -92,7 +102,6 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
         )
     model.load_state_dict(float_tensors, strict=False, assign=True)
     model.train(False)
-    keep_freed_memory()
     model.save_pretrained = types.MethodType(_make_save_pretrained(metadata), model)  # type: ignore[method-assign]
     return model
 
@@ -104,7 +113,7 @@ def _install_layers(
     replacements: dict[nn.Module, nn.Module] = {}
     for name, entry in layers.items():
         owner = model.get_submodule(name.removesuffix(f".{CONV_INNER_LAYER}"))
-        layer = _make_layer(entry, name, tensors)
+        layer = make_stored_layer(entry, name, tensors)
         is_convolution = isinstance(owner, nn.Conv1d | nn.Conv2d)
         replacements[owner] = QuantizedConv.from_conv(owner, layer) if is_convolution else layer
     replace_modules(model, replacements)
@@ -187,35 +196,42 @@ def read_quant_metadata(directory: Path) -> dict[str, Any]:
     return metadata
 
 
-def read_quantized_state_dict(directory: Path, metadata: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Memory-map a quantized model's tensors and convert them to mlscale's names and shapes.
+def read_quantized_state_dict(
+    directory: Path, metadata: Mapping[str, Any], *, lazy: bool = False
+) -> dict[str, Tensor]:
+    """Return a quantized model's memory-mapped or lazy tensors, in mlscale's names and shapes.
+
+    Raises:
+        UserError: A file is missing or corrupt.
+    """
+    state_dict = read_stored_tensors(directory, lazy=lazy)
+    model_config = _read_json_object(directory / "config.json")
+    try:
+        with defer_operations():
+            if is_exported_as_opt(metadata, model_config):
+                state_dict = from_opt_state_dict(state_dict, map_gpt2_to_opt_names(model_config))
+            state_dict = from_compressed_tensors(from_stored_experts(state_dict, metadata))
+    except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
+        raise _corrupt_model_error(
+            directory, sanitize_for_display(summarize_error(error))
+        ) from None
+    return {
+        name: tensor if tensor.dim() > 1 else materialize(tensor)
+        for name, tensor in state_dict.items()
+    }
+
+
+def read_stored_tensors(directory: Path, *, lazy: bool) -> Mapping[str, Tensor]:
+    """Return a quantized model's memory-mapped or lazy tensors as they are stored.
 
     Raises:
         UserError: A file is missing or corrupt.
     """
     for stem in WEIGHT_FILE_STEMS.values():
-        weights, index = (
-            directory / f"{stem}.safetensors",
-            directory / f"{stem}.safetensors.index.json",
-        )
-        if not (index.is_file() or weights.is_file()):
-            continue
-        is_index = index.is_file()
-        state_dict = (
-            read_sharded_checkpoint(index, trust=False).state
-            if is_index
-            else read_safetensors(weights)
-        )
-        model_config = _read_json_object(directory / "config.json")
-        try:
-            if is_exported_as_opt(metadata, model_config):
-                state_dict = from_opt_state_dict(state_dict, map_gpt2_to_opt_names(model_config))
-            state_dict = from_stored_experts(state_dict, metadata)
-        except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
-            raise _corrupt_model_error(
-                directory, sanitize_for_display(summarize_error(error))
-            ) from None
-        return from_compressed_tensors(state_dict)
+        if (index := directory / f"{stem}.safetensors.index.json").is_file():
+            return read_sharded_checkpoint(index, trust=False, lazy=lazy).state
+        if (weights := directory / f"{stem}.safetensors").is_file():
+            return read_safetensors(weights, lazy=lazy)
     raise _corrupt_model_error(directory, f"{WEIGHT_FILE_STEMS['mlscale']}.safetensors is missing")
 
 
@@ -229,12 +245,16 @@ def dequantize_stored_weight(
         name: Layer name.
         tensors: State dict of the quantized model.
     """
-    weight = _make_layer(layer, name, tensors).weight
+    weight = make_stored_layer(layer, name, tensors).weight
     assert isinstance(weight, Tensor)  # noqa: S101 - every quantized layer has a weight
     return weight
 
 
-def _make_layer(layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tensor]) -> nn.Module:
+def make_stored_layer(
+    layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tensor]
+) -> nn.Module:
+    """Build a quantized layer from its entry in `mlscale_quant.json` and a state dict."""
+
     def get_tensor(part: str) -> Tensor:
         return tensors[f"{name}.{part}"]
 
@@ -253,6 +273,15 @@ def _make_layer(layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tenso
             codes, scale, get_tensor("kept"), kept_weight, bias, float(layer["threshold"])
         )
     return Int8Linear(codes, scale, bias)
+
+
+def _skip_parameter_allocation() -> contextlib.AbstractContextManager[Any]:
+    """Create parameters on the meta device, but not buffers, some of which are never stored."""
+
+    def move_to_meta(module: nn.Module, name: str, param: nn.Parameter) -> nn.Parameter:
+        return param if param.is_meta else nn.Parameter(param.to("meta"), requires_grad=False)
+
+    return nn.modules.module.register_module_parameter_registration_hook(move_to_meta)
 
 
 def _build_empty_model(directory: Path, metadata: Mapping[str, Any]) -> PreTrainedModel:

@@ -33,6 +33,7 @@ from mlscale.quant.runtime.compressed import (
     build_quantization_config,
     to_compressed_tensors,
 )
+from mlscale.quant.runtime.convert import is_lossless_in
 from mlscale.quant.runtime.experts import (
     ExpertsLayout,
     describe_unfused_experts,
@@ -49,6 +50,8 @@ from mlscale.quant.runtime.gpt2 import (
 )
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.standalone import QuantisedModel
+from mlscale.quant.streaming.files import write_safetensors
+from mlscale.quant.streaming.tensor import defer_operations, to_lazy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -118,9 +121,10 @@ def save_quantized(
     model_config["architectures"] = [type(model).__name__]
     layouts = find_expert_layouts(model) if export_format == COMPRESSED_TENSORS else {}
     if export_format == COMPRESSED_TENSORS:
-        tensors, model_config = _convert_to_compressed_format(
-            model, layers, layouts, tensors, model_config
-        )
+        with defer_operations():
+            tensors, model_config = _convert_to_compressed_format(
+                model, layers, layouts, tensors, model_config
+            )
     else:
         loader = f"{REMOTE_CODE_MODULE}.{QuantisedModel.__name__}"
         model_config["auto_map"] = dict.fromkeys(find_auto_classes(type(model).__name__), loader)
@@ -134,7 +138,7 @@ def save_quantized(
         "class": type(model).__name__,
         "has_pooler": getattr(model, "pooler", None) is not None,
         **metadata,
-        "layers": {name: _get_layer_metadata(module) for name, module in layers.items()},
+        "layers": {name: get_layer_metadata(module) for name, module in layers.items()},
         "tied": tied,
         "experts": describe_unfused_experts(model),
         "stored_experts": layouts,
@@ -244,7 +248,7 @@ def _iter_quantized_layers(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
             yield name, module
 
 
-def _get_layer_metadata(module: Any) -> dict[str, Any]:
+def get_layer_metadata(module: Any) -> dict[str, Any]:
     """Return a quantized layer's entry in the metadata file: its kind, shape and options."""
     metadata: dict[str, Any] = {
         "kind": LAYER_KIND_NAMES[type(module)],
@@ -308,48 +312,14 @@ def _split_into_shards(tensors: Mapping[str, Tensor], shard_bytes: int) -> list[
 
 
 def _write_shard(path: Path, tensors: Mapping[str, Tensor]) -> None:
-    from safetensors import SafetensorError
-    from safetensors.torch import save_file
-
-    temporary = path.with_name(f".{path.name}.tmp")
-    compact = {
-        # Transformers dequantizes in the dtype in which the scales are stored
-        name: _copy_contiguous(tensor)
-        if name.endswith(".weight_scale")
-        else _downcast_if_lossless(tensor)
-        for name, tensor in tensors.items()
-    }
-    with translate_write_errors(path):
-        try:
-            temporary.touch()
-            mode = temporary.stat().st_mode  # safetensors would make it unreadable to other users
-            save_file(compact, temporary, metadata={"format": "pt"})  # required by transformers
-            temporary.chmod(mode)
-            temporary.replace(path)
-        except SafetensorError as error:
-            temporary.unlink(missing_ok=True)
-            raise _to_os_error(error) from None
-        except BaseException:
-            temporary.unlink(missing_ok=True)
-            raise
-
-
-def _to_os_error(error: Exception) -> OSError:
-    """Recover the `OSError` from the message of a safetensors error."""
-    match = re.search(r"(\w[^:(]*) \(os error (\d+)\)", str(error))
-    return OSError(int(match[2]), match[1]) if match else OSError(str(error))
+    compact = {name: _downcast_if_lossless(tensor) for name, tensor in tensors.items()}
+    write_safetensors(path, compact, {"format": "pt"})  # Transformers requires this metadata
 
 
 def _downcast_if_lossless(tensor: Tensor) -> Tensor:
-    """Return a contiguous copy of a tensor, in bfloat16 or float16 if that is lossless."""
-    tensor = tensor.detach()
+    """Return a tensor in bfloat16 or float16 if that is lossless. It is converted on writing."""
     if tensor.dtype == torch.float32:
         for dtype in (torch.bfloat16, torch.float16):
-            downcast = tensor.to(dtype)
-            if torch.equal(downcast.float(), tensor):
-                return downcast.contiguous()
-    return _copy_contiguous(tensor)
-
-
-def _copy_contiguous(tensor: Tensor) -> Tensor:
-    return tensor.detach().clone(memory_format=torch.contiguous_format)
+            if is_lossless_in(tensor, dtype):
+                return to_lazy(tensor).to(dtype)
+    return tensor

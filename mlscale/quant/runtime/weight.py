@@ -1,7 +1,8 @@
 """Base module that stores an int8 weight and prepacks it for the fastest CPU backend.
 
 The weight is packed on the first CPU matmul, and the packed form replaces the plain tensor. It is
-unpacked when the module is saved, loaded, copied or moved, and packed again on the next matmul.
+unpacked when the module is saved, loaded, copied or moved, and packed again on the next matmul. A
+lazy weight is never packed.
 
 Shape letters: T tokens; I input and O output features; K selected input features.
 """
@@ -21,6 +22,7 @@ from mlscale.quant.runtime.kernels import (
     quantize_per_token,
 )
 from mlscale.quant.runtime.packing import PackedWeight, gather_packed_columns, select_cpu_backend
+from mlscale.quant.streaming.tensor import LazyTensor, materialize
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,14 +42,15 @@ class Int8WeightModule(nn.Module):
     def __init__(self, codes: Tensor, scale: Tensor) -> None:
         super().__init__()
         self.out_features, self.in_features = codes.shape
-        self.register_buffer("codes", pad_row_stride(codes))
+        is_lazy = isinstance(codes, LazyTensor)
+        self.register_buffer("codes", codes if is_lazy else pad_row_stride(codes))
         self.register_buffer("scale", scale)
         self._packed: PackedWeight | None = None
 
     def get_int8_weight(self) -> Tensor:
         """Return the int8 weight (O, I) as a plain tensor, unpacking it if necessary."""
         weight = self._get_stored_weight()
-        return weight if isinstance(weight, Tensor) else weight.unpack()
+        return materialize(weight) if isinstance(weight, Tensor) else weight.unpack()
 
     def matmul(self, x_TI: Tensor, bias_O: Tensor | None) -> Tensor:
         """Quantize float32 inputs (T, I) per token, multiply by the weight and add the bias."""
@@ -70,6 +73,8 @@ class Int8WeightModule(nn.Module):
     def _prepare_weight(self, other: Tensor) -> Tensor | PackedWeight:
         """Return the weight for a matmul on the device of `other`, prepacked if that is faster."""
         weight = self._get_stored_weight()
+        if isinstance(weight, LazyTensor):
+            return materialize(weight)
         if not isinstance(weight, Tensor):
             return weight
         backend = select_cpu_backend() if other.device.type == "cpu" and weight.numel() else None

@@ -50,7 +50,7 @@ def quantize_gptq(w_OI: Tensor, hessian_II: Tensor, group: int, bits: int = 4) -
         raise HessianError("the Hessian is NaN or infinite in float32")
     rtn = quantize_groups(w_OI, group, bits)
     order_I = hessian_II.diagonal().argsort(descending=True, stable=True)
-    inverse_II = _compute_inverse_cholesky(hessian_II[order_I][:, order_I])
+    inverse_II = _compute_inverse_cholesky(hessian_II[order_I[:, None], order_I]).to(w_OI.device)
     # Transpose so that each input feature is contiguous in memory
     scale_IO = rtn.scale.T[order_I // group].contiguous()
     remaining_IO = w_OI.T[order_I].contiguous()
@@ -79,6 +79,8 @@ def _compute_inverse_cholesky(hessian_II: Tensor) -> Tensor:
     Row i gives the propagation of feature i's error to later features. Features that were always
     zero are decoupled from the others.
     """
+    if hessian_II.device.type == "mps":  # MPS has no kernel for cholesky_inverse
+        hessian_II = hessian_II.cpu()
     diagonal_I = hessian_II.diagonal()
     diagonal_I[diagonal_I == 0] = 1
     damping = HESSIAN_DAMPING * diagonal_I.mean()

@@ -16,7 +16,7 @@ from torch import Tensor
 from mlscale.core.errors import WorkFailed
 from mlscale.core.files import translate_write_errors
 from mlscale.quant.streaming.chunked import split_rows
-from mlscale.quant.streaming.sources import FileSource
+from mlscale.quant.streaming.sources import FileSource, compute_span
 from mlscale.quant.streaming.tensor import LazyStorage, LazyTensor, materialize, to_lazy
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ def attach_torch_file(state: Mapping[str, Tensor], path: Path) -> dict[str, Tens
         None if this version of PyTorch does not record the file offset of each tensor.
     """
     reader = WeightsReader(path)
-    storages: dict[tuple[int, torch.dtype], LazyStorage] = {}
+    storages: dict[tuple[FileSource, int], LazyStorage] = {}
     tensors: dict[str, Tensor] = {}
     for name, tensor in state.items():
         if not _is_dense(tensor):
@@ -176,9 +176,17 @@ def attach_torch_file(state: Mapping[str, Tensor], path: Path) -> dict[str, Tens
         offset = getattr(tensor.untyped_storage(), "_checkpoint_offset", None)
         if offset is None or offset + tensor.untyped_storage().nbytes() > reader.size:
             return None
-        numel = tensor.untyped_storage().nbytes() // tensor.element_size()
-        storage = LazyStorage(FileSource(reader, offset, tensor.dtype), numel)
-        tensors[name] = LazyTensor(storages.setdefault((offset, tensor.dtype), storage), tensor)
+        if not tensor.numel():
+            tensors[name] = torch.empty(tensor.shape, dtype=tensor.dtype)
+            continue
+        # Tensors may be views of one flat buffer, as in FSDP. Each gets only its own range.
+        numel, start = compute_span(tensor.shape, tensor.stride()), int(tensor.storage_offset())
+        if (start + numel) * tensor.element_size() > tensor.untyped_storage().nbytes():
+            return None
+        source = FileSource(reader, offset + start * tensor.element_size(), tensor.dtype)
+        storage = storages.setdefault((source, numel), LazyStorage(source, numel))
+        layout = torch.empty_strided(tensor.shape, tensor.stride(), device="meta")
+        tensors[name] = LazyTensor(storage, layout)
     return tensors
 
 

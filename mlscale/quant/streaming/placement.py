@@ -96,11 +96,6 @@ class Placement:
         self._check_fits(ModelSize.from_model(model), workload)
         move_model(model, self.device)
 
-    def get_spare_bytes(self, model: nn.Module, workload: Workload) -> int:
-        """Return the memory on the device that the workload leaves unused."""
-        working = ModelSize.from_model(model).estimate_working_bytes(workload)
-        return max(0, self._get_free_bytes(self.device) - working)
-
     def warn_if_over_budget(self) -> None:
         """Report it if the process exceeded `--max-memory`, which is planned from estimates."""
         peak = get_peak_resident_memory()

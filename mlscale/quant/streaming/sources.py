@@ -19,6 +19,11 @@ CPU_CONVERSION_CHUNK_NUMEL = 1 << 20
 GPU_CONVERSION_CHUNK_NUMEL = 1 << 25
 
 
+def compute_span(shape: Sequence[int], strides: Sequence[int]) -> int:
+    """Return the number of values from the first to the last element of a non-empty view."""
+    return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
+
+
 class TensorSource(Protocol):
     """A flat array whose values are produced on demand."""
 

@@ -29,6 +29,7 @@ from mlscale.quant.streaming.sources import (
     ConvertedSource,
     MemorySource,
     TensorSource,
+    compute_span,
 )
 
 if TYPE_CHECKING:
@@ -71,8 +72,7 @@ class _Snapshot:
     def read(self, device: torch.device = CPU) -> Tensor:
         if not math.prod(self.shape):
             return torch.empty(self.shape, dtype=self.source.dtype, device=device)
-        sides = zip(self.shape, self.strides, strict=True)
-        span = 1 + sum((size - 1) * stride for size, stride in sides)
+        span = compute_span(self.shape, self.strides)
         values = self.source.read(self.offset, self.offset + span, device)
         return values.as_strided(self.shape, self.strides)
 

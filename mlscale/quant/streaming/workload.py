@@ -5,6 +5,8 @@ The estimates are upper bounds, checked against the measurements of `benchmarks/
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -19,12 +21,14 @@ if TYPE_CHECKING:
 FLOAT32_BYTES = 4
 NUM_WEIGHT_COPIES = 6
 """Float32 tensors of a layer's size that exist at once, e.g. its scaled and rounded weight."""
-NUM_HESSIAN_COPIES = 4
+NUM_HESSIAN_COPIES = 5
 """Matrices of a Hessian's size that GPTQ holds while it inverts one."""
 NUM_ACTIVATION_COPIES = 4
 """Tensors of the size of a layer's inputs and outputs that exist at once."""
 NUM_LOGIT_COPIES = 2
 NUM_GRADIENT_LOGIT_COPIES = 6
+MAX_PART_BYTES = 10**9
+"""Limit on the Hessians and quantized layers of a block that are held at once."""
 EXPORT_WEIGHT_FACTOR = 1.75
 """A quantized model and its reloaded export, relative to the size of the float32 weights."""
 
@@ -72,6 +76,8 @@ class ModelSize:
         widest_layer: Input plus output features of the widest linear layer.
         hidden_size: Median number of input features of the linear layers.
         total_features: Input plus output features of all linear layers.
+        block_weights: Weights of the linear layers of the largest block.
+        block_hessians: Values in the Hessians of the largest block, if none were shared.
         vocab_size: Output features of the LM head; 0 without one.
         largest_table: Weights of the largest embedding or head that are read at once.
     """
@@ -82,6 +88,8 @@ class ModelSize:
     widest_layer: int
     hidden_size: int
     total_features: int
+    block_weights: int
+    block_hessians: int
     vocab_size: int
     largest_table: int
 
@@ -94,6 +102,12 @@ class ModelSize:
         """
         coverage = find_linears(model)
         shapes = [linear.weight.shape for linear in coverage.linears]
+        weights_by_block: Counter[str] = Counter()
+        hessians_by_block: Counter[str] = Counter()
+        for linear, (num_out, num_in) in zip(coverage.linears, shapes, strict=True):
+            block = re.sub(r"(\.\d+)\..*", r"\1", linear.name)
+            weights_by_block[block] += num_out * num_in
+            hessians_by_block[block] += num_in**2
         heads = [model.get_submodule(name).out_features for name in coverage.heads]
         tables = [weight.num_weights for weight in coverage.excluded]
         return cls(
@@ -103,6 +117,8 @@ class ModelSize:
             widest_layer=max(map(sum, shapes)),
             hidden_size=sorted(num_in for _, num_in in shapes)[len(shapes) // 2],
             total_features=sum(map(sum, shapes)),
+            block_weights=max(weights_by_block.values()),
+            block_hessians=max(hessians_by_block.values()),
             vocab_size=max(heads, default=0),
             largest_table=min(MAX_UNCHUNKED_NUMEL, max(tables, default=0)),
         )
@@ -110,8 +126,10 @@ class ModelSize:
     def estimate_working_bytes(self, workload: Workload) -> int:
         """Estimate the peak memory for activations and for the layer being processed."""
         layer = max(NUM_WEIGHT_COPIES * self.largest_layer, self.largest_table)
+        part_bytes = self.block_weights if workload.exports else 0
         if workload.uses_hessians:
             layer += NUM_HESSIAN_COPIES * self.widest_input**2
+            part_bytes += FLOAT32_BYTES * self.block_hessians
         activations = workload.batch_tokens * NUM_ACTIVATION_COPIES * self.widest_layer
         logit_tokens = NUM_LOGIT_COPIES * workload.batch_tokens
         if workload.uses_gradients:
@@ -119,7 +137,9 @@ class ModelSize:
             logit_tokens = max(logit_tokens, NUM_GRADIENT_LOGIT_COPIES * gradient_tokens)
         logits = (logit_tokens + workload.cached_logit_tokens) * self.vocab_size
         cached = workload.cached_tokens * self.hidden_size
-        return FLOAT32_BYTES * (layer + activations + logits + cached)
+        return FLOAT32_BYTES * (layer + activations + logits + cached) + min(
+            MAX_PART_BYTES, part_bytes
+        )
 
     def estimate_resident_bytes(self, workload: Workload) -> int:
         """Estimate the additional memory if the weights and saved activations are not on disk."""

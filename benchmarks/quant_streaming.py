@@ -1,0 +1,210 @@
+"""Measure the peak memory and time of `quant probe` and `quant quantize` with streamed weights.
+
+    python benchmarks/quant_streaming.py large --dir DIR --blocks 8,32
+    python benchmarks/quant_streaming.py overhead --dir DIR
+
+`large` writes Llama-2-7B-shaped bfloat16 checkpoints with random weights, one shard per block, and
+plants outlier channels in their norm gains. 32 blocks take 13.5 GB, and quantizing them another
+13.5 GB. It then runs both commands with `--max-memory 6GB`, and checks that the probe finds exactly
+the planted channels.
+
+`overhead` runs both commands on pretrained models, alternately in memory and streamed, and compares
+their time and results. Every measurement covers the whole process.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+HIDDEN_SIZE, INTERMEDIATE_SIZE, VOCAB_SIZE, NUM_HEADS = 4096, 11008, 32000, 32
+PLANTED_CHANNELS = (77, 1500, 3333)
+PLANTED_GAIN = 40.0
+WEIGHT_STD = 0.02
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The wall time, peak resident memory and JSON result of one command."""
+
+    seconds: float
+    peak_gb: float
+    result: dict[str, Any]
+
+
+def run_mlscale(arguments: list[str], out: Path) -> Measurement:
+    """Run a command in a new process and a new run directory."""
+    shutil.rmtree(out, ignore_errors=True)
+    command = [sys.executable, "-m", "mlscale", "quant", *arguments, "--out", str(out), "--json"]
+    start = time.perf_counter()
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        stdout = process.stdout.read()
+        _, status, usage = os.wait4(process.pid, 0)
+    if status:
+        sys.exit(f"failed: {' '.join(command)}")
+    return Measurement(
+        time.perf_counter() - start, usage.ru_maxrss * 1024 / 1e9, json.loads(stdout)
+    )
+
+
+def write_checkpoints(directory: Path, block_counts: list[int]) -> None:
+    """Write one checkpoint per block count. They share their shards through hard links."""
+    import numpy as np
+    import torch
+    from safetensors.torch import save_file
+    from transformers import LlamaConfig
+
+    def sample(*shape: int) -> torch.Tensor:
+        return (WEIGHT_STD * torch.randn(shape)).bfloat16()
+
+    def make_block(index: int) -> dict[str, torch.Tensor]:
+        gain = torch.ones(HIDDEN_SIZE, dtype=torch.bfloat16)
+        gain[list(PLANTED_CHANNELS)] = PLANTED_GAIN
+        tensors = {f"self_attn.{name}_proj": sample(HIDDEN_SIZE, HIDDEN_SIZE) for name in "qkvo"}
+        tensors |= {
+            "mlp.gate_proj": sample(INTERMEDIATE_SIZE, HIDDEN_SIZE),
+            "mlp.up_proj": sample(INTERMEDIATE_SIZE, HIDDEN_SIZE),
+            "mlp.down_proj": sample(HIDDEN_SIZE, INTERMEDIATE_SIZE),
+            "input_layernorm": gain,
+            "post_attention_layernorm": gain.clone(),
+        }
+        return {f"model.layers.{index}.{name}.weight": value for name, value in tensors.items()}
+
+    def make_rest() -> dict[str, torch.Tensor]:
+        return {
+            "model.embed_tokens.weight": sample(VOCAB_SIZE, HIDDEN_SIZE),
+            "model.norm.weight": torch.ones(HIDDEN_SIZE, dtype=torch.bfloat16),
+            "lm_head.weight": sample(VOCAB_SIZE, HIDDEN_SIZE),
+        }
+
+    torch.manual_seed(0)
+    weight_maps: dict[int, dict[str, str]] = {count: {} for count in block_counts}
+    for index in range(-1, max(block_counts)):
+        tensors = make_block(index) if index >= 0 else make_rest()
+        shard = directory / f"model-{index + 1:05}.safetensors"
+        save_file(tensors, shard, metadata={"format": "pt"})
+        for count in (count for count in block_counts if index < count):
+            (directory / f"llama-{count}").mkdir(exist_ok=True)
+            (directory / f"llama-{count}" / shard.name).hardlink_to(shard)
+            weight_maps[count] |= dict.fromkeys(tensors, shard.name)
+        shard.unlink()
+    np.save(directory / "ids.npy", np.random.default_rng(0).integers(0, VOCAB_SIZE, 100_000))
+    for count, weight_map in weight_maps.items():
+        LlamaConfig(
+            vocab_size=VOCAB_SIZE,
+            hidden_size=HIDDEN_SIZE,
+            intermediate_size=INTERMEDIATE_SIZE,
+            num_attention_heads=NUM_HEADS,
+            num_hidden_layers=count,
+            architectures=["LlamaForCausalLM"],
+            dtype="bfloat16",
+        ).save_pretrained(directory / f"llama-{count}")
+        index_path = directory / f"llama-{count}" / "model.safetensors.index.json"
+        index_path.write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
+
+
+def measure_large(args: argparse.Namespace) -> None:
+    """Print the time and peak memory of each command for each number of blocks."""
+    counts = args.blocks.split(",")
+    missing = [count for count in counts if not (args.dir / f"llama-{count}/config.json").exists()]
+    if missing:
+        # A separate process, because a child inherits its parent's peak memory
+        command = [__file__, "write", "--dir", str(args.dir), "--blocks", ",".join(missing)]
+        subprocess.run([sys.executable, *command], check=True)
+    for count in counts:
+        common = ["--ckpt", str(args.dir / f"llama-{count}"), "--text", str(args.dir / "ids.npy")]
+        common += ["--max-memory", "6GB", "--seq-len", str(args.seq_len), "--device", "cpu"]
+        probe = run_mlscale(
+            ["probe", *common, "--num-sequences", str(args.sequences)], args.dir / "probe"
+        )
+        rule = next(row for row in probe.result["tables"]["outliers"] if row["rule"] == "6.0")
+        channels = tuple(sorted(row["feature"] for row in rule["pooled"]))
+        print(
+            f"{count} blocks, probe: {probe.seconds:.0f} s, {probe.peak_gb:.2f} GB, outlier "
+            f"channels {channels} ({'' if channels == PLANTED_CHANNELS else 'NOT '}as planted)",
+            flush=True,
+        )
+        quantize = run_mlscale(
+            ["quantize", *common, "--num-eval-sequences", str(args.sequences)], args.dir / "w8a8"
+        )
+        rows = quantize.result["tables"]["verification"]["loaders"]
+        print(
+            f"{count} blocks, quantize: {quantize.seconds:.0f} s, {quantize.peak_gb:.2f} GB, "
+            f"verified with {[row['loader'] for row in rows if row['status'] == 'passed']}",
+            flush=True,
+        )
+        shutil.rmtree(args.dir / "w8a8" / "model")
+
+
+def compare_results(first: Measurement, second: Measurement, outs: list[Path]) -> str:
+    """Describe how much the metrics, the ranking and the exported weights of two runs differ."""
+    metrics = [run.result["metrics"] for run in (first, second)]
+    pairs = [(metrics[0][name]["value"], metrics[1][name]["value"]) for name in metrics[0]]
+    error = max(abs(a - b) / abs(a) for a, b in pairs if a)
+    names = [
+        [(row["name"], row.get("rank")) for row in run.result["tables"]["layers"]]
+        for run in (first, second)
+    ]
+    files = [
+        [path.read_bytes() for path in sorted(out.glob("model/*.safetensors"))] for out in outs
+    ]
+    weights = f", same weights: {files[0] == files[1]}" if files[0] else ""
+    return f"metrics differ by {error:.1g}, same ranking: {names[0] == names[1]}{weights}"
+
+
+def measure_overhead(args: argparse.Namespace) -> None:
+    """Print the ratio of streamed to in-memory time for each model and command."""
+    outs = [args.dir / mode for mode in ("never", "always")]
+    for out in outs:
+        out.with_suffix(".json").write_text(json.dumps({"streaming": out.name}))
+    for model in args.models.split(","):
+        for command in args.commands.split(","):
+            arguments = [*command.split(), "--ckpt", model, "--device", "cpu", "--quiet"]
+            rounds = [
+                [
+                    run_mlscale([*arguments, "--config", str(out.with_suffix(".json"))], out)
+                    for out in outs
+                ]
+                for _ in range(args.rounds)
+            ]
+            ratios = [streamed.seconds / loaded.seconds for loaded, streamed in rounds]
+            loaded, streamed = rounds[-1]
+            print(
+                f"{model} {command}: {statistics.median(ratios):.2f} times as long "
+                f"({min(ratios):.2f} to {max(ratios):.2f}); last round {loaded.seconds:.0f} s and "
+                f"{loaded.peak_gb:.2f} GB in memory, {streamed.seconds:.0f} s and "
+                f"{streamed.peak_gb:.2f} GB streamed; {compare_results(loaded, streamed, outs)}",
+                flush=True,
+            )
+
+
+def main() -> None:
+    """Run the selected benchmark."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("mode", choices=("large", "overhead", "write"))
+    parser.add_argument("--dir", type=Path, required=True, help="Directory for models and runs")
+    parser.add_argument("--blocks", default="8,32")
+    parser.add_argument("--sequences", type=int, default=4)
+    parser.add_argument("--seq-len", type=int, default=256)
+    parser.add_argument("--models", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--commands", default="probe,quantize")
+    parser.add_argument("--rounds", type=int, default=3)
+    args = parser.parse_args()
+    args.dir.mkdir(parents=True, exist_ok=True)
+    if args.mode == "write":
+        write_checkpoints(args.dir, [int(count) for count in args.blocks.split(",")])
+    else:
+        (measure_large if args.mode == "large" else measure_overhead)(args)
+
+
+if __name__ == "__main__":
+    main()

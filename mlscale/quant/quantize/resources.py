@@ -1,0 +1,98 @@
+"""The memory and disk space that `mlscale quant quantize` needs."""
+
+from __future__ import annotations
+
+import shutil
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import UserError
+from mlscale.quant.linears import find_linears
+from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.quantize.formats import FOUR_BIT_SCHEMES
+from mlscale.quant.quantize.mixed_precision import INT4_SCHEME, INT8_SCHEME, compute_layer_bytes
+from mlscale.quant.quantize.task import EVAL_BATCH_TOKENS
+from mlscale.quant.runtime.restore import MODEL_SUBDIR
+from mlscale.quant.streaming.workload import Workload, count_batch_tokens
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from torch import nn
+
+    from mlscale.quant.calibration.examples import CalibrationData
+    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.task import EvalTask
+
+HALF_PRECISION_BYTES = 2
+NUM_CACHED_BLOCKS = 2
+"""GPTQ briefly holds the outputs of two blocks."""
+
+
+def describe_workload(
+    config: QuantizeConfig,
+    task: EvalTask | None,
+    data: tuple[CalibrationData, CalibrationData] | None = None,
+) -> Workload:
+    """Describe the work on the evaluation and calibration data, or on the largest data allowed."""
+    batch_tokens = max(config.batch_tokens, config.length)
+    eval_tokens = max(1, config.check_sequences) * config.length
+    calibration_tokens = config.sequences * config.length
+    if data is not None:
+        evaluation, calibration = data
+        batch_tokens = max(count_batch_tokens(examples, config.batch_tokens) for examples in data)
+        eval_tokens = evaluation.num_positions or count_batch_tokens(calibration, 1)
+        calibration_tokens = calibration.num_positions
+    if task is not None:
+        batch_tokens = max(batch_tokens, count_batch_tokens(task.examples, EVAL_BATCH_TOKENS))
+    uses_hessians = config.scheme == "gptq" or config.has_target
+    return Workload(
+        batch_tokens=batch_tokens,
+        cached_tokens=NUM_CACHED_BLOCKS * calibration_tokens if uses_hessians else 0,
+        cached_logit_tokens=eval_tokens,
+        uses_gradients=config.has_target,
+        uses_hessians=uses_hessians,
+        exports=True,
+    )
+
+
+def check_disk_space(
+    config: QuantizeConfig,
+    model: nn.Module,
+    run_path: Path,
+    reusable_bytes: int,
+) -> None:
+    """Check that the finished blocks and the export, which exist together, fit on the disk.
+
+    Args:
+        config: Quantization config. With a target, the smallest possible model is assumed.
+        model: The unquantized model.
+        run_path: The run directory. Its earlier export will be deleted first.
+        reusable_bytes: Size of the blocks of an interrupted run.
+
+    Raises:
+        UserError: There is not enough free space.
+    """
+    layers = find_linears(model).linears
+    is_four_bit = config.has_target or config.scheme in FOUR_BIT_SCHEMES
+    scheme = INT4_SCHEME if is_four_bit else INT8_SCHEME
+    block_bytes = sum(compute_layer_bytes(layer, scheme) for layer in layers)
+    num_others = sum(param.numel() for param in model.parameters()) - sum(
+        layer.num_weights for layer in layers
+    )
+    export_bytes = block_bytes + HALF_PRECISION_BYTES * num_others
+    if config.format == "gguf":
+        block_bytes = 0
+    earlier_export = [
+        path
+        for suffix in ("safetensors", "gguf")
+        for path in run_path.glob(f"{MODEL_SUBDIR}/*.{suffix}")
+    ]
+    earlier_bytes = sum(path.stat().st_size for path in earlier_export if path.is_file())
+    needed = block_bytes + max(0, export_bytes - earlier_bytes) - reusable_bytes
+    free = shutil.disk_usage(run_path).free
+    if needed > free:
+        raise UserError(
+            f"not enough disk space in {run_path}: quantization needs about "
+            f"{format_bytes(needed)}, but only {format_bytes(free)} is free",
+            "free some disk space, or choose another directory with --out DIR",
+        )
