@@ -290,4 +290,6 @@ class DeviceArguments(TorchFunctionMode):
         result = _call_with_autocast(func, args, kwargs, target or source, target)
         if name == "__deepcopy__":
             get_storage(result).label = source
+        if name == "_make_wrapper_subclass" and target:
+            get_storage(result).label = target
         return result

@@ -176,6 +176,16 @@ class QuantizeConfig(ModelExecutionConfig):
                 f"--scheme {self.scheme} cannot be combined with --target-mb or --target-kl",
                 "a target selects the scheme for each layer; remove --scheme or the target",
             )
+        if self.format == "gguf" and self.has_target:
+            raise UserError(
+                "--format gguf does not support --target-mb or --target-kl",
+                "remove the target, or use --format compressed-tensors",
+            )
+        if self.format == "gguf" and self.scheme not in ("w8a8", "w4-group"):
+            raise UserError(
+                f"GGUF export does not support --scheme {self.scheme}",
+                "use --scheme w8a8 or w4-group",
+            )
         if self.target_kl and not self.check_sequences:
             raise UserError(
                 "--target-kl needs held-out sequences to measure the KL divergence",

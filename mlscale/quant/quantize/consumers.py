@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 import transformers
 from torch import nn
+from torch.overrides import TorchFunctionMode
 from transformers import dynamic_module_utils
 from transformers.utils.import_utils import is_compressed_tensors_available
 
@@ -30,7 +32,8 @@ from mlscale.quant.runtime.restore import (
 )
 from mlscale.quant.runtime.save import find_auto_classes
 from mlscale.quant.streaming.placement import has_lazy_tensors
-from mlscale.quant.streaming.tensor import defer_operations
+from mlscale.quant.streaming.sources import ZeroSource
+from mlscale.quant.streaming.tensor import LazyTensor, defer_operations
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -151,10 +154,27 @@ def _load_compressed(directory: Path) -> nn.Module:
     return model
 
 
+class _LazyExpertBuffers(TorchFunctionMode):
+    """Makes the 3-D buffers lazy into which Transformers copies the dequantized experts."""
+
+    def __torch_function__(
+        self,
+        func: Any,
+        types: Any,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        """Run a PyTorch call, replacing the result of `torch.empty` if it is such a buffer."""
+        result = func(*args, **(kwargs or {}))
+        if func is torch.empty and result.dim() == 3 and result.is_cpu:
+            return LazyTensor.from_source(ZeroSource(result.dtype), result.shape)
+        return result
+
+
 def _stream_compressed(directory: Path) -> nn.Module:
     """Load an export with Transformers from lazy tensors, which decompress on every use."""
     config = transformers.AutoConfig.from_pretrained(directory, trust_remote_code=False)
-    with defer_operations():
+    with defer_operations(), _LazyExpertBuffers():
         model: Any = getattr(transformers, config.architectures[0]).from_pretrained(
             None, config=config, state_dict=read_stored_tensors(directory, lazy=True)
         )

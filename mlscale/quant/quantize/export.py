@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.results import QuantizationSummary
-    from mlscale.quant.quantize.rows import LoaderVerificationRow, VerificationTable
+    from mlscale.quant.quantize.rows import VerificationTable
 
 EXPORT_STAGING_DIR = ".unverified"
 """A process that is killed during export leaves this directory behind instead of `model`."""
@@ -70,7 +70,7 @@ def export_model(
     shutil.rmtree(staging, ignore_errors=True)
     _remove_earlier_export(directory)
     try:
-        _write_export(staging, config, checkpoint, summary)
+        _write_export(staging, config, checkpoint, summary, run)
         try:
             verification = _verify_staged_export(
                 staging, run, checkpoint, summary, inputs, on_progress
@@ -85,12 +85,24 @@ def export_model(
 
 
 def _write_export(
-    directory: Path, config: QuantizeConfig, checkpoint: Checkpoint, summary: QuantizationSummary
+    directory: Path,
+    config: QuantizeConfig,
+    checkpoint: Checkpoint,
+    summary: QuantizationSummary,
+    run: Run,
 ) -> None:
     model, tokenizer = checkpoint.model, checkpoint.tokenizer
     if summary.export_format == "gguf":
         quantized = [layer.name for layer in summary.replaced]
-        write_gguf(directory, model, tokenizer, config.scheme, quantized, name=str(config.ckpt))
+        write_gguf(
+            directory,
+            model,
+            tokenizer,
+            config.scheme,
+            quantized,
+            name=str(config.ckpt),
+            on_progress=run.reporter.progress,
+        )
         return
     description = {
         "scheme": get_scheme_name(config),
@@ -126,14 +138,14 @@ def _verify_staged_export(
     model = checkpoint.model
     assert model is not None  # noqa: S101 - it was quantized
     if summary.export_format == "gguf":
-        gguf = verify_gguf(directory, model, checkpoint.tokenizer)
+        gguf = verify_gguf(directory, model, checkpoint.tokenizer, run.reporter.progress)
         for note in gguf.notes:
             run.note(note)
-        rows: list[LoaderVerificationRow] = [
-            {"loader": name, "status": "passed", "output_error": None, "reason": None}
-            for name in gguf.loaders
-        ]
-        return {"status": "passed" if rows else "skipped", "loaders": rows, "gguf": gguf.to_json()}
+        return {
+            "status": "passed" if gguf.loaders else "skipped",
+            "loaders": gguf.to_rows(),
+            "gguf": gguf.to_json(),
+        }
     rows = verify_export(directory, model, summary.export_format, inputs, on_progress)
     for row in rows:
         if row["reason"]:

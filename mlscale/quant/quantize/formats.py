@@ -156,8 +156,6 @@ def check_export_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run
     """
     if config.format != "gguf":
         return
-    if config.has_target:
-        raise UserError("--format gguf does not support --target-mb or --target-kl")
     for note in check_gguf_support(checkpoint.model, config.scheme, checkpoint.tokenizer):
         run.note(note)
 

@@ -151,7 +151,7 @@ def apply_plan(
     kept = list(plan.kept)
     if plan.export.export_format == "gguf":
         round_unquantized_weights(prober.model)  # GGUF blocks are computed from the rounded weights
-        records, excluded = fake_quantize_gguf_weights(plan.layers, config.scheme)
+        records, excluded = fake_quantize_gguf_weights(plan.layers, config.scheme, progress)
         quantized = QuantizedLayers(records)
         kept += excluded
     else:

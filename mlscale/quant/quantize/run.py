@@ -20,6 +20,7 @@ from mlscale.quant.quantize.export import export_model
 from mlscale.quant.quantize.formats import (
     check_export_format,
 )
+from mlscale.quant.quantize.gguf import check_gguf_installed
 from mlscale.quant.quantize.layers import CALIBRATED_SCHEMES
 from mlscale.quant.quantize.plan import apply_plan, plan_quantization
 from mlscale.quant.quantize.resources import check_disk_space, describe_workload
@@ -36,6 +37,8 @@ from mlscale.quant.streaming.placement import Placement, move_model
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from torch import nn
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
@@ -58,25 +61,19 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     """
     # Load the checkpoint and the data
     placement = Placement(config, run)
-    checkpoint = read_checkpoint(config, run, max_eager_bytes=placement.max_eager_bytes)
-    if checkpoint.model is None:
-        raise UserError(
-            f"cannot quantize {config.ckpt} because its model could not be built: "
-            f"{checkpoint.why_no_model}"
-        )
-    check_export_format(config, checkpoint, run)
+    checkpoint, model = _load_model(config, run, placement)
     task = read_eval_task(config.task, checkpoint, config.length) if config.task else None
-    placement.load_if_fits(checkpoint.model, describe_workload(config, task))
+    placement.load_if_fits(model, describe_workload(config, task))
     eval_examples, calibration = _load_examples(config, checkpoint, run)
     workload = describe_workload(config, task, (eval_examples, calibration))
-    placement.move_to_device(checkpoint.model, workload)
+    placement.move_to_device(model, workload)
     store = _open_block_store(config, checkpoint, calibration, run, is_lazy=placement.is_streaming)
     progress = ProgressCounter(run)
-    num_bytes_before = compute_model_bytes(checkpoint.model)
+    num_bytes_before = compute_model_bytes(model)
     num_input_bytes = measure_input_bytes(checkpoint)
-    unfused = unfuse_experts(checkpoint.model)
+    unfused = unfuse_experts(model)
     prober = Prober(
-        checkpoint.model,
+        model,
         calibration,
         batch_tokens=config.batch_tokens,
         on_progress=progress,
@@ -105,7 +102,7 @@ def run(config: QuantizeConfig, run: Run) -> Result:
 
     # Save the model, reload it as its consumers will, and compare
     del reference_outputs
-    move_model(checkpoint.model, "cpu")
+    move_model(model, "cpu")
     return_freed_memory()
     inputs = to_truncated_batch(sample.inputs[0], MAX_VERIFICATION_TOKENS)
     verification = export_model(config, run, checkpoint, summary, inputs, progress)
@@ -125,6 +122,22 @@ def run(config: QuantizeConfig, run: Run) -> Result:
         degradation=degradation,
         verification=verification,
     )
+
+
+def _load_model(
+    config: QuantizeConfig, run: Run, placement: Placement
+) -> tuple[Checkpoint, nn.Module]:
+    """Read the checkpoint, and check that its model can be exported in the requested format."""
+    if config.format == "gguf":
+        check_gguf_installed()
+    checkpoint = read_checkpoint(config, run, max_eager_bytes=placement.max_eager_bytes)
+    if checkpoint.model is None:
+        raise UserError(
+            f"cannot quantize {config.ckpt} because its model could not be built: "
+            f"{checkpoint.why_no_model}"
+        )
+    check_export_format(config, checkpoint, run)
+    return checkpoint, checkpoint.model
 
 
 def _load_examples(

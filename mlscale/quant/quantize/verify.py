@@ -39,6 +39,7 @@ from mlscale.quant.runtime.experts import find_expert_slices
 from mlscale.quant.runtime.gpt2 import can_export_as_opt, map_gpt2_to_opt_names
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, SmoothedInt8Linear
 from mlscale.quant.schemes.quantizers import compute_row_scales
+from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -285,9 +286,15 @@ def _compare_tensor(name: str, actual: Tensor | None, expected: Tensor | None) -
         return
     error = math.inf
     if actual is not None and expected is not None:
-        error = relative_error(actual.detach().float(), expected)
+        error = _compute_weight_error(materialize(actual.detach()), expected)
     if error > WEIGHT_TOLERANCE:
         raise ExportMismatchError(f"the reloaded tensor {name} has relative error {error:.2g}")
+
+
+def _compute_weight_error(actual: Tensor, expected: Tensor) -> float:
+    """Return the relative error; testing for equality first is several times faster."""
+    actual = actual.float()
+    return 0.0 if torch.equal(actual, expected) else relative_error(actual, expected)
 
 
 def _is_persistent(module: nn.Module, key: str) -> bool:

@@ -26,6 +26,7 @@ from transformers.pytorch_utils import Conv1D
 
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.quant.experts import find_routers, has_fused_experts
+from mlscale.quant.multimodal import find_vision_prefixes
 from mlscale.quant.runtime import standalone
 from mlscale.quant.runtime.compressed import (
     COMPRESSED_TENSORS,
@@ -199,6 +200,10 @@ def _convert_to_compressed_format(
         [export_name for name in float_layers for export_name in opt_names.get(name, [name])],
         (PACKED_FORMAT, find_stored_group_size(model)) if slices else None,
     )
+    vision_prefixes = find_vision_prefixes(model)
+    if any(f"{name}.".startswith(vision_prefixes) for name in layers):
+        # `generate` runs the vision tower before the first forward pass decompresses the weights
+        model_config["quantization_config"]["dequantize"] = True
     return tensors, model_config
 
 

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from mlscale.core.allocator import get_peak_resident_memory, get_resident_memory
-from mlscale.core.devices import get_memory_bytes, resolve_device
+from mlscale.core.devices import get_memory_bytes, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError
-from mlscale.core.resources import get_available_memory
+from mlscale.core.resources import count_usable_cpus, get_available_memory
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.quant.loading.formatting import format_bytes
 from mlscale.quant.options import parse_memory_size
@@ -51,6 +51,8 @@ class Placement:
         self._run, self._mode, self._flag_value = run, config.streaming, config.max_memory
         self.device = run.device = resolve_device(config.device)
         check_dtype_supported(config.dtype, self.device)
+        if torch.get_num_threads() > count_usable_cpus():  # PyTorch ignores a cgroup's CPU quota
+            set_torch_threads(count_usable_cpus())
         self.is_streaming = False
         self._peak_at_start = get_peak_resident_memory()
         self._budget = parse_memory_size(config.max_memory) if config.max_memory else None

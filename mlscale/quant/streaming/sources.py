@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 CPU_CONVERSION_CHUNK_NUMEL = 1 << 20
 """Values converted at a time on a CPU, so that the stored values stay in its cache."""
@@ -37,6 +37,10 @@ class TensorSource(Protocol):
 
     def read(self, start: int, stop: int, device: torch.device) -> Tensor:
         """Return a new 1-D tensor with the values in [start, stop)."""
+
+
+SourceRange = tuple[TensorSource, int, int]
+"""A source, the index of a value in it, and a number of values."""
 
 
 class ByteReader(Protocol):
@@ -84,6 +88,18 @@ class MemorySource:
 
 
 @dataclass(frozen=True, slots=True)
+class ZeroSource:
+    """Any number of zeros."""
+
+    dtype: torch.dtype
+    is_seekable = True
+
+    def read(self, start: int, stop: int, device: torch.device) -> Tensor:
+        """Return `stop - start` zeros."""
+        return torch.zeros(stop - start, dtype=self.dtype, device=device)
+
+
+@dataclass(frozen=True, slots=True)
 class ConvertedSource:
     """The values of another source in a different dtype. They are converted on the device."""
 
@@ -108,30 +124,36 @@ class ConvertedSource:
 
 
 class ConcatenatedSource:
-    """Ranges of other sources of one dtype, end to end, e.g. the experts of a fused weight.
-
-    Args:
-        ranges: (source, start, length) of each part.
-    """
+    """Ranges of other sources of one dtype, end to end, e.g. the experts of a fused weight."""
 
     is_seekable = True
 
-    def __init__(self, ranges: Sequence[tuple[TensorSource, int, int]]) -> None:
-        self._ranges = tuple(ranges)
-        self._starts = [0, *itertools.accumulate(length for _, _, length in ranges)]
+    def __init__(self, ranges: Sequence[SourceRange]) -> None:
+        self._ranges: list[SourceRange] = []
+        for source, start, length in ranges:
+            if isinstance(source, ConcatenatedSource):  # repeated edits must not nest
+                self._ranges += source._iter_ranges(start, start + length)
+            else:
+                self._ranges.append((source, start, length))
+        self._starts = [0, *itertools.accumulate(length for _, _, length in self._ranges)]
         self.dtype = ranges[0][0].dtype
 
     def read(self, start: int, stop: int, device: torch.device) -> Tensor:
         """Read the values in [start, stop) from the parts that contain them."""
         values = torch.empty(stop - start, dtype=self.dtype, device=device)
+        position = 0
+        for source, first, length in self._iter_ranges(start, stop):
+            values[position : position + length] = source.read(first, first + length, device)
+            position += length
+        return values
+
+    def _iter_ranges(self, start: int, stop: int) -> Iterator[SourceRange]:
         first_part = bisect.bisect_right(self._starts, start) - 1
         for index in range(first_part, bisect.bisect_left(self._starts, stop)):
             source, offset, length = self._ranges[index]
             part_start = self._starts[index]
             first, last = max(start, part_start), min(stop, part_start + length)
-            shift = offset - part_start
-            values[first - start : last - start] = source.read(first + shift, last + shift, device)
-        return values
+            yield source, offset + first - part_start, last - first
 
 
 @dataclass(frozen=True, slots=True)

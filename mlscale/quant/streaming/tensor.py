@@ -39,7 +39,8 @@ aten = torch.ops.aten
 CPU = torch.device("cpu")
 MAX_RESIDENT_VECTOR_NUMEL = 1 << 20
 """Vectors up to this size, such as norm gains and biases, are computed instead of deferred."""
-MAX_CONCATENATED_RANGES = 1 << 16
+MIN_CONCATENATED_RANGE_NUMEL = 256
+"""Parts that interleave more finely than this are concatenated whole on each read."""
 ADDRESS_SPACING = 1 << 44
 
 _addresses = itertools.count(-ADDRESS_SPACING, -ADDRESS_SPACING)
@@ -327,12 +328,13 @@ def _concatenate(func: Any, tensors: Sequence[Tensor], dim: int = 0) -> Any:
         for tensor in tensors
         if isinstance(tensor, LazyTensor) and tensor.is_contiguous() and tensor.numel()
     ]
-    is_uniform = len(parts) == len(tensors) and all(part.dtype == layout.dtype for part in parts)
-    if (
-        not is_uniform
-        or num_rows * len(parts) > MAX_CONCATENATED_RANGES
-        or _is_small_vector(layout)
-    ):
+    are_ranges_readable = len(parts) == len(tensors) and all(
+        part.dtype == layout.dtype
+        and part.numel() >= MIN_CONCATENATED_RANGE_NUMEL * num_rows
+        and (num_rows == 1 or part.lazy_storage.source.is_seekable)
+        for part in parts
+    )
+    if not are_ranges_readable or _is_small_vector(layout):
         return _defer(func, (tensors, dim), {})
     ranges = [
         (part.lazy_storage.source, int(part.storage_offset()) + row * length, length)

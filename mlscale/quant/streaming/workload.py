@@ -29,7 +29,7 @@ NUM_LOGIT_COPIES = 2
 NUM_GRADIENT_LOGIT_COPIES = 6
 MAX_PART_BYTES = 10**9
 """Limit on the Hessians and quantized layers of a block that are held at once."""
-EXPORT_WEIGHT_FACTOR = 1.75
+EXPORT_WEIGHT_FACTOR = 2.4
 """A quantized model and its reloaded export, relative to the size of the float32 weights."""
 
 
