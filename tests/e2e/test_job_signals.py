@@ -52,7 +52,7 @@ def wait_for_records(run: Path, process: subprocess.Popen[str], count: int = 1) 
 def check_interrupted(run: Path, process: subprocess.Popen[str], checkpoints: str) -> str:
     _, stderr = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 130, stderr
-    assert "Traceback" not in (stderr or "")
+    assert "Traceback" not in (stderr or ""), stderr
     assert json.loads((run / "result.json").read_text())["status"] == "interrupted"
     assert any(run.glob(f"checkpoints/{checkpoints}/state.json")), stderr
     return stderr

@@ -7,6 +7,8 @@ import os
 import threading
 from typing import TYPE_CHECKING
 
+from mlscale.core.interrupts import INTERRUPT_SIGNALS, shield_child_processes
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -36,7 +38,9 @@ def _watch_parent() -> None:
     while _lifelines:
         reader, writer = _lifelines.pop()
         os.close(writer)
-        threading.Thread(target=_exit_at_end_of_file, args=(reader,), daemon=True).start()
+        # The thread inherits the mask, so it cannot receive a signal that the child blocks later.
+        with shield_child_processes(INTERRUPT_SIGNALS):
+            threading.Thread(target=_exit_at_end_of_file, args=(reader,), daemon=True).start()
 
 
 def _exit_at_end_of_file(reader: int) -> None:

@@ -106,7 +106,8 @@ class LearnerConfig:
         validate_fields(self)
         if self.replay_steps < self.batch:
             problem = f"is {self.replay_steps}, less than the batch size of {self.batch}"
-            raise InvalidOptionError(("replay_steps",), problem, has_flag=False)
+            hint = "lower --batch-size, or raise learn.replay_steps in a --config file"
+            raise InvalidOptionError(("replay_steps",), problem, hint, has_flag=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
