@@ -125,7 +125,7 @@ def get_memory_bytes(device: str = "cpu") -> int:
         import torch
 
         # PyTorch reuses the memory that it has cached, e.g. after an earlier run in this process.
-        stats = torch.cuda.memory_stats(device) if torch.cuda.is_initialized() else {}
+        stats = torch.cuda.memory_stats(device)
         cached = stats.get("reserved_bytes.all.current", 0) - stats.get(
             "allocated_bytes.all.current", 0
         )

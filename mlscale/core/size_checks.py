@@ -162,9 +162,9 @@ def _find_setting(config: Any, key: str) -> _Setting | None:
     """Return the setting for a dotted key, or None if the config lacks it or leaves it unset."""
     value, has_flag = config, True
     for name in key.split("."):
-        field = getattr(value, "__dataclass_fields__", {}).get(name)
-        if field is None:
+        if name not in getattr(value, "__dataclass_fields__", ()):
             return None
+        field: dataclasses.Field[Any] = value.__dataclass_fields__[name]
         value, has_flag = getattr(value, name), has_flag and field.metadata.get("flag", True)
     if not value:
         return None
