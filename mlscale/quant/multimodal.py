@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 def is_vision_language_class(model_class: type) -> bool:
     """Return whether a model class is a decoder-only vision-language model, with any head."""
-    config_class = getattr(model_class, "config_class", None)
+    config_class: Any = getattr(model_class, "config_class", None)
     if not {"text_config", "vision_config"} <= set(getattr(config_class, "sub_configs", ())):
         return False
     accepted = inspect.signature(getattr(model_class, "forward", dict)).parameters
