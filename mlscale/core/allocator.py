@@ -6,12 +6,18 @@ costs one page fault per 4 KiB, which is 10 to 17% of a convolutional network's 
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import re
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # malloc.h
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX = -1, -3, -4  # malloc.h
+DEFAULT_MMAP_MAX = 65536
 HEAP_TRIM_THRESHOLD_BYTES = 2**30
 MMAP_THRESHOLD_BYTES = 2**25  # The maximum that 64-bit glibc accepts.
 
@@ -29,6 +35,25 @@ def keep_freed_memory() -> bool:
         return False
     settings = {M_MMAP_THRESHOLD: MMAP_THRESHOLD_BYTES, M_TRIM_THRESHOLD: HEAP_TRIM_THRESHOLD_BYTES}
     return all(library.mallopt(name, value) == 1 for name, value in settings.items())
+
+
+@contextlib.contextmanager
+def reuse_large_allocations() -> Iterator[None]:
+    """Make glibc also reuse allocations above 32 MiB, which it otherwise maps and unmaps.
+
+    This saves most page faults of a loop over large tensors, but the heap can fragment.
+    """
+    library = _load_glibc()
+    if library is None:
+        yield
+        return
+    keep_freed_memory()
+    library.mallopt(M_MMAP_MAX, 0)
+    try:
+        yield
+    finally:
+        library.mallopt(M_MMAP_MAX, DEFAULT_MMAP_MAX)
+        library.malloc_trim(0)
 
 
 def return_freed_memory() -> None:

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from mlscale.quant.streaming.chunked import split_rows
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -45,7 +47,8 @@ def relative_error(actual: Tensor, expected: Tensor, *, min_rms: float = 0.0) ->
 def l2_norm(values: Tensor) -> float:
     """Return the Euclidean norm of all values, computed in float64 so that it cannot overflow."""
     values = values.detach().cpu() if values.device.type == "mps" else values.detach()
-    return float(torch.linalg.vector_norm(values, dtype=torch.float64))
+    norms = (torch.linalg.vector_norm(chunk, dtype=torch.float64) for chunk in split_rows(values))
+    return math.hypot(*map(float, norms))
 
 
 def make_test_inputs(num_features: int) -> Tensor:

@@ -16,6 +16,7 @@ import torch
 from torch.nn import functional as F
 
 from mlscale.core import intervals
+from mlscale.quant.streaming.chunked import split_rows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,7 +54,10 @@ class SqnrAccumulator:
 
 def sqnr_db(y: Tensor, y_hat: Tensor) -> float:
     """Compute the SQNR in dB of the approximation `y_hat` to `y`."""
-    return power_ratio_db(sum_of_squares(y), sum_of_squares(y - y_hat))
+    accumulator = SqnrAccumulator()
+    for chunks in zip(split_rows(y), split_rows(y_hat), strict=True):
+        accumulator.add(*chunks)
+    return accumulator.db
 
 
 def sum_of_squares(x: Tensor) -> float:

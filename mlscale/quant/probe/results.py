@@ -37,6 +37,7 @@ from mlscale.quant.probe.weights import SPECTRAL_NORM_TOLERANCE
 from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
 from mlscale.quant.schemes.plain import DEFAULT_GROUP_SIZE
 from mlscale.quant.schemes.smoothquant import DEFAULT_SMOOTHQUANT_ALPHA
+from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
         LayerRow,
         OutlierFeatureRow,
         OutlierRuleRow,
+        WeightStatsRow,
     )
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.linears import LayerCoverage, Linear
@@ -64,6 +66,7 @@ def build_layer_rows(
     scores: Mapping[str, float],
     *,
     floor_db: float,
+    weights: Sequence[WeightStatsRow] = (),
 ) -> list[LayerRow]:
     """Build the `layers` table: one row per linear layer, in model order.
 
@@ -73,7 +76,9 @@ def build_layer_rows(
         outputs: Output SQNR from the second pass.
         scores: Sensitivity score of each layer; higher is more sensitive.
         floor_db: SQNR threshold below which a layer needs a remedy.
+        weights: The `weights` table, whose spectral norms are reused.
     """
+    weight_rows = {row["name"]: row for row in weights}
     ranks = {name: rank for rank, name in enumerate(rank_layers(scores), start=1)}
     rows = []
     for name, linear in prober.linears.items():
@@ -94,7 +99,7 @@ def build_layer_rows(
             "bitsandbytes_db": bitsandbytes_db,
             **input_stats.row(),
             "gain_std": None if gains_I is None else gain_std(gains_I),
-            "spectral_norm": spectral_norm(linear.weight, tolerance=SPECTRAL_NORM_TOLERANCE),
+            "spectral_norm": _get_spectral_norm(linear, weight_rows),
             "rank_score": scores[name],
             "rank": ranks[name],
             "kl": None,
@@ -113,6 +118,13 @@ def _count_calls(linear: Linear, inputs: InputStatistics, num_traced_calls: int)
     if not is_expert(linear):
         return num_traced_calls
     return max(1, num_traced_calls) if inputs.maxima_I.any() else 0
+
+
+def _get_spectral_norm(linear: Linear, weight_rows: Mapping[str, WeightStatsRow]) -> float:
+    row = weight_rows.get(f"{linear.name}.weight")
+    if row is not None and (row["features_out"], row["features_in"]) == linear.weight.shape:
+        return row["spectral_norm"]
+    return spectral_norm(materialize(linear.weight), tolerance=SPECTRAL_NORM_TOLERANCE)
 
 
 def rank_layers(scores: Mapping[str, float]) -> list[str]:

@@ -60,7 +60,16 @@ def run(config: ProbeConfig, run: Run) -> Result:
         WorkFailed: The unquantized model produces non-finite values.
     """
     track_inputs([config.text, config.images, config.audio, config.model_config])
-    placement = Placement(config, run)
+    with Placement(config, run) as placement:
+        result = _probe_checkpoint(config, run, placement)
+        if config.report and run.path is not None:
+            from mlscale.quant.probe.report.page import write_report
+
+            write_report(run, result)
+    return result
+
+
+def _probe_checkpoint(config: ProbeConfig, run: Run, placement: Placement) -> Result:
     examples: CalibrationData | None = None
     if config.model_factory:
         checkpoint, examples = load_custom_model(config, run)
@@ -70,22 +79,15 @@ def run(config: ProbeConfig, run: Run) -> Result:
         )
     if checkpoint.model is None:
         run.note(f"weights only: {checkpoint.why_no_model}")
-        result = probe_weights(checkpoint, run, placement.device)
-    else:
-        placement.load_if_fits(checkpoint.model, _describe_workload(config, checkpoint, examples))
-        examples = examples or load_calibration_data(config, checkpoint, run.reporter)
-        track_digest("the probe data", examples.source.sha256)
-        for note in (*examples.notes, examples.source.format_summary()):
-            run.note(note)
-        placement.move_to_device(checkpoint.model, _describe_workload(config, checkpoint, examples))
-        run.reporter.note(describe_compute_setup(config.dtype, run.device))
-        result = probe_model(config, run, checkpoint, examples)
-    if config.report and run.path is not None:
-        from mlscale.quant.probe.report.page import write_report
-
-        write_report(run, result)
-    placement.warn_if_over_budget()
-    return result
+        return probe_weights(checkpoint, run, placement.device)
+    placement.load_if_fits(checkpoint.model, _describe_workload(config, checkpoint, examples))
+    examples = examples or load_calibration_data(config, checkpoint, run.reporter)
+    track_digest("the probe data", examples.source.sha256)
+    for note in (*examples.notes, examples.source.format_summary()):
+        run.note(note)
+    placement.move_to_device(checkpoint.model, _describe_workload(config, checkpoint, examples))
+    run.reporter.note(describe_compute_setup(config.dtype, run.device))
+    return probe_model(config, run, checkpoint, examples)
 
 
 def _describe_workload(
@@ -155,7 +157,9 @@ def probe_model(
         scores, ranking = _compute_sensitivity_scores(prober, outputs, run, config.seed)
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
-    rows = build_layer_rows(prober, calibration, outputs, scores, floor_db=config.floor_db)
+    rows = build_layer_rows(
+        prober, calibration, outputs, scores, floor_db=config.floor_db, weights=weights["weights"]
+    )
     additivity = None
     if config.sweep:
         additivity = run_sensitivity_sweep(prober, calibration, rows, run, config.sweep_sequences)

@@ -59,8 +59,12 @@ def run(config: QuantizeConfig, run: Run) -> Result:
             layer would be quantized.
         WorkFailed: The model's values are not finite, the disk is full, or verification fails.
     """
+    with Placement(config, run) as placement:
+        return _quantize_checkpoint(config, run, placement)
+
+
+def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement) -> Result:
     # Load the checkpoint and the data
-    placement = Placement(config, run)
     checkpoint, model = _load_model(config, run, placement)
     task = read_eval_task(config.task, checkpoint, config.length) if config.task else None
     placement.load_if_fits(model, describe_workload(config, task))
@@ -108,7 +112,6 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     verification = export_model(config, run, checkpoint, summary, inputs, progress)
     if store is not None:
         store.clear()
-    placement.warn_if_over_budget()
     return build_result(
         run,
         config,

@@ -244,11 +244,12 @@ def compute_exact_split_sizes(codes_OI: Tensor) -> list[int]:
 
 def _int8_matmul_via_float(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
     """Compute an exact int8 matmul (T, O) with float32 kernels, summing the blocks as int32."""
-    sizes = compute_exact_split_sizes(codes_OI)
-    if len(sizes) <= 1:
+    # Blocks of this width are exact for any weight, which saves a pass over it.
+    num_blocks = -(-codes_OI.shape[1] // (MAX_EXACT_ROW_L1_NORM // 128))
+    if num_blocks <= 1:
         return codes_TI.float() @ codes_OI.float().T
     sums_TO = codes_TI.new_zeros(len(codes_TI), len(codes_OI), dtype=torch.int32)
-    parts = (torch.split(codes, sizes, dim=1) for codes in (codes_TI, codes_OI))
+    parts = (codes.chunk(num_blocks, dim=1) for codes in (codes_TI, codes_OI))
     for part_TI, part_OI in zip(*parts, strict=True):
         sums_TO += (part_TI.float() @ part_OI.float().T).int()
     return sums_TO

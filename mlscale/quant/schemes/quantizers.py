@@ -16,8 +16,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from mlscale.quant.streaming.chunked import split_rows
+
 SMALL_TENSOR_NUMEL = 1 << 14
 """Up to this size, the overhead per operation matters more than the number of memory passes."""
+LARGE_TENSOR_NUMEL = 1 << 21
+"""Above this size, rows are processed in chunks, so that all passes read from the cache."""
 MIN_QUANTIZATION_SCALE = torch.finfo(torch.float32).tiny
 """Lower bound on scales, so that all-zero rows stay zero without a division by zero."""
 
@@ -72,6 +76,10 @@ def quantize_rows(x_RC: Tensor, bits: int = 8) -> QuantizedTensor:
 
     Source: Dettmers et al. 2022 (vector-wise quantization); Ahmadian et al. 2023, equation 1.
     """
+    if len(chunks := _split_if_large(x_RC)) > 1:
+        parts = [quantize_rows(chunk_RC, bits) for chunk_RC in chunks]
+        codes_RC = torch.cat([part.codes for part in parts])
+        return QuantizedTensor(codes_RC, torch.cat([part.scale for part in parts]), x_RC.shape[1])
     scale_R1 = compute_row_scales(x_RC, bits)
     return QuantizedTensor(_round_to_codes(x_RC, scale_R1, bits), scale_R1, x_RC.shape[1])
 
@@ -92,6 +100,11 @@ def quantize_groups(w_OI: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
 
 def fake_quantize_rows(x_RC: Tensor, bits: int = 8) -> Tensor:
     """Quantize and dequantize a matrix (R, C) with per-row scales, staying in floating point."""
+    if len(chunks := _split_if_large(x_RC)) > 1:
+        rounded_RC = torch.empty_like(x_RC)
+        for chunk_RC, out_RC in zip(chunks, split_rows(rounded_RC), strict=True):
+            out_RC.copy_(fake_quantize_rows(chunk_RC, bits))
+        return rounded_RC
     scale_R1 = compute_row_scales(x_RC, bits)
     return (x_RC / scale_R1).round_().mul_(scale_R1)
 
@@ -109,6 +122,11 @@ def compute_row_scales(x: Tensor, bits: int = 8) -> Tensor:
     if x.shape[-1] == 0:
         return x.new_full((*x.shape[:-1], 1), MIN_QUANTIZATION_SCALE)
     return absmax(x, dim=-1, keepdim=True).div_(get_qmax(bits)).clamp_min_(MIN_QUANTIZATION_SCALE)
+
+
+def _split_if_large(x_RC: Tensor) -> tuple[Tensor, ...]:
+    is_large = x_RC.numel() > LARGE_TENSOR_NUMEL and x_RC.is_cpu and x_RC.is_contiguous()
+    return split_rows(x_RC) if is_large and not x_RC.requires_grad else (x_RC,)
 
 
 def _round_to_codes(x: Tensor, scale: Tensor, bits: int) -> Tensor:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import nn
 
-from mlscale.core.allocator import get_peak_resident_memory, get_resident_memory
+from mlscale.core.allocator import (
+    get_peak_resident_memory,
+    get_resident_memory,
+    reuse_large_allocations,
+)
 from mlscale.core.devices import get_memory_bytes, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError
 from mlscale.core.resources import count_usable_cpus, get_available_memory
@@ -29,6 +34,8 @@ if TYPE_CHECKING:
 
 RESERVED_BYTES = 350 * 10**6
 """Memory for the libraries that are imported later, and for fragmentation of the heap."""
+FRAGMENTATION_FACTOR = 2
+"""Large allocations are reused only if the heap may grow to this multiple of their size."""
 EAGER_LOADING_FACTOR = 16
 """A checkpoint this many times smaller than the available memory is loaded without an estimate."""
 
@@ -36,7 +43,8 @@ EAGER_LOADING_FACTOR = 16
 class Placement:
     """Places a model on its device within a memory budget.
 
-    Call `load_if_fits` once the model is built, and `move_to_device` once its data is known.
+    Use it as a context manager. Call `load_if_fits` once the model is built, and `move_to_device`
+    once its data is known.
 
     Attributes:
         device: The device to run on.
@@ -53,11 +61,29 @@ class Placement:
         check_dtype_supported(config.dtype, self.device)
         if torch.get_num_threads() > count_usable_cpus():  # PyTorch ignores a cgroup's CPU quota
             set_torch_threads(count_usable_cpus())
-        self.is_streaming = False
+        self.is_streaming = self._is_placed = False
+        self._allocator_settings = contextlib.ExitStack()
         self._peak_at_start = get_peak_resident_memory()
         self._budget = parse_memory_size(config.max_memory) if config.max_memory else None
         is_eager = self._budget is None and self.device == "cpu" and self._mode != "always"
         self.max_eager_bytes = get_available_memory() // EAGER_LOADING_FACTOR if is_eager else 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        """Restore the allocator's settings, and report it if the estimates were too low."""
+        self._allocator_settings.close()
+        peak = get_peak_resident_memory()
+        if (
+            self._budget is not None
+            and self._is_placed
+            and peak > max(self._budget, self._peak_at_start)
+        ):
+            self._run.note(
+                f"WARNING: the peak memory of {format_bytes(peak)} exceeded --max-memory "
+                f"{self._flag_value}"
+            )
 
     def load_if_fits(self, model: nn.Module, workload: Workload) -> None:
         """Load the lazy weights of a model if they fit, or else prepare to stream them.
@@ -95,17 +121,13 @@ class Placement:
         Raises:
             UserError: A batch does not fit.
         """
-        self._check_fits(ModelSize.from_model(model), workload)
+        size = ModelSize.from_model(model)
+        self._check_fits(size, workload)
+        heap_bytes = FRAGMENTATION_FACTOR * size.estimate_working_bytes(workload)
+        if self.is_streaming and heap_bytes <= self._get_free_bytes():
+            self._allocator_settings.enter_context(reuse_large_allocations())
         move_model(model, self.device)
-
-    def warn_if_over_budget(self) -> None:
-        """Report it if the process exceeded `--max-memory`, which is planned from estimates."""
-        peak = get_peak_resident_memory()
-        if self._budget is not None and peak > max(self._budget, self._peak_at_start):
-            self._run.note(
-                f"WARNING: the peak memory of {format_bytes(peak)} exceeded --max-memory "
-                f"{self._flag_value}"
-            )
+        self._is_placed = True
 
     def _get_free_bytes(self, device: str = "cpu") -> int:
         """Return the memory that may still be allocated. MPS shares the memory of the host."""

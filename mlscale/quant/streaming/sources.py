@@ -166,5 +166,5 @@ class ComputedSource:
 
     def read(self, start: int, stop: int, device: torch.device) -> Tensor:
         """Compute all values and return those in [start, stop)."""
-        values = self.compute().reshape(-1)
+        values = self.compute().contiguous().view(-1)  # reshape may return a strided view
         return values[start:stop].to(device, copy=stop - start < len(values))

@@ -14,7 +14,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.quant.diff import run as diff
-from mlscale.quant.diff.checkpoints import read_checkpoint_pair
+from mlscale.quant.diff.checkpoints import StoredTensor, read_checkpoint_pair
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.diff.tensors import compare_tensors
 from mlscale.quant.linears import find_linears
@@ -22,6 +22,7 @@ from mlscale.quant.runtime.save import save_quantized
 from mlscale.quant.schemes.quantizers import fake_quantize_rows
 from mlscale.quant.streaming import pairs
 from mlscale.quant.streaming.sources import FileSource
+from mlscale.quant.streaming.tensor import defer_operations, to_lazy
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -124,6 +125,14 @@ def test_diff_reads_tensors_in_chunks(tmp_path: Path, monkeypatch: pytest.Monkey
         assert row["relative_change"] == pytest.approx(float(change.norm() / before.norm()))
         assert row["max_change"] == pytest.approx(float(change.abs().max()))
     assert (max(lengths), sum(lengths)) == (32, 4 * before.numel())
+
+
+def test_diff_reads_repacked_strided_view_of_lazy_tensor() -> None:
+    scales = torch.arange(12.0).view(3, 4)
+    with defer_operations():  # as the scales of 4-bit experts are read
+        repacked = to_lazy(scales)[:, ::2].contiguous()
+    first, second = ({"a": StoredTensor(item, "float32")} for item in (scales[:, ::2], repacked))
+    assert compare_tensors(first, second)[0]["status"] == "same"
 
 
 def test_diff_dtype_rounds_both_checkpoints(tmp_path: Path) -> None:
