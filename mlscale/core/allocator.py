@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import re
 import sys
 from pathlib import Path
@@ -20,6 +21,8 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX = -1, -3, -4  # malloc.h
 DEFAULT_MMAP_MAX = 65536
 HEAP_TRIM_THRESHOLD_BYTES = 2**30
 MMAP_THRESHOLD_BYTES = 2**25  # The maximum that 64-bit glibc accepts.
+
+_resident_limits: list[int] = []
 
 
 def keep_freed_memory() -> bool:
@@ -54,6 +57,22 @@ def reuse_large_allocations() -> Iterator[None]:
     finally:
         library.mallopt(M_MMAP_MAX, DEFAULT_MMAP_MAX)
         library.malloc_trim(0)
+
+
+@contextlib.contextmanager
+def limit_freed_memory(max_resident_bytes: int) -> Iterator[None]:
+    """Make `enforce_memory_limit` release freed memory whenever the process exceeds a size."""
+    _resident_limits.append(max_resident_bytes)
+    try:
+        yield
+    finally:
+        _resident_limits.pop()
+
+
+def enforce_memory_limit() -> None:
+    """Release freed memory if the limit of `limit_freed_memory` is exceeded."""
+    if _resident_limits and get_resident_memory() > _resident_limits[-1]:
+        return_freed_memory()
 
 
 def return_freed_memory() -> None:
@@ -93,6 +112,7 @@ def _read_process_size(key: str) -> int:
     return int(match[1]) * 1024 if match else 0
 
 
+@functools.cache
 def _load_glibc() -> ctypes.CDLL | None:
     if not sys.platform.startswith("linux"):
         return None

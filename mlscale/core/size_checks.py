@@ -32,13 +32,18 @@ MAX_NAMED_SETTINGS = 3
 GENERAL_HINT = "use a smaller model or task, or make more memory available"
 
 
+def are_size_checks_enabled() -> bool:
+    """Return False if the user has turned the size checks off."""
+    return os.environ.get(SKIP_ENV_VAR, "0") in ("", "0")
+
+
 def check_sizes(config: ConfigT, estimate: Estimator[ConfigT]) -> None:
     """Check that a configuration fits in the memory, thread and open file limits.
 
     Raises:
         UserError: It does not fit. The hint names the settings to lower.
     """
-    if os.environ.get(SKIP_ENV_VAR, "0") not in ("", "0"):
+    if not are_size_checks_enabled():
         return
     capacity = Capacity()
     shortage = capacity.find_shortage(estimate(config))

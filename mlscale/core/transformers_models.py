@@ -37,6 +37,7 @@ def quiet_transformers_if_imported() -> AbstractContextManager[None]:
 
 
 CONTEXT_LENGTH_CONFIG_KEYS = ("max_position_embeddings", "n_positions", "n_ctx")
+EXPERTS_ATTRIBUTE = "_experts_implementation"
 UNLIMITED_CONTEXT_LENGTH = 1 << 30
 
 
@@ -52,3 +53,19 @@ def infer_context_length(model: Any, settings: Mapping[str, Any]) -> int:
                 module.num_embeddings - padding - 1
             )  # RoBERTa's positions start after the padding index.
     return min(limits, default=UNLIMITED_CONTEXT_LENGTH)
+
+
+def select_eager_experts(model: Any) -> list[tuple[Any, str]]:
+    """Make Transformers run mixture-of-experts layers with one matmul per expert.
+
+    Returns:
+        Each config that was changed, with its previous implementation.
+    """
+    configs = {
+        id(module.config): module.config for module in model.modules() if hasattr(module, "config")
+    }
+    before = [(config, getattr(config, EXPERTS_ATTRIBUTE, "")) for config in configs.values()]
+    changed = [(config, value) for config, value in before if value and value != "eager"]
+    for config, _ in changed:
+        setattr(config, EXPERTS_ATTRIBUTE, "eager")
+    return changed

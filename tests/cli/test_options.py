@@ -399,7 +399,7 @@ def test_command_has_common_flags_and_complete_help(command: Any) -> None:
     if "--loader-workers" in flags:  # These commands share one set of task options.
         common |= flags & {format_flag(field.name) for field in dataclasses.fields(TaskOptions)}
     # New commands stay at 19. The exceptions have released flags that cannot be removed.
-    limit = {"probe": 21, "quantize": 22}.get(command.name, 20)
+    limit = {"probe": 24, "quantize": 25}.get(command.name, 20)
     exceptions = ({"--stages"}, {"--init-from"}, {"--observation"}, {"--env-kwargs", "--agents"})
     if any(own_flags <= flags for own_flags in exceptions):
         limit = 21  # interlock, pretrain run, atari eval, rl study

@@ -46,8 +46,8 @@ INPUTS = {
     "atari.study": {"games": "pong"},
     "atari.eval": {"agent": "random"},
     "rl.eval": {"run": "unread"},
-    "quant.probe": {"ckpt": "{language_model}"},
-    "quant.quantize": {"ckpt": "{language_model}"},
+    "quant.probe": {"ckpt": "{language_model}", "text": "{corpus}"},
+    "quant.quantize": {"ckpt": "{language_model}", "text": "{corpus}"},
     "tokenize.eval": {"tokenizers": ["{language_model}"], "gold": ["{gold}"], "flota": None},
     "tokenize.compare": {"gold": ["{gold}"], "corpus": ["{corpus}"]},
     "tokenize.encode": {"tokenizer": "{language_model}", "corpus": ["{corpus}"]},
@@ -94,7 +94,7 @@ def write_inputs(directory):
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, **specials)
     sizes = {"vocab_size": 64, "hidden_size": 64, "num_hidden_layers": 4, "num_attention_heads": 1}
     llama = transformers.LlamaConfig(
-        **sizes | {"vocab_size": 32_768}, intermediate_size=64, max_position_embeddings=4_096
+        **sizes | {"vocab_size": 32_768}, intermediate_size=64, max_position_embeddings=65_536
     )
     bert = transformers.BertConfig(**sizes | {"hidden_size": 128}, intermediate_size=16)
     for name, model in (

@@ -92,6 +92,8 @@ RECIPE = (
     "quant recipe --preset tiny --data-dir texts --weight-decays 0.1 --clips 1 --dropouts 0.1"
     " --seeds 1 --steps 4 --workers 1"
 )
+CALIBRATION = "--ckpt cpu/pretrain --text text.txt --num-sequences 2 --seq-len 16"
+PROBE, QUANTIZE = f"quant probe {CALIBRATION}", f"quant quantize {CALIBRATION}"
 
 LANGUAGE_CASES = (
     Case("pretrain", f"{PRETRAIN} --config encoder.json --boundary binary", moves=True),
@@ -120,6 +122,16 @@ LANGUAGE_CASES = (
         has_run_dir=False,
         dtype=None,
     ),
+    Case("quant-probe", f"{PROBE} --full --sweep", interrupt=None),
+    Case(
+        "quant-probe-streamed",
+        f"{PROBE} --config streamed.json --dtype bfloat16",
+        interrupt=None,
+        devices=("cuda",),
+        dtype="bfloat16",
+    ),
+    Case("quant-gptq", f"{QUANTIZE} --scheme gptq --config streamed.json", interrupt=None),
+    Case("quant-smoothquant", f"{QUANTIZE} --scheme smoothquant", interrupt=None),
     Case(
         "recipe",
         f"{RECIPE} --formats float16",
@@ -266,6 +278,7 @@ CONFIGS = {
     "study": ENCODER | {"checkpoint_every_s": 1e-9},
     "finetune": FLOAT32 | {"checkpoint_every_s": 1e-9},
     "one_evaluation": {"evaluations": 1},
+    "streamed": {"streaming": "always"},
     "often": {"checkpoint_every_s": 1e-9},
 }
 

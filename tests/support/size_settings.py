@@ -113,8 +113,16 @@ SIZES = {
         "batch": (40_000, TEXTS),
         "seq_len": SEQ_LEN,
     },
-    "quant.probe": {"sequences": 10**7, "length": 10**7},
-    "quant.quantize": {"sequences": 10**7, "length": 10**7, "check_sequences": 10**7},
+    "quant.probe": {
+        "length": 10**7,
+        "batch_tokens": (10**7, {"sequences": 10**4}),
+        "sweep_sequences": (10**4, {"sequences": 10**4, "sweep": True}),
+    },
+    "quant.quantize": {
+        "length": 10**7,
+        "batch_tokens": (10**7, {"sequences": 10**4}),
+        "check_sequences": 10**7,
+    },
     "quant.recipe": {
         **SWEEP,
         "batch": 200_000,
@@ -155,8 +163,9 @@ OTHER_SETTINGS = {
     """,
     "a maximum that selects from the input, or that splits it": """
         max_train train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
-        passage_chars validation_chars validation_sequences measured_sequences sweep_sequences
-        batch_tokens micro_batches learn.minibatches cut heads shard_gb target_mb
+        passage_chars validation_chars validation_sequences measured_sequences micro_batches
+        quant.probe:sequences quant.quantize:sequences
+        learn.minibatches cut heads shard_gb target_mb
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
     """,
     "a batch size that is accumulated from micro-batches": """

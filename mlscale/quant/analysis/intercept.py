@@ -23,13 +23,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from mlscale.core.transformers_models import EXPERTS_ATTRIBUTE, select_eager_experts
 from mlscale.quant.linears import Linear
 from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-
-EXPERTS_ATTRIBUTE = "_experts_implementation"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,22 +75,6 @@ def intercept_matmuls(
     """
     with _use_eager_experts(model), _InterceptionMode(linears, handler):
         yield
-
-
-def select_eager_experts(model: nn.Module) -> list[tuple[Any, str]]:
-    """Make Transformers run mixture-of-experts layers with one matmul per expert.
-
-    Returns:
-        Each config that was changed, with its previous implementation.
-    """
-    configs = {
-        id(module.config): module.config for module in model.modules() if hasattr(module, "config")
-    }
-    before = [(config, getattr(config, EXPERTS_ATTRIBUTE, "")) for config in configs.values()]
-    changed = [(config, value) for config, value in before if value and value != "eager"]
-    for config, _ in changed:
-        setattr(config, EXPERTS_ATTRIBUTE, "eager")
-    return changed
 
 
 @contextlib.contextmanager

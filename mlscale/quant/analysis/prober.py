@@ -164,7 +164,9 @@ class Prober:
 
         self.wiring = trace_connectivity(model, self.coverage.linears, run_trace)
         self.lazy_logits_forward = self.forward
-        if self.kind == "words":
+        if (
+            self.kind == "words" and dtype == "float32"
+        ):  # Lazy logits are computed without autocast.
             self.lazy_logits_forward = make_lazy_logits_forward(model, self.forward, trace_inputs)
 
     def num_batches(self) -> int:

@@ -9,15 +9,18 @@ Shape letters: B sequences in a batch; N positions in a sequence.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
+from mlscale.core.allocations import Allocation
 from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
+from mlscale.core.size_checks import check_sizes
 from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, infer_context_length
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY, CalibrationData
 from mlscale.quant.calibration.sampling import is_causal_lm, sample_sequences
@@ -63,6 +66,8 @@ def load_text_calibration_data(
     max_length = get_max_length(checkpoint)
     length = min(config.length, max_length)
     sequences = None
+    if tokenizer is None and not config.text:
+        check_sizes(config, partial(_estimate_generated_tokens, max_length=max_length))
     if tokenizer is None and not config.text and is_causal_lm(checkpoint.model):
         sequences = sample_sequences(
             checkpoint.model, config.sequences, length, seed=config.seed, reporter=reporter
@@ -91,6 +96,14 @@ def load_text_calibration_data(
             sequences, "masked-token prediction is skipped because no mask token is known"
         )
     return mask_tokens(sequences, special, seed=config.seed)
+
+
+def _estimate_generated_tokens(
+    config: ProbeConfig | QuantizeConfig, *, max_length: int
+) -> list[Allocation]:
+    num_bytes = config.sequences * min(config.length, max_length) * torch.int64.itemsize
+    settings = ("sequences", "check_sequences", "length")
+    return [Allocation("the calibration tokens", num_bytes, settings)]
 
 
 def get_max_length(checkpoint: Checkpoint) -> int:

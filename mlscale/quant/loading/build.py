@@ -16,7 +16,7 @@ from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.report.numbers import format_count
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.transformers_models import quiet_transformers, select_eager_experts
 from mlscale.quant.loading.configs import CONFIG_FILE_NAMES
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.model_classes import (
@@ -33,7 +33,7 @@ from mlscale.quant.loading.tensor_names import (
     find_shape_mismatch,
     strip_wrapper_prefix,
 )
-from mlscale.quant.streaming.tensor import defer_operations
+from mlscale.quant.streaming.tensor import LazyTensor, defer_operations
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -198,6 +198,8 @@ def _from_pretrained(
     missing = [
         key for key in report["missing_keys"] if not TRAINING_ONLY_TENSOR_PATTERN.fullmatch(key)
     ]
+    if any(isinstance(tensor, LazyTensor) for tensor in tensors.values()):
+        select_eager_experts(model)  # a grouped matmul would read all experts at once
     return model.eval(), sorted(missing), sorted(report["unexpected_keys"])
 
 

@@ -101,10 +101,13 @@ def _describe_workload(
     if not config.sweep:
         return Workload(batch_tokens=batch_tokens, uses_gradients=True)
     sweep_tokens = config.sweep_sequences * length
+    if examples is not None:
+        sweep_tokens = min(sweep_tokens, examples.num_positions)
     return Workload(
-        batch_tokens=max(batch_tokens, sweep_tokens),
+        batch_tokens=batch_tokens,
         cached_tokens=sweep_tokens * int((checkpoint.config or {}).get("num_hidden_layers") or 1),
-        cached_logit_tokens=sweep_tokens,
+        cached_logit_tokens=2 * sweep_tokens,  # the sequences form one batch, which runs twice
+        cache_flags="--sweep-sequences",
         uses_gradients=True,
     )
 

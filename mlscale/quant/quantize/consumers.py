@@ -20,8 +20,7 @@ from torch.overrides import TorchFunctionMode
 from transformers import dynamic_module_utils
 from transformers.utils.import_utils import is_compressed_tensors_available
 
-from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.analysis.intercept import select_eager_experts
+from mlscale.core.transformers_models import quiet_transformers, select_eager_experts
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.gpt2 import GPT2_TO_OPT_CLASSES, can_export_as_opt
 from mlscale.quant.runtime.layers import Int4Linear

@@ -23,6 +23,7 @@ SEVERE_PERPLEXITY_INCREASE = 0.35
 SEVERE_RELATIVE_ERROR = 0.5
 """Error of logits, hidden states or scores as a fraction of their spread (6 dB)."""
 SEVERE_ACCURACY_DROP = 0.1
+MAX_LOGIT_ERROR_POSITIONS = 256
 
 
 def compute_logit_error(actual: ForwardOutput, expected: ForwardOutput) -> float | None:
@@ -32,9 +33,8 @@ def compute_logit_error(actual: ForwardOutput, expected: ForwardOutput) -> float
     """
     if expected.kind != "words":
         return None
-    return relative_error(
-        _center_logits(actual.get_example(0)), _center_logits(expected.get_example(0))
-    )
+    logits = (output.get_example(0)[:MAX_LOGIT_ERROR_POSITIONS] for output in (actual, expected))
+    return relative_error(*map(_center_logits, logits))
 
 
 def _center_logits(logits_NV: Tensor) -> Tensor:

@@ -9,6 +9,7 @@ from mlscale.core.errors import UserError
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.formatting import format_bytes
 from mlscale.quant.quantize.formats import FOUR_BIT_SCHEMES
+from mlscale.quant.quantize.gguf import compute_gguf_bytes
 from mlscale.quant.quantize.mixed_precision import INT4_SCHEME, INT8_SCHEME, compute_layer_bytes
 from mlscale.quant.quantize.task import EVAL_BATCH_TOKENS
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
@@ -49,6 +50,7 @@ def describe_workload(
         batch_tokens=batch_tokens,
         cached_tokens=NUM_CACHED_BLOCKS * calibration_tokens if uses_hessians else 0,
         cached_logit_tokens=eval_tokens,
+        cache_flags="--num-eval-sequences" + (", --num-sequences" if uses_hessians else ""),
         uses_gradients=config.has_target,
         uses_hessians=uses_hessians,
         exports=True,
@@ -81,7 +83,8 @@ def check_disk_space(
     )
     export_bytes = block_bytes + HALF_PRECISION_BYTES * num_others
     if config.format == "gguf":
-        block_bytes = 0
+        names = [layer.name for layer in layers]
+        block_bytes, export_bytes = 0, compute_gguf_bytes(model, None, config.scheme, names)
     earlier_export = [
         path
         for suffix in ("safetensors", "gguf")

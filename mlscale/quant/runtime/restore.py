@@ -278,7 +278,7 @@ def make_stored_layer(
 def _skip_parameter_allocation() -> contextlib.AbstractContextManager[Any]:
     """Create parameters on the meta device, but not buffers, some of which are never stored."""
 
-    def move_to_meta(module: nn.Module, name: str, param: nn.Parameter) -> nn.Parameter:
+    def move_to_meta(module: nn.Module, name: str, param: nn.Parameter) -> Any:
         return param if param.is_meta else nn.Parameter(param.to("meta"), requires_grad=False)
 
     return nn.modules.module.register_module_parameter_registration_hook(move_to_meta)

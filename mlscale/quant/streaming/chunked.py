@@ -55,7 +55,7 @@ def _multiply_add(
 
 def _look_up(table_VI: Tensor, ids: Tensor, *_: Any) -> Tensor:
     """Look up embeddings, reading only the rows of the tokens that occur."""
-    unique_ids, index = ids.unique(return_inverse=True)
+    unique_ids, index = torch.unique(ids, return_inverse=True)
     if not len(unique_ids):
         return torch.empty(*ids.shape, table_VI.shape[1], dtype=table_VI.dtype, device=ids.device)
     if int(unique_ids[0]) < 0:

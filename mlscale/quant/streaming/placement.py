@@ -12,11 +12,13 @@ from torch import nn
 from mlscale.core.allocator import (
     get_peak_resident_memory,
     get_resident_memory,
+    limit_freed_memory,
     reuse_large_allocations,
 )
 from mlscale.core.devices import get_memory_bytes, resolve_device, set_torch_threads
 from mlscale.core.errors import UserError
 from mlscale.core.resources import count_usable_cpus, get_available_memory
+from mlscale.core.size_checks import are_size_checks_enabled
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.quant.loading.formatting import format_bytes
 from mlscale.quant.options import parse_memory_size
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 
 RESERVED_BYTES = 350 * 10**6
 """Memory for the libraries that are imported later, and for fragmentation of the heap."""
+MIN_ESTIMATE_FRACTION = 0.5
+"""Without a budget, a run is rejected only if even this fraction of its estimate does not fit."""
 FRAGMENTATION_FACTOR = 2
 """Large allocations are reused only if the heap may grow to this multiple of their size."""
 EAGER_LOADING_FACTOR = 16
@@ -123,9 +127,12 @@ class Placement:
         """
         size = ModelSize.from_model(model)
         self._check_fits(size, workload)
-        heap_bytes = FRAGMENTATION_FACTOR * size.estimate_working_bytes(workload)
-        if self.is_streaming and heap_bytes <= self._get_free_bytes():
-            self._allocator_settings.enter_context(reuse_large_allocations())
+        if self.is_streaming:
+            working = size.estimate_working_bytes(workload)
+            limit = get_resident_memory() + (working + RESERVED_BYTES) // 2
+            self._allocator_settings.enter_context(limit_freed_memory(limit))
+            if FRAGMENTATION_FACTOR * working <= self._get_free_bytes():
+                self._allocator_settings.enter_context(reuse_large_allocations())
         move_model(model, self.device)
         self._is_placed = True
 
@@ -138,36 +145,37 @@ class Placement:
 
     def _check_fits(self, size: ModelSize, workload: Workload) -> None:
         """Reject a workload that does not fit even if the weights are streamed."""
-        is_minimal = workload == workload.without_data()
-        for device in dict.fromkeys((self.device, "cpu")):
+        batch_hint = "lower --batch-tokens or --seq-len"
+        stages = (
+            ("one layer of this model", workload.without_data(), ""),
+            ("one batch", workload.without_cache(), batch_hint),
+            ("this data", workload, f"lower {workload.cache_flags} or --seq-len"),
+        )
+        for subject, work, hint in stages:
+            needed = size.estimate_working_bytes(work)
+            self._check_machine(subject, needed, hint)
             # With a GPU, the host only reads, writes and verifies one layer at a time.
-            is_idle_host = device == "cpu" and self.device.startswith("cuda")
-            needed = size.estimate_working_bytes(
-                workload.without_data() if is_idle_host else workload
-            )
-            missing = needed - self._get_free_bytes(device)
-            if missing > 0:
-                raise self._make_memory_error(device, needed, missing, is_minimal or is_idle_host)
+            if not hint or not self.device.startswith("cuda"):
+                self._check_budget(subject, needed, hint)
 
-    def _make_memory_error(
-        self, device: str, needed: int, missing: int, is_minimal: bool
-    ) -> UserError:
-        subject = "one layer of this model" if is_minimal else "this model with this data"
-        hint = "" if is_minimal else "lower --batch-tokens, --seq-len or the number of sequences"
-        is_within_machine = needed + RESERVED_BYTES <= get_memory_bytes(device)
-        if self._budget is not None and is_within_machine:
-            total = self._budget + missing
-            raise_budget = f"use at least --max-memory {math.ceil(total / 10**8 + 0.5) / 10:g}GB"
-            return UserError(
+    def _check_machine(self, subject: str, needed: int, hint: str) -> None:
+        available = get_memory_bytes(self.device)
+        if needed * MIN_ESTIMATE_FRACTION > available and are_size_checks_enabled():
+            raise UserError(
+                f"processing {subject} needs about {format_bytes(needed)} of memory on "
+                f"{self.device}, but only {format_bytes(available)} is available",
+                hint or "free some memory, or use another machine or --device",
+            )
+
+    def _check_budget(self, subject: str, needed: int, hint: str) -> None:
+        total = get_resident_memory() + RESERVED_BYTES + needed
+        if self._budget is not None and total > self._budget:
+            advice = f"use at least --max-memory {math.ceil(total / 10**8 + 0.5) / 10:g}GB"
+            raise UserError(
                 f"--max-memory {self._flag_value} is too small: processing {subject} needs about "
                 f"{format_bytes(total)}",
-                f"{raise_budget}, or {hint}" if hint else raise_budget,
+                f"{advice}, or {hint}" if hint else advice,
             )
-        return UserError(
-            f"processing {subject} needs about {format_bytes(needed + RESERVED_BYTES)} of memory "
-            f"on {device}, but only {format_bytes(get_memory_bytes(device))} is available",
-            hint or "free some memory, or use another machine or --device",
-        )
 
 
 def has_lazy_tensors(model: nn.Module) -> bool:

@@ -5,7 +5,7 @@ them afterwards, so the memory holds one layer at a time, or one expert of a fus
 saves the lazy tensor instead of its values, so the backward pass streams too. Module hooks, as in
 Accelerate's offloading, provide neither, and miss weights that a parent module reads directly.
 
-- Views and dtype or device conversions give lazy tensors.
+- Views and dtype or device conversions give lazy tensors. A view as another dtype is a copy.
 - In-place operators are recorded, and applied on every later read. Files are never modified.
 - Any other operator gives an ordinary tensor, except inside `defer_operations`.
 """
@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from mlscale.core.allocator import enforce_memory_limit
 from mlscale.quant.streaming.chunked import CHUNKED_OPERATORS, MAX_UNCHUNKED_NUMEL
 from mlscale.quant.streaming.sources import (
     ComputedSource,
@@ -112,7 +113,7 @@ class LazyTensor(Tensor):
         """Create a contiguous tensor that covers a whole source."""
         return cls(LazyStorage(source, math.prod(shape)), torch.empty(shape, device="meta"), device)
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         """Describe the tensor without reading it."""
         return f"LazyTensor(shape={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
 
@@ -212,6 +213,7 @@ def _take_snapshot(tensor: LazyTensor) -> _Snapshot:
 
 
 def _read(tensor: LazyTensor) -> Tensor:
+    enforce_memory_limit()  # Otherwise, heap fragmentation grows with the depth of the model.
     return _take_snapshot(tensor).read(tensor.device)
 
 

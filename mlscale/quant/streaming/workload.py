@@ -1,6 +1,6 @@
 """Estimate the memory that a command needs, with the weights in memory or on disk.
 
-The estimates are upper bounds, checked against the measurements of `benchmarks/quant_streaming.py`.
+The estimates are meant as upper bounds. `benchmarks/quant_streaming.py` measures the actual peaks.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ class Workload:
         cached_tokens: Number of tokens whose hidden states are kept between blocks, times the
             number of blocks for which they are kept.
         cached_logit_tokens: Number of tokens whose logits are kept.
+        cache_flags: The flags that determine the cached tokens, for error messages.
         uses_gradients: Whether there is a backward pass.
         uses_hessians: Whether GPTQ runs.
         exports: Whether a quantized model is written and reloaded.
@@ -50,13 +51,18 @@ class Workload:
     batch_tokens: int = 1
     cached_tokens: int = 0
     cached_logit_tokens: int = 0
+    cache_flags: str = ""
     uses_gradients: bool = False
     uses_hessians: bool = False
     exports: bool = False
 
+    def without_cache(self) -> Workload:
+        """Return the work on one batch."""
+        return replace(self, cached_tokens=0, cached_logit_tokens=0)
+
     def without_data(self) -> Workload:
         """Return the same work on a single token, which needs the least memory."""
-        return replace(self, batch_tokens=1, cached_tokens=0, cached_logit_tokens=0)
+        return replace(self.without_cache(), batch_tokens=1)
 
 
 def count_batch_tokens(examples: CalibrationData, max_tokens: int) -> int:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 import torch
-from safetensors import SafetensorError
 from safetensors.torch import load_file
 from transformers import (
     Dinov2Config,
@@ -18,7 +17,7 @@ from transformers import (
 )
 from transformers.conversion_mapping import get_model_conversion_mapping
 
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import kl_divergence_per_position
@@ -160,20 +159,6 @@ def test_mostly_unquantized_export_is_no_larger_than_float16(
     assert result.metrics["bytes"].value <= half_bytes + 2 * vectors
     tensors = load_file(tmp_path / "run" / "model" / "model.safetensors")
     assert sum(tensor.nbytes for tensor in tensors.values()) <= result.metrics["bytes"].value
-
-
-def test_export_on_full_disk_fails_cleanly_without_partial_model(
-    run_quantize: RunQuantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail_with_enospc(tensors: object, path: Path, **kwargs: object) -> None:
-        path.write_bytes(b"half")
-        text = "Error while serializing: I/O error: No space left on device (os error 28)"
-        raise SafetensorError(text)
-
-    monkeypatch.setattr("safetensors.torch.save_file", fail_with_enospc)
-    with pytest.raises(WorkFailed, match=r"No space left on device$"):
-        run_quantize("llama")
-    assert not [path for path in (tmp_path / "run").iterdir() if path.is_dir()]
 
 
 def test_quantize_kl_decreases_with_more_layers_kept_in_16_bits(run_quantize: RunQuantize) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -34,20 +36,21 @@ def collect_hessians(
         monkeypatch.setattr(sequential, "can_skip_blocks", lambda *_: False)
     hessians: dict[str, torch.Tensor] = {}
     prober = build_prober(model)
-
-    def replace(linear: Any, hessian_II: torch.Tensor | None) -> None:
-        assert hessian_II is not None
-        hessians[linear.name] = hessian_II.clone()
-        quantize_layer(model, linear, lambda w, b: make_gptq_linear(w, b, hessian_II=hessian_II))
-
-    sequential.quantize_sequentially(
-        prober, prober.coverage.linears, list(prober.examples.batches(40)), replace
-    )
+    linears = prober.coverage.linears
+    calibrator = sequential.SequentialCalibrator(prober, linears, list(prober.examples.batches(40)))
+    for block in sequential.split_into_blocks(prober, linears, uses_hessians=True):
+        for part in block.parts:
+            hessians |= calibrator.compute_hessians(block.name, part)
+        for linear in itertools.chain(*block.parts):
+            quantize_layer(
+                model, linear, partial(make_gptq_linear, hessian_II=hessians[linear.name])
+            )
+        calibrator.finish_block(block.name)
     return hessians
 
 
 @pytest.mark.parametrize("name", ["llama", "gpt2", "bert", "t5"])
-def test_quantize_sequentially_output_caching_does_not_change_hessians(
+def test_sequential_calibrator_output_caching_does_not_change_hessians(
     name: str, make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cached = collect_hessians(make_model(name), use_cache=True, monkeypatch=monkeypatch)
@@ -57,7 +60,7 @@ def test_quantize_sequentially_output_caching_does_not_change_hessians(
         torch.testing.assert_close(cached[key], hessian_II)
 
 
-def test_quantize_sequentially_builds_hessians_from_quantized_block_outputs(
+def test_sequential_calibrator_builds_hessians_from_quantized_block_outputs(
     make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = make_model("llama")
@@ -72,7 +75,7 @@ def test_quantize_sequentially_builds_hessians_from_quantized_block_outputs(
     torch.testing.assert_close(hessian_II, x_TI.T @ x_TI, rtol=1e-4, atol=1e-3)
 
 
-def test_quantize_sequentially_does_not_rerun_finished_blocks(
+def test_sequential_calibrator_does_not_rerun_finished_blocks(
     make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = make_model("llama")
@@ -83,11 +86,26 @@ def test_quantize_sequentially_does_not_rerun_finished_blocks(
     prober = build_prober(model)
     runs.clear()
     monkeypatch.setattr(sequential, "can_skip_blocks", lambda *_: True)
-    sequential.quantize_sequentially(
-        prober, prober.coverage.linears, list(prober.examples.batches(1000)), lambda *_: None
-    )
+    linears = prober.coverage.linears
+    calibrator = sequential.SequentialCalibrator(prober, linears, list(prober.examples.batches(99)))
+    for block in sequential.split_into_blocks(prober, linears, uses_hessians=True):
+        calibrator.compute_hessians(block.name, block.parts[0])
+        calibrator.finish_block(block.name)
     assert runs == [0, 0, 1]
     assert all("forward" not in vars(module) for module in model.modules())
+
+
+def test_splitting_blocks_into_parts_does_not_change_hessians(
+    make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    whole = collect_hessians(make_model("llama"), use_cache=True, monkeypatch=monkeypatch)
+    monkeypatch.setattr(sequential, "MAX_PART_BYTES", 6_500)
+    prober = build_prober(make_model("llama"))
+    blocks = sequential.split_into_blocks(prober, prober.coverage.linears, uses_hessians=True)
+    # q and k share a Hessian of 4,096 bytes, and have 1,024 weights each.
+    assert [len(part) for part in blocks[0].parts] == [2, 1, 1, 1, 1, 1]
+    split = collect_hessians(make_model("llama"), use_cache=True, monkeypatch=monkeypatch)
+    torch.testing.assert_close(split, whole, rtol=0, atol=0)
 
 
 def test_find_standalone_blocks_returns_modules_outside_stacks() -> None:

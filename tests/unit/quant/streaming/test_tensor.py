@@ -1,0 +1,164 @@
+"""`LazyTensor` and its files, compared with ordinary tensors and the safetensors library."""
+
+import random
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from torch.nn import functional as F
+
+from mlscale.core.errors import WorkFailed
+from mlscale.quant.loading.pickled import read_pickled_weights
+from mlscale.quant.streaming import chunked, files, sources
+from mlscale.quant.streaming import tensor as lazy
+from mlscale.quant.streaming.files import read_safetensors_lazily, write_safetensors
+from mlscale.quant.streaming.tensor import LazyTensor, defer_operations, materialize, update_
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch):
+    monkeypatch.setattr(sources, "CPU_CONVERSION_CHUNK_NUMEL", 7)
+    monkeypatch.setattr(files, "READ_CHUNK_NUMEL", 20)
+    monkeypatch.setattr(lazy, "MIN_CONCATENATED_RANGE_NUMEL", 2)
+
+
+@pytest.fixture
+def store(tmp_path):
+    """Return a function that saves a tensor and returns it as a lazy tensor."""
+
+    def save(tensor):
+        path = tmp_path / f"{len(list(tmp_path.iterdir()))}.safetensors"
+        save_file({"w": tensor}, path)
+        return read_safetensors_lazily(path)[0]["w"]
+
+    return save
+
+
+@pytest.fixture
+def read_sizes(monkeypatch):
+    """The size in bytes of every read from a weights file."""
+    sizes, read_into = [], files.WeightsReader.read_into
+
+    def record(reader, buffer, offset):
+        sizes.append(len(buffer))
+        read_into(reader, buffer, offset)
+
+    monkeypatch.setattr(files.WeightsReader, "read_into", record)
+    return sizes
+
+
+OPERATIONS = (
+    lambda x: x.T,
+    lambda x: x[len(x) // 3 :],
+    lambda x: x[:, ::2],
+    lambda x: x.chunk(2, dim=1)[-1],
+    lambda x: x.reshape(x.shape[1], -1),
+    lambda x: x.contiguous(),
+    lambda x: x.clone(),
+    lambda x: x.half().float(),
+    lambda x: x * 2 + 1,
+    lambda x: torch.cat((x, x + 1)),
+    lambda x: torch.cat((x, x), dim=1),
+    lambda x: torch.stack((x + 1, x))[1],
+    lambda x: F.pad(x, (0, 1)),
+    lambda x: x.contiguous().view(torch.int32).view(torch.float32).clone(),
+    lambda x: x.mul_(torch.arange(float(x.shape[1]))),
+    lambda x: x[-1:].add_(1),
+    lambda x: x.copy_(x.flip(0)),
+    lambda x: (update_(x, torch.neg), x)[1],
+)
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+@pytest.mark.parametrize("deferred", [False, True])
+def test_random_operation_sequences_match_ordinary_tensors(store, mode, deferred):
+    rng, stored = random.Random(0), store(torch.arange(48.0).view(6, 8).bfloat16())
+    for _ in range(40):
+        expected, actual = [materialize(stored).float()], [stored.float()]
+        with mode(), defer_operations(enabled=deferred):
+            for operation in rng.choices(OPERATIONS, k=4):
+                index = rng.randrange(len(expected))
+                expected.append(operation(expected[index]))
+                actual.append(operation(actual[index]))
+        # Earlier tensors must also see the in-place changes to their views, and no others.
+        for result, reference in zip(actual, expected, strict=True):
+            assert torch.equal(materialize(result), reference)
+            assert isinstance(result, LazyTensor) or not deferred
+
+
+def test_slice_of_stacked_tensors_reads_only_its_part(store, read_sizes):
+    with defer_operations():
+        parts = [
+            torch.stack([store(torch.full((4, 8), 1.0 + i + j)) for i in range(3)]) for j in (0, 5)
+        ]
+        fused = torch.cat(parts, dim=1)
+    assert not read_sizes
+    assert materialize(fused[2])[:, 0].tolist() == [3] * 4 + [8] * 4
+    assert sum(read_sizes) == 2 * 4 * 8 * 4
+
+
+def test_backward_pass_rereads_weight_instead_of_saving_it(store, read_sizes):
+    w_OI, x_TI = torch.randn(5, 4), torch.randn(3, 4, requires_grad=True)
+    output = F.linear(x_TI, store(w_OI)).sum()
+    assert read_sizes == [80]
+    output.backward()
+    assert read_sizes == [80, 80]
+    torch.testing.assert_close(x_TI.grad, w_OI.sum(0).expand(3, 4))
+
+
+def test_large_weights_are_read_in_chunks(store, read_sizes, monkeypatch):
+    monkeypatch.setattr(lazy, "MAX_UNCHUNKED_NUMEL", 10)
+    monkeypatch.setattr(chunked, "MATMUL_CHUNK_NUMEL", 12)
+    w_OI, bias_O, ids = torch.randn(11, 4), torch.randn(11), torch.tensor([[10, 0], [3, 10]])
+    results = []
+    for weight in (w_OI, store(w_OI)):
+        x_BTI = F.embedding(ids, weight).requires_grad_()
+        y_BTO = F.linear(x_BTI, weight, bias_O)
+        results.append((x_BTI, y_BTO, *torch.autograd.grad(y_BTO.square().sum(), x_BTI)))
+    torch.testing.assert_close(*results)
+    assert torch.equal(store(w_OI), w_OI)
+    assert not torch.equal(store(w_OI), w_OI.index_fill(0, torch.tensor([10]), 0))
+    assert max(read_sizes) == 48
+
+
+def test_write_safetensors_round_trips_through_the_library(store, tmp_path):
+    tensors = {
+        "odd": torch.arange(3, dtype=torch.int8),
+        "scalar": torch.tensor(2.5),
+        "empty": torch.zeros(0, 2),
+        "transposed": torch.randn(5, 9).T,
+        "column": torch.randn(5, 9)[:, 1],
+        "mask": torch.tensor([True, False]),
+        "half": torch.randn(9, 7).bfloat16(),
+    }
+    path = tmp_path / "out"
+    write_safetensors(path, tensors | {"half": store(tensors["half"])}, {"key": "é"})
+    torch.testing.assert_close(load_file(path), tensors, rtol=0, atol=0)
+    reread, metadata = read_safetensors_lazily(path)
+    assert metadata == {"key": "é"}
+    assert all(torch.equal(materialize(reread[name]), tensors[name]) for name in tensors)
+
+
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_torch_file_is_read_lazily_with_views_and_tied_weights(tmp_path, read_sizes, is_zip):
+    flat = torch.randn(100).bfloat16()
+    state = {"a": flat[10:30].view(4, 5), "b": flat[40:].view(6, 10).T, "c": torch.randn(3, 3)}
+    state["tied"] = state["a"]
+    path = tmp_path / "model.pt"
+    torch.save({"model": state, "step": 3}, path, _use_new_zipfile_serialization=is_zip)
+    file_format = "torch zip" if is_zip else "torch legacy"
+    loaded = read_pickled_weights(path, file_format, trust=False, lazy=True).state
+    assert isinstance(loaded["a"], LazyTensor)
+    assert loaded["a"].data_ptr() == loaded["tied"].data_ptr() != loaded["c"].data_ptr()
+    assert all(torch.equal(materialize(loaded[name]), state[name]) for name in state)
+    assert bool(read_sizes) == is_zip
+
+
+def test_file_that_changes_during_a_run_is_an_error(store, tmp_path):
+    tensor = store(torch.ones(4, 4))
+    path = next(tmp_path.iterdir())
+    path.write_bytes(path.read_bytes()[:-1])
+    with pytest.raises(WorkFailed, match="modified or truncated"):
+        tensor[0].sum()
+    with pytest.raises(ValueError, match="header declares"):
+        read_safetensors_lazily(path)
