@@ -65,7 +65,7 @@ class Placement:
         check_dtype_supported(config.dtype, self.device)
         if torch.get_num_threads() > count_usable_cpus():  # PyTorch ignores a cgroup's CPU quota
             set_torch_threads(count_usable_cpus())
-        self.is_streaming = self._is_placed = False
+        self.is_streaming = False
         self._allocator_settings = contextlib.ExitStack()
         self._peak_at_start = get_peak_resident_memory()
         self._budget = parse_memory_size(config.max_memory) if config.max_memory else None
@@ -75,13 +75,13 @@ class Placement:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
         """Restore the allocator's settings, and report it if the estimates were too low."""
         self._allocator_settings.close()
         peak = get_peak_resident_memory()
         if (
             self._budget is not None
-            and self._is_placed
+            and error_type is None
             and peak > max(self._budget, self._peak_at_start)
         ):
             self._run.note(
@@ -134,7 +134,6 @@ class Placement:
             if FRAGMENTATION_FACTOR * working <= self._get_free_bytes():
                 self._allocator_settings.enter_context(reuse_large_allocations())
         move_model(model, self.device)
-        self._is_placed = True
 
     def _get_free_bytes(self, device: str = "cpu") -> int:
         """Return the memory that may still be allocated. MPS shares the memory of the host."""
