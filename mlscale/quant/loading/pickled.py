@@ -63,7 +63,7 @@ def read_pickled_weights(
         return read("cpu")
     if _is_stored_uncompressed(path, file_format):
         # Any error recurs below, unless the file only fails to load without its values.
-        with contextlib.suppress(UserError, RuntimeError, zipfile.BadZipFile):
+        with contextlib.suppress(Exception):
             weights = read("meta")
             if _has_native_byte_order(path) and (state := attach_torch_file(weights.state, path)):
                 return replace(weights, state=state)

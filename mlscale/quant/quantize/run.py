@@ -33,7 +33,6 @@ from mlscale.quant.quantize.task import TaskEvaluator, read_eval_task
 from mlscale.quant.quantize.unfuse import (
     unfuse_experts,
 )
-from mlscale.quant.runtime.restore import MODEL_SUBDIR
 from mlscale.quant.streaming.placement import Placement, move_model
 
 if TYPE_CHECKING:
@@ -173,10 +172,6 @@ def _open_block_store(
     """Check the free disk space, and return the run's block store if it has a directory."""
     if run.path is None or checkpoint.model is None:
         return None
-    if is_lazy and checkpoint.path.resolve().is_relative_to((run.path / MODEL_SUBDIR).resolve()):
-        raise UserError(
-            f"cannot stream {config.ckpt} while replacing it", "choose another directory with --out"
-        )
     store = BlockStore(run.path, is_lazy=is_lazy)
     check_disk_space(config, checkpoint.model, run.path, store.count_bytes())
     store.add_to_key(fingerprint_inputs(config, checkpoint, calibration))

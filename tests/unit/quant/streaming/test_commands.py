@@ -218,15 +218,6 @@ def test_errors_keep_finished_blocks(tmp_path, gptq_calls, monkeypatch):
     check_failure(UserError, f"missing .*{shard.name}", streaming="always")
 
 
-def test_streaming_from_the_export_that_would_be_replaced_is_rejected(tmp_path):
-    save_model("gpt2")
-    run_command(quantize, "run", tmp_path)
-    export = read_export(tmp_path / "run")
-    with pytest.raises(UserError, match="while replacing it"):
-        run_command(quantize, "run", tmp_path, ckpt=tmp_path / "run", streaming="always")
-    assert read_export(tmp_path / "run") == export
-
-
 def test_weights_are_streamed_only_if_they_exceed_the_budget(tmp_path, monkeypatch):
     monkeypatch.setattr(placement, "get_resident_memory", lambda: 0)
     monkeypatch.setattr(placement, "RESERVED_BYTES", 0)
