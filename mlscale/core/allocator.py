@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import functools
 import re
 import sys
 from pathlib import Path
@@ -112,7 +111,6 @@ def _read_process_size(key: str) -> int:
     return int(match[1]) * 1024 if match else 0
 
 
-@functools.cache
 def _load_glibc() -> ctypes.CDLL | None:
     if not sys.platform.startswith("linux"):
         return None

@@ -171,10 +171,11 @@ def test_score_rejects_unwritable_output_directory(capsys: Capture, workdir: Pat
     assert "/proc/self/run" in actual
 
 
-def test_score_rejects_output_directory_with_unrelated_files(
+def test_score_rejects_output_directory_with_file_that_it_would_overwrite(
     capsys: Capture, workdir: Path
 ) -> None:
     (workdir / "s.csv").write_text(LONG_CSV)
+    (workdir / "games.csv").write_text("mine")
     actual, hint = run_expecting_error(capsys, workdir, "score", "s.csv", "--out", ".")
     assert actual.startswith(". is not a run directory")
     assert "--out" in str(hint)

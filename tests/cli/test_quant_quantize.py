@@ -202,7 +202,7 @@ def test_quantize_exits_1_and_leaves_no_model_if_verification_fails(
     assert (result["status"], result["artifacts"]) == ("failed", [])
     assert result["tables"]["verification"]["status"] == "failed"
     assert "error: the export differs when loaded by " in err
-    assert not list((work_dir / "made").rglob("*.safetensors"))
+    assert not list((work_dir / "made").rglob("model*.safetensors"))
 
 
 def test_quantize_and_diff_report_bad_input(capsys: Capture, work_dir: Path) -> None:

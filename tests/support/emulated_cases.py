@@ -122,7 +122,7 @@ LANGUAGE_CASES = (
         has_run_dir=False,
         dtype=None,
     ),
-    Case("quant-probe", f"{PROBE} --full --sweep", interrupt=None),
+    Case("quant-probe", f"{PROBE} --full --sweep", has_checkpoint=False),
     Case(
         "quant-probe-streamed",
         f"{PROBE} --config streamed.json --dtype bfloat16",
@@ -130,7 +130,12 @@ LANGUAGE_CASES = (
         devices=("cuda",),
         dtype="bfloat16",
     ),
-    Case("quant-gptq", f"{QUANTIZE} --scheme gptq --config streamed.json", interrupt=None),
+    Case(
+        "quant-gptq",
+        f"{QUANTIZE} --scheme gptq --config streamed.json",
+        interrupt="checkpoint",
+        moves=True,
+    ),
     Case("quant-smoothquant", f"{QUANTIZE} --scheme smoothquant", interrupt=None),
     Case(
         "recipe",

@@ -62,6 +62,24 @@ checkpoints.load_checkpoint = load_checkpoint_and_mark
 vars(blank_figures.figures).update(blank_figures.REPLACEMENTS)
 
 
+def treat_blocks_as_checkpoints() -> None:
+    from mlscale.quant.quantize.blocks import BlockStore
+
+    save, has = BlockStore.save, BlockStore.has
+
+    def save_and_interrupt(store, *args) -> None:
+        save(store, *args)
+        if os.environ.pop(INTERRUPT_PID_VARIABLE, None):
+            signal.raise_signal(signal.SIGINT)
+
+    def has_and_mark(store, index) -> bool:
+        if has(store, index):
+            Path(os.environ[LOADED_MARKER_VARIABLE]).touch()
+        return has(store, index)
+
+    BlockStore.save, BlockStore.has = save_and_interrupt, has_and_mark
+
+
 def summarize_weights(directory: Path) -> dict[str, float]:
     """Project each tensor of a run's saved models and last checkpoint onto a fixed direction."""
     files = [
@@ -120,6 +138,8 @@ def main(exchange: Path) -> None:
 
     steps, outcomes = pickle.loads(exchange.read_bytes()), {}
     groups = {step.arguments[0] for step in steps.values()}
+    if "quant" in groups:
+        treat_blocks_as_checkpoints()
     if "walk" in groups:
         importlib.import_module("emulated_physics").install()
     modules = [module for group in sorted(groups) for module in JOB_MODULES.get(group, ())]

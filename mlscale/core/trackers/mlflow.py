@@ -73,7 +73,7 @@ class MlflowTracker:
             run = self._client.create_run(
                 self._get_experiment_id(),
                 run_name=Path(info.path).name,
-                tags={"mlscale.command": info.study, "mlscale.run_dir": info.path},
+                tags={"mlscale_command": info.study, "mlscale_run_dir": info.path},
             )
         write_state(state_file, {"id": run.info.run_id})
         return run

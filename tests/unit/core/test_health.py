@@ -16,6 +16,7 @@ def test_health_checks_cover_all_packages_extras_and_components() -> None:
     checks = index_by_name(run_health_checks())
     assert set(checks) == {
         "machine",
+        "limits",
         *REQUIRED_PACKAGES,
         "torch build",
         "devices",

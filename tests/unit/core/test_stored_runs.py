@@ -112,10 +112,10 @@ def test_non_run_directory_hint_differs_for_reading_and_writing(
     with pytest.raises(UserError, match=r"is not (a run directory|an mlscale result)") as caught:
         read_run(tmp_path)
     assert caught.value.hint == "`mlscale runs list` shows the available runs"
-    (tmp_path / "thesis.tex").write_text("mine")
+    (tmp_path / "report.html").write_text("mine")
     with pytest.raises(UserError) as caught:
         open_run("t.study", SeededConfig(), out=tmp_path)
-    assert caught.value.hint == "choose an empty or new directory with --out DIR"
+    assert "--out DIR" in (caught.value.hint or "")
 
 
 @pytest.mark.parametrize("name", ["result.json", "config.json"])

@@ -141,7 +141,7 @@ def test_verify_export_detects_corrupted_export(
     with pytest.raises(WorkFailed, match=cause) as caught:
         run_quantize(**settings)
     assert caught.value.partial.tables["verification"]["status"] == "failed"
-    assert not [path for path in (tmp_path / "run").iterdir() if path.is_dir()]
+    assert [path.name for path in (tmp_path / "run").iterdir() if path.is_dir()] == ["unfinished"]
 
 
 def test_verification_falls_back_to_load_quantized_without_compressed_tensors(
