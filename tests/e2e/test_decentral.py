@@ -347,7 +347,11 @@ def test_decentral_train_succeeds_with_single_replica(run_cli) -> None:
     ("arguments", "edges", "message"),
     [
         (["--gpus", "0"], "", "--gpus"),
-        (["--gpus", "2000"], "", "1442 training examples cannot be split over 2000 ranks"),
+        (
+            ["--gpus", "9", "--max-train-samples", "8"],
+            "",
+            "8 training examples cannot be split over 9",
+        ),
         (["--graph", "rings"], "", "unknown graph 'rings'"),
         (
             ["--graph", "file:edges.txt", "--gpus", "2"],

@@ -1,7 +1,7 @@
 """The pretraining and quantization commands on emulated CUDA and MPS devices."""
 
 import pytest
-from emulated_cases import LANGUAGE_CASES, write_inputs
+from emulated_cases import LANGUAGE_CASES, write_inputs, write_language_model
 from emulated_runs import list_checks, run_cases
 
 pytestmark = pytest.mark.slow
@@ -11,6 +11,7 @@ pytestmark = pytest.mark.slow
 def outcomes(tmp_path_factory):
     folder = tmp_path_factory.mktemp("emulated")
     write_inputs(folder)
+    write_language_model(folder)
     return run_cases(LANGUAGE_CASES, folder)
 
 

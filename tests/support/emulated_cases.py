@@ -92,7 +92,7 @@ RECIPE = (
     "quant recipe --preset tiny --data-dir texts --weight-decays 0.1 --clips 1 --dropouts 0.1"
     " --seeds 1 --steps 4 --workers 1"
 )
-CALIBRATION = "--ckpt cpu/pretrain --text text.txt --num-sequences 2 --seq-len 16"
+CALIBRATION = "--ckpt mixtral --text ids.npy --num-sequences 2 --seq-len 16"
 PROBE, QUANTIZE = f"quant probe {CALIBRATION}", f"quant quantize {CALIBRATION}"
 
 LANGUAGE_CASES = (
@@ -299,3 +299,18 @@ def write_inputs(folder: Path) -> None:
     (folder / "sphere.py").write_text(SPHERE_TASK)
     for name, settings in CONFIGS.items():
         (folder / f"{name}.json").write_text(json.dumps(settings))
+
+
+def write_language_model(folder: Path) -> None:
+    """Write the checkpoint and the token IDs of the `quant` cases."""
+    import numpy as np
+    import torch
+    from transformers import MixtralConfig, MixtralForCausalLM
+
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "vocab_size": 40}
+    config = MixtralConfig(
+        **sizes, num_attention_heads=2, num_key_value_heads=2, num_local_experts=3
+    )
+    MixtralForCausalLM(config).bfloat16().save_pretrained(folder / "mixtral")
+    np.save(folder / "ids.npy", np.random.default_rng(0).integers(0, 40, 256))

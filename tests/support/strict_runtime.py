@@ -139,6 +139,7 @@ def _replace_device_modules() -> None:
         ),
         get_device_properties=_get_device_properties,
         mem_get_info=_get_memory_info,
+        memory_stats=lambda device=None: {},
         max_memory_allocated=lambda device=None: 0,
         reset_peak_memory_stats=lambda device=None: None,
         is_current_stream_capturing=lambda: False,

@@ -91,7 +91,7 @@ class InputStatistics:
         self.num_rows += len(x_RI)
         self.num_sampled += len(x_SI)
         self.num_calls += 1
-        self.outliers_I = self.outliers_I + (x_SI.abs() >= OUTLIER_THRESHOLD).sum(dim=0).cpu()
+        self.outliers_I = self.outliers_I.cpu() + (x_SI.abs() >= OUTLIER_THRESHOLD).sum(dim=0).cpu()
         self.error.add(x_SI)
         self.crest_sum += float(crest_factor_per_token(x_SI).sum())
         self.std_sum += float(std_per_token(x_SI).sum())
