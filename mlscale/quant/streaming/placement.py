@@ -39,8 +39,8 @@ RESERVED_BYTES = 350 * 10**6
 MIN_ESTIMATE_FRACTION = 0.5
 """Without a budget, a run is rejected only if even this fraction of its estimate does not fit."""
 FRAGMENTATION_FACTOR = 4
-"""Large allocations are reused only if this multiple of the working memory is free. The fragmented
-heap reached 2.4 times the estimate on a model with the layer shapes of Llama 2 7B."""
+"""Large allocations are reused only if this multiple of the working memory is free, because
+the heap then fragments."""
 EAGER_LOADING_FACTOR = 16
 """A checkpoint this many times smaller than the available memory is loaded without an estimate."""
 
