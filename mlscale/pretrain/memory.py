@@ -71,7 +71,7 @@ def estimate_pretraining(
     device: str,
     world_size: int = 1,
 ) -> list[Allocation]:
-    """Return what one rank needs for the model, a step's tokens and a micro-batch."""
+    """Estimate one rank's memory for the model, a step's tokens and a micro-batch."""
     step_tokens = config.step_chars * round(1000 * tokens_per_char) // 1000
     num_tokens = min(config.micro_tokens, step_tokens // world_size)
     model_bytes = size.num_params * ADAM_BYTES_PER_PARAM // (world_size if config.sharded else 1)
@@ -86,7 +86,7 @@ def estimate_pretraining(
 def estimate_finetuning(
     size: EncoderSize, *, num_tokens: int, dtype: str, device: str
 ) -> list[Allocation]:
-    """Return what the model and a batch with `num_tokens` tokens, including padding, need."""
+    """Estimate the memory of the model and a batch of `num_tokens` tokens, including padding."""
     activation_bytes = num_tokens * size.count_token_bytes(dtype)
     return [
         Allocation(

@@ -59,7 +59,7 @@ class Tracker(Protocol):
 
 
 def read_state(file: Path) -> dict[str, Any]:
-    """Return what identifies the tracker run of an earlier attempt, or {} for a new run."""
+    """Return the identifiers of an earlier attempt's tracker run, or {} for a new run."""
     try:
         state = from_json(file.read_bytes())
     except (FileNotFoundError, ValueError):

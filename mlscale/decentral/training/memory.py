@@ -29,7 +29,7 @@ REPLICA_SETTINGS = ("gpus", "n")
 
 
 def estimate_topology(config: TrainConfig) -> list[Allocation]:
-    """Return what the replicas and their graph need regardless of the task."""
+    """Estimate the task-independent resources of the replicas and their graph."""
     degree = config.gpus if config.graph == "complete" else 0
     if config.graph == ADA_GRAPH_NAME:
         degree = min(config.gpus, config.k0 or get_default_ada_k0(config.gpus))

@@ -18,7 +18,7 @@ STAGE_BYTES = 2_000
 
 
 def estimate_stages(config: TrainConfig | BenchConfig) -> list[Allocation]:
-    """Return what the stages need regardless of the task."""
+    """Estimate the task-independent resources of the stages."""
     stages = Allocation("the stages", config.stages * STAGE_BYTES, ("stages",))
     return [stages, *in_workers([], _count_processes(config), "stages")]
 

@@ -108,7 +108,7 @@ def run(config: StudyConfig, run: Run) -> Result:
 
 
 def _estimate_job(config: StudyConfig, device: str) -> list[Allocation]:
-    """Return what pretraining needs at the largest scale."""
+    """Estimate the resources for pretraining at the largest scale."""
     scale = max(config.scales, key=lambda name: MODEL_SCALES[name].width)
     return estimate_pretraining(
         override(RunConfig(), scale=scale, batch_chars=config.batch_chars),

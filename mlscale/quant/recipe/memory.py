@@ -23,7 +23,7 @@ BATCH_BYTES_PER_TOKEN = 16
 
 
 def estimate_training(config: RecipeConfig, device: str) -> list[Allocation]:
-    """Return what the model, a batch and the activations of a micro-batch need."""
+    """Estimate the memory of the model, a batch and the activations of a micro-batch."""
     num_tokens = min(config.micro_batch or config.batch, config.batch) * config.length
     value_bytes = FLOAT32_BYTES if "float32" in config.formats else 2
     block_bytes = ACTIVATIONS_PER_FEATURE * value_bytes * config.width

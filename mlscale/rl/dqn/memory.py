@@ -33,7 +33,7 @@ EPISODE_RECORD_BYTES = 200
 def estimate_training(
     config: AgentConfig, agents: Collection[str], obs_dim: int
 ) -> Iterator[Allocation]:
-    """Yield what a training run of the largest of `agents` needs."""
+    """Yield the allocations of a training run of the largest of `agents`."""
     learn, transition_bytes = config.learn, get_transition_bytes(obs_dim)
     num_stored = min(config.steps, learn.replay_steps)
     batch_size = learn.batch if learn.batch <= config.steps else 0  # Otherwise, it never learns.
@@ -53,12 +53,12 @@ def estimate_training(
 
 
 def estimate_evaluation(config: EvalConfig) -> Iterator[Allocation]:
-    """Yield what `rl eval` needs."""
+    """Yield the allocations of `rl eval`."""
     yield Allocation("the records", config.episodes * EPISODE_RECORD_BYTES, ("episodes",))
 
 
 def estimate_exploration(config: ExplorationConfig, obs_dim: int) -> Iterator[Allocation]:
-    """Yield what `rl explore` needs. An episode has at least one step."""
+    """Yield the allocations of `rl explore`. An episode has at least one step."""
     num_records = len(config.policies) * config.seeds
     yield Allocation("the records", num_records * EPISODE_RECORD_BYTES, ("seeds",))
     yield Allocation("the episode outcomes", 8 * config.episodes, ("episodes",))
@@ -86,7 +86,7 @@ def estimate_replay(
 
 
 def estimate_rnd(rnd: RndConfig, num_inputs: int, batch_size: int) -> list[Allocation]:
-    """Return what the networks of random network distillation and their activations need."""
+    """Estimate the memory of the random network distillation networks and their activations."""
     widths, settings = (*rnd.hidden, rnd.features), ("rnd.hidden", "rnd.features")
     num_bytes = count_mlp_parameters(num_inputs, *widths) * ADAM_BYTES_PER_PARAM
     activation_bytes = batch_size * FLOAT32_BYTES * sum(widths)
@@ -99,7 +99,7 @@ def estimate_rnd(rnd: RndConfig, num_inputs: int, batch_size: int) -> list[Alloc
 def _estimate_mbe(
     mbe: MbeConfig, obs_dim: int, num_steps: int, num_stored: int
 ) -> list[Allocation]:
-    """Return what model-based exploration needs. Its model skips constant observation values."""
+    """Estimate the memory of model-based exploration, which skips constant observation values."""
     state_bytes = 8 * obs_dim
     num_params = count_mlp_parameters(1, *mbe.hidden, 1)
     allocations = [

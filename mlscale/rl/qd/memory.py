@@ -22,7 +22,7 @@ NUM_COVARIANCE_COPIES = 4
 
 
 def estimate_search(config: RunConfig, task: QdTask, device: str) -> list[Allocation]:
-    """Return what the archive and one batch need."""
+    """Estimate the memory of the archive and one batch."""
     num_genes = config.genes if isinstance(task, CustomTask) and config.genes else task.num_genes
     num_floats, num_cells = num_genes + len(task.descriptors) + 1, count_cells(config.cells)
     cell_bytes = FLOAT32_BYTES * num_floats + SCRATCH_BYTES

@@ -27,7 +27,7 @@ ROBOT_SETTINGS = ("robots", "split")
 def estimate_training(
     config: LocomotionConfig, device: str = "cpu", threads: int | None = None
 ) -> list[Allocation]:
-    """Return what the simulation, the networks, a rollout and a PPO update need."""
+    """Estimate the resources of the simulation, the networks, a rollout and a PPO update."""
     layout, learn = ObservationLayout.from_config(config), config.learn
     num_params = count_mlp_parameters(layout.num_actor_observations, *learn.hidden, NUM_ACTIONS)
     num_params += count_mlp_parameters(layout.num_observations, *learn.hidden, 1)

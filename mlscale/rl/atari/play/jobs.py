@@ -96,7 +96,7 @@ def estimate_records(config: EvalConfig, num_games: int) -> list[Allocation]:
 
 
 def estimate_eval_job(config: EvalConfig, observation: ObservationSpec) -> list[Allocation]:
-    """Return what the emulators of one job need. Each has a thread, unless it observes the RAM."""
+    """Estimate the resources of one job's emulators. Each has a thread, unless it observes RAM."""
     num_envs = min(
         config.lanes,
         config.episodes,

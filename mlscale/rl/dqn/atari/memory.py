@@ -36,7 +36,7 @@ HELD_STEP_BYTES = 16
 def estimate_training(
     config: AtariAgentConfig, agents: Collection[str], device: str
 ) -> Iterator[Allocation]:
-    """Yield what a training run of the largest of `agents` needs."""
+    """Yield the allocations of a training run of the largest of `agents`."""
     yield estimate_torch_threads(config.threads)
     yield Allocation("the emulators", config.lanes * EMULATOR_BYTES, ("lanes",))
     if config.learner == "parallel":

@@ -56,7 +56,7 @@ def run(config: StudyConfig, run: Run) -> Result:
 
 
 def _estimate_job(config: StudyConfig) -> list[Allocation]:
-    """Return what the job with the most robots needs. All jobs have the same batch size."""
+    """Estimate the resources of the job with the most robots. All have the same batch size."""
     robots = max(config.split)
     job = override(
         LocomotionConfig(), robots=robots, steps=config.batch // robots, learn=config.learn
