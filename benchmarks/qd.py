@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.rl.qd.config import RunConfig, make_quadruped_preset
+from mlscale.rl.qd.run_config import RunConfig, make_quadruped_preset
 from mlscale.rl.qd.run import make_search_loop
 from mlscale.rl.qd.tasks.arm import ArmTask
 from mlscale.rl.robots.physics import CpuPhysics

@@ -8,13 +8,8 @@ from pathlib import Path
 from mlscale.commands.base import Command, Invocation
 from mlscale.core.gates.declarations import MetricSet, read_conditions
 from mlscale.core.trust import is_untrusted_reference
-from mlscale.rl.qd.config import (
-    RUN_PRESETS,
-    STUDY_PRESETS,
-    RunConfig,
-    StudyConfig,
-    select_default_preset,
-)
+from mlscale.rl.qd.run_config import RUN_PRESETS, RunConfig, select_default_preset
+from mlscale.rl.qd.study.config import STUDY_PRESETS, StudyConfig
 
 
 def _trust_named_task(invocation: Invocation[RunConfig]) -> Invocation[RunConfig]:

@@ -405,6 +405,8 @@ def test_command_has_common_flags_and_complete_help(command: Any) -> None:
         limit = 21  # interlock, pretrain run, atari eval, rl study
     if "--robot" in flags:
         limit = 22  # walk train
+    if "--cells" in flags:
+        limit = 28  # qd run and qd study, whose tasks and algorithms each have their own flags
     assert len(options) - len(common) <= limit
     assert command.help
     for item in command.params:

@@ -16,8 +16,8 @@ from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.runs import open_run
 from mlscale.rl.qd import run as runs
-from mlscale.rl.qd.config import make_tiny_preset
 from mlscale.rl.qd.page import pack
+from mlscale.rl.qd.run_config import make_tiny_preset
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

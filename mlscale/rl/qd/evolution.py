@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.rl.qd.config import RunConfig
     from mlscale.rl.qd.emitters.base import Emitter
+    from mlscale.rl.qd.run_config import RunConfig
     from mlscale.rl.qd.tasks.base import QdTask, TaskEvaluation
 
 CHECKPOINTED_COUNTERS = ("step", "generation", "num_dropped", "num_outside")

@@ -10,7 +10,7 @@ from mlscale.rl.qd.emitters.cma_me import MAX_CMA_GENES, OFFSPRING_PER_STRATEGY
 from mlscale.rl.qd.tasks.custom import CustomTask
 
 if TYPE_CHECKING:
-    from mlscale.rl.qd.config import RunConfig
+    from mlscale.rl.qd.run_config import RunConfig
     from mlscale.rl.qd.tasks.base import QdTask
 
 SCRATCH_BYTES = 12

@@ -9,8 +9,8 @@ from mlscale.rl.qd.archive_csv import elites_to_csv
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
-    from mlscale.rl.qd.config import RunConfig
     from mlscale.rl.qd.evolution import QdSearchLoop
+    from mlscale.rl.qd.run_config import RunConfig
 
 
 def finalize_search(config: RunConfig, run: Run, evolution: QdSearchLoop) -> Result:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.rl.qd.config import RunConfig
     from mlscale.rl.qd.emitters.base import Emitter
+    from mlscale.rl.qd.run_config import RunConfig
     from mlscale.rl.qd.tasks.base import QdTask
 
 NUM_LOG_RECORDS = 100

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
-    from mlscale.rl.qd.config import StudyConfig
+    from mlscale.rl.qd.study.config import StudyConfig
 
 BASELINE_BATCH_SIZE = 256
 EQUIVALENCE_MARGIN = 0.01

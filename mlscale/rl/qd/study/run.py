@@ -15,9 +15,9 @@ from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.size_checks import fit_sweep, override
 from mlscale.core.sweep import run_sweep
-from mlscale.rl.qd.config import RunConfig
 from mlscale.rl.qd.memory import estimate_search
 from mlscale.rl.qd.run import make_search_loop
+from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.study.report import write_report
 from mlscale.rl.qd.study.results import compare_batch_sizes, make_sweep
 from mlscale.rl.qd.tasks.registry import make_task
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from mlscale.core.allocations import Allocation
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.rl.qd.config import StudyConfig
+    from mlscale.rl.qd.study.config import StudyConfig
 
 JOB_FUNCTION_PATH = "mlscale.rl.qd.study.run:search_job"
 NUM_CURVE_POINTS = 32

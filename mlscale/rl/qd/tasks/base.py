@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.archive import Elites
@@ -58,6 +61,8 @@ class QdTask(ABC):
         always_in_bounds: Whether fitness is always finite and descriptors are always within their
             bounds, so that these checks can be skipped.
         fitness: Human-readable description of the fitness function.
+        protocol: Further settings to record in the result.
+        bytes_per_solution: Memory that evaluating one solution takes, in addition to its genome.
     """
 
     name: str
@@ -67,6 +72,8 @@ class QdTask(ABC):
     offset: float = 0.0
     always_in_bounds: bool = False
     fitness: str = "fitness"
+    protocol: Mapping[str, Any] = MappingProxyType({})
+    bytes_per_solution: int = 0
 
     @abstractmethod
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:

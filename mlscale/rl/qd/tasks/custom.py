@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.rl.qd.config import RunConfig
+    from mlscale.rl.qd.run_config import RunConfig
 
 TASK_SIGNATURE_HINT = (
     "the function must take genomes (B, D) and return fitness (B,) and descriptors (B, K)"

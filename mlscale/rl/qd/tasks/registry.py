@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 from mlscale.core.errors import make_unknown_name_error
 
 if TYPE_CHECKING:
-    from mlscale.rl.qd.config import RunConfig
+    from mlscale.rl.qd.run_config import RunConfig
     from mlscale.rl.qd.tasks.base import QdTask
 
-BUILTIN_TASKS = ("arm", "quadruped")
+BUILTIN_TASKS = ("arm", "sphere", "rastrigin", "quadruped")
 
 
 def make_task(config: RunConfig) -> QdTask:
@@ -24,6 +24,10 @@ def make_task(config: RunConfig) -> QdTask:
         from mlscale.rl.qd.tasks.arm import ArmTask
 
         task = ArmTask()
+    elif config.task in ("sphere", "rastrigin"):
+        from mlscale.rl.qd.tasks.benchmarks import RastriginTask, SphereTask
+
+        task = (SphereTask if config.task == "sphere" else RastriginTask)(config.genes)
     elif config.task == "quadruped":
         from mlscale.rl.qd.tasks.quadruped import QuadrupedTask
 

@@ -7,8 +7,8 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
-from mlscale.rl.qd.config import StudyConfig, make_tiny_study_preset
 from mlscale.rl.qd.study import run as study
+from mlscale.rl.qd.study.config import StudyConfig, make_tiny_study_preset
 from mlscale.rl.qd.study.results import assess_equivalence, describe_findings, fit_cost_model
 
 

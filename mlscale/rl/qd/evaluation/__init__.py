@@ -1,0 +1,1 @@
+"""Evaluation of batches of solutions, in the main process or on persistent workers."""

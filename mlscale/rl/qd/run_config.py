@@ -1,0 +1,137 @@
+"""Configuration of `mlscale qd run`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Literal
+
+from mlscale.core.config import SeededConfig, opt
+from mlscale.core.devices import check_device_name
+from mlscale.core.errors import UserError
+from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.rl.qd.evaluation.config import EvaluationSettings
+from mlscale.rl.qd.tasks.config import TaskSettings
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunConfig(EvaluationSettings, TaskSettings, SeededConfig):
+    """Configuration of a single quality-diversity search (`mlscale qd run`)."""
+
+    search: Literal["map-elites", "cma-me", "random"] = opt(
+        "map-elites", help="Quality-diversity algorithm that generates new solutions."
+    )
+    batch: int = opt(
+        4096, help="Number of solutions evaluated per generation.", ge=1, cli_name="batch-size"
+    )
+    evaluations: int = opt(
+        1_000_000, help="Total number of solutions to evaluate.", ge=1, may_change=True
+    )
+    cells: str = opt(
+        "64,64",
+        metavar="N,N",
+        help=(
+            "Archive size: comma-separated cell counts, one per descriptor, or cvt:N for a "
+            "centroidal Voronoi tessellation with N cells."
+        ),
+    )
+    start: Literal["uniform", "point"] = opt(
+        "uniform",
+        help="Initial population: uniform over the genome space, or clustered around one point.",
+        section="Variation",
+    )
+    iso_sigma: float = opt(
+        0.01,
+        help=(
+            "MAP-Elites: standard deviation of the isotropic mutation, as a fraction of the gene "
+            "range."
+        ),
+        ge=0,
+        le=1,
+        section="Variation",
+    )
+    line_sigma: float = opt(
+        0.2,
+        help="MAP-Elites: standard deviation of the mutation along the line between two parents.",
+        ge=0,
+        section="Variation",
+    )
+    cma_sigma: float = opt(
+        0.02,
+        help="CMA-ME: initial step size, as a fraction of the gene range.",
+        gt=0,
+        le=1,
+        section="Variation",
+    )
+    device: str = opt(
+        "auto", help="Device to run on: auto, cpu, cuda, cuda:N or mps.", may_change=True
+    )
+    report: bool = opt(
+        True, help="Write the HTML report (report.html).", may_change=True, flag=False
+    )
+    checkpoint_every_s: float = opt(
+        30.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
+    )
+    log_to: TrackerNames = log_to_option()
+
+    def __post_init__(self) -> None:
+        """Validate the device, batch size, initialization and bounds."""
+        SeededConfig.__post_init__(self)
+        check_device_name(self.device)
+        check_batch_size("--batch-size", self.batch, self.evaluations)
+        if self.search == "random" and self.start == "point":
+            raise UserError("--search random does not support --start point", "omit --start point")
+        self.check_task_settings()
+
+
+def check_batch_size(flag: str, batch: int, evaluations: int) -> None:
+    """Raise `UserError` if the batch size exceeds the evaluation budget."""
+    if batch > evaluations:
+        raise UserError(
+            f"{flag} {batch:,} exceeds the budget of {evaluations:,} evaluations",
+            f"use at most {evaluations}, or less to run several generations",
+        )
+
+
+def make_arm_preset() -> RunConfig:
+    """Return the default preset, which runs the planar arm task."""
+    return RunConfig()
+
+
+def make_tiny_preset() -> RunConfig:
+    """Return a small planar arm preset for smoke tests."""
+    return RunConfig(evaluations=50_000, batch=1024, cells="32,32")
+
+
+def make_quadruped_preset() -> RunConfig:
+    """Return the quadruped preset, sized for a few hundred evaluations per second per core."""
+    return RunConfig(
+        task="quadruped",
+        evaluations=20_000,
+        batch=512,
+        cells="24,24",
+        iso_sigma=0.02,
+        line_sigma=0.1,
+    )
+
+
+def make_gait_preset() -> RunConfig:
+    """Return the quadruped preset with one foot contact descriptor per leg."""
+    return replace(make_quadruped_preset(), descriptor="gait", cells="5,5,5,5")
+
+
+RUN_PRESETS: Mapping[str, Callable[[], RunConfig]] = {
+    "arm": make_arm_preset,
+    "quadruped": make_quadruped_preset,
+    "gait": make_gait_preset,
+    "tiny": make_tiny_preset,
+}
+
+
+def select_default_preset(options: Mapping[str, Any]) -> str:
+    """Choose the preset that matches `--task` and `--descriptor` when `--preset` is omitted."""
+    if options.get("task") != "quadruped":
+        return "arm"
+    return "gait" if options.get("descriptor") == "gait" else "quadruped"
