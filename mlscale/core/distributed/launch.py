@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 
 STARTUP_REPORT_TIMEOUT_S = 30.0
 """How long a rank that failed before the rendezvous waits for rank 0 to report its error."""
+LEAVE_TIMEOUT_S = 60.0
+"""How long rank 0 keeps hosting the store for slower ranks after it has finished."""
 
 _join_started = threading.Event()
 
@@ -73,7 +75,7 @@ def join_world(
     """
     _join_started.set()
     session = RankSession(_connect(world, timeout_s), world, timeout_s)
-    with _publish_failures(session):
+    with _keep_store_open(session), _publish_failures(session):
         session.join()
         launch = describe_launch(study, settings, world.size)
         try:
@@ -120,10 +122,14 @@ def _get_store_address() -> tuple[str, int]:
     return os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
 
 
+def _rank_0_hosts_store() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+
+
 def _connect(world: TorchrunWorld, timeout_s: float) -> Store:
     """Open a connection to the launch's store. Rank 0 hosts the store if torchrun does not."""
     host, port = _get_store_address()
-    is_server = world.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    is_server = world.rank == 0 and _rank_0_hosts_store()
 
     def connect() -> Store:
         socket.getaddrinfo(host, port)  # torch would retry an unknown name until the timeout
@@ -178,6 +184,18 @@ def _init_process_group(session: RankSession) -> None:
             "others, "
             "and allow TCP connections between the machines on all ports",
         ) from error
+
+
+@contextlib.contextmanager
+def _keep_store_open(session: RankSession) -> Iterator[None]:
+    """Keep a store that rank 0 hosts open until the other ranks have also left the block."""
+    timeout_s = POST_FAILURE_STORE_TIMEOUT_S  # After a failure, other ranks may never leave.
+    try:
+        yield
+        timeout_s = LEAVE_TIMEOUT_S
+    finally:
+        if _rank_0_hosts_store():
+            session.leave(min(timeout_s, session.timeout_s))
 
 
 @contextlib.contextmanager

@@ -163,6 +163,26 @@ class RankSession:
             stopped.set()
             thread.join(POST_FAILURE_STORE_TIMEOUT_S)
 
+    def leave(self, timeout_s: float) -> None:
+        """Announce that this rank is done with the store. On rank 0, wait for the other ranks.
+
+        A store that rank 0 hosts closes when rank 0 exits, possibly before a slower rank has read
+        the last exchange. This never raises: the outcome of the launch is already decided.
+        """
+        if self.prefix is None:
+            return
+        self._store.timeout_s = min(self._store.timeout_s, timeout_s)
+        with contextlib.suppress(StoreUnreachableError):
+            if self.world.rank:
+                self._store.set_default(f"{self.prefix}/left/{self.world.rank}", "done")
+                return
+            deadline_s = time.monotonic() + timeout_s
+            for rank in range(1, self.world.size):
+                while self._store.get(f"{self.prefix}/left/{rank}") is None:
+                    if time.monotonic() >= deadline_s:
+                        return
+                    time.sleep(POLL_INTERVAL_S)
+
     def report_failure(self, error: MlscaleError) -> MlscaleError:
         """Publish an error unless another was published before, and return the first one."""
         self._store.timeout_s = min(self.timeout_s, POST_FAILURE_STORE_TIMEOUT_S)

@@ -60,6 +60,27 @@ def test_session_ignores_store_keys_of_earlier_attempt():
             make_session(store, rank, timeout_s=0.05).join()
 
 
+def test_rank_0_leaves_only_after_slower_rank_has_read_last_exchange():
+    events, rank_0_left = [], threading.Event()
+
+    def finish(rank_session, rank):
+        with launch._keep_store_open(rank_session):
+            if rank:
+                rank_0_left.wait(0.1)
+            events.append(rank_session.broadcast("last exchange"))
+        if not rank:
+            events.append("store closed")
+            rank_0_left.set()
+
+    run_ranks(finish)
+
+    assert events == ["last exchange", "last exchange", "store closed"]
+
+
+def test_rank_0_stops_waiting_for_rank_that_never_leaves():
+    assert run_ranks(lambda rank_session, rank: rank or rank_session.leave(0.01)) == [None, 1]
+
+
 def test_session_raises_the_first_failure_on_waiting_ranks():
     def fail_on_rank_1(rank_session, rank):
         if rank == 0:
