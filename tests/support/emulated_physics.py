@@ -16,7 +16,7 @@ from mlscale.rl.walk import rollouts, train
 
 
 class DevicePhysics:
-    def __init__(self, robot, num_robots: int, device: str) -> None:
+    def __init__(self, robot, num_robots: int, device: str, *, deterministic: bool = False) -> None:
         self._physics, self._device = CpuPhysics(robot, num_robots, threads=1), device
 
     def __getattr__(self, name: str):

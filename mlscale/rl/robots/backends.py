@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import importlib.util
 from typing import TYPE_CHECKING
 
+from mlscale.core.devices import resolve_device
+from mlscale.core.errors import UserError
 from mlscale.rl.robots.physics import CpuPhysics
 from mlscale.rl.robots.warp_physics import WarpPhysics
 
@@ -12,10 +15,44 @@ if TYPE_CHECKING:
     from mlscale.rl.robots.robot import Robot
 
 
+def resolve_sim_device(name: str) -> str:
+    """Resolve the simulation device; "auto" selects CUDA only if MuJoCo Warp is installed.
+
+    Raises:
+        UserError: The device is unavailable, or the `gpu` extra is not installed.
+    """
+    device = resolve_device(name)
+    if name == "auto":
+        return device if device == "cuda" and _is_warp_installed() else "cpu"
+    if device != "cpu":
+        check_warp_installed()
+    return device
+
+
+def check_warp_installed() -> None:
+    """Raise `UserError` if MuJoCo Warp is not installed."""
+    if not _is_warp_installed():
+        raise UserError(
+            "simulating robots on a GPU requires the 'gpu' extra", "pip install 'mlscale[gpu]'"
+        )
+
+
+def _is_warp_installed() -> bool:
+    return importlib.util.find_spec("mujoco_warp") is not None
+
+
 def make_physics(
-    robot: Robot, num_robots: int, device: str = "cpu", threads: int | None = None
+    robot: Robot,
+    num_robots: int,
+    device: str = "cpu",
+    threads: int | None = None,
+    *,
+    deterministic: bool = False,
 ) -> PhysicsBackend:
-    """Create the physics backend for "cpu" (MuJoCo) or a CUDA device (MuJoCo Warp)."""
+    """Create the physics backend for "cpu" (MuJoCo) or a CUDA device (MuJoCo Warp).
+
+    `deterministic` selects MuJoCo Warp's deterministic kernels. MuJoCo is always deterministic.
+    """
     if device == "cpu":
         return CpuPhysics(robot, num_robots, threads)
-    return WarpPhysics(robot, num_robots, device)
+    return WarpPhysics(robot, num_robots, device, deterministic=deterministic)

@@ -89,6 +89,12 @@ class PhysicsBackend(Protocol):
     def read_sensors(self) -> Tensor:
         """Return the (N, S) readings of all of the model's sensors in the last physics substep."""
 
+    def has_overflowed(self) -> bool:
+        """Return whether a full buffer has dropped contacts or constraints, e.g. in an episode.
+
+        A reset may clear this flag. Reading it synchronizes with the device.
+        """
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return the tensors needed to continue the simulation exactly."""
 
@@ -116,6 +122,8 @@ class CpuPhysics:
             mujoco.mjtWarning.mjWARN_BADQACC,
         )
         self._warning_ids = [int(kind) for kind in warnings]
+        overflows = (mujoco.mjtWarning.mjWARN_CONTACTFULL, mujoco.mjtWarning.mjWARN_CNSTRFULL)
+        self._overflow_ids = [int(kind) for kind in overflows]
         self._num_warnings_N = self._count_divergence_warnings()
         self._batch.reset(keyframe=robot.model.key("home").id)
         self.states = self._read_states(np.zeros(self._forces.shape, bool))
@@ -170,6 +178,10 @@ class CpuPhysics:
         import torch
 
         return torch.from_numpy(self._sensors.astype(np.float32))
+
+    def has_overflowed(self) -> bool:
+        """Return whether a robot has lost contacts or constraints since its last reset."""
+        return bool(self._batch.warning[:, self._overflow_ids, 1].any())
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the simulation state, including the solver warm start and per-robot fields."""

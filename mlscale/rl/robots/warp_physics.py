@@ -44,13 +44,16 @@ class WarpPhysics:
 
     The substeps of a control step are captured once as a CUDA graph and replayed, which removes
     Python launch overhead. Arrays are allocated once, because the graph refers to their addresses.
-    `device` is a CUDA device, or "cpu" for tests (`CpuPhysics` is faster there).
+    `device` is a CUDA device, or "cpu" for tests (`CpuPhysics` is faster there). With
+    `deterministic`, the order of contacts and of sums does not depend on the GPU's scheduling.
 
     Raises:
         UserError: The robot's MJCF uses a feature that MuJoCo Warp does not support.
     """
 
-    def __init__(self, robot: Robot, num_robots: int, device: str) -> None:
+    def __init__(
+        self, robot: Robot, num_robots: int, device: str, *, deterministic: bool = False
+    ) -> None:
         import mujoco
         import mujoco_warp
         import torch
@@ -65,6 +68,7 @@ class WarpPhysics:
         num_contacts, num_rows = compute_contact_capacity(robot.model)
         with self._scope():
             self._model = self._make_model()
+            self._model.opt.deterministic = deterministic
             self._data = mujoco_warp.make_data(
                 robot.model, nworld=num_robots, nconmax=num_contacts, njmax=num_rows
             )
@@ -77,6 +81,7 @@ class WarpPhysics:
             warp.to_torch(getattr(self._data, name))
             for name in ("qpos", "qvel", "ctrl", "sensordata", "qacc_warmstart", "overflow")
         )
+        self._past_overflow = torch.zeros_like(self._overflow)
         self._forces = self._sensors[:, :NUM_FEET]
         self._qpos[:] = self._tensor(robot.home_19)
         self._start_19 = self._tensor(robot.model.qpos0)
@@ -162,6 +167,7 @@ class WarpPhysics:
         is_bad = int(self._engine.OverflowType.BADQACC)
         in_bounds_N = self._qvel.abs().amax(dim=1) < MAX_VELOCITY  # also False for NaN
         diverged_N: Tensor = (self._overflow & is_bad).bool() | ~in_bounds_N
+        self._past_overflow |= self._overflow
         self._overflow.zero_()
         diverged_N1 = diverged_N[:, None]
         self._qpos.copy_(torch.where(diverged_N1, self._start_19, self._qpos))
@@ -213,6 +219,12 @@ class WarpPhysics:
         """Return the sensor readings of the last physics substep, as a view of Warp's memory."""
         sensors_NS: Tensor = self._sensors
         return sensors_NS
+
+    def has_overflowed(self) -> bool:
+        """Return whether a full buffer has dropped contacts or constraints in any step."""
+        kinds = self._engine.OverflowType
+        is_full = int(kinds.NEFC | kinds.NJMAX_NNZ | kinds.BROADPHASE | kinds.NARROWPHASE)
+        return bool((self._past_overflow & is_full).any())
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the simulation state, including the solver warm start and per-robot fields."""

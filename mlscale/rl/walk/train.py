@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import importlib.util
 import time
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mlscale.core.config import apply_legacy_values, to_dict
-from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
+from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.size_checks import check_sizes
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
+from mlscale.rl.robots.backends import resolve_sim_device
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.evaluate import build_gait_metrics, finite_mean
 from mlscale.rl.walk.memory import estimate_training
@@ -147,23 +147,6 @@ def _select_device(config: TrainConfig) -> str:
     """Resolve the device, and check that the training run fits on it."""
     device = resolve_sim_device(config.device)
     check_sizes(config, lambda sizes: estimate_training(sizes, device, sizes.threads))
-    return device
-
-
-def resolve_sim_device(name: str) -> str:
-    """Resolve the simulation device; "auto" selects CUDA only if MuJoCo Warp is installed.
-
-    Raises:
-        UserError: The device is unavailable, or the `gpu` extra is not installed.
-    """
-    device = resolve_device(name)
-    has_engine = importlib.util.find_spec("mujoco_warp") is not None
-    if name == "auto":
-        return device if device == "cuda" and has_engine else "cpu"
-    if device != "cpu" and not has_engine:
-        raise UserError(
-            "simulating robots on a GPU requires the 'gpu' extra", "pip install 'mlscale[gpu]'"
-        )
     return device
 
 

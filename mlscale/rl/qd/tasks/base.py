@@ -79,6 +79,14 @@ class QdTask(ABC):
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
         """Compute fitness (B,) and descriptors (B, K) for genomes (B, D) on their device."""
 
+    def set_device(self, device: str) -> None:
+        """Announce the search's device, on which `protocol` and `bytes_per_solution` may depend."""
+        del device
+
+    def check_resume(self, protocol: Mapping[str, Any]) -> None:
+        """Raise `UserError` if a search that began with this `protocol` cannot be continued."""
+        del protocol
+
     def build_visualization(self, elites: Elites) -> EliteVisualization | None:
         """Build the report visualization for these elites, or return None if the task has none."""
         del elites

@@ -13,10 +13,10 @@ from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
+from mlscale.rl.robots.backends import resolve_sim_device
 from mlscale.rl.robots.robot import load_default_robot, parse_robot
 from mlscale.rl.walk.config import PpoConfig, RewardConfig, StudyConfig, TrainConfig
 from mlscale.rl.walk.evaluate import find_steepest_slope
-from mlscale.rl.walk.train import resolve_sim_device
 from mlscale.rl.walk.trained import load_trained_policy
 from mlscale.rl.walk.trainer import PpoTrainer
 
