@@ -13,7 +13,7 @@ from mlscale.core.engine.ray_cluster import _redirect_cluster_errors
 from mlscale.core.engine.ray_isolation import isolate_ray
 from mlscale.core.training import eager
 from mlscale.core.training.foreach import foreach_copy_
-from mlscale.quant.runtime import packing
+from mlscale.quant.runtime import fbgemm, packing
 from mlscale.rl.dqn.learning.gradients import FusedAdam, clip_grad_norm
 
 
@@ -38,12 +38,12 @@ def test_dqn_update_without_fused_and_foreach_functions(monkeypatch):
 
 
 def test_fbgemm_backend_without_private_functions(monkeypatch):
-    if not packing.is_backend_correct(packing.FbgemmInt8Weight):
+    if not packing.is_backend_correct(fbgemm.FbgemmInt8Weight):
         pytest.skip("this CPU has no FBGEMM")
     # Only mlscale's view changes, because PyTorch itself uses these names.
     public = {k: v for k, v in vars(torch).items() if k != "_make_per_tensor_quantized_tensor"}
-    monkeypatch.setattr(packing, "torch", types.SimpleNamespace(**public | {"_C": object()}))
-    assert packing.is_backend_correct(packing.FbgemmInt8Weight)
+    monkeypatch.setattr(fbgemm, "torch", types.SimpleNamespace(**public | {"_C": object()}))
+    assert packing.is_backend_correct(fbgemm.FbgemmInt8Weight)
 
 
 def test_eager_optimizer_keeps_unknown_wrapper():

@@ -21,11 +21,15 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from mlscale.quant.schemes.quantizers import compute_row_scales
+from mlscale.quant.schemes.quantizers import MIN_QUANTIZATION_SCALE, compute_row_scales
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+ACTIVATION_ZERO_POINT = 128
+"""Added to int8 activations because AVX2 and VNNI multiply unsigned bytes by signed bytes."""
+INT8_QMAX = torch.tensor(127.0, dtype=torch.float32, device="cpu")
+"""A tensor, because converting a Python number takes longer than dividing a few scales."""
 QUANTIZE_CHUNK_NUMEL = 1 << 17
 """Number of values quantized or rescaled at a time on a CPU, chosen to fit in its cache."""
 MAX_EXACT_ROW_L1_NORM = 2**24 // 127
@@ -50,12 +54,15 @@ def quantize_per_token(x_TI: Tensor, dtype: torch.dtype = torch.int8) -> tuple[T
             codes.
         dtype: Dtype of the codes: int8, or float32 for kernels that take float inputs.
     """
-    if dtype == torch.float32:
+    if x_TI.is_cpu and 0 < x_TI.numel() <= QUANTIZE_CHUNK_NUMEL:
+        # The same arithmetic as below, with the fewest operations and one temporary tensor
+        buffer_TI = x_TI.abs()
+        scale_T1 = buffer_TI.amax(1, keepdim=True).div_(INT8_QMAX)
+        torch.div(x_TI, scale_T1.clamp_min_(MIN_QUANTIZATION_SCALE), out=buffer_TI).round_()
+        return buffer_TI if dtype is torch.float32 else buffer_TI.to(dtype), scale_T1
+    if dtype is torch.float32 or not x_TI.is_cpu or not x_TI.numel():
         scale_T1 = compute_row_scales(x_TI)
-        return (x_TI / scale_T1).round_(), scale_T1
-    if x_TI.numel() <= QUANTIZE_CHUNK_NUMEL or not x_TI.is_cpu:
-        scale_T1 = compute_row_scales(x_TI)
-        return (x_TI / scale_T1).round_().to(torch.int8), scale_T1
+        return (x_TI / scale_T1).round_().to(dtype), scale_T1
     codes_TI = torch.empty(x_TI.shape, dtype=torch.int8, device=x_TI.device)
     scale_T1 = x_TI.new_empty(len(x_TI), 1)
     chunks = _split_row_chunks(x_TI)

@@ -79,20 +79,26 @@ class Int8Linear(Int8WeightModule):
         """Return the outputs (..., O) for inputs (..., I), in the input dtype."""
         if x.requires_grad:
             x = x.detach()
-        if torch.is_autocast_enabled(x.device.type):  # the integer sums must stay exact
-            with torch.autocast(x.device.type, enabled=False):
+        device_type = "cpu" if x.is_cpu else x.device.type
+        if torch.is_autocast_enabled(device_type):  # the integer sums must stay exact
+            with torch.autocast(device_type, enabled=False):
                 return self.forward(x)
         if self._is_small and x.numel() == self.in_features:
             return self._forward_single_token(x)
-        y_TO = self._matmul(x.reshape(-1, self.in_features).float())
-        return y_TO.view(*x.shape[:-1], self.out_features).to(x.dtype)
+        # With few tokens, even conversions that change nothing take a measurable time.
+        if x.dtype is not torch.float32:
+            return self.forward(x.float()).to(x.dtype)
+        if x.dim() == 2:
+            return self._matmul(x)
+        y_TO = self._matmul(x.reshape(-1, self.in_features))
+        return y_TO.view(*x.shape[:-1], self.out_features)
 
     def extra_repr(self) -> str:
         """Return the feature counts and bias flag for `repr`."""
         return f"{self.in_features}, {self.out_features}, bias={self.bias is not None}"
 
     def _matmul(self, x_TI: Tensor) -> Tensor:
-        return self.matmul(x_TI, self.bias)
+        return self.matmul(x_TI, self._read_buffer("bias"))
 
     def _unpack(self) -> None:
         self._small_weight = None  # stale after the layer is moved or loaded
@@ -143,7 +149,7 @@ class SmoothedInt8Linear(Int8Linear):
         return super().weight / self.divisor
 
     def _matmul(self, x_TI: Tensor) -> Tensor:
-        return super()._matmul(x_TI / self.divisor)
+        return self.matmul(x_TI / self._read_buffer("divisor"), self._read_buffer("bias"))
 
 
 class LlmInt8Linear(Int8Linear):
@@ -214,22 +220,27 @@ class LlmInt8Linear(Int8Linear):
         return f"{super().extra_repr()}, kept={len(self.kept)}, threshold={self.threshold}"
 
     def _matmul(self, x_TI: Tensor) -> Tensor:
+        bias_O = self._read_buffer("bias")
         outliers_K = find_outlier_features(x_TI, self.threshold)
-        if not len(outliers_K):
-            return super()._matmul(x_TI)
-        y_TO = super()._matmul(x_TI.index_fill(1, outliers_K, 0.0))
-        return y_TO.addmm_(
-            round_to_float16(x_TI[:, outliers_K]), self._get_outlier_weights(outliers_K).T
-        )
+        if not outliers_K.numel():
+            return self.matmul(x_TI, bias_O)
+        y_TO = self.matmul(x_TI.index_fill(1, outliers_K, 0.0), bias_O)
+        x_TK = round_to_float16(x_TI.index_select(1, outliers_K))
+        return y_TO.addmm_(x_TK, self._get_outlier_weights(outliers_K))
 
     def _get_outlier_weights(self, outliers_K: Tensor) -> Tensor:
-        """Return the float32 weight columns (O, K) of outlier features, stored or dequantized."""
-        w_OK = self.dequantize_columns(outliers_K)
-        if len(self.kept):
-            index_K = torch.searchsorted(self.kept, outliers_K).clamp_max_(len(self.kept) - 1)
-            is_kept_K = self.kept[index_K] == outliers_K
-            w_OK[:, is_kept_K] = self.kept_weight[:, index_K[is_kept_K]].float()
-        return w_OK
+        """Return the float32 weights (K, O) of outlier features, stored or dequantized."""
+        kept_J = self.kept
+        if not kept_J.numel():
+            return self.dequantize_columns(outliers_K).T
+        index_K = torch.searchsorted(kept_J, outliers_K).clamp_max_(kept_J.numel() - 1)
+        nearest_K = kept_J.index_select(0, index_K)
+        w_KO = self.kept_weight.t().index_select(0, index_K).float()
+        if not torch.equal(nearest_K, outliers_K):
+            # Reading a column of a packed weight costs as much as multiplying a token by it.
+            is_missing_K = nearest_K != outliers_K
+            w_KO[is_missing_K] = self.dequantize_columns(outliers_K[is_missing_K]).T
+        return w_KO
 
 
 INT4_ZERO_POINT = 8

@@ -54,14 +54,16 @@ class Int8WeightModule(nn.Module):
 
     def matmul(self, x_TI: Tensor, bias_O: Tensor | None) -> Tensor:
         """Quantize float32 inputs (T, I) per token, multiply by the weight and add the bias."""
-        weight = self._prepare_weight(x_TI)
-        dtype = torch.int8 if isinstance(weight, Tensor) else weight.input_dtype
-        codes_TI, scale_T1 = quantize_per_token(x_TI, dtype)
+        weight = self._packed or self._prepare_weight(x_TI)
         if isinstance(weight, Tensor):
+            codes_TI, scale_T1 = quantize_per_token(x_TI)
             return dequantize_accumulators(
                 int8_matmul(codes_TI, weight), scale_T1, self.scale, bias_O
             )
-        return apply_token_scales_(weight.matmul(codes_TI, self.scale), scale_T1, bias_O)
+        codes_TI, scale_T1 = quantize_per_token(x_TI, weight.input_dtype)
+        return apply_token_scales_(
+            weight.matmul(codes_TI, self._read_buffer("scale")), scale_T1, bias_O
+        )
 
     def dequantize_columns(self, features_K: Tensor) -> Tensor:
         """Return the dequantized float32 weight columns (O, K) of the given input features."""
@@ -69,6 +71,11 @@ class Int8WeightModule(nn.Module):
         if isinstance(weight, Tensor):
             return weight[:, features_K] * self.scale[:, None]
         return gather_packed_columns(features_K, weight, self.in_features, self.scale)
+
+    def _read_buffer(self, name: str) -> Any:
+        """Return a buffer without the failed lookup that precedes `nn.Module.__getattr__`."""
+        buffers = self._buffers
+        return buffers[name] if name in buffers else getattr(self, name)
 
     def _prepare_weight(self, other: Tensor) -> Tensor | PackedWeight:
         """Return the weight for a matmul on the device of `other`, prepacked if that is faster."""

@@ -178,6 +178,15 @@ def test_llm_int8_linear_uses_int8_weights_for_uncalibrated_outliers() -> None:
     assert seen > unseen + 3 > plain + 6
 
 
+@pytest.mark.parametrize("outliers", [[7], [7, 40], [3], [63], [3, 7, 20, 40, 63]])
+def test_llm_int8_linear_mixes_stored_and_dequantized_outlier_weights(outliers: list[int]) -> None:
+    maxima_I, x_TI = torch.ones(64), torch.zeros(len(outliers) + 1, 64)
+    maxima_I[[7, 30, 40]] = 6.0
+    x_TI[range(len(outliers)), outliers] = 8.0
+    layer = LlmInt8Linear.from_float_with_outliers(randn(9, 64), maxima_I)
+    assert torch.equal(layer(x_TI)[:-1], 8 * layer.weight[:, outliers].T)
+
+
 def test_llm_int8_linear_stores_float32_weights_if_float16_overflows() -> None:
     w_OI = torch.tensor([[1e6, 1.0]])
     layer = LlmInt8Linear.from_float_with_outliers(w_OI, torch.tensor([9.0, 1.0]))

@@ -12,10 +12,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from mlscale.quant.runtime import kernels, packing
+from mlscale.quant.runtime import fbgemm, kernels, packing
 
 SHAPES = [(1, 8, 4), (4, 8, 1), (1, 8, 1), (3, 33, 7), (20, 64, 16)]
 """Tokens, input features and output features."""
+BACKENDS = [
+    packing.OneDnnWeight,
+    packing.OneDnnUnsignedWeight,
+    fbgemm.FbgemmInt8Weight,
+    fbgemm.FbgemmFloatWeight,
+]
 
 
 def make_layouts(num_rows: int, num_columns: int, dtype: torch.dtype = torch.int8) -> list[Tensor]:
@@ -54,14 +60,19 @@ def int_mm_operands(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Tensor, Tenso
 def packed_operands(monkeypatch: pytest.MonkeyPatch) -> list[Tensor]:
     """Record the dense operands of every `onednn` and `quantized` operator."""
     operands: list[Tensor] = []
-    call = torch._ops.OpOverloadPacket.__call__
+    call, call_packed = torch._ops.OpOverloadPacket.__call__, fbgemm._call_packed_op
 
     def record(operator: Any, *args: Any, **kwargs: Any) -> Any:
         if str(operator).startswith(("onednn.", "quantized.")):
             operands.extend(arg for arg in args if isinstance(arg, Tensor) and not arg.is_mkldnn)
         return call(operator, *args, **kwargs)
 
+    def record_packed(operator: Any, *args: Any) -> Any:
+        operands.append(args[0])
+        return call_packed(operator, *args)
+
     monkeypatch.setattr(torch._ops.OpOverloadPacket, "__call__", record)
+    monkeypatch.setattr(fbgemm, "_call_packed_op", record_packed)
     return operands
 
 
@@ -92,15 +103,15 @@ def test_int8_matmul_does_not_copy_padded_weight(int_mm_operands, num_out):
         assert torch.equal(sums_TO.long(), x_TI.long() @ w_OI.long().T)
 
 
-@pytest.mark.parametrize("backend", packing.CPU_BACKENDS)
+@pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize(("num_tokens", "num_in", "num_out"), [*SHAPES, (1, 1, 7), (3, 1, 7)])
 def test_packed_matmul_passes_canonical_strides(
     packed_operands, monkeypatch, backend, num_tokens, num_in, num_out
 ):
-    library = "onednn" if backend is packing.OneDnnWeight else "fbgemm"
+    library = "onednn" if issubclass(backend, packing.OneDnnWeight) else "fbgemm"
     if library not in torch.backends.quantized.supported_engines:
         pytest.skip(f"this PyTorch build has no {library}")
-    monkeypatch.setattr(packing, "MIN_INT8_KERNEL_WEIGHTS", 0)
+    monkeypatch.setattr(fbgemm, "MIN_INT8_KERNEL_WEIGHTS", 0)
     scale_O = torch.arange(1.0, 2 * num_out + 1)[::2]
     layouts = make_layouts(num_tokens, num_in, backend.input_dtype), make_layouts(num_out, num_in)
     for x_TI, w_OI in itertools.product(*layouts):

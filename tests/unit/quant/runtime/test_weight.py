@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import copy
+import functools
 import pickle
+import types
 from typing import TYPE_CHECKING
 
 import pytest
 import torch
 from torch import Tensor
 
-from mlscale.quant.runtime import packing, weight
+from mlscale.quant.runtime import fbgemm, packing, weight
 from mlscale.quant.runtime.weight import Int8WeightModule
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 NUM_IN, NUM_OUT = 2560, 7
+BACKEND_NAMES = ("OneDnnWeight", "OneDnnUnsignedWeight", "FbgemmInt8Weight", "FbgemmFloatWeight")
+is_backend_correct = functools.cache(packing.is_backend_correct)
 
 
 def random_codes(rows: int, columns: int, seed: int = 0) -> Tensor:
@@ -24,18 +28,18 @@ def random_codes(rows: int, columns: int, seed: int = 0) -> Tensor:
     return torch.randint(-127, 128, (rows, columns), generator=rng).to(torch.int8)
 
 
-@pytest.fixture(params=["OneDnnWeight", "FbgemmInt8Weight", "FbgemmFloatWeight", "unpacked"])
+@pytest.fixture(params=[*BACKEND_NAMES, "unpacked"])
 def is_packed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """Run a test with each backend that is correct on this CPU, regardless of its speed."""
     if request.param == "unpacked":
         monkeypatch.setattr(weight, "select_cpu_backend", lambda: None)
         return False
     backend = getattr(packing, request.param)
-    if not packing.is_backend_correct(backend):
+    if not is_backend_correct(backend):
         pytest.skip("the backend does not work on this CPU")
     monkeypatch.setattr(weight, "select_cpu_backend", lambda: backend)
-    monkeypatch.setattr(packing, "MIN_INT8_KERNEL_WEIGHTS", 0)
-    monkeypatch.setattr(packing, "MAX_SPARSE_EXCESS_FRACTION", 1)
+    monkeypatch.setattr(fbgemm, "MIN_INT8_KERNEL_WEIGHTS", 0)
+    monkeypatch.setattr(fbgemm, "MAX_SPARSE_EXCESS_FRACTION", 1)
     return True
 
 
@@ -78,7 +82,7 @@ def test_int8_weight_matmul_is_exact_beyond_float32_precision(is_packed: bool) -
     assert torch.equal(module.matmul(largest.float(), None), expected)
 
 
-@pytest.mark.parametrize("num_tokens", [0, 1, 16, 17, 257, 300])
+@pytest.mark.parametrize("num_tokens", [0, 1, 2, 3, 32, 257, 300])
 @pytest.mark.parametrize(("num_out", "num_in"), [(33, 1025), (1, 3), (5, 4099)])
 def test_int8_weight_matmul_is_exact_for_any_shape(is_packed, num_tokens, num_out, num_in):
     w_OI, x_TI = random_codes(num_out, num_in), random_codes(num_in, num_tokens, seed=1).T.float()
@@ -87,21 +91,98 @@ def test_int8_weight_matmul_is_exact_for_any_shape(is_packed, num_tokens, num_ou
     assert torch.equal(actual_TO, (x_TI.long() @ w_OI.long().T).float())
 
 
+@pytest.mark.parametrize("num_tokens", [1, 2, 3, 8, 32])
+def test_int8_weight_matmul_does_not_saturate_on_extreme_values(is_packed, num_tokens):
+    w_OI, x_TI = (
+        torch.where(random_codes(rows, 1031, seed=rows) < 0, -127, 127) for rows in (19, num_tokens)
+    )
+    w_OI[0], w_OI[1], w_OI[2], x_TI[0] = 127, -127, x_TI[-1], 127
+    module = Int8WeightModule(w_OI.to(torch.int8), torch.ones(19))
+    for sign in (1, -1):
+        assert torch.equal(module.matmul(sign * x_TI.float(), None), (sign * x_TI @ w_OI.T).float())
+
+
+@pytest.mark.skipif("onednn" not in torch.backends.quantized.supported_engines, reason="no oneDNN")
+@pytest.mark.parametrize("num_tokens", [1, 8, 40])
+def test_onednn_unsigned_matmul_subtracts_zero_point(num_tokens):
+    # No CPU saturates on 7-bit weights, and the sums fit in float32 even with the zero point.
+    w_OI, x_TI = random_codes(21, 515) // 2, random_codes(num_tokens, 515, seed=1)
+    x_TI[0, :255] = torch.arange(-127, 128)
+    original_TI, scale_O = x_TI.clone(), torch.linspace(0.1, 3, 21)
+    packed = packing.OneDnnUnsignedWeight(w_OI)
+    assert torch.equal(packed.matmul(x_TI, scale_O), (x_TI.long() @ w_OI.long().T) * scale_O)
+    assert torch.equal(x_TI, original_TI)
+    assert torch.equal(packed.unpack(), w_OI)
+
+
+@pytest.mark.parametrize(
+    ("features", "rejected", "expected"),
+    [
+        ("avx512_vnni", (), "OneDnnUnsignedWeight"),
+        ("avx_vnni", (), "OneDnnUnsignedWeight"),
+        ("avx512_vnni", BACKEND_NAMES[:2], "FbgemmInt8Weight"),
+        ("avx512_vnni amx_int8", (), "OneDnnWeight"),
+        ("avx512_vnni amx_int8", BACKEND_NAMES[:1], "OneDnnUnsignedWeight"),
+        ("avx2", BACKEND_NAMES[:1], "FbgemmInt8Weight"),
+    ],
+)
+def test_select_cpu_backend_follows_cpu_features(monkeypatch, features, rejected, expected):
+    capabilities = dict.fromkeys(features.split(), True)
+    cpus = [types.SimpleNamespace(get_capabilities=lambda: capabilities)]
+    if features != "avx_vnni":  # older PyTorch versions report only AVX-512 VNNI
+        cpus.append(
+            types.SimpleNamespace(
+                _is_vnni_supported=lambda: "vnni" in features,
+                _is_amx_tile_supported=lambda: "amx" in features,
+            )
+        )
+    monkeypatch.setattr(packing, "is_backend_correct", lambda cls: cls.__name__ not in rejected)
+    monkeypatch.setattr(packing, "is_kernel_fast", lambda matmul: True)
+    for cpu in cpus:
+        monkeypatch.setattr(packing, "torch", types.SimpleNamespace(cpu=cpu))
+        assert packing.select_cpu_backend.__wrapped__() is getattr(packing, expected)
+
+
+@pytest.mark.parametrize("fault", [None, "saturates", "rounds", "ignores zero point", "raises"])
+def test_is_backend_correct_rejects_faulty_uint8_kernel(fault):
+    class Emulated(packing.OneDnnUnsignedWeight):
+        def __init__(self, codes_OI: Tensor) -> None:
+            self.codes_OI = codes_OI
+
+        def _multiply(self, codes_TI: Tensor, zero_point: int, scale_O: Tensor) -> Tensor:
+            assert codes_TI.dtype == torch.uint8
+            if fault == "raises":
+                raise RuntimeError("could not create a primitive descriptor")
+            x_TI, w_OI = codes_TI.double(), self.codes_OI.double()
+            sums_TO, offsets_O = x_TI @ w_OI.T, zero_point * w_OI.sum(dim=1)
+            if fault == "saturates":
+                pairs = zip(x_TI.split(2, dim=1), w_OI.split(2, dim=1), strict=True)
+                sums_TO = sum((x @ w.T).clamp(-(2**15), 2**15 - 1) for x, w in pairs)
+            if fault == "rounds":
+                sums_TO, offsets_O = sums_TO.float(), offsets_O.float()
+            return (sums_TO - (fault != "ignores zero point") * offsets_O).float() * scale_O
+
+        def unpack(self) -> Tensor:
+            return self.codes_OI
+
+    assert packing.is_backend_correct(Emulated) == (fault is None)
+
+
 def test_compute_saturation_excess_returns_weight_pair_sum_above_128():
     w_OI = torch.tensor([[127, 127, 127, 1, -100, -30, 127, -127, 127]], dtype=torch.int8)
-    assert packing.compute_saturation_excess(w_OI).tolist() == [[0, 126, 0, 0, 0, -2, 0, 0, 0]]
+    assert fbgemm.compute_saturation_excess(w_OI).tolist() == [[0, 126, 0, 0, 0, -2, 0, 0, 0]]
 
 
 @pytest.mark.skipif("fbgemm" not in torch.backends.quantized.supported_engines, reason="no FBGEMM")
 def test_fbgemm_uses_int8_only_for_large_weights_with_little_saturation():
-    assert packing.is_backend_correct(packing.FbgemmInt8Weight)
+    assert packing.is_backend_correct(fbgemm.FbgemmInt8Weight)
     uniform_OI = random_codes(512, 512)
     weights = (uniform_OI // 2, uniform_OI, uniform_OI[:64] // 2)
-    block_types = [type(packing.FbgemmInt8Weight(w_OI)._parts[0]) for w_OI in weights]
+    block_types = [type(fbgemm.FbgemmInt8Weight(w_OI)._parts[0]) for w_OI in weights]
     assert block_types == [
-        packing.FbgemmInt8Block,
-        packing.FbgemmHalfBlock,
-        packing.FbgemmHalfBlock,
+        fbgemm.FbgemmInt8Block,
+        fbgemm.FbgemmHalfBlock,
+        fbgemm.FbgemmHalfBlock,
     ]
 
 
@@ -167,7 +248,7 @@ def test_select_cpu_backend_skips_wrong_missing_and_slow_backends(
         False,
         True,
     ]
-    monkeypatch.setattr(packing, "CPU_BACKENDS", (Saturating, Right))
+    monkeypatch.setattr(packing, "list_cpu_backends", lambda: (Saturating, Right))
     for is_fast in (True, False):
         monkeypatch.setattr(packing, "is_kernel_fast", lambda matmul, result=is_fast: result)
         assert (packing.select_cpu_backend.__wrapped__() is Right) == is_fast
