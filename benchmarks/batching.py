@@ -10,11 +10,12 @@ measurement.
 from __future__ import annotations
 
 import argparse
-import statistics
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
+from measure import alternate, format_ratios
 
 from mlscale.batching.controllers.schedules import FixedBatchSize
 from mlscale.batching.loop import Batching
@@ -68,17 +69,14 @@ def main() -> None:
             plain = make_batching(task, micro_batch, measures=False)
             measured = make_batching(task, micro_batch, measures=True, every=every)
             steps = max(arguments.steps, every) if micro_batch < 16 or every == 1 else every
-            ratios = []
-            for round_ in range(arguments.rounds + 1):
-                pair = [plain, measured] if round_ % 2 else [measured, plain]
-                seconds = {
-                    batching: time_steps(task, batching, micro_batch, steps) for batching in pair
-                }
-                ratios.append(seconds[measured] / seconds[plain])
-            low, *_, high = sorted(ratios[1:])
+            methods = {
+                "plain": partial(time_steps, task, plain, micro_batch, steps),
+                "measured": partial(time_steps, task, measured, micro_batch, steps),
+            }
+            seconds = alternate(methods, arguments.rounds, num_warmup_rounds=1)
             print(
                 f"micro-batches of {micro_batch:2}, measured every {every:2} steps: "
-                f"{statistics.median(ratios[1:]):.3f} ({low:.3f} to {high:.3f})",
+                f"{format_ratios(seconds['measured'], seconds['plain'], '.3f')}",
                 flush=True,
             )
 

@@ -1,6 +1,6 @@
 """Benchmark a custom task in `decentral train` against a hand-written DDP and DataLoader loop.
 
-Run: python benchmarks/custom_task.py [--rounds 3] [--memory-rounds 1] [--epochs 2]
+Run: python benchmarks/custom_task.py [--rounds 3] [--epochs 2]
 
 Both are whole commands with two single-threaded CPU ranks over gloo, from the start of Python until
 it exits: `mlscale decentral train --task FILE.py:make_task --algorithm allreduce --gpus 2`, and the
@@ -9,43 +9,30 @@ evaluate after each epoch and save the final model (see custom_task_workload.py)
 validates the task, writes a checkpoint after each epoch and plots an HTML report. Its ranks keep
 freed memory for reuse (see core/allocator.py), while the baseline uses glibc's defaults.
 
-throughput: training examples per second of wall time. Target: at least 0.95 times the baseline.
-
-memory: the peak of the proportional set size (PSS) summed over all processes, including launchers,
-sampled from /proc on Linux. Sampling takes CPU time, so these rounds are separate, and they come
-first to warm the page cache. Target: at most 1.2 times the baseline.
-
-The order of the commands alternates between rounds, and ratios are computed per round.
+The targets are at least 0.95 times the baseline's training examples per second of wall time, and at
+most 1.2 times its peak memory. CPU time and memory cover all processes, including launchers. The
+order of the commands alternates between rounds, and ratios are computed per round.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import platform
 import statistics
-import subprocess
 import sys
 import tempfile
-import time
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import NamedTuple
+
+from measure import alternate, format_median_and_range, format_ratios, run_command
 
 WORKLOAD = Path(__file__).resolve().with_name("custom_task_workload.py")
 NUM_RANKS, BATCH_SIZE, LR = 2, 32, 3e-4
 BASELINE_NAME, MLSCALE_NAME = "DDP and DataLoader", "mlscale"
-SAMPLE_INTERVAL_S = 0.02
 TIMEOUT_S = 900
-
-
-class Measurement(NamedTuple):
-    """One run of a command. `peak_mb` is 0 if memory was not sampled."""
-
-    examples_per_s: float
-    peak_mb: float
-    accuracy: float
+COLUMNS = {"examples per second": ",.1f", "CPU seconds": ",.1f", "peak memory in MB": ",.0f"}
 
 
 def build_commands(num_epochs: int) -> dict[str, list[str]]:
@@ -62,80 +49,49 @@ def build_commands(num_epochs: int) -> dict[str, list[str]]:
     }
 
 
-def read_tree_pss_mb(pid: int) -> float:
-    """Return the PSS of a process and all of its descendants."""
-    total_mb = 0.0
-    with contextlib.suppress(OSError, IndexError):  # the process has exited
-        total_mb += int(Path(f"/proc/{pid}/smaps_rollup").read_text().split("Pss:")[1].split()[0])
-        total_mb *= 1024 / 1e6
-    with contextlib.suppress(OSError):
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with contextlib.suppress(OSError):  # the thread has exited
-                children = (thread / "children").read_text().split()
-                total_mb += sum(read_tree_pss_mb(int(child)) for child in children)
-    return total_mb
-
-
-def measure(command: list[str], *, sample_memory: bool) -> Measurement:
-    """Run a command in an empty directory."""
-    with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile("w+") as log:
-        start_s, peak_mb = time.perf_counter(), 0.0
-        process = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
-        try:
-            while sample_memory and process.poll() is None:
-                peak_mb = max(peak_mb, read_tree_pss_mb(process.pid))
-                time.sleep(SAMPLE_INTERVAL_S)
-            process.wait(TIMEOUT_S)
-        finally:
-            process.terminate()
-        seconds = time.perf_counter() - start_s
-        if process.returncode:
-            log.seek(0)
-            sys.exit(f"{' '.join(command)} failed:\n{log.read()}")
+def measure_training(command: list[str]) -> dict[str, float]:
+    """Run a command in an empty directory and return its `COLUMNS`, steps and test accuracy."""
+    threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+    with tempfile.TemporaryDirectory() as directory:
+        usage = run_command(command, env=threads, cwd=directory, timeout_s=TIMEOUT_S)
         last = json.loads(Path(directory, "run", "metrics.jsonl").read_text().splitlines()[-1])
-    return Measurement(last["step"] * NUM_RANKS * BATCH_SIZE / seconds, peak_mb, last["accuracy"])
+    return {
+        "examples per second": last["step"] * NUM_RANKS * BATCH_SIZE / usage.wall_s,
+        "CPU seconds": usage.cpu_s,
+        "peak memory in MB": usage.peak_bytes / 1e6,
+        "steps": last["step"],
+        "accuracy": last["accuracy"],
+    }
 
 
-def run_rounds(
-    commands: dict[str, list[str]], num_rounds: int, *, sample_memory: bool
-) -> dict[str, list[Measurement]]:
-    """Run each command once per round."""
-    measurements: dict[str, list[Measurement]] = {name: [] for name in commands}
-    for round_index in range(num_rounds):
-        for name in reversed(commands) if round_index % 2 else commands:
-            measurements[name].append(measure(commands[name], sample_memory=sample_memory))
-    return measurements
-
-
-def print_table(measurements: dict[str, list[Measurement]], field: str, header: str) -> None:
-    """Print one field as a Markdown table, with ratios relative to the baseline."""
-    baseline = [getattr(run, field) for run in measurements[BASELINE_NAME]]
-    print(f"\n| method | {header}, median | ratio, median (min to max) | test accuracy |")
-    print("| --- | ---: | ---: | ---: |")
-    for name, runs in measurements.items():
-        values = [getattr(run, field) for run in runs]
-        ratios = [value / base for value, base in zip(values, baseline, strict=True)]
-        ratio = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        accuracy = statistics.median(run.accuracy for run in runs)
-        print(f"| {name} | {statistics.median(values):,.1f} | {ratio} | {accuracy:.3f} |")
-    sys.stdout.flush()
+def print_table(results: dict[str, list[dict[str, float]]]) -> None:
+    """Print a Markdown table, with ratios relative to the baseline."""
+    print(f"\n| median (min to max) | {' | ratio | '.join(COLUMNS)} | ratio | test accuracy |")
+    print("| --- |" + " ---: |" * (2 * len(COLUMNS) + 1))
+    for name, runs in results.items():
+        cells = [name]
+        for key, spec in COLUMNS.items():
+            values, baseline = (
+                [run[key] for run in rows] for rows in (runs, results[BASELINE_NAME])
+            )
+            cells += [format_median_and_range(values, spec), format_ratios(values, baseline)]
+        accuracy = statistics.median(run["accuracy"] for run in runs)
+        print(f"| {' | '.join(cells)} | {accuracy:.3f} |")
 
 
 def main() -> None:
-    """Run the benchmark and print its tables."""
+    """Run the benchmark and print its table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--memory-rounds", type=int, default=1)
     parser.add_argument("--epochs", type=int, default=2)
     args = parser.parse_args()
     print(f"Python {platform.python_version()}, torch {version('torch')}, {platform.machine()}")
     commands = build_commands(args.epochs)
-    if args.memory_rounds:
-        memory = run_rounds(commands, args.memory_rounds, sample_memory=True)
-        print_table(memory, "peak_mb", "peak PSS in MB")
-    if args.rounds:
-        timing = run_rounds(commands, args.rounds, sample_memory=False)
-        print_table(timing, "examples_per_s", "examples per second")
+    methods = {name: partial(measure_training, command) for name, command in commands.items()}
+    results = alternate(methods, args.rounds)
+    if len(steps := {run["steps"] for runs in results.values() for run in runs}) > 1:
+        sys.exit(f"the methods trained for different numbers of steps: {sorted(steps)}")
+    print_table(results)
 
 
 if __name__ == "__main__":

@@ -7,8 +7,10 @@ round.
 
 step: forward, backward, optimizer step and averaging for an MLP with two hidden layers, with
 batches of 16 random examples, SGD with momentum, and one thread per process. The baseline is
-DistributedDataParallel with its default buckets, compared with `Gossip` (adapt-then-combine) on
-each topology. If there are more processes than cores, they share the cores.
+DistributedDataParallel with its default settings. It is compared with DDP with
+`gradient_as_bucket_view`, which saves a copy, and with `Gossip` (adapt-then-combine) on each
+topology. With two ranks, every method averages over all ranks. With more, gossip averages over
+neighbors only. If there are more processes than cores, they share the cores.
 
 exchange: only the averaging of one flat tensor of the same size, against dist.all_reduce. The last
 column is the traffic ratio, d n / (2 (n - 1)), which a bandwidth-limited link would give. On one
@@ -29,12 +31,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import torch
 import torch._dynamo
 import torch.distributed as dist
+from measure import alternate, format_ratios
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -90,9 +94,9 @@ def make_plain_step(num_params: int) -> StepFunction:
     return make_training_step(model, optimizer.step, optimizer.zero_grad)
 
 
-def make_ddp_step(num_params: int) -> StepFunction:
+def make_ddp_step(num_params: int, *, bucket_views: bool = False) -> StepFunction:
     """Return a training step with DistributedDataParallel."""
-    model = DistributedDataParallel(build_mlp(num_params))
+    model = DistributedDataParallel(build_mlp(num_params), gradient_as_bucket_view=bucket_views)
     optimizer = make_sgd(model)
     return make_training_step(model, optimizer.step, optimizer.zero_grad)
 
@@ -137,8 +141,10 @@ def make_all_reduce_exchange(num_params: int) -> StepFunction:
 
 def build_step_methods(num_params: int) -> dict[str, StepFunction]:
     """Return the methods of the "step" table."""
-    return {BASELINE_NAME: make_ddp_step(num_params)} | {
-        name: make_gossip_step(num_params, name) for name in GRAPHS
+    return {
+        BASELINE_NAME: make_ddp_step(num_params),
+        "DDP, bucket views": make_ddp_step(num_params, bucket_views=True),
+        **{name: make_gossip_step(num_params, name) for name in GRAPHS},
     }
 
 
@@ -170,17 +176,16 @@ def time_methods(methods: dict[str, StepFunction], rounds: int, steps: int) -> T
     for method in methods.values():
         method()
         method()
-    times: TimesByMethod = {name: [] for name in methods}
-    for round_index in range(rounds):
-        order = list(methods.items())
-        for name, method in order if round_index % 2 else reversed(order):
-            dist.barrier()
-            start_s = time.perf_counter()
-            for _ in range(steps):
-                method()
-            dist.barrier()
-            times[name].append((time.perf_counter() - start_s) / steps)
-    return times
+
+    def time_steps(method: StepFunction) -> float:
+        dist.barrier()
+        start_s = time.perf_counter()
+        for _ in range(steps):
+            method()
+        dist.barrier()
+        return (time.perf_counter() - start_s) / steps
+
+    return alternate({name: partial(time_steps, step) for name, step in methods.items()}, rounds)
 
 
 def run_rank(
@@ -227,10 +232,7 @@ def format_rows(times: TimesByMethod, traffic_ratios: dict[str, float]) -> list[
     base = next(iter(times.values()))
     lines = []
     for name, method_times in times.items():
-        ratios = [
-            seconds / baseline_s for seconds, baseline_s in zip(method_times, base, strict=True)
-        ]
-        ratio = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        ratio = format_ratios(method_times, base)
         traffic = f"{traffic_ratios[name]:.2f}" if name in traffic_ratios else "-"
         lines.append(
             f"| {name} | {1e3 * statistics.median(method_times):.1f} | {ratio} | {traffic} |"

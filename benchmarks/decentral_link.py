@@ -42,6 +42,7 @@ from typing import TypeAlias
 import numpy as np
 import torch
 import torch.distributed as dist
+from measure import format_median_and_range, format_ratios
 from torch import nn
 
 from mlscale.core.allocator import keep_freed_memory
@@ -303,26 +304,21 @@ def report_crossover(args: argparse.Namespace) -> None:
         *(round(ratio_of_bytes * max_latency, 2) for ratio_of_bytes in (0.5, 1, 1.5, 2)),
     ]
     times = launch_measurement("crossover", args, args.ranks, latencies)
-    base = statistics.median(times["0.0"]["gloo all-reduce"])
     print(f"\nexchange, {args.ranks} ranks, {args.params} parameters, {args.rate} Mbit/s\n")
     print("| method | ms, median | ratio to gloo's, median (min to max) | bytes |")
     print("| --- | ---: | ---: | ---: |")
     for name, method_times in times["0.0"].items():
-        pairs = zip(method_times, times["0.0"]["gloo all-reduce"], strict=True)
-        ratios = [seconds / baseline_s for seconds, baseline_s in pairs]
         ratio_of_bytes = sends[name] / count_all_reduce_bytes(1, args.ranks) if name in sends else 1
-        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-        ratio = statistics.median(method_times) / base
+        ratio = format_ratios(method_times, times["0.0"]["gloo all-reduce"])
         milliseconds = 1e3 * statistics.median(method_times)
-        print(f"| {name} | {milliseconds:.0f} | {ratio:.2f} ({spread}) | {ratio_of_bytes:.2f} |")
+        print(f"| {name} | {milliseconds:.0f} | {ratio} | {ratio_of_bytes:.2f} |")
     print("\n| crossover | predicted, ms | measured, ms (by round) | measured / predicted |")
     print("| --- | ---: | ---: | ---: |")
     for name in CROSSOVER_GRAPHS:
         crossovers = [fit_crossover(times, name, round_index) for round_index in range(args.rounds)]
         median_ms = statistics.median(crossovers)
         print(
-            f"| {name} | {predicted[name]:.2f} | {median_ms:.2f} ({min(crossovers):.2f} to "
-            f"{max(crossovers):.2f}) "
+            f"| {name} | {predicted[name]:.2f} | {format_median_and_range(crossovers)} "
             f"| {median_ms / predicted[name]:.2f} |"
         )
 
@@ -355,7 +351,7 @@ def report_overlap(args: argparse.Namespace) -> None:
                 method_times, times["Gossip atc"], times["exchange"], strict=True
             )
         ]
-        shown = f"{statistics.median(hidden):.0%} ({min(hidden):.0%} to {max(hidden):.0%})"
+        shown = format_median_and_range(hidden, ".0%")
         shown = "-" if name in {"computing", "exchange"} else shown
         print(f"| {name} | {1e3 * statistics.median(method_times):.0f} | {shown} |")
 

@@ -6,22 +6,25 @@ After a warmup, the implementations take turns within each round. Throughput is 
 per second of wall time, including learning. Ratios to the baseline are computed within a round.
 
 mountaincar: MountainCar-v0 in one process with one PyTorch thread. All implementations use two
-hidden layers of 64 units, batch size 64, one update per step, Adam at 0.001, gradient clipping at
-10, a target network update every 1,000 steps, a replay buffer of 200,000, and epsilon 0.05 after
-the first 100 steps. dqn_mbe also updates a dynamics model at each step, and dqn_rnd an RND
-predictor.
+hidden layers of 64 units, batch size 64, one update per step (verified), Adam at 0.001, gradient
+clipping at 10, a target network update every 1,000 steps, a replay buffer of 200,000, and epsilon
+0.05 after the first 100 steps. dqn_mbe also updates a dynamics model at each step, and dqn_rnd an
+RND predictor.
 
 pong: Pong with frame skip 4, no sticky actions and the minimal set of six actions, with two PyTorch
 threads and one process per implementation. The replay-based implementations use eight environments,
 four stacked 84 x 84 frames, the Nature DQN network, batch size 32, one update per four steps
 (verified), one-step DQN targets, Adam at 0.00025, gradient clipping at 10, a target network update
-every 2,000 steps, a full replay buffer of 10,000, and epsilon 0.05. mlscale's encoder runs in
-bfloat16 if the CPU supports it (the default), or in float32 like the baseline. dqn_mbe and dqn_rnd
-do additional work per step, with their default settings.
+every 2,000 steps, a full replay buffer of 10,000, epsilon 0.05 and float32. Of the variants,
+dqn_mbe and dqn_rnd do additional work per step, and "default dtype" runs mlscale's encoder in
+bfloat16 if the CPU supports it.
 
-The parallel learner (PQN) uses its own settings, with the compact or the Nature DQN network. With
---cleanrl, CleanRL's PQN script (cleanrl/pqn_atari_envpool.py; requires envpool 1.0, gym 0.23 and
-tyro) also runs, with its own settings.
+The parallel learner (PQN) does less work per step than the replay learners, so its ratio to
+Stable-Baselines3 compares algorithms. Its peer is CleanRL's PQN script, given with --cleanrl
+(cleanrl/pqn_atari_envpool.py; requires envpool 1.0, gym 0.23 and tyro). "CleanRL, PQN" and "mlscale
+PQN, CleanRL's network" do equal work in float32: the Nature DQN network with layer normalization,
+and mlscale's default number of environments, rollout length, epochs, minibatch size, gradient
+clipping and final epsilon. The other PQN rows use mlscale's default compact network and dtype.
 
 To use two cores of a larger machine: taskset -c 0,1 python benchmarks/dqn.py --task pong
 """
@@ -29,12 +32,17 @@ To use two cores of a larger machine: taskset -c 0,1 python benchmarks/dqn.py --
 from __future__ import annotations
 
 import argparse
-import statistics
+import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
+
+from measure import alternate, format_median_and_range, format_ratios
+
+MOUNTAINCAR_BATCH_SIZE = 64
 
 TrainFn: TypeAlias = Callable[[int], None]
 """Trains for the given number of additional environment steps."""
@@ -47,11 +55,13 @@ class BenchmarkTask(NamedTuple):
         make_trainers: Creates the implementations by name; the last one is the baseline.
         warm_up_steps: Untimed environment steps.
         steps: Environment steps per round.
+        step_multiple: The steps per round must be a multiple of this, to complete every rollout.
     """
 
     make_trainers: Callable[[argparse.Namespace], dict[str, TrainFn]]
     warm_up_steps: int
     steps: int
+    step_multiple: int = 1
 
 
 def make_mountaincar_trainers(_: argparse.Namespace) -> dict[str, TrainFn]:
@@ -71,15 +81,21 @@ def make_mlscale_mountaincar_trainer(agent: str) -> TrainFn:
     from mlscale.rl.dqn.training.trainer import DqnTrainer
 
     learn = LearnConfig(
-        hidden=(64, 64), lr=1e-3, batch=64, target_every_steps=1_000, max_grad_norm=10.0
+        hidden=(64, 64),
+        lr=1e-3,
+        batch=MOUNTAINCAR_BATCH_SIZE,
+        target_every_steps=1_000,
+        max_grad_norm=10.0,
     )
     explore = ExploreConfig(only_steps=0, schedule="linear", linear_steps=100, epsilon_final=0.05)
     config = AgentConfig(learn=learn, explore=explore)
-    trainer = DqnTrainer(config, agent, make_vector_obs_components(config, agent))
+    components = make_vector_obs_components(config, agent)
+    trainer = DqnTrainer(config, agent, components)
 
     def train(steps: int) -> None:
         for _ in range(steps):
             trainer.advance()
+        check_update_count(int(components.learner.state_dict()["adam/0/step"]), trainer.step)
 
     return train
 
@@ -94,8 +110,8 @@ def make_sb3_mountaincar_trainer() -> TrainFn:
         gymnasium.make("MountainCar-v0"),
         learning_rate=1e-3,
         buffer_size=200_000,
-        learning_starts=64,
-        batch_size=64,
+        learning_starts=MOUNTAINCAR_BATCH_SIZE,
+        batch_size=MOUNTAINCAR_BATCH_SIZE,
         train_freq=1,
         gradient_steps=1,
         max_grad_norm=10,
@@ -106,7 +122,18 @@ def make_sb3_mountaincar_trainer() -> TrainFn:
         device="cpu",
         seed=0,
     )
-    return lambda steps: model.learn(steps, reset_num_timesteps=False) and None
+
+    def train(steps: int) -> None:
+        model.learn(steps, reset_num_timesteps=False)
+        check_update_count(model._n_updates, model.num_timesteps)
+
+    return train
+
+
+def check_update_count(num_updates: int, num_steps: int) -> None:
+    """Exit unless there was one update per step, once the replay buffer held a batch."""
+    if abs(num_steps - MOUNTAINCAR_BATCH_SIZE - num_updates) > 1:
+        sys.exit(f"expected one update per step, got {num_updates} in {num_steps} steps")
 
 
 def make_pong_trainers(arguments: argparse.Namespace) -> dict[str, TrainFn]:
@@ -118,26 +145,34 @@ def make_pong_trainers(arguments: argparse.Namespace) -> dict[str, TrainFn]:
 
 TASKS = {
     "mountaincar": BenchmarkTask(make_mountaincar_trainers, warm_up_steps=1_000, steps=4_000),
-    "pong": BenchmarkTask(make_pong_trainers, warm_up_steps=1_024, steps=2_048),
+    "pong": BenchmarkTask(
+        make_pong_trainers, warm_up_steps=1_024, steps=2_048, step_multiple=1_024
+    ),
 }
 
 
-def measure_throughput(
-    trainers: dict[str, TrainFn], steps: int, rounds: int
-) -> dict[str, list[float]]:
-    """Measure each implementation's environment steps per second in interleaved rounds."""
-    rates: dict[str, list[float]] = {name: [] for name in trainers}
-    for _ in range(rounds):
-        for name, train in trainers.items():
-            start_s = time.perf_counter()
-            train(steps)
-            rates[name].append(steps / (time.perf_counter() - start_s))
-    return rates
+def measure_throughput(train: TrainFn, steps: int) -> float:
+    """Train for the given number of environment steps and return the steps per second."""
+    start_s = time.perf_counter()
+    train(steps)
+    return steps / (time.perf_counter() - start_s)
+
+
+def print_rates(rates: dict[str, list[float]]) -> None:
+    """Print each implementation's throughput and its ratio to each peer's."""
+    *_, baseline = rates
+    peers = [baseline, *(name for name in rates if name.startswith("CleanRL"))]
+    print(f"| median (min to max) | steps/s | {' | '.join(f'ratio to {peer}' for peer in peers)} |")
+    print("| --- | ---: |" + " ---: |" * len(peers))
+    for name, values in rates.items():
+        ratios = " | ".join(format_ratios(values, rates[peer]) for peer in peers)
+        print(f"| {name} | {format_median_and_range(values, ',.0f')} | {ratios} |")
 
 
 def main() -> None:
     """Time every implementation of a task and print median throughputs and ratios."""
     import torch
+    from threadpoolctl import threadpool_limits
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--task", choices=TASKS, default="mountaincar")
@@ -148,19 +183,17 @@ def main() -> None:
         "--variants", action="store_true", help="Add more replay DQN variants (pong task)."
     )
     arguments = parser.parse_args()
-    torch.set_num_threads(1)
     task = TASKS[arguments.task]
+    steps = arguments.steps or task.steps
+    if steps % task.step_multiple:
+        parser.error(f"--steps must be a multiple of {task.step_multiple} for {arguments.task}")
+    torch.set_num_threads(1)
     trainers = task.make_trainers(arguments)
+    threadpool_limits(1)
     for train in trainers.values():
         train(task.warm_up_steps)
-    rates = measure_throughput(trainers, arguments.steps or task.steps, arguments.rounds)
-    *_, baseline = rates
-    for name, values in rates.items():
-        ratios = [value / other for value, other in zip(values, rates[baseline], strict=True)]
-        print(
-            f"{name:28} {statistics.median(values):7,.0f} steps/s"
-            f"   {statistics.median(ratios):.2f}x ({min(ratios):.2f} to {max(ratios):.2f})"
-        )
+    methods = {name: partial(measure_throughput, train, steps) for name, train in trainers.items()}
+    print_rates(alternate(methods, arguments.rounds))
 
 
 if __name__ == "__main__":

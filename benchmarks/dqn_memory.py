@@ -9,12 +9,13 @@ resident memory, both as multiples of 100,000 frames of 84 x 84 bytes.
 
 from __future__ import annotations
 
-import resource
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
+
+from mlscale.core.allocator import get_peak_resident_memory
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,17 +98,13 @@ def measure_buffer(make: Callable[[], BufferAdapter]) -> tuple[int, int]:
     rng = np.random.default_rng(0)
     buffer = make()
     states = rng.integers(0, 256, (2, NUM_ENVS, 4, *FRAME_SHAPE), np.uint8)
-    before_bytes = _peak_bytes()
+    before_bytes = get_peak_resident_memory()
     for number in range(TRANSITIONS // NUM_ENVS):
         before, after = states[number % 2], states[1 - number % 2]
         after[:, :-1] = before[:, 1:]
         after[:, -1] = rng.integers(0, 256, (NUM_ENVS, *FRAME_SHAPE), np.uint8)
         buffer.add(before, after)
-    return buffer.num_bytes(), _peak_bytes() - before_bytes
-
-
-def _peak_bytes() -> int:
-    return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return buffer.num_bytes(), get_peak_resident_memory() - before_bytes
 
 
 def main() -> None:

@@ -6,19 +6,25 @@ unmodified and is paused while the others train.
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import subprocess
 import sys
+import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from importlib.metadata import version
 from multiprocessing import get_context
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mlscale.rl.dqn.atari.presets import make_parallel_preset
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
+
+    from torch import nn
 
 THREADS = 2
 NUM_ENVS = 8
@@ -27,7 +33,8 @@ BATCH, DISCOUNT, LR, MAX_GRAD_NORM, EPSILON = 32, 0.99, 2.5e-4, 10.0, 0.05
 TARGET_EVERY_STEPS = 2_000
 REPLAY_STEPS = 10_000
 START_STEPS = REPLAY_STEPS + NUM_ENVS  # no updates until the replay buffer is full
-CLEANRL_STEPS = 1_024  # steps between CleanRL's progress reports
+PQN_CONFIG = make_parallel_preset()
+CLEANRL_NORM_SHAPES = ((32, 20, 20), (64, 9, 9), (64, 7, 7), (512,))
 
 
 class TrainingHandle(NamedTuple):
@@ -50,7 +57,7 @@ class ReplayDqnProcess:
     ) -> None:
         begin = partial(_init_worker, partial(make, *arguments, **options))
         self._process = ProcessPoolExecutor(1, get_context("spawn"), begin)
-        self._process.submit(_train, START_STEPS).result()
+        self._prefill = self._process.submit(_train, START_STEPS)
 
     def __call__(self, steps: int) -> None:
         """Train for `steps` more environment steps.
@@ -58,6 +65,7 @@ class ReplayDqnProcess:
         Raises:
             RuntimeError: The number of updates was not one per four steps.
         """
+        self._prefill.result()
         updates = self._process.submit(_train, steps).result()
         if updates * STEPS_PER_UPDATE != steps:
             raise RuntimeError(
@@ -73,23 +81,48 @@ class PqnProcess:
         self._process = ProcessPoolExecutor(1, get_context("spawn"), begin)
 
     def __call__(self, steps: int) -> None:
-        """Train for `steps` more environment steps."""
-        self._process.submit(_train, steps).result()
+        """Train for `steps` more environment steps.
+
+        Raises:
+            RuntimeError: The number of updates differs from CleanRL's.
+        """
+        updates = self._process.submit(_train, steps).result()
+        expected = steps * PQN_CONFIG.rollout.epochs // PQN_CONFIG.rollout.batch
+        if updates != expected:
+            raise RuntimeError(f"expected {expected} updates in {steps} steps, got {updates}")
 
 
 class CleanRlProcess:
-    """Runs CleanRL's PQN script on Pong with its own settings.
+    """Runs CleanRL's PQN script on Pong with mlscale's default PQN settings.
 
     Args:
         script: `cleanrl/pqn_atari_envpool.py` of https://github.com/vwxyzjn/cleanrl.
     """
 
     def __init__(self, script: Path) -> None:
-        command = [sys.executable, "-u", str(script), "--env-id", "Pong-v5", "--no-cuda"]
-        variables = {**os.environ, "OMP_NUM_THREADS": str(THREADS)}
+        rollout, epsilon = PQN_CONFIG.rollout, PQN_CONFIG.explore.epsilon_final
+        settings = {
+            "env-id": "Pong-v5",
+            "num-envs": PQN_CONFIG.lanes,
+            "num-steps": rollout.steps,
+            "update-epochs": rollout.epochs,
+            "num-minibatches": PQN_CONFIG.steps_at_once // rollout.batch,
+            "learning-rate": rollout.lr,
+            "max-grad-norm": rollout.max_grad_norm,
+            "q-lambda": rollout.trace,
+            "start-e": epsilon,
+            "end-e": epsilon,
+        }
+        flags = [f"--{name}={value}" for name, value in settings.items()]
+        self._log_directory = tempfile.TemporaryDirectory()
         self._process = subprocess.Popen(
-            command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+            [sys.executable, "-u", str(script.resolve()), "--no-cuda", *flags],
+            cwd=self._log_directory.name,
+            env=os.environ | dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(THREADS)),
+            stdout=subprocess.PIPE,
+            text=True,
         )
+        atexit.register(self._process.kill)
         self._wait_for(1)
 
     def _wait_for(self, reports: int) -> None:
@@ -100,15 +133,12 @@ class CleanRlProcess:
             if not reports:
                 break
         if reports:
-            raise RuntimeError("CleanRL's script exited early; run it directly to see the error")
+            raise RuntimeError("CleanRL's script exited early; see its error above")
         self._process.send_signal(signal.SIGSTOP)
 
     def __call__(self, steps: int) -> None:
-        """Train for `steps` more environment steps, a multiple of the reporting interval."""
-        self._wait_for(steps // CLEANRL_STEPS)
-
-    def __del__(self) -> None:
-        self._process.kill()
+        """Train for `steps` more environment steps, a whole number of rollouts."""
+        self._wait_for(steps // PQN_CONFIG.steps_at_once)
 
 
 def make_implementations(
@@ -120,17 +150,19 @@ def make_implementations(
         others["CleanRL, PQN"] = CleanRlProcess(cleanrl)
     if variants:
         others |= {
-            "mlscale dqn, float32": ReplayDqnProcess(
-                make_mlscale_dqn, "dqn", number_format="float32"
+            "mlscale dqn, default dtype": ReplayDqnProcess(
+                make_mlscale_dqn, "dqn", number_format="auto"
             ),
             "mlscale dqn_mbe": ReplayDqnProcess(make_mlscale_dqn, "dqn_mbe"),
             "mlscale dqn_rnd": ReplayDqnProcess(make_mlscale_dqn, "dqn_rnd"),
             "SB3, SubprocVecEnv": ReplayDqnProcess(make_sb3_dqn, subprocesses=True),
         }
     return {
-        "mlscale dqn, parallel": PqnProcess(agent="dqn"),
-        "mlscale dqn_mbe, parallel": PqnProcess(agent="dqn_mbe"),
-        "mlscale dqn, parallel, nature": PqnProcess(agent="dqn", network="nature"),
+        "mlscale PQN, dqn": PqnProcess(agent="dqn"),
+        "mlscale PQN, dqn_mbe": PqnProcess(agent="dqn_mbe"),
+        "mlscale PQN, CleanRL's network": PqnProcess(
+            agent="dqn", network="nature", number_format="float32"
+        ),
         "mlscale dqn": ReplayDqnProcess(make_mlscale_dqn, "dqn"),
         **others,
         f"Stable-Baselines3 {version('stable-baselines3')}": ReplayDqnProcess(make_sb3_dqn),
@@ -154,7 +186,7 @@ def _train(steps: int) -> int:
     return training.num_updates() - before
 
 
-def make_mlscale_dqn(agent: str, *, number_format: str = "auto") -> TrainingHandle:
+def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingHandle:
     """Create mlscale's replay DQN training for an agent on Pong."""
     from mlscale.core.allocator import keep_freed_memory
     from mlscale.rl.dqn.atari.components import make_replay_components
@@ -200,18 +232,21 @@ def make_mlscale_dqn(agent: str, *, number_format: str = "auto") -> TrainingHand
 
 
 def make_mlscale_pqn(**settings: str) -> TrainingHandle:
-    """Create mlscale's PQN training on Pong, with epsilon already at its final value."""
+    """Create mlscale's PQN training on Pong, with epsilon already at its final value.
+
+    The Nature DQN network gets the layer normalization of CleanRL's.
+    """
     import dataclasses
 
     from mlscale.core.allocator import keep_freed_memory
     from mlscale.rl.dqn.atari.components import make_pqn_components
-    from mlscale.rl.dqn.atari.presets import make_parallel_preset
+    from mlscale.rl.dqn.atari.networks import ENCODER_SPECS
     from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
 
     keep_freed_memory()
-    defaults = make_parallel_preset()
-    explore = dataclasses.replace(defaults.explore, linear_steps=1)
-    config = dataclasses.replace(defaults, explore=explore, protocol="nature", **settings)
+    ENCODER_SPECS["nature"] = ENCODER_SPECS["nature"]._replace(encoder=make_cleanrl_encoder)
+    explore = dataclasses.replace(PQN_CONFIG.explore, linear_steps=1)
+    config = dataclasses.replace(PQN_CONFIG, explore=explore, protocol="nature", **settings)
     components = make_pqn_components(config, "cpu")
     trainer = PqnTrainer(config, components)
 
@@ -219,7 +254,22 @@ def make_mlscale_pqn(**settings: str) -> TrainingHandle:
         for _ in range(steps // config.steps_at_once):
             trainer.advance()
 
-    return TrainingHandle(train, lambda: trainer.step)
+    return TrainingHandle(train, lambda: components.learner._num_updates)
+
+
+def make_cleanrl_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
+    """Create the Nature DQN encoder with layer normalization before each ReLU."""
+    from torch import nn
+
+    from mlscale.rl.dqn.atari.networks import make_nature_encoder
+
+    shapes = iter(CLEANRL_NORM_SHAPES)
+    encoder = nn.Sequential()
+    for layer in make_nature_encoder(channels, num_features):
+        if isinstance(layer, nn.ReLU):
+            encoder.append(nn.LayerNorm(next(shapes)))
+        encoder.append(layer)
+    return encoder
 
 
 def make_sb3_dqn(*, subprocesses: bool = False) -> TrainingHandle:

@@ -5,7 +5,9 @@ batch takes `--unit` seconds, a backward pass twice that, a relayed gradient one
 auxiliary head 0.3 units. PyTorch's GPipe and 1F1B run with the same sleeps.
 
 With `--rounds`, two stages of a small GPT compute without sleeps, and are compared with a single
-process. The strategies are interleaved.
+process. The strategies alternate, with the same model, batches, optimizer and one thread per
+process. `end-to-end`, GPipe and 1F1B compute the same gradients from four micro-batches. `local`
+computes different ones, with an auxiliary head. The single process uses one micro-batch.
 
     python benchmarks/interlock.py --stages 4,8 --micro-batches 1,4
     python benchmarks/interlock.py --rounds 5
@@ -28,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch._dynamo
 import torch.distributed as dist
+from measure import alternate, format_ratios
 from torch import nn
 
 from mlscale.core.tasks.registry import make_task
@@ -205,24 +208,20 @@ def compare_real_compute(num_rounds: int) -> None:
         settings[name] = dataclasses.replace(
             single_process, strategy=name, micro_batches=4, engine="processes"
         )
-    periods: dict[str, list[tuple[float, float, float]]] = {name: [] for name in settings}
-    for _ in range(num_rounds):
-        for name, config in settings.items():
-            periods[name].append(measure_period_s(config, 0))
+    periods = alternate(
+        {name: partial(measure_period_s, config, 0) for name, config in settings.items()},
+        num_rounds,
+    )
     print("| strategy | ms | CPU ms | busier stage | speed over 1F1B | predicted |")
     print("| --- | ---: | ---: | ---: | --- | ---: |")
     for name, times in periods.items():
-        ratios = [
-            other[0] / times_of_round[0]
-            for times_of_round, other in zip(times, periods["1f1b"], strict=True)
-        ]
         period = {
             "one process": 6.0,
             "local": simulate_pipeline(2, 1, num_parts=4, head=HEAD_TIME).period,
         }
         predicted = compute_1f1b_period(2, 4) / period.get(name, compute_1f1b_period(2, 4))
         wall, cpu_ms, busiest_ms = (1e3 * median(column) for column in zip(*times, strict=True))
-        spread = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        spread = format_ratios([row[0] for row in periods["1f1b"]], [row[0] for row in times])
         print(
             f"| {name} | {wall:.0f} | {cpu_ms:.0f} | {busiest_ms:.0f} | {spread} | "
             f"{predicted:.2f} |"

@@ -98,6 +98,13 @@ def run_command(
     return measurement
 
 
+def measure_cpu_seconds(function: Callable[[], object]) -> float:
+    """Return the CPU time of a call in all threads of this process, excluding other processes."""
+    start_s = time.process_time()
+    function()
+    return time.process_time() - start_s
+
+
 def alternate(
     methods: Mapping[str, Callable[[], T]], num_rounds: int, num_warmup_rounds: int = 0
 ) -> dict[str, list[T]]:

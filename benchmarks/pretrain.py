@@ -11,7 +11,9 @@ dtype and thread count (one), and about the same number of tokens per optimizer 
 
 The `Trainer` follows the `run_mlm.py` example, with micro-batches of eight sequences and gradient
 accumulation. "Line by line" pads each batch to its longest document. "Packed" concatenates all
-documents and splits them every 512 tokens, so attention crosses documents.
+documents and splits them every 512 tokens, so attention crosses documents and costs more than
+in mlscale. "Packed, mean length" splits them at the mean document length instead, which gives about
+the same attention cost, and uses one micro-batch per step.
 
 Throughput is tokens per second of CPU time, excluding padding, special tokens and the first two
 steps of each round. CPU time is robust on shared machines, and the methods alternate.
@@ -25,11 +27,13 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable  # noqa: TC003 - keeps the imports together
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from measure import alternate, format_ratios
 from pretrain_continued import compare_commands
 from transformers import (
     DataCollatorForLanguageModeling,
@@ -98,7 +102,7 @@ class StepTimer(TrainerCallback):
 
 
 class ThroughputBenchmark:
-    """Trains one model size on one corpus with mlscale and with two `Trainer` setups.
+    """Trains one model size on one corpus with mlscale and with three `Trainer` setups.
 
     Args:
         scale: Name of the model size.
@@ -185,20 +189,32 @@ class ThroughputBenchmark:
         rows = [[begin, *document.tolist(), end] for document in self._documents]
         mean = sum(map(len, rows)) / len(rows)
         return self._with_trainer(
-            rows, round(self._step_tokens / mean / TRAINER_MICRO_BATCH), num_steps
+            rows,
+            TRAINER_MICRO_BATCH,
+            round(self._step_tokens / mean / TRAINER_MICRO_BATCH),
+            num_steps,
         )
 
     def packed(self, num_steps: int) -> StepTimings:
         """Train with the `Trainer` on concatenated documents, split every 512 tokens."""
+        num_batches = self._step_tokens // SEQUENCE_LENGTH // TRAINER_MICRO_BATCH
+        rows = self._pack(SEQUENCE_LENGTH)
+        return self._with_trainer(rows, TRAINER_MICRO_BATCH, num_batches, num_steps)
+
+    def packed_to_mean_length(self, num_steps: int) -> StepTimings:
+        """Train with the `Trainer` on concatenated documents, split at their mean length."""
+        mean = round(statistics.mean(map(len, self._documents)))
+        batch_size = max(1, round(self._step_tokens / mean))
+        return self._with_trainer(self._pack(mean + 2), batch_size, 1, num_steps)
+
+    def _pack(self, length: int) -> list[list[int]]:
         begin, end = self._specials.begin, self._specials.end
         stream = np.concatenate([np.array([begin, *document, end]) for document in self._documents])
-        usable_length = len(stream) // SEQUENCE_LENGTH * SEQUENCE_LENGTH
-        rows = stream[:usable_length].reshape(-1, SEQUENCE_LENGTH).tolist()
-        return self._with_trainer(
-            rows, self._step_tokens // SEQUENCE_LENGTH // TRAINER_MICRO_BATCH, num_steps
-        )
+        return stream[: len(stream) // length * length].reshape(-1, length).tolist()
 
-    def _with_trainer(self, rows: list[list[int]], num_batches: int, num_steps: int) -> StepTimings:
+    def _with_trainer(
+        self, rows: list[list[int]], batch_size: int, num_batches: int, num_steps: int
+    ) -> StepTimings:
         plain = self._model()
         model = RobertaForMaskedLM(type(plain.config)(**plain.config.to_dict()))
         model.load_state_dict(plain.state_dict())
@@ -218,7 +234,7 @@ class ThroughputBenchmark:
         with tempfile.TemporaryDirectory() as directory:
             arguments = TrainingArguments(
                 output_dir=directory,
-                per_device_train_batch_size=TRAINER_MICRO_BATCH,
+                per_device_train_batch_size=batch_size,
                 gradient_accumulation_steps=max(1, num_batches),
                 max_steps=num_steps,
                 learning_rate=1e-3,
@@ -268,20 +284,20 @@ def compare_throughput(
             "mlscale": benchmark.mlscale,
             "Trainer, line by line": benchmark.line_by_line,
             "Trainer, packed": benchmark.packed,
+            "Trainer, packed, mean length": benchmark.packed_to_mean_length,
         }
-        rates: dict[str, list[float]] = {name: [] for name in methods}
-        for _ in range(options.rounds):
-            for name, train in methods.items():
-                rates[name].append(compute_throughput(train(WARMUP_STEPS + options.steps)))
+        num_steps = WARMUP_STEPS + options.steps
+        timings = alternate(
+            {name: partial(train, num_steps) for name, train in methods.items()}, options.rounds
+        )
+        rates = {name: list(map(compute_throughput, rounds)) for name, rounds in timings.items()}
         print(f"\n{benchmark.describe()}\n")
         print(f"| {scale} | tokens/CPU-s | mlscale / method, median (min to max) |")
         print("| --- | ---: | ---: |")
         for name, method_rates in rates.items():
-            ratios = [a / b for a, b in zip(rates["mlscale"], method_rates, strict=True)]
             print(
                 f"| {name} | {statistics.median(method_rates):,.0f} | "
-                f"{statistics.median(ratios):.2f} "
-                f"({min(ratios):.2f} to {max(ratios):.2f}) |",
+                f"{format_ratios(rates['mlscale'], method_rates)} |",
                 flush=True,
             )
 

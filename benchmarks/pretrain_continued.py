@@ -14,21 +14,21 @@ lines, so their lengths and the tokens per step vary around the same means. mlsc
 on whole words, removes copies of the validation text, syncs its files to disk and writes a report.
 The validation losses have different masks, so compare them only within a row.
 
-Tokens exclude special tokens. Peak memory is the maximum resident set size. Run as a script, this
-file is the `Trainer` process, which does not import mlscale.
+Tokens exclude special tokens. CPU time and peak memory cover all processes of a command. Run as a
+script, this file is the `Trainer` process, which does not import mlscale.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import statistics
-import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from measure import alternate, format_median_and_range, format_ratios, run_command
 
 if TYPE_CHECKING:
     import argparse
@@ -37,10 +37,10 @@ MASKING_RATE, LEARNING_RATE = 0.15, 5e-5
 DOCUMENT_CHARS = 1_000
 MEASUREMENT_FILE = "measurement.json"
 COLUMNS = {
-    "command_rate": ("tokens/s, whole command", "{:,.0f}"),
-    "step_rate": ("tokens/s, training steps", "{:,.0f}"),
-    "cpu_s": ("CPU seconds", "{:,.1f}"),
-    "peak_mib": ("peak memory (MiB)", "{:,.0f}"),
+    "command_rate": ("tokens/s, whole command", ",.0f"),
+    "step_rate": ("tokens/s, training steps", ",.0f"),
+    "cpu_s": ("CPU seconds", ",.1f"),
+    "peak_mib": ("peak memory (MiB)", ",.0f"),
 }
 
 
@@ -158,7 +158,7 @@ def run_mlscale(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
     config_file, out = directory / "config.json", directory / "run"
     config_file.write_text(json.dumps(config), encoding="utf-8")
     command = ["-m", "mlscale", "pretrain", "run", "--config", str(config_file), "--out", str(out)]
-    usage = measure_process(command, settings["threads"], directory)
+    usage = measure_process(command, settings["threads"])
     result = json.loads((out / "result.json").read_bytes())
     values = {name: metric["value"] for name, metric in result["metrics"].items()}
     return usage | {
@@ -172,67 +172,55 @@ def run_mlscale(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
 def run_trainer(settings: dict[str, Any], directory: Path) -> dict[str, Any]:
     """Run `train_with_trainer` in a new process and return its measurements."""
     command = [__file__, json.dumps({**settings, "out": str(directory)})]
-    usage = measure_process(command, settings["threads"], directory)
+    usage = measure_process(command, settings["threads"])
     return {**usage, **json.loads((directory / MEASUREMENT_FILE).read_bytes())}
 
 
-def measure_process(arguments: list[str], threads: int, directory: Path) -> dict[str, Any]:
+def measure_process(arguments: list[str], threads: int) -> dict[str, Any]:
     """Run Python with the given arguments, and return its times and peak memory."""
-    environment = os.environ | dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
-    log_path = directory / "output.txt"
-    with log_path.open("wb") as log:
-        start_s = time.perf_counter()
-        process = subprocess.Popen(
-            [sys.executable, *arguments], env=environment, stdout=log, stderr=log
-        )
-        _, status, usage = os.wait4(process.pid, 0)
-        wall_s = time.perf_counter() - start_s
-    process.returncode = os.waitstatus_to_exitcode(status)
-    if process.returncode:
-        sys.exit(log_path.read_text(encoding="utf-8"))
-    return {
-        "wall_s": wall_s,
-        "cpu_s": usage.ru_utime + usage.ru_stime,
-        "peak_mib": usage.ru_maxrss / (2**20 if sys.platform == "darwin" else 2**10),
+    environment = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
+    usage = run_command([sys.executable, *arguments], env=environment)
+    return {"wall_s": usage.wall_s, "cpu_s": usage.cpu_s, "peak_mib": usage.peak_bytes / 2**20}
+
+
+METHODS = {"mlscale": run_mlscale, "Trainer, packed": run_trainer}
+
+
+def run_method(name: str, settings: dict[str, Any]) -> dict[str, Any]:
+    """Run one method in an empty directory, and print and return its measurements."""
+    with tempfile.TemporaryDirectory() as directory:
+        row = METHODS[name](settings, Path(directory))
+    print(
+        f"{name}: {row['tokens']:,} tokens in {row['steps']} steps, {row['wall_s']:.1f} s; "
+        f"validation loss {row['losses'][0]:.3f} to {row['losses'][1]:.3f}",
+        flush=True,
+    )
+    return row | {
+        "command_rate": row["tokens"] / row["wall_s"],
+        "step_rate": row["tokens"] / row["steps_s"],
     }
-
-
-def format_spread(values: list[float], template: str) -> str:
-    """Format values as their median and range."""
-    median, low, high = map(template.format, (statistics.median(values), min(values), max(values)))
-    return f"{median} ({low} to {high})"
 
 
 def compare_commands(options: argparse.Namespace, dtype: str) -> None:
     """Print the throughput and peak memory of both methods, and their ratios."""
-    methods = {"mlscale": run_mlscale, "Trainer, packed": run_trainer}
-    results: dict[str, list[dict[str, Any]]] = {name: [] for name in methods}
     with tempfile.TemporaryDirectory() as shared:
         settings = prepare_settings(options, dtype, Path(shared))
         print(
             f"{options.init_from}, {dtype}, threads: {options.threads}; batches of "
             f"{settings['batch_size']} sequences of {settings['length']} tokens\n"
         )
-        for index in range(options.rounds):
-            for name in reversed(methods) if index % 2 else methods:
-                with tempfile.TemporaryDirectory() as directory:
-                    row = methods[name](settings, Path(directory))
-                row["command_rate"] = row["tokens"] / row["wall_s"]
-                row["step_rate"] = row["tokens"] / row["steps_s"]
-                results[name].append(row)
-                print(
-                    f"{name}: {row['tokens']:,} tokens in {row['steps']} steps, "
-                    f"{row['wall_s']:.1f} s; validation loss {row['losses'][0]:.3f} to "
-                    f"{row['losses'][1]:.3f}",
-                    flush=True,
-                )
+        methods = {name: partial(run_method, name, settings) for name in METHODS}
+        results = alternate(methods, options.rounds)
     print(f"\n| median (min to max) | {' | '.join(title for title, _ in COLUMNS.values())} |")
     print("| --- |" + " ---: |" * len(COLUMNS))
     for name, rows in results.items():
-        cells = [format_spread([row[key] for row in rows], COLUMNS[key][1]) for key in COLUMNS]
+        cells = [
+            format_median_and_range([row[key] for row in rows], COLUMNS[key][1]) for key in COLUMNS
+        ]
         print(f"| {name} | {' | '.join(cells)} |")
-    pairs = list(zip(*results.values(), strict=True))
-    cells = [format_spread([a[key] / b[key] for a, b in pairs], "{:.2f}") for key in COLUMNS]
+    cells = [
+        format_ratios(*([row[key] for row in rows] for rows in results.values())) for key in COLUMNS
+    ]
     print(f"| mlscale / Trainer | {' | '.join(cells)} |")
 
 

@@ -5,25 +5,35 @@ llm-compressor requires an older version of transformers, so it runs in a separa
     python -m venv /tmp/peer && /tmp/peer/bin/pip install llmcompressor
     python benchmarks/quant_gptq.py --peer /tmp/peer/bin/python
 
-Each round runs both tools on the same tokens, in fresh processes. Model loading is not timed.
+Each round runs both tools in fresh processes, in float32 on one thread, with the same tokens, batch
+size, Hessian damping, activation order and static groups. Imports and the loading of the model and
+tokenizer are not timed, except in the CPU time of all processes, which also covers the evaluation.
+Peak memory is measured before the evaluation.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
 import resource
-import statistics
-import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from measure import alternate, format_median_and_range, format_ratios, run_command
+
 SEQ_LEN = 256
 GROUP_SIZE = 64
+BATCH_SIZE = 4
+COLUMNS = {
+    "seconds": ("CPU seconds, quantization", ".1f"),
+    "total_s": ("CPU seconds, all processes", ".1f"),
+    "peak_gb": ("peak memory (GB)", ".2f"),
+    "loss": ("held-out loss", ".4f"),
+}
 
 
 def quantize_with_mlscale(directory: str, ids: list[list[int]]) -> Any:
@@ -49,7 +59,7 @@ def quantize_with_mlscale(directory: str, ids: list[list[int]]) -> Any:
         prober,
         layers,
         {layer.name: "gptq" for layer in layers},
-        list(prober.examples.batches(1024)),
+        list(prober.examples.batches(BATCH_SIZE * SEQ_LEN)),
         alpha=0.5,
         run=Run("quant.quantize", SeededConfig()),
         on_progress=lambda name: None,
@@ -57,25 +67,33 @@ def quantize_with_mlscale(directory: str, ids: list[list[int]]) -> Any:
     yield model
 
 
-def quantize_with_llm_compressor(directory: str, ids: list[list[int]]) -> Any:
+def quantize_with_llm_compressor(directory: str, ids: list[list[int]], damping: float) -> Any:
     """Yield once after loading the model, then quantize it with llm-compressor and yield it."""
     from compressed_tensors.quantization import QuantizationArgs, QuantizationScheme
     from datasets import Dataset
     from llmcompressor import oneshot
     from llmcompressor.modifiers.quantization import GPTQModifier
-    from transformers import AutoModelForCausalLM
+    from transformers import AutoModelForCausalLM, AutoTokenizer
 
     model = AutoModelForCausalLM.from_pretrained(directory, dtype="float32")
+    tokenizer = AutoTokenizer.from_pretrained(directory)
     weights = QuantizationArgs(num_bits=4, symmetric=True, strategy="group", group_size=GROUP_SIZE)
     scheme = QuantizationScheme(targets=["Linear"], weights=weights)
-    recipe = GPTQModifier(config_groups={"group_0": scheme}, ignore=["lm_head"])
+    recipe = GPTQModifier(
+        config_groups={"group_0": scheme},
+        ignore=["lm_head"],
+        dampening_frac=damping,
+        actorder="static",
+    )
     data = Dataset.from_dict(
         {"input_ids": ids, "attention_mask": [[1] * len(sequence) for sequence in ids]}
     )
     yield
     oneshot(
         model=model,
+        processor=tokenizer,
         dataset=data,
+        batch_size=BATCH_SIZE,
         recipe=recipe,
         max_seq_length=SEQ_LEN,
         num_calibration_samples=len(ids),
@@ -88,10 +106,11 @@ def run_worker(name: str, directory: str, ids_path: str) -> None:
     import torch
 
     torch.set_num_threads(1)
-    calibration, held_out = json.loads(Path(ids_path).read_text())
-    steps = (quantize_with_mlscale if name == "mlscale" else quantize_with_llm_compressor)(
-        directory, calibration
-    )
+    calibration, held_out, damping = json.loads(Path(ids_path).read_text())
+    if name == "mlscale":
+        steps = quantize_with_mlscale(directory, calibration)
+    else:
+        steps = quantize_with_llm_compressor(directory, calibration, damping)
     next(steps)
     start = time.process_time()
     model = next(steps)
@@ -106,11 +125,10 @@ def run_worker(name: str, directory: str, ids_path: str) -> None:
 def spawn_worker(python: str, name: str, directory: Path, ids: Path) -> dict[str, float]:
     """Run one tool in a fresh process and return its measurements."""
     command = [python, __file__, "--worker", name, str(directory), str(ids)]
-    environment = os.environ | {"OMP_NUM_THREADS": "1"}
-    process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    if process.returncode:
-        sys.exit(process.stderr[-2000:])
-    measurements: dict[str, float] = json.loads(process.stdout.splitlines()[-1])
+    usage = run_command(command, env=dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), "1"))
+    measurements: dict[str, float] = json.loads(usage.stdout.splitlines()[-1])
+    measurements["total_s"] = usage.cpu_s
+    print(name, measurements, flush=True)
     return measurements
 
 
@@ -131,6 +149,7 @@ def main() -> None:
 
     from mlscale.core.data.hub_models import resolve_model_path
     from mlscale.quant.calibration.text import load_default_text, tokenize_prefix
+    from mlscale.quant.schemes.gptq import HESSIAN_DAMPING
 
     directory = resolve_model_path(args.model)
     tokenizer = AutoTokenizer.from_pretrained(directory)
@@ -138,27 +157,27 @@ def main() -> None:
     rows = [ids[start : start + SEQ_LEN] for start in range(0, len(ids) - SEQ_LEN + 1, SEQ_LEN)]
     with tempfile.TemporaryDirectory() as temporary:
         path = Path(temporary) / "ids.json"
-        path.write_text(json.dumps([rows[4:], rows[:4]]))
+        path.write_text(json.dumps([rows[4:], rows[:4], HESSIAN_DAMPING]))
         tools = {"mlscale": sys.executable} | ({"llm-compressor": args.peer} if args.peer else {})
-        results: dict[str, list[dict[str, float]]] = {name: [] for name in tools}
-        for _ in range(args.rounds):
-            for name, python in tools.items():
-                results[name].append(spawn_worker(python, name, directory, path))
-                print(name, results[name][-1], flush=True)
-    for name, runs in results.items():
-        seconds = [run["seconds"] for run in runs]
-        print(
-            f"{name}: {statistics.median(seconds):.0f} s of CPU ({min(seconds):.0f} to "
-            f"{max(seconds):.0f}), {max(run['peak_gb'] for run in runs):.2f} GB, "
-            f"loss {runs[0]['loss']:.4f}"
-        )
+        methods = {
+            name: partial(spawn_worker, python, name, directory, path)
+            for name, python in tools.items()
+        }
+        results = alternate(methods, args.rounds)
+    print(f"\n| median (min to max) | {' | '.join(title for title, _ in COLUMNS.values())} |")
+    print("| --- |" + " ---: |" * len(COLUMNS))
+    columns = {
+        name: {key: [run[key] for run in runs] for key in COLUMNS} for name, runs in results.items()
+    }
+    for name, values in columns.items():
+        cells = [format_median_and_range(values[key], spec) for key, (_, spec) in COLUMNS.items()]
+        print(f"| {name} | {' | '.join(cells)} |")
     if args.peer:
-        pairs = zip(results["mlscale"], results["llm-compressor"], strict=True)
-        ratios = [b["seconds"] / a["seconds"] for a, b in pairs]
-        print(
-            f"llm-compressor / mlscale: {statistics.median(ratios):.2f} "
-            f"({min(ratios):.2f} to {max(ratios):.2f})"
-        )
+        cells = [
+            format_ratios(columns["llm-compressor"][key], columns["mlscale"][key])
+            for key in COLUMNS
+        ]
+        print(f"| llm-compressor / mlscale | {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":

@@ -17,17 +17,13 @@ from __future__ import annotations
 
 import argparse
 import statistics
-import time
-from typing import TYPE_CHECKING
 
 import torch
+from measure import format_median_and_range, measure_cpu_seconds
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.quant import OutlierMonitor
 from mlscale.quant.in_memory.monitor import DEFAULT_INTERVAL
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 BATCH_SIZE = 8
 SIZES = {  # hidden size, blocks, vocabulary size, sequence length
@@ -65,13 +61,6 @@ class Workload:
         self.optimizer.zero_grad()
 
 
-def time_call(function: Callable[[], object]) -> float:
-    """Return the CPU seconds that a call takes."""
-    start_s = time.process_time()
-    function()
-    return time.process_time() - start_s
-
-
 def benchmark_size(size: str, rounds: int, *, end_to_end: bool) -> None:
     """Time one model size and print its table row."""
     workload = Workload(size)
@@ -88,7 +77,11 @@ def benchmark_size(size: str, rounds: int, *, end_to_end: bool) -> None:
     workload.train_step()
     monitor.step(workload.batch, step=0)
     timings = [
-        (time_call(workload.train_step), time_call(run_other_steps), time_call(monitor_step))
+        (
+            measure_cpu_seconds(workload.train_step),
+            measure_cpu_seconds(run_other_steps),
+            measure_cpu_seconds(monitor_step),
+        )
         for _ in range(rounds)
     ]
     assert len(monitor.history) == 1 + rounds  # noqa: S101
@@ -99,12 +92,12 @@ def benchmark_size(size: str, rounds: int, *, end_to_end: bool) -> None:
         f"{1e3 * step_s:,.0f}",
         f"{1e3 * measurement_s:,.0f}",
         f"{1e6 * others_s / (DEFAULT_INTERVAL - 1):.1f}",
-        f"{statistics.median(overheads):.2%} ({min(overheads):.2%} to {max(overheads):.2%})",
+        format_median_and_range(overheads, ".2%"),
     ]
     if end_to_end:
         monitor = OutlierMonitor(workload.model)
         pairs = [
-            (time_call(workload.train_step), time_call(monitor_step))
+            (measure_cpu_seconds(workload.train_step), measure_cpu_seconds(monitor_step))
             for _ in range(DEFAULT_INTERVAL)
         ]
         training_s, monitor_s = map(sum, zip(*pairs, strict=True))

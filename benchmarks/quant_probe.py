@@ -14,16 +14,14 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
-import statistics
 import threading
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
+from measure import format_median_and_range, format_ratios, measure_cpu_seconds
 
-from mlscale.core.allocator import return_freed_memory
+from mlscale.core.allocator import get_resident_memory, return_freed_memory
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.runs import Run
 from mlscale.quant.analysis.forward import make_forward
@@ -68,7 +66,7 @@ def benchmark_checkpoint(
     with torch.inference_mode():
         forward(to_truncated_batch(text.inputs[0], WARMUP_TOKENS))
     return_freed_memory()
-    before = get_resident_bytes()
+    before = get_resident_memory()
     plain()  # the first run of a process is slower
     seconds: dict[str, list[float]] = {name: [] for name in workloads}
     peak_bytes: dict[str, int] = {}
@@ -76,20 +74,17 @@ def benchmark_checkpoint(
         for name, work in workloads.items():
             return_freed_memory()  # exclude memory freed by the previous workload
             with track_peak_memory() as peak:
-                start_s = time.process_time()
-                work()
-                seconds[name].append(time.process_time() - start_s)
+                seconds[name].append(measure_cpu_seconds(work))
             peak_bytes.setdefault(name, peak[0] - before)  # later rounds reuse allocated memory
     size = sum(param.numel() * param.element_size() for param in checkpoint.model.parameters())
     print(f"\n{model.name}, {sequences} x {length} tokens, a model of {size / MIB:,.0f} MiB\n")
     print("| run | CPU s, median (min to max) | forward passes, median (min to max) | extra MiB |")
     print("| --- | ---: | ---: | ---: |")
     for name, times in seconds.items():
-        ratios = [time_s / plain for time_s, plain in zip(times, seconds["plain"], strict=True)]
         row = (
             name,
             format_median_and_range(times),
-            format_median_and_range(ratios),
+            format_ratios(times, seconds["plain"]),
             f"{peak_bytes[name] / MIB:,.0f}",
         )
         print(f"| {' | '.join(row)} |", flush=True)
@@ -98,11 +93,11 @@ def benchmark_checkpoint(
 @contextlib.contextmanager
 def track_peak_memory() -> Iterator[list[int]]:
     """Yield a one-item list that tracks the peak resident memory in bytes."""
-    peak, done = [get_resident_bytes()], threading.Event()
+    peak, done = [get_resident_memory()], threading.Event()
 
     def watch() -> None:
         while not done.wait(MEMORY_POLL_INTERVAL_S):
-            peak[0] = max(peak[0], get_resident_bytes())
+            peak[0] = max(peak[0], get_resident_memory())
 
     watcher = threading.Thread(target=watch)
     watcher.start()
@@ -111,17 +106,6 @@ def track_peak_memory() -> Iterator[list[int]]:
     finally:
         done.set()
         watcher.join()
-
-
-def get_resident_bytes() -> int:
-    """Return the resident memory of this process."""
-    pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    return pages * os.sysconf("SC_PAGE_SIZE")
-
-
-def format_median_and_range(values: list[float]) -> str:
-    """Format the median, minimum and maximum of the values."""
-    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
 
 
 def main() -> None:

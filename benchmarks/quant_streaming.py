@@ -9,22 +9,22 @@ plants outlier channels in their norm gains. 32 blocks take 13.5 GB, and quantiz
 the planted channels.
 
 `overhead` runs both commands on pretrained models, alternately in memory and streamed, and compares
-their time and results. Every measurement covers the whole process.
+their time and results. Every measurement covers all processes of a command.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
 import shutil
-import statistics
 import subprocess
 import sys
-import time
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+from measure import alternate, format_ratios, run_command
 
 HIDDEN_SIZE, INTERMEDIATE_SIZE, VOCAB_SIZE, NUM_HEADS = 4096, 11008, 32000, 32
 PLANTED_CHANNELS = (77, 1500, 3333)
@@ -33,7 +33,7 @@ WEIGHT_STD = 0.02
 
 
 @dataclass(frozen=True)
-class Measurement:
+class QuantRun:
     """The wall time, peak resident memory and JSON result of one command."""
 
     seconds: float
@@ -41,19 +41,12 @@ class Measurement:
     result: dict[str, Any]
 
 
-def run_mlscale(arguments: list[str], out: Path) -> Measurement:
+def run_mlscale(arguments: list[str], out: Path) -> QuantRun:
     """Run a command in a new process and a new run directory."""
     shutil.rmtree(out, ignore_errors=True)
     command = [sys.executable, "-m", "mlscale", "quant", *arguments, "--out", str(out), "--json"]
-    start = time.perf_counter()
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
-        stdout = process.stdout.read()
-        _, status, usage = os.wait4(process.pid, 0)
-    if status:
-        sys.exit(f"failed: {' '.join(command)}")
-    return Measurement(
-        time.perf_counter() - start, usage.ru_maxrss * 1024 / 1e9, json.loads(stdout)
-    )
+    usage = run_command(command)
+    return QuantRun(usage.wall_s, usage.peak_bytes / 1e9, json.loads(usage.stdout))
 
 
 def write_checkpoints(directory: Path, block_counts: list[int]) -> None:
@@ -117,7 +110,7 @@ def measure_large(args: argparse.Namespace) -> None:
     counts = args.blocks.split(",")
     missing = [count for count in counts if not (args.dir / f"llama-{count}/config.json").exists()]
     if missing:
-        # A separate process, because a child inherits its parent's peak memory
+        # A separate process, so that its memory is released before the measurements
         command = [__file__, "write", "--dir", str(args.dir), "--blocks", ",".join(missing)]
         subprocess.run([sys.executable, *command], check=True)
     for count in counts:
@@ -145,7 +138,7 @@ def measure_large(args: argparse.Namespace) -> None:
         shutil.rmtree(args.dir / "w8a8" / "model")
 
 
-def compare_results(first: Measurement, second: Measurement, outs: list[Path]) -> str:
+def compare_results(first: QuantRun, second: QuantRun, outs: list[Path]) -> str:
     """Describe how much the metrics, the ranking and the exported weights of two runs differ."""
     metrics = [run.result["metrics"] for run in (first, second)]
     pairs = [(metrics[0][name]["value"], metrics[1][name]["value"]) for name in metrics[0]]
@@ -169,18 +162,19 @@ def measure_overhead(args: argparse.Namespace) -> None:
     for model in args.models.split(","):
         for command in args.commands.split(","):
             arguments = [*command.split(), "--ckpt", model, "--device", "cpu", "--quiet"]
-            rounds = [
-                [
-                    run_mlscale([*arguments, "--config", str(out.with_suffix(".json"))], out)
-                    for out in outs
-                ]
-                for _ in range(args.rounds)
-            ]
-            ratios = [streamed.seconds / loaded.seconds for loaded, streamed in rounds]
-            loaded, streamed = rounds[-1]
+            methods = {
+                out.name: partial(
+                    run_mlscale, [*arguments, "--config", str(out.with_suffix(".json"))], out
+                )
+                for out in outs
+            }
+            runs = alternate(methods, args.rounds)
+            ratio = format_ratios(
+                *([run.seconds for run in runs[key]] for key in ("always", "never"))
+            )
+            loaded, streamed = runs["never"][-1], runs["always"][-1]
             print(
-                f"{model} {command}: {statistics.median(ratios):.2f} times as long "
-                f"({min(ratios):.2f} to {max(ratios):.2f}); last round {loaded.seconds:.0f} s and "
+                f"{model} {command}: {ratio} times as long; last round {loaded.seconds:.0f} s and "
                 f"{loaded.peak_gb:.2f} GB in memory, {streamed.seconds:.0f} s and "
                 f"{streamed.peak_gb:.2f} GB streamed; {compare_results(loaded, streamed, outs)}",
                 flush=True,

@@ -11,12 +11,12 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
-import statistics
-import subprocess
 import sys
 import tempfile
-import time
+from functools import partial
 from pathlib import Path
+
+from measure import alternate, format_median_and_range, format_ratios, run_command
 
 NUM_RUNS = 5_000
 COMMANDS = (
@@ -29,11 +29,9 @@ COMMANDS = (
 
 def time_command(command: str, checkout: Path, folder: Path) -> float:
     """Return the wall time in seconds of a command run with the given checkout."""
-    environment = {**os.environ, "PYTHONPATH": str(checkout), "PYTHONDONTWRITEBYTECODE": ""}
+    environment = {"PYTHONPATH": str(checkout), "PYTHONDONTWRITEBYTECODE": ""}
     arguments = [sys.executable, "-m", "mlscale", *command.split()]
-    start_s = time.perf_counter()
-    subprocess.run(arguments, cwd=folder, env=environment, capture_output=True, check=True)
-    return time.perf_counter() - start_s
+    return run_command(arguments, cwd=folder, env=environment).wall_s
 
 
 def make_runs(checkout: Path, folder: Path) -> None:
@@ -43,35 +41,26 @@ def make_runs(checkout: Path, folder: Path) -> None:
         shutil.copytree(folder / "one", folder / "many" / str(number), copy_function=os.link)
 
 
-def format_median_and_range(values: list[float]) -> str:
-    """Format the median, minimum and maximum of a sample."""
-    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
-
-
 def main() -> None:
     """Print a row for each command."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--baseline", type=Path)
     arguments = parser.parse_args()
-    checkouts = [path.resolve() for path in (Path(__file__).parents[1], arguments.baseline) if path]
+    checkouts = {"current": Path(__file__).resolve().parents[1]}
+    if arguments.baseline:
+        checkouts["baseline"] = arguments.baseline.resolve()
     print("| `mlscale` | seconds | ratio to baseline |\n| --- | ---: | ---: |")
     with tempfile.TemporaryDirectory() as name:
-        make_runs(checkouts[0], Path(name))
+        make_runs(checkouts["current"], Path(name))
         for command in COMMANDS:
-            _, *rounds = (
-                [time_command(command, checkout, Path(name)) for checkout in checkouts]
-                for _ in range(arguments.rounds + 1)
-            )
-            ratio = (
-                format_median_and_range([own / other for own, other in rounds])
-                if arguments.baseline
-                else ""
-            )
-            print(
-                f"| `{command}` | {format_median_and_range([times[0] for times in rounds])} | "
-                f"{ratio} |"
-            )
+            methods = {
+                key: partial(time_command, command, checkout, Path(name))
+                for key, checkout in checkouts.items()
+            }
+            times = alternate(methods, arguments.rounds, num_warmup_rounds=1)
+            ratio = format_ratios(times["current"], times["baseline"]) if arguments.baseline else ""
+            print(f"| `{command}` | {format_median_and_range(times['current'])} | {ratio} |")
 
 
 if __name__ == "__main__":

@@ -2,8 +2,10 @@
 
 Requires `pip install rsl-rl-lib==6.1.0`. The methods run interleaved in one process and are
 measured in CPU time, which is less sensitive to machine load than wall time. Both trainers use the
-same environment, number of robots, rollout length, networks, epochs, minibatches and optimizer.
-rsl-rl-lib uses its own runner, with logging to disk disabled.
+same environment, number of robots, rollout length, networks, initial action noise, epochs,
+minibatches, PPO hyperparameters and optimizer, in float32 on one thread. Only mlscale also
+constrains its networks to be left-right symmetric. rsl-rl-lib uses its own runner, with logging to
+disk disabled.
 
     python benchmarks/walk.py --rounds 5 --run runs/rough
 """
@@ -16,12 +18,11 @@ import dataclasses
 import functools
 import io
 import itertools
-import statistics
-import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from measure import alternate, format_median_and_range, measure_cpu_seconds
 
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import TrainConfig
@@ -29,20 +30,10 @@ from mlscale.rl.walk.environment import EPISODE_STEPS, LocomotionEnv
 from mlscale.rl.walk.trained import TrainedPolicy, load_trained_policy
 from mlscale.rl.walk.trainer import PpoTrainer
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 CONFIG = TrainConfig()
 WARMUP_ROUNDS = 4
 """Rollouts during which the robots walk from the start platform onto the terrain."""
 ACTION_NOISE = 0.4
-
-
-def measure_cpu_seconds(work: Callable[[], object]) -> float:
-    """Call a function and return the CPU time that it took."""
-    began_s = time.process_time()
-    work()
-    return time.process_time() - began_s
 
 
 def benchmark_env_overhead(rounds: int) -> None:
@@ -138,7 +129,7 @@ def make_rsl_rl_runner() -> Any:
         "hidden_dims": list(learn.hidden),
         "activation": "elu",
     }
-    noise = {"class_name": "GaussianDistribution", "init_std": 1.0, "std_type": "log"}
+    noise = {"class_name": "GaussianDistribution", "init_std": learn.first_noise, "std_type": "log"}
     settings = {
         "num_steps_per_env": CONFIG.steps,
         "save_interval": 1_000_000,
@@ -151,6 +142,11 @@ def make_rsl_rl_runner() -> Any:
             "num_learning_epochs": learn.epochs,
             "num_mini_batches": learn.minibatches,
             "learning_rate": learn.lr,
+            "desired_kl": learn.kl,
+            "gamma": learn.discount,
+            "lam": learn.trace,
+            "clip_param": learn.clip,
+            "max_grad_norm": learn.max_grad_norm,
         },
     }
     with contextlib.redirect_stdout(io.StringIO()):
@@ -164,23 +160,22 @@ def benchmark_training_throughput(rounds: int) -> None:
         make_rsl_rl_runner(),
     )
     num = CONFIG.robots * CONFIG.steps
-    rates: list[tuple[float, float]] = []
-    for _ in range(rounds + 1):
-        own_s = measure_cpu_seconds(trainer.advance)
-        with contextlib.redirect_stdout(io.StringIO()):
-            peer_s = measure_cpu_seconds(lambda: peer.learn(1))
-        rates.append((num / own_s, num / peer_s))
-    _print("mlscale, samples per CPU second", [rate for rate, _ in rates[1:]])
-    _print("rsl-rl-lib, samples per CPU second", [other for _, other in rates[1:]])
-    _print("mlscale / rsl-rl-lib", [rate / baseline for rate, baseline in rates[1:]])
+    methods = {
+        "mlscale": lambda: num / measure_cpu_seconds(trainer.advance),
+        "rsl-rl-lib": lambda: num / measure_cpu_seconds(lambda: peer.learn(1)),
+    }
+    with contextlib.redirect_stdout(io.StringIO()):
+        rates = alternate(methods, rounds, num_warmup_rounds=1)
+    for name, values in rates.items():
+        _print(f"{name}, samples per CPU second", values)
+    _print(
+        "mlscale / rsl-rl-lib", [own / other for own, other in zip(*rates.values(), strict=True)]
+    )
 
 
 def _print(name: str, values: list[float]) -> None:
-    digits = 0 if min(values) > 100 else 2
-    median, low, high = (
-        f"{value:,.{digits}f}" for value in (statistics.median(values), min(values), max(values))
-    )
-    print(f"{name}: {median} ({low} to {high})", flush=True)
+    spec = ",.0f" if min(values) > 100 else ".2f"
+    print(f"{name}: {format_median_and_range(values, spec)}", flush=True)
 
 
 def main() -> None:
@@ -188,10 +183,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--run", type=Path, help="Run of `mlscale walk train --preset rough`.")
+    parser.add_argument("--training-only", action="store_true", help="Compare only the trainers.")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    benchmark_env_overhead(arguments.rounds)
-    benchmark_terrain_cost(arguments.rounds, arguments.run)
+    if not arguments.training_only:
+        benchmark_env_overhead(arguments.rounds)
+        benchmark_terrain_cost(arguments.rounds, arguments.run)
     benchmark_training_throughput(arguments.rounds)
 
 
