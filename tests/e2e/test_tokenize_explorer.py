@@ -71,7 +71,7 @@ def get_word_counts() -> WordCounts:
 def get_test_texts() -> list[str]:
     return [
         *EDGE_CASE_TEXTS,
-        *list(get_word_counts().after_space)[:4000],
+        *list(get_word_counts().after_space.to_dict())[:4000],
         *(" ".join(EDGE_CASE_TEXTS), *WHITESPACE),
     ]
 
@@ -169,7 +169,9 @@ def make_llama_like_trainer() -> ByteLevelBPETokenizer:
 )
 def test_explorer_script_matches_third_party_tokenizers(make: Any, tmp_path: Path) -> None:
     trainer = make()
-    trainer.train_from_iterator(get_word_counts().after_space, vocab_size=1500, show_progress=False)
+    trainer.train_from_iterator(
+        get_word_counts().after_space.to_dict(), vocab_size=1500, show_progress=False
+    )
     trainer.save(str(tmp_path / "tokenizer.json"))
     tokenizer = load_tokenizer(tmp_path)
     is_sentencepiece = make is SentencePieceUnigramTokenizer
@@ -192,7 +194,9 @@ def test_explorer_script_matches_tokenizers_without_pre_tokenizer(
     steps: list[Any], tmp_path: Path
 ) -> None:
     trainer = SentencePieceBPETokenizer()
-    trainer.train_from_iterator(get_word_counts().after_space, vocab_size=1500, show_progress=False)
+    trainer.train_from_iterator(
+        get_word_counts().after_space.to_dict(), vocab_size=1500, show_progress=False
+    )
     trainer.normalizer = normalizers.Sequence([*steps, normalizers.Replace(" ", WORD_START_MARKER)])
     document = json.loads(trainer.to_str()) | {"pre_tokenizer": None}
     (tmp_path / "tokenizer.json").write_text(json.dumps(document), encoding="utf-8")

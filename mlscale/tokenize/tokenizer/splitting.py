@@ -19,8 +19,6 @@ from typing import TYPE_CHECKING, Literal
 from tokenizers import Regex, pre_tokenizers
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
     from tokenizers.pre_tokenizers import PreTokenizer
 
 SpaceTreatment = Literal["default", "prime", "removed"]
@@ -34,7 +32,8 @@ CONTINUATION_PREFIX = "##"
 BYTE_LEVEL_SPACE = "\u0120"
 """The character that represents a space in the byte-level alphabet."""
 
-WHITESPACE = "".join(chr(code) for code in range(0x110000) if chr(code).isspace())
+# U+3000 is the last whitespace character; scanning all of Unicode would slow the start-up.
+WHITESPACE = "".join(filter(str.isspace, map(chr, range(0x3001))))
 _WHITE = "".join(f"\\x{{{ord(char):x}}}" for char in WHITESPACE)
 
 PRE_TOKENIZATION_VERSION = 2
@@ -59,8 +58,6 @@ WORD_CHAR_PATTERN = r"[\w]"
 MARK_PATTERN = r"\p{M}"
 
 _ASCII_WORDS = re.compile(r"\w+|[^\w\s]+", re.ASCII)
-_ASCII_SPACED = re.compile(r" ?\w+| ?[^\w\s]+", re.ASCII)
-CHUNKS_PER_BATCH = 1_000
 
 
 def _get_run_patterns(version: int, separators: str = _WHITE) -> tuple[str, str]:
@@ -114,29 +111,11 @@ def make_single_punctuation_pre_tokenizer() -> PreTokenizer:
     )
 
 
-@cache
-def _get_chunk_pre_tokenizers(version: int) -> tuple[PreTokenizer, PreTokenizer]:
-    return make_keep_spaces_pre_tokenizer(version), make_space_prefix_pre_tokenizer(version)
+_get_chunk_pre_tokenizer = cache(make_keep_spaces_pre_tokenizer)
 
 
 def split_chunk(chunk: str, version: int = PRE_TOKENIZATION_VERSION) -> list[str]:
     """Split a whitespace-free chunk into words and punctuation runs, as the tokenizers do."""
-    return list(split_chunks([chunk], keep_space=False, version=version))
-
-
-def split_chunks(
-    chunks: Iterable[str], *, keep_space: bool, version: int = PRE_TOKENIZATION_VERSION
-) -> Iterator[str]:
-    """Split many whitespace-free chunks into words and punctuation runs in bulk.
-
-    With `keep_space`, the first word of each chunk is prefixed with a space.
-    """
-    ascii_: list[str] = []
-    others: list[str] = []
-    for chunk in chunks:
-        (ascii_ if chunk.isascii() else others).append(chunk)
-    yield from (_ASCII_SPACED if keep_space else _ASCII_WORDS).findall(" " + " ".join(ascii_))
-    pre_tokenizer = _get_chunk_pre_tokenizers(version)[keep_space]
-    for first in range(0, len(others), CHUNKS_PER_BATCH):
-        text = " " + " ".join(others[first : first + CHUNKS_PER_BATCH])
-        yield from (word for word, _ in pre_tokenizer.pre_tokenize_str(text) if word != " ")
+    if chunk.isascii():
+        return _ASCII_WORDS.findall(chunk)
+    return [word for word, _ in _get_chunk_pre_tokenizer(version).pre_tokenize_str(chunk)]

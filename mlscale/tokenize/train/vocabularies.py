@@ -1,27 +1,14 @@
-"""Vocabulary training from word counts, using the trainers of Hugging Face `tokenizers`.
-
-The trainers accept only text, so each word is repeated according to its count and separated by a
-delimiter that no word contains. This yields the same vocabulary as training on the original text
-with the variant's own pre-tokenizer. The repetitions are joined into texts of up to 1,000 words,
-because passing single words or lists of words is more than twice as slow.
-"""
+"""Vocabulary training from word counts: pre-tokens, the alphabet and the choice of trainer."""
 
 from __future__ import annotations
 
+import codecs
 import dataclasses
-import json
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from tokenizers import Tokenizer as Backend
-from tokenizers import (
-    models,
-    pre_tokenizers,
-    trainers,
-)
-
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import UserError
 from mlscale.tokenize.tokenizer.splitting import (
     CONTINUATION_PREFIX,
     WORD_START_MARKER,
@@ -29,14 +16,15 @@ from mlscale.tokenize.tokenizer.splitting import (
 )
 from mlscale.tokenize.tokenizer.vocabulary import (
     SPECIAL_TOKENS,
-    UNK_TOKEN,
     Vocabulary,
     get_byte_alphabet,
-    to_byte_level,
 )
+from mlscale.tokenize.train.bpe import train_bpe
+from mlscale.tokenize.train.unigram import train_unigram
+from mlscale.tokenize.train.wordpiece import train_marked_wordpiece
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from mlscale.tokenize.tokenizer.variants import TokenizerVariant
     from mlscale.tokenize.train.words import CharacterCoverage, WordCounts
@@ -46,16 +34,6 @@ REQUIRED_WHITESPACE = (" ", "\n", "\t")
 
 PRINTABLE_ASCII = tuple(map(chr, range(0x21, 0x7F)))
 """Printable ASCII characters, which are included even if absent from the corpus."""
-WORD_DELIMITER = "\0"
-MAX_RESERVED_TOKENS = 2_000_000
-"""Exceeds the seed vocabulary of Unigram. BPE yields at most three tokens per distinct word's
-character: the character, its continuation form and a merge."""
-MAX_REPEATS_PER_TEXT = 1_000
-"""Maximum number of words in each text that is passed to a trainer."""
-UNIGRAM_SCORE_DECIMALS = 6
-"""Unigram scores are rounded to this; run-to-run noise is smaller for all but the rarest token."""
-UNLEARNED_SCORE_STEP = 1e-4
-"""Difference between the scores that the Unigram trainer gives to characters it did not learn."""
 
 
 def train_vocabulary(
@@ -78,13 +56,9 @@ def train_vocabulary(
         WorkFailed: The trainer failed.
     """
     counts = count_pre_tokens(variant, words, alphabet)
-    if variant.model != "unigram":
-        counts = {word: count if len(word) > 1 else 1 for word, count in counts.items()}
     initial_alphabet = get_initial_alphabet(variant, alphabet)
     check_vocab_size(variant, counts, size, initial_alphabet)
     size -= len(variant.special_tokens)
-    # The trainers reserve memory for the requested size, even if the corpus cannot yield it.
-    size = min(size, MAX_RESERVED_TOKENS + 3 * sum(map(len, counts)))
     if variant.model == "unigram":
         vocabulary = train_unigram(counts, size, initial_alphabet)
     elif variant.marks_continuations:
@@ -130,12 +104,20 @@ def count_pre_tokens(
     else:
         counts.update({char: 1 for char in REQUIRED_WHITESPACE if not counts[char]})
     if variant.byte_level:
-        return {to_byte_level(word): count for word, count in counts.items()}
+        return _convert_to_byte_level(counts)
     if alphabet is not None:
         counts = _split_at_excluded_chars(alphabet.excluded, counts)
     if variant.marks_starts:
         return _replace_spaces_with_markers(counts, variant.pre_tokenization)
     return counts
+
+
+def _convert_to_byte_level(counts: Mapping[str, int]) -> dict[str, int]:
+    """Spell counted words in the byte-level alphabet, in one call for all of them."""
+    # The byte 0xFF does not occur in UTF-8, so it can separate the words.
+    alphabet = "".join(get_byte_alphabet())
+    spelled, _ = codecs.charmap_decode(b"\xff".join(map(str.encode, counts)), "strict", alphabet)
+    return dict(zip(spelled.split(alphabet[0xFF]), counts.values(), strict=bool(counts)))
 
 
 def get_initial_alphabet(
@@ -148,18 +130,15 @@ def get_initial_alphabet(
 
 
 def _split_at_excluded_chars(excluded: frozenset[str], counts: Counter[str]) -> Counter[str]:
-    """Split counted words at excluded characters, as unknown characters do during encoding."""
+    """Split counted words in place at excluded characters, as unknown ones do during encoding."""
     if not excluded:
         return counts
     pattern = re.compile(f"[{re.escape(''.join(sorted(excluded)))}]")
-    split_counts: Counter[str] = Counter()
-    for word, count in counts.items():
-        if not pattern.search(word):
-            split_counts[word] += count
-            continue
+    for word in list(filter(pattern.search, counts)):
+        count = counts.pop(word)
         for part in filter(None, pattern.split(word)):
-            split_counts[part] += count
-    return split_counts
+            counts[part] += count
+    return counts
 
 
 def _replace_spaces_with_markers(counts: Counter[str], version: int) -> Counter[str]:
@@ -182,9 +161,9 @@ def get_base_tokens(
     variant: TokenizerVariant, counts: Mapping[str, int], initial_alphabet: tuple[str, ...]
 ) -> set[str]:
     """Return the single-character tokens that a vocabulary needs, including "##" forms."""
-    tokens = {char for word in counts for char in word} | set(initial_alphabet)
+    tokens = set("".join(counts)) | set(initial_alphabet)
     if variant.marks_continuations:
-        inner_chars = {char for word in counts for char in word[1:]} | set(initial_alphabet)
+        inner_chars = set("".join(word[1:] for word in counts)) | set(initial_alphabet)
         tokens |= {CONTINUATION_PREFIX + char for char in inner_chars}
     return tokens
 
@@ -214,122 +193,6 @@ def check_vocab_size(
         )
 
 
-def train_bpe(words: Mapping[str, int], size: int, alphabet: Sequence[str]) -> Vocabulary:
-    """Train a byte-pair encoding (BPE) vocabulary of `size` tokens from word counts.
-
-    `alphabet` lists characters to include even if no word contains them.
-    """
-    trainer = trainers.BpeTrainer(
-        vocab_size=size,
-        special_tokens=list(SPECIAL_TOKENS),
-        initial_alphabet=list(alphabet),
-        show_progress=False,
-    )
-    model = _run_trainer(models.BPE(), trainer, words)
-    merges = tuple((left, right) for left, right in model["merges"])
-    return Vocabulary(model="bpe", pieces=_sort_by_id(model["vocab"]), merges=merges)
-
-
 def bpe_to_wordpiece(bpe: Vocabulary) -> Vocabulary:
     """Convert a BPE vocabulary to marker-free WordPiece, which uses the same trainer."""
     return Vocabulary(model="wordpiece", pieces=bpe.pieces)
-
-
-def train_marked_wordpiece(
-    words: Mapping[str, int], size: int, alphabet: Sequence[str]
-) -> Vocabulary:
-    """Train a WordPiece vocabulary with the "##" continuation prefix, deterministically.
-
-    The trainer assigns IDs to prefixed characters in hash table order and breaks ties between
-    merges by ID, so its results vary between runs. Assigning those IDs in sorted order beforehand
-    fixes this.
-    """
-    inner_chars = sorted({char for word in words for char in word[1:]} | set(alphabet))
-    fixed = [*SPECIAL_TOKENS, *(CONTINUATION_PREFIX + char for char in inner_chars)]
-    trainer = trainers.WordPieceTrainer(
-        vocab_size=size,
-        special_tokens=fixed,
-        initial_alphabet=list(alphabet),
-        continuing_subword_prefix=CONTINUATION_PREFIX,
-        show_progress=False,
-    )
-    model = _run_trainer(models.WordPiece(unk_token=UNK_TOKEN), trainer, words)
-    return Vocabulary(model="wordpiece", pieces=_sort_by_id(model["vocab"]))
-
-
-def train_unigram(words: Mapping[str, int], size: int, alphabet: Sequence[str]) -> Vocabulary:
-    """Train a Unigram language model vocabulary, with tokens in a deterministic order.
-
-    Raises:
-        WorkFailed: The corpus likelihood became NaN.
-    """
-    trainer = trainers.UnigramTrainer(
-        vocab_size=size,
-        special_tokens=list(SPECIAL_TOKENS),
-        unk_token=UNK_TOKEN,
-        initial_alphabet=list(alphabet),
-        show_progress=False,
-    )
-    model = _run_trainer(models.Unigram(), trainer, words)
-    trained = {str(piece): float(score) for piece, score in model["vocab"][len(SPECIAL_TOKENS) :]}
-    token_scores = {
-        piece: round(score, UNIGRAM_SCORE_DECIMALS)
-        for piece, score in _equalize_unlearned_scores(trained).items()
-    }
-    pieces = sorted(token_scores, key=lambda piece: (-token_scores[piece], piece))
-    scores = (*(0.0 for _ in SPECIAL_TOKENS), *(token_scores[piece] for piece in pieces))
-    return Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, *pieces), scores=scores)
-
-
-def _equalize_unlearned_scores(scores: Mapping[str, float]) -> dict[str, float]:
-    """Give the lowest score to every character that the Unigram trainer did not learn.
-
-    The trainer gives them the lowest score plus 0, 1, 2, ... steps, in hash table order.
-    """
-    lowest = min(scores.values())
-    chars_by_step: dict[int, list[str]] = {}
-    for piece, score in scores.items():
-        steps = (score - lowest) / UNLEARNED_SCORE_STEP
-        if len(piece) == 1 and abs(steps - round(steps)) < 1e-6:
-            chars_by_step.setdefault(round(steps), []).append(piece)
-    equalized, step = dict(scores), 0
-    while step in chars_by_step:
-        equalized |= dict.fromkeys(chars_by_step[step], lowest)
-        step += 1
-    return equalized
-
-
-def iter_repeated_words(words: Mapping[str, int]) -> Iterator[str]:
-    """Yield training texts that repeat each delimiter-terminated word according to its count."""
-    for word, count in words.items():
-        delimited_word = word + WORD_DELIMITER
-        num_full, rest = divmod(count, MAX_REPEATS_PER_TEXT)
-        for _ in range(num_full):
-            yield delimited_word * MAX_REPEATS_PER_TEXT
-        if rest:
-            yield delimited_word * rest
-
-
-def _run_trainer(model: Any, trainer: Any, words: Mapping[str, int]) -> dict[str, Any]:
-    """Run a `tokenizers` trainer on word counts and return the model's JSON representation.
-
-    Raises:
-        WorkFailed: The trainer panicked.
-    """
-    backend = Backend(model)
-    backend.pre_tokenizer = pre_tokenizers.CharDelimiterSplit(WORD_DELIMITER)
-    try:
-        backend.train_from_iterator(iter_repeated_words(words), trainer)
-    except BaseException as error:
-        if type(error).__name__ != "PanicException":  # Rust panics have no importable class
-            raise
-        raise WorkFailed(
-            f"the tokenizer trainer failed: {str(error).splitlines()[0]}",
-            "this is usually caused by very long words: lower --max-word-chars, or use --model bpe",
-        ) from None
-    trained: dict[str, Any] = json.loads(backend.to_str())["model"]
-    return trained
-
-
-def _sort_by_id(vocabulary: Mapping[str, int]) -> tuple[str, ...]:
-    return tuple(sorted(vocabulary, key=vocabulary.__getitem__))

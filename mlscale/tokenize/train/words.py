@@ -1,11 +1,18 @@
-"""Word counts and character coverage of a corpus, which are all that the trainers need."""
+"""Word counts and character coverage of a corpus, which are all that the trainers need.
+
+Shape suffixes: B bytes; C characters.
+"""
 
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
+import sys
+import threading
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import numpy as np
 
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
@@ -14,20 +21,20 @@ from mlscale.tokenize.tokenizer.splitting import (
     PRE_TOKENIZATION_VERSION,
     WHITESPACE,
     split_chunk,
-    split_chunks,
 )
 from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
+from mlscale.tokenize.train.string_counts import StringCounts
+from mlscale.tokenize.train.word_splitting import ChunkSplitter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.runs import Run
     from mlscale.tokenize.tokenizer.variants import UnicodeNormalization
     from mlscale.tokenize.train.config import VocabularyConfig
 
-_RARE_WHITE = re.compile("[" + re.escape("".join(set(WHITESPACE) - {" ", "\n"})) + "]")
-_CHUNKS = re.compile(f"[{re.escape(WHITESPACE)}]|[^{re.escape(WHITESPACE)}]+")
+_RARE_WHITESPACE = [char for char in WHITESPACE if char not in " \n"]
 MAX_SKIPPED_FRACTION = 0.5
 """If long words make up more of the text than this, `--long-words auto` splits them."""
 
@@ -62,46 +69,41 @@ class WordCounts:
         self._special = re.compile(f"(?:{longest_first}) *") if special_tokens else None
         self._version = pre_tokenization
         self._form = make_unicode_normalizer(normalization)
-        self.after_space: Counter[str] = Counter()
-        self.after_other: Counter[str] = Counter()
+        self.after_space = StringCounts()
+        self.after_other = StringCounts()
         self.whitespace: Counter[str] = Counter()
         self.num_lines = 0
         self.num_chars = 0
         self.longest_split_word = 0
         self._num_added_chunks = 0
-        self._split: dict[str, Counter[str]] = {}
+        self._words: tuple[StringCounts, StringCounts] | None = None
+        self._lock = threading.Lock()
 
     def add(self, block: str) -> None:
         """Count a block of whole lines; the last line may lack its newline."""
-        self._split.clear()
+        self._words = None
         if self._special is not None:
             block = self._special.sub("\n", block)
         if self._form is not None:
             block = self._form.normalize_str(block)
-        block = block.replace("\r\n", "\n")
-        lines = block.split("\n")
-        if _RARE_WHITE.search(block):
-            for line in filter(_RARE_WHITE.search, lines):
-                self._add_line(line)
-            lines = [line for line in lines if not _RARE_WHITE.search(line)]
-            block = "\n".join(lines)
-        self.after_space.update(block.split())
-        self.whitespace[" "] += block.count(" ")
-        self.num_lines += len(lines) - lines.count("")
-        self.num_chars += len(block) - max(0, len(lines) - 1)
+        if "\r" in block:
+            block = block.replace("\r\n", "\n")
+        rare = {char: block.count(char) for char in _RARE_WHITESPACE if char in block}
+        for char in rare:  # a tab stands for any of them below
+            block = block.replace(char, "\t")
 
-    def _add_line(self, line: str) -> None:
-        self.num_lines += 1
-        self.num_chars += len(line)
-        before = " "
-        for chunk in _CHUNKS.findall(line):
-            if chunk.isspace():
-                self.whitespace[chunk] += 1
-            elif before == " ":
-                self.after_space[chunk] += 1
-            else:
-                self.after_other[chunk] += 1
-            before = chunk
+        # With a newline at both ends, runs of whitespace and chunks alternate.
+        data = f"\n{block}\n".encode()
+        byte_B = np.frombuffer(data, np.uint8)
+        is_space_B, is_newline_B = byte_B == ord(" "), byte_B == ord("\n")
+        is_whitespace_B = is_space_B | is_newline_B | (byte_B == ord("\t"))
+        bounds = np.flatnonzero(is_whitespace_B[1:] != is_whitespace_B[:-1]) + 1
+        follows_tab = byte_B[bounds[::2] - 1] == ord("\t")
+        self.after_space.add_slices(data, bounds, 2 * np.flatnonzero(~follows_tab))
+        self.after_other.add_slices(data, bounds, 2 * np.flatnonzero(follows_tab))
+        self.whitespace.update({" ": int(np.count_nonzero(is_space_B)), **rare})
+        self.num_lines += int(np.count_nonzero(is_newline_B[1:] & ~is_newline_B[:-1]))
+        self.num_chars += len(block) + 2 - int(np.count_nonzero(is_newline_B))
 
     def num_chunks(self) -> int:
         """Return the number of whitespace-delimited words."""
@@ -111,40 +113,52 @@ class WordCounts:
         """Count the chunks that contain a word longer than `max_chars`."""
         long: Counter[str] = Counter()
         for chunks in (self.after_space, self.after_other):
-            for chunk in [candidate for candidate in chunks if len(candidate) > max_chars]:
-                if max(map(len, split_chunk(chunk, self._version))) > max_chars:
-                    long[chunk] += chunks[chunk]
+            long.update(self._find_long_chunks(chunks, max_chars))
         return long
+
+    def _find_long_chunks(self, chunks: StringCounts, max_chars: int) -> dict[str, int]:
+        return {
+            chunk: count
+            for chunk, count in chunks.to_dict(min_bytes=max_chars + 1).items()
+            if len(chunk) > max_chars
+            and max(map(len, split_chunk(chunk, self._version))) > max_chars
+        }
 
     def drop_long_words(self, max_chars: int) -> int:
         """Remove chunks that contain a word longer than `max_chars`; return their total count."""
-        self._split.clear()
-        long = self.find_long_chunks(max_chars)
-        for chunk in long:
-            del self.after_space[chunk], self.after_other[chunk]
-        return long.total()
+        self._words = None
+        num_dropped = 0
+        for chunks in (self.after_space, self.after_other):
+            long = self._find_long_chunks(chunks, max_chars)
+            chunks.update({chunk: -count for chunk, count in long.items()})
+            num_dropped += sum(long.values())
+        return num_dropped
 
     def split_long_words(self, max_chars: int) -> None:
         """Split words into parts of at most `max_chars`; only the first part follows a space."""
-        self._split.clear()
-        for chunk, count in self.find_long_chunks(max_chars).items():
-            words = split_chunk(chunk, self._version)
-            self.longest_split_word = max(self.longest_split_word, *map(len, words))
-            first, *rest = (
-                word[begin : begin + max_chars]
-                for word in words
-                for begin in range(0, len(word), max_chars)
-            )
-            for chunks in (self.after_space, self.after_other):
-                if chunk in chunks:
-                    chunks[first] += chunks.pop(chunk)
-            for part in rest:
-                self.after_other[part] += count
-            self._num_added_chunks += count * len(rest)
+        self._words = None
+        later_parts: Counter[str] = Counter()
+        for chunks in (self.after_space, self.after_other):
+            changes: Counter[str] = Counter()
+            for chunk, count in self._find_long_chunks(chunks, max_chars).items():
+                words = split_chunk(chunk, self._version)
+                self.longest_split_word = max(self.longest_split_word, *map(len, words))
+                first, *rest = (
+                    word[begin : begin + max_chars]
+                    for word in words
+                    for begin in range(0, len(word), max_chars)
+                )
+                changes[chunk] -= count
+                changes[first] += count
+                for part in rest:
+                    later_parts[part] += count
+            chunks.update(changes)
+        self.after_other.update(later_parts)
+        self._num_added_chunks += later_parts.total()
 
     def count_plain(self) -> Counter[str]:
         """Count the words, punctuation runs and whitespace characters separately."""
-        counts = self._count_words("")
+        counts = Counter(StringCounts.combine(*self._split_chunks()).to_dict())
         counts.update(self.whitespace)
         return counts
 
@@ -153,32 +167,24 @@ class WordCounts:
 
         Spaces that are not followed by a word are counted as separate pre-tokens.
         """
-        counts = self._count_words(" ")
+        after_space, others = self._split_chunks()
+        counts = Counter(others.to_dict())
+        dict.update(counts, {f" {word}": count for word, count in after_space.to_dict().items()})
         num_lone_spaces = self.num_lines + self.whitespace[" "] - self.after_space.total()
         counts.update({" ": num_lone_spaces})
         counts.update({char: count for char, count in self.whitespace.items() if char != " "})
         return counts
 
-    def _count_words(self, prefix: str) -> Counter[str]:
-        """Count words, giving those after a space the prefix `prefix` (a space or "")."""
-        if prefix not in self._split:
-            counts: Counter[str] = Counter()
-            for chunks, keep_space in ((self.after_space, bool(prefix)), (self.after_other, False)):
-                for count, group in group_by_count(chunks):
-                    group_counts = Counter(
-                        split_chunks(group, keep_space=keep_space, version=self._version)
-                    )
-                    counts.update({word: count * times for word, times in group_counts.items()})
-            self._split[prefix] = counts
-        return self._split[prefix].copy()
-
-
-def group_by_count(chunks: Mapping[str, int]) -> Iterator[tuple[int, list[str]]]:
-    """Group chunks by their count, so that each group can be processed in bulk."""
-    groups: defaultdict[int, list[str]] = defaultdict(list)
-    for chunk, count in chunks.items():
-        groups[count].append(chunk)
-    yield from groups.items()
+    def _split_chunks(self) -> tuple[StringCounts, StringCounts]:
+        """Count the words that follow a space or start a line, and all other words."""
+        with self._lock:
+            if self._words is None:
+                splitter = ChunkSplitter(self._version)
+                after_space, others = StringCounts(), StringCounts()
+                splitter.count_words(self.after_space, after_space, others)
+                splitter.count_words(self.after_other, others, others)
+                self._words = after_space, others
+            return self._words
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -199,11 +205,11 @@ def compute_character_coverage(words: WordCounts, coverage: float) -> CharacterC
 
     Whitespace is not counted, and ties are broken by code point.
     """
-    counts: Counter[str] = Counter()
+    by_code = np.zeros(sys.maxunicode + 1, np.int64)
     for chunks in (words.after_space, words.after_other):
-        for count, group in group_by_count(chunks):
-            for char, times in Counter("".join(group)).items():
-                counts[char] += count * times
+        for batch in chunks.iter_batches():
+            np.add.at(by_code, batch.code_C, batch.count_C)
+    counts = Counter({chr(code): int(by_code[code]) for code in np.flatnonzero(by_code)})
     total, covered = counts.total(), 0
     kept = {char for char in counts if char.isascii()}
     for char, count in sorted(counts.items(), key=lambda item: (-item[1], item[0])):

@@ -8,7 +8,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.tokenize.tokenizer.splitting import make_keep_spaces_pre_tokenizer
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
-from mlscale.tokenize.train import vocabularies
+from mlscale.tokenize.train import wordpiece
 from mlscale.tokenize.train.training import (
     get_source_variant,
     plan_training_jobs,
@@ -96,9 +96,9 @@ def test_shared_training_jobs_match_training_each_variant_separately(
 
 def test_iter_repeated_words_repeats_each_word_by_its_count() -> None:
     counts = {"a": 2, "bc": 2_501}
-    texts = list(vocabularies.iter_repeated_words(counts))
+    texts = list(wordpiece.iter_repeated_words(counts))
     assert "".join(texts) == "a\0" * 2 + "bc\0" * 2_501
-    assert max(map(len, texts)) == 3 * vocabularies.MAX_REPEATS_PER_TEXT
+    assert max(map(len, texts)) == 3 * wordpiece.MAX_REPEATS_PER_TEXT
 
 
 def test_train_vocabulary_rejects_size_below_alphabet(words: WordCounts) -> None:
@@ -129,7 +129,7 @@ def test_trainer_panic_raises_work_failed_with_one_line_message(
         def train_from_iterator(self, *arguments: object) -> None:
             raise PanicException("likelihood is NAN.\nInput sentence may be too long.")
 
-    monkeypatch.setattr(vocabularies, "Backend", Panics)
+    monkeypatch.setattr(wordpiece, "Backend", Panics)
     with pytest.raises(WorkFailed, match="trainer failed: likelihood is NAN") as caught:
-        vocabularies.train_unigram({"ab": 2}, 50, [])
+        wordpiece.train_marked_wordpiece({"ab": 2}, 50, [])
     assert "\n" not in caught.value.message

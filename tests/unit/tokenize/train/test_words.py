@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER, split_chunk, split_chunks
+from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER, split_chunk
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant, build_backend
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary, to_byte_level
 from mlscale.tokenize.train.vocabularies import REQUIRED_WHITESPACE, count_pre_tokens
@@ -67,8 +67,8 @@ def test_count_pre_tokens_matches_variant_pre_tokenizer(
 
 def test_word_counts_match_reference_values() -> None:
     words = count_words("one two  two\r\n\nthree\tone, two\n")
-    assert words.after_space == {"one": 1, "two": 3, "three": 1}
-    assert words.after_other == {"one,": 1}
+    assert words.after_space.to_dict() == {"one": 1, "two": 3, "three": 1}
+    assert words.after_other.to_dict() == {"one,": 1}
     assert words.whitespace == {" ": 4, "\t": 1}
     assert (words.num_lines, words.num_chars, words.num_chunks()) == (2, 26, 6)
     assert words.count_plain() == {"one": 2, "two": 3, "three": 1, ",": 1, " ": 4, "\t": 1}
@@ -93,13 +93,13 @@ def test_word_counts_are_independent_of_block_boundaries(blocks: list[str]) -> N
     assert (parts.num_lines, parts.num_chars) == (whole.num_lines, whole.num_chars)
 
 
+@pytest.mark.parametrize("version", [1, 2])
 @given(st.lists(st.text(st.sampled_from(EDGE_CASE_CHARS), min_size=1), min_size=1))
-def test_split_chunks_in_bulk_matches_split_chunk(chunks: list[str]) -> None:
-    alone = [split_chunk(chunk) for chunk in chunks]
-    assert ["".join(words) for words in alone] == chunks
-    assert Counter(split_chunks(chunks, keep_space=False)) == Counter(chain(*alone))
-    spaced = chain(*([f" {words[0]}", *words[1:]] for words in alone))
-    assert Counter(split_chunks(chunks, keep_space=True)) == Counter(spaced)
+def test_count_plain_matches_split_chunk(version: int, chunks: list[str]) -> None:
+    words = WordCounts(pre_tokenization=version)
+    words.add("\n".join(chunks))
+    expected = Counter(chain(*(split_chunk(chunk, version) for chunk in chunks)))
+    assert words.count_plain() == expected
 
 
 def test_drop_long_words_keeps_long_chunks_of_short_words() -> None:

@@ -1,0 +1,165 @@
+"""Counting of strings in bulk with Arrow's hash tables, without a Python object per string.
+
+Arrays pass between NumPy and Arrow as buffers, because `pyarrow.array` imports pandas.
+
+Shape suffixes: S strings; C characters.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa  # type: ignore[import-untyped]
+import pyarrow.compute as pc  # type: ignore[import-untyped]
+from numpy.typing import NDArray
+
+from mlscale.tokenize.train.word_arrays import IntArray
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+
+MIN_PENDING_STRINGS = 1 << 20
+BATCH_BYTES = 1 << 19
+NUM_PARTITIONS = 32
+"""Strings are merged in this many partitions, whose hash tables are small enough for the cache."""
+MEMORY_POOL = pa.system_memory_pool()
+"""Unlike Arrow's default pool, this one lets the trainers reuse the memory that counting frees."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StringBatch:
+    """Consecutive counted strings.
+
+    Attributes:
+        data: The concatenated strings in UTF-8.
+        code_C: (C,) code point of each character.
+        count_C: (C,) count of the string that each character belongs to.
+        byte_offsets: (C + 1,) offset in `data` of each character, and of the end.
+        start_S: (S,) index of each string's first character.
+    """
+
+    data: bytes
+    code_C: NDArray[np.uint32]
+    count_C: IntArray
+    byte_offsets: IntArray
+    start_S: IntArray
+
+
+class StringCounts:
+    """Counts of non-empty strings. Threads may read concurrently."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        # Each part has distinct strings; the first one is the result of the last merge.
+        self._parts = [(_make_strings(b"", np.zeros(1, np.int64)), np.zeros(0, np.int64))]
+
+    @classmethod
+    def combine(cls, *counters: StringCounts) -> StringCounts:
+        """Return the sum of several counters."""
+        combined = cls()
+        combined._parts += [part for counter in counters for part in counter._parts if len(part[1])]
+        return combined
+
+    def add_slices(
+        self, data: bytes, bounds: IntArray, index_S: IntArray, count_S: IntArray | int = 1
+    ) -> None:
+        """Count the UTF-8 strings `data[bounds[i] : bounds[i + 1]]` for each `i` in `index_S`."""
+        if not len(index_S):
+            return
+        self._parts.append(_sum_by_string(_take(_make_strings(data, bounds), index_S), count_S))
+        merged, *pending = (len(counts) for _, counts in self._parts)
+        if sum(pending) > max(MIN_PENDING_STRINGS, merged):
+            self._merge_parts()
+
+    def update(self, counts: Mapping[str, int]) -> None:
+        """Add counts; a string whose count drops to zero is removed."""
+        encoded = [string.encode() for string in counts]
+        bounds = np.cumsum([0, *map(len, encoded)])
+        self.add_slices(
+            b"".join(encoded), bounds, np.arange(len(encoded)), np.array(list(counts.values()))
+        )
+
+    def total(self) -> int:
+        """Return the sum of all counts."""
+        return sum(int(counts.sum()) for _, counts in self._parts)
+
+    def to_dict(self, min_bytes: int = 0) -> dict[str, int]:
+        """Return the counts of the strings that have at least `min_bytes` in UTF-8."""
+        strings, count_S = self._merge_parts()
+        if min_bytes:
+            selected = np.flatnonzero(np.diff(_get_bounds(strings)) >= min_bytes)
+            strings, count_S = _take(strings, selected), count_S[selected]
+        return dict(zip(strings.to_pylist(), count_S.tolist(), strict=True))
+
+    def iter_batches(self) -> Iterator[StringBatch]:
+        """Yield the distinct strings as arrays of characters, about `BATCH_BYTES` at a time."""
+        strings, count_S = self._merge_parts()
+        bounds = _get_bounds(strings)
+        _, firsts = np.unique(bounds[:-1] // BATCH_BYTES, return_index=True)
+        for first, end in itertools.pairwise([*firsts.tolist(), len(count_S)]):
+            data = strings.buffers()[2][int(bounds[first]) : int(bounds[end])].to_pybytes()
+            # Every byte but a continuation byte starts a character; the extra one marks the end.
+            byte_offsets = np.flatnonzero(np.frombuffer(data + b"\0", np.uint8) & 0xC0 != 0x80)
+            char_bounds = byte_offsets.searchsorted(bounds[first : end + 1] - bounds[first])
+            yield StringBatch(
+                data=data,
+                code_C=np.frombuffer(data.decode().encode("utf-32-le"), np.uint32),
+                count_C=count_S[first:end].repeat(np.diff(char_bounds)),
+                byte_offsets=byte_offsets,
+                start_S=char_bounds[:-1],
+            )
+
+    def _merge_parts(self) -> tuple[Any, IntArray]:
+        with self._lock:
+            if len(self._parts) > 1:
+                self._parts = [_concatenate(self._parts)]
+                self._parts = [_concatenate(list(_sum_by_partition(*self._parts[0])))]
+            return self._parts[0]
+
+
+def _make_strings(data: bytes, bounds: IntArray) -> Any:
+    offsets = pa.py_buffer(np.ascontiguousarray(bounds, np.int64))
+    return pa.Array.from_buffers(
+        pa.large_string(), len(bounds) - 1, [None, offsets, pa.py_buffer(data)]
+    )
+
+
+def _get_bounds(strings: Any) -> IntArray:
+    return np.frombuffer(strings.buffers()[1], np.int64, len(strings) + 1)
+
+
+def _take(strings: Any, index_S: IntArray) -> Any:
+    indices = pa.py_buffer(np.ascontiguousarray(index_S, np.int64))
+    array = pa.Array.from_buffers(pa.int64(), len(index_S), [None, indices])
+    return pc.take(strings, array, memory_pool=MEMORY_POOL)
+
+
+def _concatenate(parts: Sequence[tuple[Any, IntArray]]) -> tuple[Any, IntArray]:
+    strings, counts = zip(*parts, strict=True)
+    return pa.concat_arrays(strings, MEMORY_POOL), np.concatenate(counts)
+
+
+def _sum_by_partition(strings: Any, count_S: IntArray) -> Iterator[tuple[Any, IntArray]]:
+    """Apply `_sum_by_string` to partitions, which are chosen by a string's first and last byte."""
+    bounds, data = _get_bounds(strings), np.frombuffer(strings.buffers()[2], np.uint8)
+    partition_S = (data[bounds[:-1]] + 3 * data[bounds[1:] - 1]) % NUM_PARTITIONS
+    for partition in range(NUM_PARTITIONS):
+        selected = np.flatnonzero(partition_S == partition)
+        if len(selected):
+            yield _sum_by_string(_take(strings, selected), count_S[selected])
+
+
+def _sum_by_string(strings: Any, count_S: IntArray | int) -> tuple[Any, IntArray]:
+    """Return the distinct strings with a nonzero total count, and those totals."""
+    encoded = pc.dictionary_encode(strings, memory_pool=MEMORY_POOL)
+    totals = np.zeros(len(encoded.dictionary), np.int64)
+    np.add.at(totals, np.frombuffer(encoded.indices.buffers()[1], np.int32, len(strings)), count_S)
+    if totals.all():
+        return encoded.dictionary, totals
+    nonzero = np.flatnonzero(totals)
+    return _take(encoded.dictionary, nonzero), totals[nonzero]
