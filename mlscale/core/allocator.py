@@ -92,6 +92,11 @@ def get_resident_memory() -> int:
     return _read_process_size("VmRSS") or get_peak_resident_memory()
 
 
+def get_private_memory() -> int:
+    """Return this process's resident memory without mapped files, in bytes, or 0 if unknown."""
+    return _read_process_size("RssAnon")
+
+
 def get_peak_resident_memory() -> int:
     """Return this process's peak resident set size in bytes, or 0 on Windows."""
     if sys.platform == "win32":

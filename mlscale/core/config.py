@@ -265,7 +265,8 @@ def apply_legacy_values(config: T, stored: typing.Mapping[str, Any]) -> T:
     for field in dataclasses.fields(config):
         value, legacy = getattr(config, field.name), field.metadata.get("legacy", REQUIRED)
         if legacy is not REQUIRED:
-            if value == field.default and stored.get(field.name, legacy) == legacy:
+            spellings = (legacy, _to_json_value(legacy))
+            if value == field.default and stored.get(field.name, legacy) in spellings:
                 changes[field.name] = legacy
         elif dataclasses.is_dataclass(value):
             stored_value = stored.get(field.name, {})

@@ -40,11 +40,29 @@ def load_user_function(reference: str, flag: str) -> Callable[..., Any]:
             f"{flag} {reference} does not name a function",
             "expected FILE.py:FUNCTION or module:function",
         )
+    return get_user_function(load_user_module(location, flag), reference, flag)
+
+
+def load_user_module(location: str, flag: str) -> ModuleType:
+    """Import `FILE.py` or `module`.
+
+    Raises:
+        UserError: The file does not exist, or importing fails.
+    """
     is_file = location.endswith(".py")
     if is_file and not Path(location).is_file():
         raise UserError(f"{flag}: {location} does not exist")
     with translate_user_errors(f"{flag}: importing {location}"):
-        module = _import_file(Path(location)) if is_file else import_user_module(location)
+        return _import_file(Path(location)) if is_file else import_user_module(location)
+
+
+def get_user_function(module: ModuleType, reference: str, flag: str) -> Callable[..., Any]:
+    """Return the function that a reference names in its imported module.
+
+    Raises:
+        UserError: There is no such function.
+    """
+    location, _, name = reference.rpartition(":")
     function: Callable[..., Any] | None = getattr(module, name, None)
     if not callable(function):
         close = find_closest_match(

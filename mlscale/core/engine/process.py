@@ -1,4 +1,4 @@
-"""The local worker process that runs one attempt of one job."""
+"""Local worker processes: how they start and exit, and the one that runs an attempt of a job."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ from mlscale.core.interrupts import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from multiprocessing.connection import Connection
+    from multiprocessing.process import BaseProcess
 
     from mlscale.core.engine.attempts import JobAttempts
     from mlscale.core.engine.jobs import Record
@@ -45,23 +46,11 @@ class WorkerProcess:
         self.attempts = attempts
         self._messages, sender = MULTIPROCESSING_CONTEXT.Pipe(duplex=False)
         alive, self._lifeline = MULTIPROCESSING_CONTEXT.Pipe(duplex=False)
-        self._process = MULTIPROCESSING_CONTEXT.Process(
-            target=_main,
-            args=(
-                sender,
-                alive,
-                dict(os.environ),
-                work,
-                attempts.job.payload,
-                attempts.records,
-                num_threads,
-                attempts.devices,
-            ),
-            name=attempts.job.key,
-        )
+        job = (work, attempts.job.payload, attempts.records, num_threads, attempts.devices)
         try:
-            with _hide_main_module(), _block_interrupts(not _uses_fork_server()):
-                self._process.start()
+            self._process = start_worker_process(
+                _send_job_messages, (sender, *job), alive, name=attempts.job.key
+            )
         except BaseException:
             self._messages.close()
             self._lifeline.close()
@@ -147,17 +136,42 @@ def prepare_fork_server(modules: Sequence[str], num_threads: int) -> None:
         forkserver.ensure_running()
 
 
+def start_worker_process(
+    target: Callable[..., None],
+    args: tuple[Any, ...],
+    alive: Connection,
+    *,
+    name: str,
+    new_session: bool = False,
+) -> BaseProcess:
+    """Start a process that calls `target(*args)`, with this process's environment.
+
+    Args:
+        target: A module-level function.
+        args: Its arguments, which must be picklable.
+        alive: The read end of a pipe. The process is killed when the write end is closed.
+        name: The name of the process.
+        new_session: Whether the process leads its own process group, on Linux. It then receives no
+            terminal signals, and the processes that it starts are killed with it.
+    """
+    process = MULTIPROCESSING_CONTEXT.Process(
+        target=_main, args=(alive, dict(os.environ), new_session, target, args), name=name
+    )
+    with _hide_main_module(), _block_interrupts(not _uses_fork_server()):
+        process.start()
+    return process
+
+
 def _main(
-    sender: Connection,
     alive: Connection,
     environment: Mapping[str, str],
-    work: str,
-    payload: Mapping[str, Any],
-    finished: Sequence[Record],
-    num_threads: int,
-    devices: Sequence[str],
+    new_session: bool,
+    target: Callable[..., None],
+    args: tuple[Any, ...],
 ) -> None:
-    exit_when_pipe_closes(alive)
+    if new_session and sys.platform == "linux":
+        os.setsid()
+    exit_when_pipe_closes(alive, with_group=new_session)
     ignore_signals((signal.SIGINT, *NOTIFICATION_SIGNALS))  # Only the driver handles them.
     if hasattr(signal, "pthread_sigmask"):
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
@@ -166,6 +180,17 @@ def _main(
     os.environ.update(environment)
     # A `DataLoader` in the job starts its workers as it would in a script, not by a fork server.
     multiprocessing.set_start_method(None, force=True)
+    target(*args)
+
+
+def _send_job_messages(
+    sender: Connection,
+    work: str,
+    payload: Mapping[str, Any],
+    finished: Sequence[Record],
+    num_threads: int,
+    devices: Sequence[str],
+) -> None:
     with contextlib.suppress(BrokenPipeError):  # The driver has stopped listening.
         for message in run_job(work, payload, finished, num_threads, devices):
             sender.send(message)
@@ -219,13 +244,18 @@ def _block_interrupts(enabled: bool) -> Iterator[None]:
         yield
 
 
-def exit_when_pipe_closes(lifeline: Connection) -> None:
-    """Kill this process as soon as the other end of `lifeline` is closed."""
+def exit_when_pipe_closes(lifeline: Connection, *, with_group: bool = False) -> None:
+    """Kill this process as soon as the other end of `lifeline` is closed.
+
+    Args:
+        lifeline: The read end of a pipe.
+        with_group: Whether to kill the whole process group that this process leads, on Linux.
+    """
     if sys.platform == "linux":
         import fcntl
 
         fd = lifeline.fileno()
-        fcntl.fcntl(fd, fcntl.F_SETOWN, os.getpid())
+        fcntl.fcntl(fd, fcntl.F_SETOWN, -os.getpid() if with_group else os.getpid())
         fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGKILL)
         fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_ASYNC)
         if lifeline.poll():  # The pipe closed before the signal was armed.

@@ -91,7 +91,7 @@ def create_driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
         yield DriverContext(
             installation=describe_installation(),
             cwd=str(Path.cwd()),
-            import_paths=tuple(path for path in paths if not _is_installed(Path(path))),
+            import_paths=tuple(path for path in paths if not is_installed_path(Path(path))),
             token_file=token_file,
         )
 
@@ -102,11 +102,9 @@ def run_job_in_context(
     """Yield `WorkerStarted`, then run the job in the driver's context and yield its messages."""
     has_cwd = os.access(context.cwd, os.X_OK)
     yield WorkerStarted(socket.gethostname(), has_cwd)
-    _hide_unreserved_gpus()
     try:
-        _check_installation(context)
+        prepare_ray_worker(context, task.devices)
         workspace = _find_workspace_to_copy(context, task.job)
-        _check_device(task.devices)
     except UserError as error:
         yield make_failure_message(error)
         return
@@ -129,6 +127,17 @@ def run_job_in_context(
                 yield from run_in_copied_workspace(workspace, task.files, task.job.payload, run)
         finally:
             sys.path[:] = worker_paths  # Ray reuses its workers
+
+
+def prepare_ray_worker(context: DriverContext, devices: Sequence[str]) -> None:
+    """Restrict this worker to its own GPUs, and check its installation and its devices.
+
+    Raises:
+        UserError: The worker's mlscale differs from the driver's, or it cannot use its GPU.
+    """
+    _hide_unreserved_gpus()
+    _check_installation(context)
+    _check_device(devices)
 
 
 def _hide_unreserved_gpus() -> None:
@@ -189,7 +198,7 @@ def _find_output_dirs(value: object) -> Iterator[Path]:
             yield from _find_output_dirs(item)
 
 
-def _is_installed(path: Path) -> bool:
+def is_installed_path(path: Path) -> bool:
     """Return whether an import path is part of the Python installation, which workers provide."""
     is_stdlib = path.is_relative_to(Path(os.__file__).parent)
     return is_stdlib or bool({"site-packages", "dist-packages"}.intersection(path.parts))

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import functools
-import importlib
-import importlib.util
 import inspect
 import sys
 import warnings
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.gym_envs import find_env_constructor, translate_env_creation_errors
 from mlscale.core.interrupts import shield_child_processes
 from mlscale.core.seeding import seed_global_rngs
 from mlscale.core.trust import is_file_reference
@@ -30,14 +28,6 @@ if TYPE_CHECKING:
 CONSTRUCTION_SEED = 0
 """Seed of the global generators while an environment is imported and constructed. It is independent
 of `--seed`, so that a randomly generated layout is the same in training and in evaluation."""
-PACKAGES_BY_ID_PREFIX = {
-    "MiniGrid-": ("minigrid", "minigrid"),
-    "BabyAI-": ("minigrid", "minigrid"),
-    "MiniWorld-": ("miniworld", "miniworld"),
-    "FlappyBird-": ("flappy_bird_gymnasium", "flappy-bird-gymnasium"),
-    "highway-": ("highway_env", "highway-env"),
-}
-"""The module that registers the IDs with a prefix, and the package that provides it."""
 LIST_ENVS_HINT = (
     "list the environments with `python -c 'import gymnasium; gymnasium.pprint_registry()'`; for "
     "a custom one, use --env module:ID or --env FILE.py:FUNCTION"
@@ -78,21 +68,13 @@ class EnvFactory:
             UserError: Its constructor fails, or the result is not a Gymnasium environment.
         """
         import gymnasium
-        from gymnasium.error import DependencyNotInstalled
 
         name = self.config.env
         kwargs = copy.deepcopy(self.config.env_kwargs or {})  # an instance may modify them
         if render_mode is not None:  # some environments do not accept render_mode at all
             kwargs["render_mode"] = render_mode
-        with self._loading(), translate_user_errors(f"creating the environment {name}"):
-            try:
-                env = self._create(**kwargs)
-            except DependencyNotInstalled as error:
-                text = str(error).partition("\n")[0]
-                hint = "pip install 'mlscale[box2d]'" if "Box2D" in text else text
-                raise UserError(
-                    f"environment {name} requires a package that is not installed", hint
-                ) from None
+        with self._loading(), translate_env_creation_errors(name):
+            env = self._create(**kwargs)
         if not isinstance(env, gymnasium.Env):
             raise UserError(
                 f"--env {name} must return a gymnasium.Env, got {type(env).__name__}",
@@ -117,36 +99,14 @@ class EnvFactory:
 
 def _load_registered(name: str) -> Callable[..., Any]:
     """Import the module that registers `ID` or `module:ID`, and return the constructor."""
-    import gymnasium
-    from gymnasium.envs.registration import find_highest_version, parse_env_id
-
     module, _, env_id = name.rpartition(":")
     if module:
         with translate_user_errors(f"--env {name}: importing {module}"):
             import_user_module(module)
-    elif env_id not in gymnasium.registry:
-        _import_known_package(env_id)
-    if env_id not in gymnasium.registry:
-        try:
-            namespace, base_name, version = parse_env_id(env_id)
-            is_known = version is None and find_highest_version(namespace, base_name) is not None
-        except gymnasium.error.Error:
-            is_known = False
-        if not is_known:
-            raise _make_unknown_env_error(module, env_id)
-    return functools.partial(gymnasium.make, env_id, disable_env_checker=True)
-
-
-def _import_known_package(env_id: str) -> None:
-    for prefix, (module, package) in PACKAGES_BY_ID_PREFIX.items():
-        if env_id.startswith(prefix):
-            if module not in sys.modules and importlib.util.find_spec(module) is None:
-                raise UserError(
-                    f"environment {env_id} requires a package that is not installed",
-                    f"pip install {package}",
-                )
-            with translate_user_errors(f"--env {env_id}: importing {module}"):
-                importlib.import_module(module)
+    create = find_env_constructor(env_id, "--env")
+    if create is None:
+        raise _make_unknown_env_error(module, env_id)
+    return create
 
 
 def _make_unknown_env_error(module: str, env_id: str) -> UserError:

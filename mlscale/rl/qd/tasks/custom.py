@@ -1,92 +1,108 @@
-"""Custom quality-diversity tasks, given as `module:function`."""
+"""Custom quality-diversity tasks, given as `FILE.py:FUNCTION` or `module:function`."""
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, find_closest_match, summarize_error
-from mlscale.core.user_code import import_user_module
+from mlscale.core.errors import UserError
+from mlscale.core.user_code import get_user_function, load_user_module
 from mlscale.rl.qd.cells import parse_cells
-from mlscale.rl.qd.tasks.base import BehaviorDescriptor, QdTask, TaskEvaluation
+from mlscale.rl.qd.tasks.base import BehaviorDescriptor, TaskEvaluation
+from mlscale.rl.qd.tasks.config import UNIT_BOUNDS, expand_descriptor_bounds
+from mlscale.rl.qd.tasks.outputs import convert_outputs, convert_outputs_to_numpy
+from mlscale.rl.qd.tasks.user_task import UserTask, find_generators
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator
     from types import ModuleType
 
     from torch import Tensor
 
     from mlscale.rl.qd.run_config import RunConfig
+    from mlscale.rl.qd.tasks.outputs import FloatArray
 
 TASK_SIGNATURE_HINT = (
     "the function must take genomes (B, D) and return fitness (B,) and descriptors (B, K)"
 )
 
 
-class CustomTask(QdTask):
-    """Task that wraps a user-supplied evaluation function.
-
-    Args:
-        config: Provides the genome length, gene bounds and descriptor bounds.
-        function: Maps genomes (B, D) to fitness (B,) and descriptors (B, K).
-        wants_tensors: Whether to pass torch tensors instead of NumPy arrays.
+class CustomTask(UserTask):
+    """Task that wraps a user-supplied function from genomes to fitness and descriptors.
 
     Raises:
-        UserError: `--genes` is missing, or `--cells` and `--bounds` are inconsistent.
+        UserError: The function cannot be loaded, `--genes` is missing, or `--cells` and `--bounds`
+            are inconsistent.
     """
 
-    def __init__(
-        self, config: RunConfig, function: Callable[[Any], Any], *, wants_tensors: bool
-    ) -> None:
-        if config.genes is None:
+    def __init__(self, config: RunConfig) -> None:
+        self.name = config.task
+        location, _, function_name = config.task.rpartition(":")
+        if not function_name:
+            raise UserError(
+                f"--task {config.task} does not name a function",
+                "expected FILE.py:FUNCTION or module:function",
+            )
+        module = load_user_module(location, "--task")
+        self._function = get_user_function(module, config.task, "--task")
+        self.uses_tensors = any(map(_comes_from_torch, vars(module).values()))
+        self.generators = find_generators(_iter_visible_values(module, self._function))
+        lows, highs = config.gene_bounds[::2], config.gene_bounds[1::2]
+        if len(lows) > 1:
+            self.num_genes, self.gene_bounds = len(lows), (lows, highs)
+        elif config.genes is not None:
+            self.num_genes, self.gene_bounds = config.genes, (lows[0], highs[0])
+        else:
             raise UserError(
                 "--genes is required for a custom task",
                 "set it to the genome length that the function expects",
             )
-        low, high = config.gene_bounds
-        self.name, self._function, self._wants_tensors = config.task, function, wants_tensors
-        self.num_genes, self.gene_bounds = config.genes, (low, high)
-        self.descriptors = _build_descriptors(config.cells, config.bounds)
+        self.descriptors = _build_descriptors(config.cells, config.bounds or UNIT_BOUNDS)
 
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
-        """Call the custom function and validate its output.
+        """Call the function, and validate and convert its output.
 
         Raises:
             UserError: The function raises, or returns values of the wrong type or shape.
         """
-        inputs = genomes_BD.clone()  # the function may modify its input in place
+        import torch
+
+        if not self.uses_tensors:
+            return super().evaluate(genomes_BD)
+        fitness_B, descriptors_BK = convert_outputs(
+            *self._call(genomes_BD.clone(memory_format=torch.contiguous_format)),
+            num=len(genomes_BD),
+            num_descriptors=len(self.descriptors),
+            device=genomes_BD.device,
+            source=f"{self.name} returned",
+        )
+        # The function may write the results of its next call to the same tensors.
+        return TaskEvaluation(fitness_B.clone(), descriptors_BK.clone())
+
+    def evaluate_array(self, genomes_BD: FloatArray) -> tuple[FloatArray, FloatArray]:
+        """Call a function that takes NumPy arrays. See `evaluate`."""
+        return convert_outputs_to_numpy(
+            *self._call(genomes_BD.copy()),
+            num=len(genomes_BD),
+            num_descriptors=len(self.descriptors),
+            source=f"{self.name} returned",
+        )
+
+    def _call(self, genomes_BD: Tensor | FloatArray) -> tuple[Any, Any]:
+        """Call the function on a copy of the genomes, which it may modify."""
         try:
-            output = self._function(inputs if self._wants_tensors else inputs.cpu().numpy())
-        except Exception as error:
-            raise UserError(
-                f"{self.name} raised {summarize_error(error)}", TASK_SIGNATURE_HINT
-            ) from error
+            output = self._function(genomes_BD)
+        except (Exception, SystemExit) as error:
+            if isinstance(error, TypeError) and not getattr(error.__traceback__, "tb_next", None):
+                raise UserError(f"cannot call {self.name}: {error}", TASK_SIGNATURE_HINT) from error
+            raise self.translate_error(error) from error
         if not isinstance(output, tuple | list) or len(output) != 2:
             raise UserError(
                 f"{self.name} returned {_describe_output(output)}; expected a (fitness, "
                 "descriptors) pair",
                 TASK_SIGNATURE_HINT,
             )
-        num = len(genomes_BD)
-        return TaskEvaluation(
-            self._to_tensor("fitness", output[0], (num,), genomes_BD),
-            self._to_tensor("descriptors", output[1], (num, len(self.descriptors)), genomes_BD),
-        )
-
-    def _to_tensor(self, label: str, values: Any, shape: tuple[int, ...], like: Tensor) -> Tensor:
-        """Convert one output of the custom function to a float32 tensor and check its shape."""
-        import torch
-
-        try:
-            tensor = torch.as_tensor(values, dtype=like.dtype, device=like.device).detach()
-        except (TypeError, ValueError, RuntimeError) as error:
-            text = f"{self.name} returned non-numeric {label}: {summarize_error(error)}"
-            raise UserError(text, TASK_SIGNATURE_HINT) from None
-        if tensor.shape != shape:
-            raise UserError(
-                f"{self.name} returned {label} of shape {tuple(tensor.shape)}, expected {shape}",
-                "check that --genes, --cells and --bounds match the function's dimensions",
-            )
-        return tensor
+        return output[0], output[1]
 
 
 def _describe_output(output: object) -> str:
@@ -95,63 +111,26 @@ def _describe_output(output: object) -> str:
     return f"a {type(output).__name__}"
 
 
-def load_custom_task(config: RunConfig) -> CustomTask:
-    """Import the function named by `--task module:function` and wrap it as a task.
-
-    Raises:
-        UserError: The import is not trusted, the function is not found, or `--genes` is missing.
-    """
-    if not config.trust:
-        raise UserError(
-            f"the config names custom code ({config.task}), which is not imported by default",
-            "if you trust it, add --trust",
-        )
-    function, module = _import_function(config.task)
-    wants_tensors = any(map(_comes_from_torch, vars(module).values()))
-    return CustomTask(config, function, wants_tensors=wants_tensors)
-
-
-def _build_descriptors(cells: str, bounds: Sequence[float]) -> tuple[BehaviorDescriptor, ...]:
+def _build_descriptors(cells: str, bounds: tuple[float, ...]) -> tuple[BehaviorDescriptor, ...]:
     """Build a custom task's descriptors, inferring their number from `--cells` or `--bounds`."""
-    pairs = list(zip(bounds[::2], bounds[1::2], strict=True))
     shape = parse_cells(cells)
-    num = len(pairs) if isinstance(shape, int) else len(shape)
+    num = len(bounds) // 2 if isinstance(shape, int) else len(shape)
     if isinstance(shape, int) and num == 1:
         raise UserError(
             f"cannot infer the number of descriptors from --cells {cells}",
             "pass one LOW,HIGH pair per descriptor to --bounds, e.g. 0,1,0,1",
         )
-    if len(pairs) not in (1, num):
-        raise UserError(
-            f"--bounds has {len(pairs)} LOW,HIGH pairs for {num} descriptors",
-            "give one pair for all descriptors, or one pair per descriptor",
-        )
-    pairs = pairs * num if len(pairs) == 1 else pairs
+    pairs = expand_descriptor_bounds(bounds, num)
     return tuple(BehaviorDescriptor(f"descriptor {k}", *pair) for k, pair in enumerate(pairs))
 
 
-def _import_function(name: str) -> tuple[Callable[[Any], Any], ModuleType]:
-    """Import `module:function` and return the function and its module."""
-    module_name, _, attribute = name.partition(":")
-    try:
-        module = import_user_module(module_name)
-    except UserError:
-        raise
-    except (Exception, SystemExit) as error:  # a script may exit when it is imported
-        raise UserError(
-            f"cannot import {module_name}: {summarize_error(error)}",
-            "use --task module:function with a module that is importable from the current "
-            "directory",
-        ) from error
-    function = getattr(module, attribute, None)
-    if not callable(function):
-        functions = [key for key, value in vars(module).items() if callable(value)]
-        close = find_closest_match(attribute, functions)
-        raise UserError(
-            f"{module_name} has no function {attribute!r}",
-            f"did you mean {module_name}:{close}?" if close else TASK_SIGNATURE_HINT,
-        )
-    return function, module
+def _iter_visible_values(module: ModuleType, function: Callable[..., Any]) -> Iterator[object]:
+    """Yield the module-level values of a function's modules, and its own attributes."""
+    yield from vars(module).values()
+    defining_module = sys.modules.get(getattr(function, "__module__", None) or "")
+    for owner in (defining_module, getattr(function, "__self__", function)):
+        yield from getattr(owner, "__dict__", {}).values()
+    yield from getattr(function, "__defaults__", None) or ()
 
 
 def _comes_from_torch(value: object) -> bool:

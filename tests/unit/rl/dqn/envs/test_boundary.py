@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+from mlscale.core import gym_envs
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run
 from mlscale.rl.dqn.config import EnvConfig, EvalConfig, TrainConfig
@@ -52,7 +53,7 @@ def test_inspect_environment_reads_created_environment(
 
 @pytest.mark.slow
 def test_inspect_environment_imports_minigrid_and_drops_mission() -> None:
-    if not loading.importlib.util.find_spec("minigrid"):
+    if not gym_envs.importlib.util.find_spec("minigrid"):
         pytest.skip("minigrid is not installed")
     info, notes = inspect("MiniGrid-Empty-8x8-v0")
     assert info.obs_dim == 4 + 7 * 7 * 3
@@ -86,7 +87,7 @@ def test_inspect_environment_explains_fault(
     env: str, kwargs: dict[str, Any], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Path("broken.py").write_text("import absent_simulator\n")
-    monkeypatch.setitem(loading.PACKAGES_BY_ID_PREFIX, "Absent-", ("absent_rooms", "absent-rooms"))
+    monkeypatch.setitem(gym_envs.PACKAGES_BY_ID_PREFIX, "Absent-", ("absent_rooms", "absent-rooms"))
     with pytest.raises(UserError) as caught:
         inspect(env, **kwargs)
     assert re.search(message, f"{caught.value.message} {caught.value.hint}")
