@@ -23,6 +23,8 @@ PACKAGES_BY_ID_PREFIX = {
     "highway-": ("highway_env", "highway-env"),
 }
 """The module that registers the IDs with a prefix, and the package that provides it."""
+MUJOCO_ENV_MODULES = ("imageio", "glfw")
+"""Rendering packages that Gymnasium's MuJoCo environments import even without rendering."""
 
 
 def find_env_constructor(env_id: str, flag: str) -> Callable[..., Any] | None:
@@ -63,6 +65,13 @@ def translate_env_creation_errors(name: str) -> Iterator[None]:
             hint = "pip install 'mlscale[box2d]'" if "Box2D" in text else text
             raise UserError(
                 f"environment {name} requires a package that is not installed", hint
+            ) from None
+        except ModuleNotFoundError as error:
+            if error.name not in MUJOCO_ENV_MODULES:
+                raise
+            raise UserError(
+                f"environment {name} requires a package that is not installed",
+                f"pip install {error.name}",
             ) from None
 
 

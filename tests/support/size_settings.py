@@ -61,6 +61,9 @@ SIZES = {
         "cells": "12000,12000",
         "batch": (10**8, {"evaluations": 10**30}),
         "genes": (10**6, {"task": "{qd_task}", "trust": True}),
+        "hidden": ([30_000] * 2, {"task": "Pendulum-v1"}),
+        "eval_workers": PROCESSES,
+        "eval_threads": (10**5, {"eval_workers": 2}),
     },
     "qd.study": {
         **SWEEP,
@@ -152,7 +155,7 @@ OTHER_SETTINGS = {
     "a run's length, of which only logged records accumulate": """
         epochs steps frames samples evaluations max_steps max_frames max_episode_steps tune_epochs
         branch_epochs branch_seeds learn.epochs learn.updates rollout.epochs mbe.fits_per_action
-        rl.watch:episodes
+        rl.watch:episodes qd.run:episodes qd.study:episodes
     """,
     "a schedule or an interval": """
         checkpoint_every_s checkpoint_every_steps checkpoint_every_frames silence_limit_s
@@ -160,12 +163,13 @@ OTHER_SETTINGS = {
         learn.train_every_steps learn.target_every_steps mbe.fit_every_steps mbe.fit_from_steps
         mbe.gate_every_steps rl.train:explore.hold_steps rl.study:explore.hold_steps inner_steps
         judged_every_epochs measure_every num_validations num_records warmup_epochs
+        worker_start_timeout_s
     """,
     "a maximum that selects from the input, or that splits it": """
         max_train train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
         passage_chars validation_chars validation_sequences measured_sequences micro_batches
         quant.probe:sequences quant.quantize:sequences
-        learn.minibatches cut heads shard_gb target_mb
+        learn.minibatches cut heads shard_gb target_mb eval_chunk_size
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
     """,
     "a batch size that is accumulated from micro-batches": """

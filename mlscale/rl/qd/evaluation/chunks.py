@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.tasks.outputs import FloatArray
 
 NUM_CHUNKS, NUM_SMALL_BATCH_CHUNKS, MIN_LARGE_BATCH = 16, 8, 128
-BUILTIN_CHUNK_ALIGNMENT = 64
-"""SIMD kernels round the last, partial block of rows differently, so only the batch may have one."""
+BUILTIN_CHUNK_ALIGNMENT = 16
+"""SIMD kernels round a partial block of rows differently, so only the last chunk may have one."""
 
 
 def split_batch(
@@ -32,7 +32,9 @@ def split_batch(
     if not isinstance(task, UserTask):
         num_blocks = max(1, num // BUILTIN_CHUNK_ALIGNMENT)
         num_chunks = min(max(1, num_workers), num_blocks)
-        starts = [BUILTIN_CHUNK_ALIGNMENT * (i * num_blocks // num_chunks) for i in range(num_chunks)]
+        starts = [
+            BUILTIN_CHUNK_ALIGNMENT * (i * num_blocks // num_chunks) for i in range(num_chunks)
+        ]
     elif config.eval_chunk_size is not None:
         starts = list(range(0, num, config.eval_chunk_size or num))
     elif not num_workers and device != "cpu" and task.uses_tensors:

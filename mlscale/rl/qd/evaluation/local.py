@@ -132,7 +132,7 @@ def _serve(connection: Connection, spec: WorkerSpec) -> None:
 
 def _finalize_like_a_script() -> None:
     """Run the task's exit handlers and flush its open files, which multiprocessing omits."""
-    atexit._run_exitfuncs()  # noqa: SLF001
+    atexit._run_exitfuncs()
     for item in gc.get_objects():
         if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
             with contextlib.suppress(OSError, ValueError):

@@ -76,7 +76,9 @@ class RayPool:
             )
             self._ray = ray = stack.enter_context(open_cluster(None, self._timeout_s, local))
             nodes = list_node_resources(ray)
-            capacity = sum(node.num_gpus if num_gpus else node.num_cpus // threads for node in nodes)
+            capacity = sum(
+                node.num_gpus if num_gpus else node.num_cpus // threads for node in nodes
+            )
             self.num_workers = num_workers or min(int(capacity) or max_workers, max_workers)
             self._resources = plan_job_resources(
                 nodes,

@@ -14,6 +14,7 @@ from mlscale.core.engine.children import terminate_forked_children
 from mlscale.core.engine.work import JobFailureMessage, limit_threads, make_failure_message
 from mlscale.core.inputs.recorder import InputRecorder, WorkerInputReport, record_inputs
 from mlscale.rl.qd.evaluation.chunks import ChunkEvaluator
+from mlscale.rl.qd.tasks.outputs import FloatArray
 from mlscale.rl.qd.tasks.registry import make_task
 from mlscale.rl.qd.tasks.user_task import UserTask, has_sampled_with_torch, isolate_user_code
 
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.rl.qd.run_config import RunConfig
-    from mlscale.rl.qd.tasks.outputs import FloatArray
 
 
 CLOSE_TIMEOUT_S = 2.0
@@ -121,5 +121,3 @@ class EvaluationWorker:
             return WorkerReply(compute(), inputs=self._inputs.take_report())
         except BaseException as error:  # noqa: BLE001 - the main process reports every error
             return WorkerReply(failure=make_failure_message(error))
-
-

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 import gymnasium
 import numpy as np
 
+from mlscale.core.allocations import Allocation, count_mlp_parameters
 from mlscale.core.errors import MlscaleError, UserError, make_unknown_name_error
 from mlscale.core.gym_envs import find_env_constructor, translate_env_creation_errors
 from mlscale.core.interrupts import shield_child_processes
 from mlscale.core.seeding import make_rng
 from mlscale.core.size_checks import check_sizes
-from mlscale.core.allocations import Allocation, count_mlp_parameters
 from mlscale.core.user_code import load_user_module
 from mlscale.rl.qd.cells import parse_cells
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor
@@ -46,7 +46,7 @@ NUM_DEFAULT_DESCRIPTORS = 2
 MAX_ENVS = 32
 """Number of environments that are stepped together, each with its own policy."""
 NUM_PROBE_STEPS = 32
-NUM_OFFSET_POLICIES = 8
+NUM_OFFSET_POLICIES = 16
 BYTES_PER_PROBE_GENE = 16
 """Memory for a float64 copy of a random genome, and for the samples that it is built from."""
 

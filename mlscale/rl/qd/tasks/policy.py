@@ -88,7 +88,9 @@ class MlpPolicy:
             middle, end = start + num_in * num_out, start + (num_in + 1) * num_out
             weights_BIO = genomes_BD[:, start:middle].reshape(-1, num_in, num_out)
             biases_B1O = genomes_BD[:, None, middle:end]
-            layers.append((weights_BIO.astype(np.float64, order="C"), biases_B1O.astype(np.float64)))
+            layers.append(
+                (weights_BIO.astype(np.float64, order="C"), biases_B1O.astype(np.float64))
+            )
             start = end
         return layers
 

@@ -24,7 +24,7 @@ def some_nan(genomes):
     return fitness, descriptors
 def all_nan(genomes): return np.full(len(genomes), np.nan), genomes[:, :2]
 def far(genomes): return solve(genomes)[0], genomes[:, :2] * 3
-def one_column(genomes): return np.ones((len(genomes), 1)), genomes[:, :2]
+def two_columns(genomes): return np.ones((len(genomes), 2)), genomes[:, :2]
 def three(genomes): return np.ones(len(genomes)), genomes
 def no_pair(genomes): return np.ones(len(genomes))
 def words(genomes): return ["good"] * len(genomes), genomes[:, :2]
@@ -58,6 +58,7 @@ def run_custom_task(task: str, **changes: Any) -> tuple[Result, Run]:
         "genes": 3,
         "offset": -1.0,
         "trust": True,
+        "eval_chunk_size": 100,
     }
     config = RunConfig(task=task, report=False, **{**settings, **changes})
     run = Run("qd.run", config)
@@ -105,14 +106,14 @@ def test_qd_run_warns_once_about_dropped_and_clipped_solutions() -> None:
     ("task", "changes", "message"),
     [
         ("with_numpy:all_nan", {}, "none of the first 400 solutions"),
-        ("with_numpy:one_column", {}, r"fitness of shape \(400, 1\), expected \(400,\)"),
-        ("with_numpy:three", {}, r"descriptors of shape \(400, 3\), expected \(400, 2\)"),
+        ("with_numpy:two_columns", {}, r"fitness of shape \(\d+, 2\), expected \(\d+,\)"),
+        ("with_numpy:three", {}, r"descriptors of shape \(\d+, 3\), expected \(\d+, 2\)"),
         ("with_numpy:no_pair", {}, "returned a ndarray; expected"),
         ("with_numpy:words", {}, "non-numeric fitness"),
         ("with_numpy:raises", {}, "raised ValueError: legs must be longer"),
         ("with_numpy:number", {}, "no function 'number'"),
         ("with_numpy:solved", {}, "no function 'solved'"),
-        ("broken:solve", {}, "cannot import broken: ModuleNotFoundError"),
+        ("broken:solve", {}, "importing broken failed: ModuleNotFoundError"),
         ("with_numpy:solve", {"genes": None}, "--genes is required"),
         ("with_numpy:solve", {"cells": "cvt:50"}, "number of descriptors"),
         ("with_numpy:solve", {"bounds": (0.0, 1.0) * 3}, "3 LOW,HIGH pairs for 2 descriptors"),
