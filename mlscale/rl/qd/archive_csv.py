@@ -1,4 +1,4 @@
-"""Export of an archive to CSV, with the column names used by pyribs."""
+"""Export of an archive to CSV with the column names of pyribs, and import of its genomes."""
 
 from __future__ import annotations
 
@@ -6,18 +6,27 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.core.errors import UserError
+
 if TYPE_CHECKING:
+    from pathlib import Path
+
+    from numpy.typing import NDArray
+
     from mlscale.rl.qd.archive import Elites
+
+ARCHIVE_FILE = "archive.csv"
+MAX_VALUES_PER_CHUNK = 2**16
+"""Values that are formatted at a time. NumPy's strings take 128 bytes each."""
 
 
 def elites_to_csv(elites: Elites) -> str:
     """Format the elites as CSV with one row each: solution, objective, measures, threshold, index.
 
     In pyribs, `threshold` is the objective that a new solution must exceed; here it equals the
-    elite's fitness. Values are written with full float32 precision.
+    elite's fitness. Values are written with the full precision of their dtype.
     """
-    genomes_FD, descriptors_FK = elites.genomes_FD.cpu(), elites.descriptors_FK.cpu()
-    fitness_F1 = elites.fitness_F.cpu()[:, None]
+    cells_F, genomes_FD, fitness_F, descriptors_FK = (tensor.cpu().numpy() for tensor in elites)
     header = [
         *(f"solution_{d}" for d in range(genomes_FD.shape[1])),
         "objective",
@@ -25,6 +34,49 @@ def elites_to_csv(elites: Elites) -> str:
         "threshold",
         "index",
     ]
-    parts = (genomes_FD, fitness_F1, descriptors_FK, fitness_F1, elites.cells_F.cpu()[:, None])
-    cells = np.concatenate([part.numpy().astype(str) for part in parts], axis=1)
-    return "\n".join([",".join(header), *map(",".join, cells.tolist())]) + "\n"
+    parts = (genomes_FD, fitness_F[:, None], descriptors_FK, fitness_F[:, None], cells_F[:, None])
+    lines, num_rows = [",".join(header)], max(1, MAX_VALUES_PER_CHUNK // len(header))
+    for start in range(0, len(cells_F), num_rows):
+        texts = np.concatenate([part[start : start + num_rows].astype(str) for part in parts], 1)
+        lines += map(",".join, texts.tolist())
+    return "\n".join([*lines, ""])
+
+
+def read_archive_genomes(path: Path) -> NDArray[np.float32]:
+    """Read the (F, D) genomes of a run directory, or of a table with the columns of pyribs.
+
+    Raises:
+        UserError: The file is missing, has no solutions, or has a value that is not a number.
+    """
+    from mlscale.core.data.tables import open_table
+
+    if path.is_dir():
+        if not (path / ARCHIVE_FILE).is_file():
+            raise UserError(
+                f"{path} has no {ARCHIVE_FILE}", "give the directory of a run of `mlscale qd run`"
+            )
+        path = path / ARCHIVE_FILE
+    with open_table(path, known=("solution_0", "objective")) as table:
+        index_by_name = {name.lower(): index for index, name in enumerate(table.names)}
+        columns: list[int] = []
+        while (index := index_by_name.get(f"solution_{len(columns)}")) is not None:
+            columns.append(index)
+        if not columns:
+            raise UserError(
+                f"{table.name} has no column solution_0",
+                "name the genome's columns solution_0, solution_1 and so on, as pyribs does",
+            )
+        genomes = []
+        for number, cells in table.rows(columns):
+            try:
+                values = [float(str(cell).replace(table.decimal, ".")) for cell in cells]
+            except ValueError:
+                values = [np.nan]
+            if not (np.abs(values) <= np.finfo(np.float32).max).all():
+                raise UserError(
+                    f"{table.name}, {table.unit} {number}: every gene must be a finite number"
+                )
+            genomes.append(np.array(values, dtype=np.float32))
+        if not genomes:
+            raise UserError(f"{table.name} contains no solutions")
+    return np.stack(genomes)

@@ -55,11 +55,12 @@ class GridCells(CellPartition):
 
     def index(self, descriptors_BK: Tensor) -> Tensor:
         """Map finite descriptors to grid cell indices (B,)."""
-        index_B = descriptors_BK.new_zeros(())
+        columns = descriptors_BK.unbind(1)
+        index_B = columns[0]
         for k, (num, low, size) in enumerate(self._axes):
             # The operation order reproduces pyribs's rounding errors. Python scalars are faster
             # than (K,) tensors here, because B is large and K is small.
-            coordinate_B = descriptors_BK[:, k]
+            coordinate_B = columns[k]
             coordinate_B = (
                 (coordinate_B - low if low else coordinate_B).mul(num).add_(CELL_EDGE_EPSILON)
             )
@@ -84,28 +85,34 @@ class CentroidCells(CellPartition):
         self._set_centroids(centroids_CK)
 
     def _set_centroids(self, centroids_CK: Tensor) -> None:
-        self.centroids_CK = centroids_CK
-        self._tree = _build_kd_tree(centroids_CK) if centroids_CK.device.type == "cpu" else None
+        self.centroids_CK = centroids_CK.cpu()
+        self._tree = _build_kd_tree(self.centroids_CK)
+        self._device_centroids_CK: Tensor | None = None
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the centroids for a checkpoint."""
-        return {"centres": self.centroids_CK}
+        return {"centres": self.centroids_CK.clone()}
 
     def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
         """Restore the saved centroids, since refitting on another machine may differ slightly."""
-        self._set_centroids(tensors["centres"].to(self.centroids_CK.device))
+        self._set_centroids(tensors["centres"].clone())
 
     def index(self, descriptors_BK: Tensor) -> Tensor:
         """Map finite descriptors to the indices (B,) of their nearest centroids."""
         import torch
 
-        if self._tree is not None:
-            return torch.from_numpy(self._tree.query(descriptors_BK.numpy())[1]).long()
+        if descriptors_BK.device.type == "cpu":
+            nearest_B = torch.from_numpy(self._tree.query(descriptors_BK.numpy())[1]).long()
+            return nearest_B.clamp_(max=self.num_cells - 1)  # if every distance overflows
+        centroids_CK = self._device_centroids_CK
+        if centroids_CK is None or centroids_CK.dtype != descriptors_BK.dtype:
+            centroids_CK = self.centroids_CK.to(descriptors_BK.dtype).to(descriptors_BK.device)
+            self._device_centroids_CK = centroids_CK
         rows = max(1, MAX_DISTANCES_PER_CHUNK // self.num_cells)
         return torch.cat(
             [
                 torch.cdist(
-                    chunk_bK, self.centroids_CK, compute_mode="donot_use_mm_for_euclid_dist"
+                    chunk_bK, centroids_CK, compute_mode="donot_use_mm_for_euclid_dist"
                 ).argmin(dim=1)
                 for chunk_bK in torch.split(descriptors_BK, rows)
             ]
@@ -166,6 +173,18 @@ def count_cells(text: str) -> int:
     return spec if isinstance(spec, int) else math.prod(spec)
 
 
+def check_cells(text: str, num_descriptors: int) -> None:
+    """Raise `UserError` if a `--cells` value is invalid or lacks one axis per descriptor."""
+    spec = parse_cells(text)
+    if not isinstance(spec, int) and len(spec) != num_descriptors:
+        example = ",".join(["8" if num_descriptors > 2 else "64"] * num_descriptors)
+        raise UserError(
+            f"--cells {text}: the task has {num_descriptors} descriptors; expected one cell count "
+            "for each",
+            f"use e.g. --cells {example}",
+        )
+
+
 def make_cell_partition(text: str, low_K: Tensor, high_K: Tensor, *, seed: int) -> CellPartition:
     """Build the grid or CVT specified by a `--cells` value within the given descriptor bounds.
 
@@ -174,14 +193,8 @@ def make_cell_partition(text: str, low_K: Tensor, high_K: Tensor, *, seed: int) 
     Raises:
         UserError: The grid does not have one dimension per descriptor.
     """
+    check_cells(text, len(low_K))
     spec = parse_cells(text)
     if isinstance(spec, int):
-        return CentroidCells(fit_cvt_centroids(spec, low_K, high_K, seed).to(low_K.device))
-    if len(spec) != len(low_K):
-        example = ",".join(["8" if len(low_K) > 2 else "64"] * len(low_K))
-        raise UserError(
-            f"--cells {text}: the task has {len(low_K)} descriptors; expected one cell count for "
-            "each",
-            f"use e.g. --cells {example}",
-        )
+        return CentroidCells(fit_cvt_centroids(spec, low_K, high_K, seed))
     return GridCells(spec, low_K, high_K)

@@ -6,30 +6,38 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.allocations import FLOAT32_BYTES, Allocation
 from mlscale.rl.qd.cells import CVT_PREFIX, CVT_SAMPLES_PER_CELL, count_cells
-from mlscale.rl.qd.emitters.cma_me import MAX_CMA_GENES, OFFSPRING_PER_STRATEGY
-from mlscale.rl.qd.tasks.custom import CustomTask
+from mlscale.rl.qd.emitters.cma_me import OFFSPRING_PER_STRATEGY
+from mlscale.rl.qd.emitters.registry import MAX_GENES_BY_ALGORITHM
 
 if TYPE_CHECKING:
     from mlscale.rl.qd.run_config import RunConfig
-    from mlscale.rl.qd.tasks.base import QdTask
+    from mlscale.rl.qd.search_arguments import SearchConfig
+    from mlscale.rl.qd.tasks.base import BaseProblem
 
 SCRATCH_BYTES = 12
 """Scratch memory per cell or solution, in addition to its genes, fitness and descriptors."""
-NUM_BATCH_COPIES = {"map-elites": 3, "cma-me": 3, "random": 1}
+NUM_BATCH_COPIES = {"map-elites": 2, "cma-me": 3, "cma-mae": 2, "sep-cma-mae": 2, "random": 1}
 """Batch-sized tensors that are alive at once, such as parents, noise and offspring."""
-NUM_COVARIANCE_COPIES = 4
-"""Matrices that a CMA-ME update holds per strategy: covariance, eigenvectors and two updates."""
+NUM_COVARIANCE_COPIES = {"cma-me": 4, "cma-mae": 3}
+"""Matrices that an update holds per strategy, such as the covariance and its factorization."""
 
 
-def estimate_search(config: RunConfig, task: QdTask, device: str) -> list[Allocation]:
+def estimate_search(
+    config: RunConfig | SearchConfig, task: BaseProblem, device: str
+) -> list[Allocation]:
     """Estimate the memory of the archive and one batch."""
-    num_genes = config.genes if isinstance(task, CustomTask) and config.genes else task.num_genes
+    # The size check tries other values of --genes without rebuilding the task.
+    has_fixed_genome = task.name in ("arm", "quadruped")
+    num_genes = (None if has_fixed_genome else getattr(config, "genes", None)) or task.num_genes
     num_floats, num_cells = num_genes + len(task.descriptors) + 1, count_cells(config.cells)
     cell_bytes = FLOAT32_BYTES * num_floats + SCRATCH_BYTES
     solution_bytes = NUM_BATCH_COPIES[config.search] * FLOAT32_BYTES * num_floats + SCRATCH_BYTES
-    if config.search == "cma-me" and num_genes <= MAX_CMA_GENES:
-        strategy_bytes = NUM_COVARIANCE_COPIES * FLOAT32_BYTES * num_genes**2
-        solution_bytes += strategy_bytes // OFFSPRING_PER_STRATEGY
+    solution_bytes += task.bytes_per_solution
+    if num_genes <= MAX_GENES_BY_ALGORITHM.get(config.search, 0):
+        strategy_bytes = NUM_COVARIANCE_COPIES[config.search] * FLOAT32_BYTES * num_genes**2
+        is_cma_me = config.search == "cma-me"
+        population = OFFSPRING_PER_STRATEGY if is_cma_me else config.emitter_batch_size
+        solution_bytes += strategy_bytes // population
     archive_bytes = num_cells * cell_bytes
     if config.cells.startswith(CVT_PREFIX) and not device.startswith("cuda"):
         # k-means runs first, with float64 coordinates, a distance and an index for each sample.

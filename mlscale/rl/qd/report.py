@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import CodeSnippet, KeyValueList, MetricCard, ReportBlock, Section
-from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.build import build_report, render_html, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
 from mlscale.core.report.numbers import (
     format_count,
@@ -14,19 +14,21 @@ from mlscale.core.report.numbers import (
     format_percent,
 )
 from mlscale.core.report.panels import Panel
+from mlscale.core.runs import Run
 from mlscale.rl.qd.page.pack import build_heatmap_widget
+from mlscale.rl.qd.results import build_search_result, generate_notes
+from mlscale.rl.qd.search_arguments import flags_to_keywords
+from mlscale.rl.qd.search_state import HISTORY_KEYS
 
 if TYPE_CHECKING:
+    from mlscale.core.report.blocks import Report
     from mlscale.core.results import Result
-    from mlscale.core.runs import Run
-    from mlscale.rl.qd.archive import Archive
-    from mlscale.rl.qd.tasks.base import QdTask
+    from mlscale.rl.qd.search import QdSearch
 
 CURVE_PANELS = (
     Panel("QD-score", {"qd_score": "QD-score"}),
     Panel("Coverage (fraction of cells filled)", {"coverage": "coverage"}),
 )
-CURVE_KEYS = ("step", "qd_score", "coverage")
 PYRIBS_SNIPPET = """import pandas
 from ribs.archives import ArchiveDataFrame
 
@@ -35,10 +37,25 @@ genomes, fitness = solutions.get_field("solution"), solutions.get_field("objecti
 archive.add(genomes, fitness, solutions.get_field("measures"))  # any pyribs archive"""
 
 
-def write_report(run: Run, result: Result, archive: Archive, task: QdTask) -> None:
+def write_report(run: Run, result: Result, search: QdSearch) -> None:
     """Write `report.html` into the run's directory."""
+    write_html_report(run, _build_report(run, result, search))
+
+
+def render_search_report(search: QdSearch) -> str:
+    """Render the report of a search that has no run directory."""
+    run, state = Run("qd.run", search.config), search.state
+    run.notes = [flags_to_keywords(note) for note in generate_notes(search)]
+    run.records = [dict(zip(HISTORY_KEYS, row, strict=True)) for row in state.history.records]
+    if run.records and run.records[-1]["step"] < state.step:
+        run.records.append(search.get_metrics())
+    return render_html(_build_report(run, build_search_result(search, run.study), search))
+
+
+def _build_report(run: Run, result: Result, search: QdSearch) -> Report:
+    archive, task = search.state.archive, search.problem
     blocks: list[ReportBlock] = [build_heatmap_widget(archive, task)]
-    records = [{name: record[name] for name in CURVE_KEYS} for record in run.records]
+    records = [{name: record[name] for name in HISTORY_KEYS} for record in run.records]
     if curves := extract_curves(records, "step", panels=CURVE_PANELS):
         blocks.append(build_curves_block(run, curves, "evaluations", panels=CURVE_PANELS))
     sections = (
@@ -63,5 +80,4 @@ def write_report(run: Run, result: Result, archive: Archive, task: QdTask) -> No
         MetricCard(name="max fitness", value=format_magnitude(metrics["max_fitness"].value)),
     )
     title = f"Quality-diversity search: {task.name}"
-    report = build_report(run, result, title=title, cards=cards, sections=sections)
-    write_html_report(run, report)
+    return build_report(run, result, title=title, cards=cards, sections=sections)

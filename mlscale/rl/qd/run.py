@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
+from mlscale.core.devices import describe_compute_setup, set_torch_threads
+from mlscale.core.errors import MlscaleError, UserError
 from mlscale.core.size_checks import check_sizes
-from mlscale.core.training.loop import run_training_loop
-from mlscale.rl.qd.evolution import QdSearchLoop
+from mlscale.core.training.loop import CheckpointManager, run_training_loop
+from mlscale.rl.qd.archive_csv import ARCHIVE_FILE, elites_to_csv, read_archive_genomes
+from mlscale.rl.qd.cells import check_cells
+from mlscale.rl.qd.emitters.registry import check_num_genes
+from mlscale.rl.qd.evaluation.evaluator import open_evaluator
+from mlscale.rl.qd.evolution import QdSearchLoop, make_search
 from mlscale.rl.qd.memory import estimate_search
-from mlscale.rl.qd.results import finalize_search
+from mlscale.rl.qd.results import build_run_result, finalize_search
+from mlscale.rl.qd.tasks.devices import resolve_task_device
 from mlscale.rl.qd.tasks.registry import make_task
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    import numpy as np
+    from numpy.typing import NDArray
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.rl.qd.emitters.base import Emitter
     from mlscale.rl.qd.run_config import RunConfig
-    from mlscale.rl.qd.tasks.base import QdTask
 
 NUM_LOG_RECORDS = 100
 """Approximate number of log records written per run."""
@@ -30,37 +36,76 @@ NUM_LOG_RECORDS = 100
 def run(config: RunConfig, run: Run) -> Result:
     """Run the search until the evaluation budget is spent, resuming from a checkpoint if present.
 
+    If an evaluation fails or the run is interrupted, the checkpoint and `archive.csv` are saved.
+
     Raises:
-        UserError: The task is invalid, or the archive or a batch does not fit in memory.
+        UserError: The task is invalid or raised an exception, or the search does not fit in memory.
+        WorkFailed: An evaluation worker died.
     """
-    run.device = resolve_device(config.device)
+    run.device = resolve_task_device(config.task, config.device)
+    initial_genomes = _read_initial_genomes(config, run)
     log_every = max(1, math.ceil(config.evaluations / config.batch) // NUM_LOG_RECORDS)
 
-    def log(evolution: QdSearchLoop) -> None:
-        if evolution.generation % log_every == 0 or evolution.step == config.evaluations:
-            metrics = evolution.get_metrics()
+    def log() -> None:
+        if loop.search.state.generation % log_every == 0 or loop.step == config.evaluations:
+            metrics = loop.get_metrics()
             run.log(metrics)
             status = f"coverage {metrics['coverage']:.1%}, QD-score {metrics['qd_score']:,.0f}"
-            run.reporter.progress(evolution.step, config.evaluations, status)
+            run.reporter.progress(loop.step, config.evaluations, status)
 
-    evolution = make_search_loop(config, run.device, log)
-    run.reporter.note(describe_compute_setup("float32", run.device))
-    run_training_loop(
-        evolution,
-        run,
-        config.evaluations,
-        every_s=config.checkpoint_every_s,
-        unit="evaluation",
-    )
-    return finalize_search(config, run, evolution)
+    with contextlib.closing(make_search_loop(config, run.device, initial_genomes)) as loop:
+        loop.on_generation = log
+        loop.on_evaluation_error = lambda error: _save_after_error(config, run, loop, error)
+        run.reporter.note(describe_compute_setup("float32", run.device))
+        try:
+            run_training_loop(
+                loop, run, config.evaluations, every_s=config.checkpoint_every_s, unit="evaluation"
+            )
+        except KeyboardInterrupt:
+            # Without a checkpoint of this step, a second Ctrl-C has asked to exit without saving.
+            if loop.step in CheckpointManager(run).steps():
+                run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
+            raise
+    return finalize_search(config, run, loop)
+
+
+def _read_initial_genomes(config: RunConfig, run: Run) -> NDArray[np.float32] | None:
+    """Read the genomes of `--init-from`, unless a checkpoint already contains them."""
+    if config.init_from is None or CheckpointManager(run).steps():
+        return None
+    genomes_FD = read_archive_genomes(config.init_from)
+    if len(genomes_FD) > config.evaluations:
+        run.note(
+            f"only the first {config.evaluations:,} of the {len(genomes_FD):,} solutions in "
+            f"{config.init_from} fit in --evaluations"
+        )
+    return genomes_FD
+
+
+def _save_after_error(config: RunConfig, run: Run, loop: QdSearchLoop, error: Exception) -> None:
+    """Save the finished generations, so that the run can be resumed or can seed a new run."""
+    if run.path is None or not len(loop.archive.filled_F):
+        return
+    try:
+        CheckpointManager(run).save(loop)
+        run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
+    except MlscaleError as save_error:  # The evaluation's error is the one to report.
+        run.note(f"the archive could not be saved: {save_error.message}")
+    else:
+        run.reporter.note(
+            f"saved the archive after {loop.step:,} evaluations; resume the run, or start a new "
+            f"one with --init-from {run.path} if you change the task"
+        )
+    if isinstance(error, MlscaleError):
+        error.partial = build_run_result(config, run, loop, "failed")
 
 
 def make_search_loop(
-    config: RunConfig, device: str, on_generation: Callable[[QdSearchLoop], None] = lambda _: None
+    config: RunConfig, device: str, initial_genomes: NDArray[np.float32] | None = None
 ) -> QdSearchLoop:
-    """Build the task, emitter and empty archive for a config on a resolved device.
+    """Build the task, its evaluator and an empty search for a config on a resolved device.
 
-    `on_generation` is called after every generation.
+    The caller must close the loop.
 
     Raises:
         UserError: The task is invalid, or the archive or a batch does not fit in memory.
@@ -68,20 +113,14 @@ def make_search_loop(
     set_torch_threads()
     keep_freed_memory()
     task = make_task(config)
+    task.set_device(device)
+    check_cells(config.cells, len(task.descriptors))
+    check_num_genes(config.search, task)
+    if initial_genomes is not None and initial_genomes.shape[1] != task.num_genes:
+        raise UserError(
+            f"the solutions in {config.init_from} have {initial_genomes.shape[1]:,} genes, but "
+            f"{task.name} has {task.num_genes:,}"
+        )
     check_sizes(config, lambda candidate: estimate_search(candidate, task, device))
-    return QdSearchLoop(config, task, make_emitter(config, task), device, on_generation)
-
-
-def make_emitter(config: RunConfig, task: QdTask) -> Emitter:
-    """Build the emitter selected by `--search`."""
-    if config.search == "random":
-        from mlscale.rl.qd.emitters.random import RandomEmitter
-
-        return RandomEmitter(task)
-    if config.search == "cma-me":
-        from mlscale.rl.qd.emitters.cma_me import CmaMeEmitter
-
-        return CmaMeEmitter(task, config.batch, config.cma_sigma)
-    from mlscale.rl.qd.emitters.map_elites import IsoLineEmitter
-
-    return IsoLineEmitter(task, config.iso_sigma, config.line_sigma)
+    search = make_search(config, task, device, initial_genomes)
+    return QdSearchLoop(config, task, search, open_evaluator(config, task, device))

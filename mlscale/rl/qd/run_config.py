@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Literal
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.qd.evaluation.config import EvaluationSettings
+from mlscale.rl.qd.search_config import SearchSettings
 from mlscale.rl.qd.tasks.config import TaskSettings
 
 if TYPE_CHECKING:
@@ -17,12 +19,9 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunConfig(EvaluationSettings, TaskSettings, SeededConfig):
+class RunConfig(EvaluationSettings, SearchSettings, TaskSettings, SeededConfig):
     """Configuration of a single quality-diversity search (`mlscale qd run`)."""
 
-    search: Literal["map-elites", "cma-me", "random"] = opt(
-        "map-elites", help="Quality-diversity algorithm that generates new solutions."
-    )
     batch: int = opt(
         4096, help="Number of solutions evaluated per generation.", ge=1, cli_name="batch-size"
     )
@@ -37,33 +36,13 @@ class RunConfig(EvaluationSettings, TaskSettings, SeededConfig):
             "centroidal Voronoi tessellation with N cells."
         ),
     )
-    start: Literal["uniform", "point"] = opt(
-        "uniform",
-        help="Initial population: uniform over the genome space, or clustered around one point.",
-        section="Variation",
-    )
-    iso_sigma: float = opt(
-        0.01,
+    init_from: Path | None = opt(
+        None,
         help=(
-            "MAP-Elites: standard deviation of the isotropic mutation, as a fraction of the gene "
-            "range."
+            "Evaluate the elites of another run, or of a CSV file with the columns of pyribs, as "
+            "the initial population."
         ),
-        ge=0,
-        le=1,
-        section="Variation",
-    )
-    line_sigma: float = opt(
-        0.2,
-        help="MAP-Elites: standard deviation of the mutation along the line between two parents.",
-        ge=0,
-        section="Variation",
-    )
-    cma_sigma: float = opt(
-        0.02,
-        help="CMA-ME: initial step size, as a fraction of the gene range.",
-        gt=0,
-        le=1,
-        section="Variation",
+        metavar="RUN",
     )
     device: str = opt(
         "auto", help="Device to run on: auto, cpu, cuda, cuda:N or mps.", may_change=True
@@ -81,8 +60,7 @@ class RunConfig(EvaluationSettings, TaskSettings, SeededConfig):
         SeededConfig.__post_init__(self)
         check_device_name(self.device)
         check_batch_size("--batch-size", self.batch, self.evaluations)
-        if self.search == "random" and self.start == "point":
-            raise UserError("--search random does not support --start point", "omit --start point")
+        self.check_search_settings(self.batch)
         self.check_task_settings()
 
 
@@ -105,6 +83,24 @@ def make_tiny_preset() -> RunConfig:
     return RunConfig(evaluations=50_000, batch=1024, cells="32,32")
 
 
+def make_sphere_preset() -> RunConfig:
+    """Return the sphere benchmark of pyribs: 10,000 generations of 540, starting at the origin."""
+    return RunConfig(
+        task="sphere",
+        evaluations=10_000 * 540,
+        batch=540,
+        cells="100,100",
+        start="point",
+        iso_sigma=0.5,
+        cma_sigma=0.5,
+    )
+
+
+def make_rastrigin_preset() -> RunConfig:
+    """Return the settings of the sphere benchmark with the Rastrigin function."""
+    return replace(make_sphere_preset(), task="rastrigin")
+
+
 def make_quadruped_preset() -> RunConfig:
     """Return the quadruped preset, sized for a few hundred evaluations per second per core."""
     return RunConfig(
@@ -124,6 +120,8 @@ def make_gait_preset() -> RunConfig:
 
 RUN_PRESETS: Mapping[str, Callable[[], RunConfig]] = {
     "arm": make_arm_preset,
+    "sphere": make_sphere_preset,
+    "rastrigin": make_rastrigin_preset,
     "quadruped": make_quadruped_preset,
     "gait": make_gait_preset,
     "tiny": make_tiny_preset,
@@ -132,6 +130,8 @@ RUN_PRESETS: Mapping[str, Callable[[], RunConfig]] = {
 
 def select_default_preset(options: Mapping[str, Any]) -> str:
     """Choose the preset that matches `--task` and `--descriptor` when `--preset` is omitted."""
+    if options.get("task") in ("sphere", "rastrigin"):
+        return str(options["task"])
     if options.get("task") != "quadruped":
         return "arm"
     return "gait" if options.get("descriptor") == "gait" else "quadruped"

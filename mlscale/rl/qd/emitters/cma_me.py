@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.core.errors import UserError
 from mlscale.rl.qd.archive import EMPTY_FITNESS
 from mlscale.rl.qd.emitters.base import Emitter
 
@@ -15,7 +14,8 @@ if TYPE_CHECKING:
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.archive import Archive
-    from mlscale.rl.qd.tasks.base import QdTask
+    from mlscale.rl.qd.emitters.base import Feedback
+    from mlscale.rl.qd.space import GenomeSpace
 
 OFFSPRING_PER_STRATEGY = 32
 """Population size of each evolution strategy."""
@@ -42,25 +42,16 @@ class CmaMeEmitter(Emitter):
     restarts from a random elite.
 
     Args:
-        task: Provides the genome length and gene bounds.
+        space: The genome space.
         batch: Number of solutions per generation, divided among the strategies.
         sigma: Initial step size, as a fraction of the gene range.
-
-    Raises:
-        UserError: The genome is too long for a full covariance matrix.
 
     Source: Fontaine et al. 2020, "Covariance Matrix Adaptation for the Rapid Illumination of
     Behavior Space"; Hansen 2016, "The CMA Evolution Strategy: A Tutorial".
     """
 
-    def __init__(self, task: QdTask, batch: int, sigma: float) -> None:
-        if task.num_genes > MAX_CMA_GENES:
-            raise UserError(
-                f"--search cma-me supports at most {MAX_CMA_GENES} genes, but {task.name} has "
-                f"{task.num_genes:,}",
-                "use --search map-elites",
-            )
-        self._bounds, self._sigma = task.gene_bounds, sigma * task.gene_range
+    def __init__(self, space: GenomeSpace, batch: int, sigma: float) -> None:
+        self._space, self._sigma = space, sigma * space.scale
         self._num_strategies = max(1, round(batch / OFFSPRING_PER_STRATEGY))
         self._num_children = -(-batch // self._num_strategies)
         self._state: CmaState | None = None
@@ -79,15 +70,14 @@ class CmaMeEmitter(Emitter):
         noise_EPD = torch.randn(shape, generator=generator, device=generator.device)
         steps_EPD = noise_EPD @ root_EDD.mT * state.sigma_E[:, None, None]
         children_BD: Tensor = (state.mean_ED[:, None] + steps_EPD).flatten(0, 1)[:num]
-        return children_BD.clamp_(*self._bounds) if self._bounds else children_BD
+        return self._space.clamp_(self._space.from_isotropic(children_BD))
 
     def _restart(self, archive: Archive, generator: Generator) -> None:
         """Reinitialize new and terminated strategies at randomly chosen elites."""
         import torch
 
         device, num = generator.device, self._num_strategies
-        sampled_E = torch.randint(len(archive.filled_F), (num,), generator=generator, device=device)
-        elites_ED = archive.genomes_CD[archive.filled_F[sampled_E]]
+        elites_ED = self._space.to_isotropic(archive.sample_genomes(num, generator)).contiguous()
         fresh = CmaState(
             elites_ED,
             elites_ED.new_full((num,), self._sigma),
@@ -96,20 +86,21 @@ class CmaMeEmitter(Emitter):
             torch.zeros_like(elites_ED),
         )
         if self._state is None or self._restarts_E is None:
-            self._state = fresh
+            self._state, self._restarts_E = fresh, torch.ones(num, dtype=torch.bool, device=device)
         else:
-            restarts_E = self._restarts_E.to(device)  # A loaded state is still on the CPU.
             self._state = CmaState(
                 *(
-                    new.where(restarts_E.view(-1, *[1] * (new.dim() - 1)), old.to(device))
+                    new.where(self._restarts_E.view(-1, *[1] * (new.dim() - 1)), old)
                     for new, old in zip(fresh, self._state, strict=True)
                 )
             )
 
-    def tell(self, genomes_BD: Tensor, fitness_B: Tensor, previous_B: Tensor) -> None:
+    def tell(self, feedback: Feedback) -> None:
         """Update each strategy from its offspring's archive improvements."""
         if self._state is None:
             return
+        genomes_BD, fitness_B, _, previous_B = feedback
+        genomes_BD = self._space.to_isotropic(genomes_BD)
         num = self._num_strategies * self._num_children
         # Pad the last strategy's population with entries that count as non-improving.
         gain_EP = _pad(fitness_B - previous_B, num, EMPTY_FITNESS).view(self._num_strategies, -1)
@@ -127,6 +118,7 @@ class CmaMeEmitter(Emitter):
 
     def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
         """Restore the CMA-ES state from the output of `state_dict`."""
+        self._state = self._restarts_E = None
         if tensors:
             self._state = CmaState(*(tensors[name] for name in CmaState._fields))
             self._restarts_E = tensors["restarts"]

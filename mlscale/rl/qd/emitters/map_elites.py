@@ -10,14 +10,14 @@ if TYPE_CHECKING:
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.archive import Archive
-    from mlscale.rl.qd.tasks.base import QdTask
+    from mlscale.rl.qd.space import GenomeSpace
 
 
 class IsoLineEmitter(Emitter):
     """Iso+LineDD emitter: mutate an elite with isotropic noise and a step toward another elite.
 
     Args:
-        task: Provides the gene bounds.
+        space: The genome space.
         iso_sigma: Standard deviation of the per-gene noise, as a fraction of the gene range.
         line_sigma: Standard deviation of the step, as a fraction of the distance between parents.
 
@@ -25,21 +25,19 @@ class IsoLineEmitter(Emitter):
     Interspecies Correlation".
     """
 
-    def __init__(self, task: QdTask, iso_sigma: float, line_sigma: float) -> None:
-        self._bounds = task.gene_bounds
-        self._iso_sigma, self._line_sigma = iso_sigma * task.gene_range, line_sigma
+    def __init__(self, space: GenomeSpace, iso_sigma: float, line_sigma: float) -> None:
+        self._space, self._iso_sigma, self._line_sigma = space, iso_sigma * space.scale, line_sigma
 
     def ask(self, archive: Archive, num: int, generator: Generator) -> Tensor:
         """Sample (num, D) offspring from random pairs of elites."""
         import torch
 
-        device = generator.device
-        filled_F, genomes_DC = archive.filled_F, archive.genomes_CD.T
-        sampled_2B = torch.randint(len(filled_F), (2, num), generator=generator, device=device)
-        first_B, second_B = filled_F.index_select(0, sampled_2B.view(-1)).view(2, num)
-        parents_DB = genomes_DC.index_select(1, first_B)
-        lines_DB = genomes_DC.index_select(1, second_B).sub_(parents_DB)
-        along_B = torch.randn(num, generator=generator, device=device).mul_(self._line_sigma)
-        noise_DB = torch.randn(parents_DB.shape, generator=generator, device=device)
-        children_DB = parents_DB.addcmul_(lines_DB, along_B).add_(noise_DB, alpha=self._iso_sigma)
-        return (children_DB.clamp_(*self._bounds) if self._bounds else children_DB).T
+        device, space = generator.device, self._space
+        first_B, second_B = archive.sample_cells(2 * num, generator).view(2, num)
+        parents_BD = archive.get_genomes(first_B)
+        lines_BD = archive.get_genomes(second_B).sub_(parents_BD)
+        along_B1 = torch.randn(num, 1, generator=generator, device=device).mul_(self._line_sigma)
+        parents_BD.addcmul_(lines_BD, along_B1)
+        del lines_BD
+        noise_BD = torch.randn(space.num_genes, num, generator=generator, device=device).T
+        return space.clamp_(parents_BD.add_(space.from_isotropic(noise_BD), alpha=self._iso_sigma))

@@ -27,8 +27,9 @@ function getScaledContext(canvas, height) {
   return ctx;
 }
 
-// Formats a float32 as the shortest decimal that round-trips.
+// Formats a float32 or float64 as the shortest decimal that round-trips.
 function decimal(value) {
+  if (Math.fround(value) !== value) return String(value);
   for (let digits = 1; digits < 9; digits += 1) {
     const text = value.toPrecision(digits);
     if (Math.fround(Number(text)) === value) return String(Number(text));
@@ -38,7 +39,7 @@ function decimal(value) {
 
 const rounded = (value) => String(Number(value.toPrecision(3)));
 
-// Computes each grid cell's position. Descriptors alternate between the x and y axes; with padding
+// Computes each grid cell's position. Descriptors alternate between the x and y axes; with more
 // than two, the first two select a block and the rest a cell within it.
 function layOutGrid(shape) {
   const axes = [0, 1].map((side) => shape.map((_, k) => k).filter((k) => k % 2 === side));
@@ -100,8 +101,8 @@ function axisText(side) {
 
 function start() {
   const cells = decodeArray(data.cells, Int32Array);
-  const fitness = decodeArray(data.fitness, Float32Array);
-  const descriptors = decodeArray(data.measures, Float32Array);
+  const fitness = decodeArray(data.fitness, Float64Array);
+  const descriptors = decodeArray(data.measures, Float64Array);
   const genomes = data.genomes ? decodeArray(data.genomes, Float32Array) : null;
   const centers = data.centers ? decodeArray(data.centers, Float32Array) : null;
   const solutions = new Map(Array.from(cells, (cell, row) => [cell, row]));

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.qd.archive import Archive, Elites
-    from mlscale.rl.qd.tasks.base import QdTask
+    from mlscale.rl.qd.tasks.base import BaseProblem
 
 HEATMAP_WIDGET_NAME = "archive"
 NUM_HEATMAP_COLORS = 33
@@ -28,7 +28,7 @@ MAX_EMBEDDED_GENOME_BYTES = 2_000_000
 """Size limit for genomes embedded in the report; above it they are only in archive.csv."""
 
 
-def build_heatmap_widget(archive: Archive, task: QdTask) -> ReportWidget:
+def build_heatmap_widget(archive: Archive, task: BaseProblem) -> ReportWidget:
     """Build the interactive heatmap widget for a non-empty archive."""
     visualization = task.build_visualization(archive.elites())
     script = visualization.script if visualization else "const createViewer = null;"
@@ -42,7 +42,7 @@ def build_heatmap_widget(archive: Archive, task: QdTask) -> ReportWidget:
     )
 
 
-def serialize_archive(archive: Archive, task: QdTask) -> dict[str, Any]:
+def serialize_archive(archive: Archive, task: BaseProblem) -> dict[str, Any]:
     """Serialize an archive for the heatmap script, with arrays as little-endian base64."""
     elites, cells = archive.elites(), archive.cells
     fitness_F = elites.fitness_F.cpu().numpy()
@@ -63,14 +63,14 @@ def serialize_archive(archive: Archive, task: QdTask) -> dict[str, Any]:
         },
         "first": _select_initial_cell(elites, task),
         "cells": _to_base64(elites.cells_F, "<i4"),
-        "fitness": _to_base64(elites.fitness_F),
-        "measures": _to_base64(elites.descriptors_FK),
+        "fitness": _to_base64(elites.fitness_F, "<f8"),
+        "measures": _to_base64(elites.descriptors_FK, "<f8"),
         "numGenes": task.num_genes,
         "genomes": _to_base64(elites.genomes_FD) if has_genomes else None,
     }
 
 
-def _select_initial_cell(elites: Elites, task: QdTask) -> int:
+def _select_initial_cell(elites: Elites, task: BaseProblem) -> int:
     """Choose the cell that is selected when the report opens.
 
     The fittest elite is often uninteresting (e.g. a robot standing still), so pick the elite in the

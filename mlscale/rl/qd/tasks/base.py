@@ -6,12 +6,15 @@ from abc import ABC, abstractmethod
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from mlscale.rl.qd.space import GenomeSpace
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.archive import Elites
+    from mlscale.rl.qd.space import GeneBounds
 
 
 class BehaviorDescriptor(NamedTuple):
@@ -49,15 +52,16 @@ class EliteVisualization(NamedTuple):
     motions: list[Any] | None = None
 
 
-class QdTask(ABC):
-    """Quality-diversity problem: a genome space, a fitness function and behavior descriptors.
+class BaseProblem:
+    """Genome space and descriptor space of a quality-diversity problem.
 
     Attributes:
-        name: The value of `--task`.
+        name: Display name. For a task, the value of `--task`.
         num_genes: Genome length.
-        gene_bounds: Lower and upper bound of every gene, or None if genes are unbounded.
+        gene_bounds: Lower and upper bounds, each shared or per gene. None if genes are unbounded.
         descriptors: Name and bounds of each descriptor.
-        offset: Lower bound on fitness, subtracted in the QD-score.
+        offset: Value subtracted from each elite's fitness in the QD-score.
+        min_fitness: Known lower bound on useful fitness, the default minimum threshold of CMA-MAE.
         always_in_bounds: Whether fitness is always finite and descriptors are always within their
             bounds, so that these checks can be skipped.
         fitness: Human-readable description of the fitness function.
@@ -67,13 +71,28 @@ class QdTask(ABC):
 
     name: str
     num_genes: int
-    gene_bounds: tuple[float, float] | None = (0.0, 1.0)
+    gene_bounds: GeneBounds = (0.0, 1.0)
     descriptors: tuple[BehaviorDescriptor, ...]
     offset: float = 0.0
+    min_fitness: float | None = None
     always_in_bounds: bool = False
     fitness: str = "fitness"
     protocol: Mapping[str, Any] = MappingProxyType({})
     bytes_per_solution: int = 0
+
+    def build_visualization(self, elites: Elites) -> EliteVisualization | None:
+        """Build the report visualization for these elites, or return None if there is none."""
+        del elites
+        return None
+
+    def sample(self, num: int, generator: Generator) -> Tensor:
+        """Sample (num, D) initial genomes on the generator's device. Default: uniformly."""
+        space = GenomeSpace(self.num_genes, self.gene_bounds, str(generator.device))
+        return space.sample_uniform(num, generator)
+
+
+class QdTask(BaseProblem, ABC):
+    """Quality-diversity problem that can evaluate its solutions."""
 
     @abstractmethod
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
@@ -86,27 +105,3 @@ class QdTask(ABC):
     def check_resume(self, protocol: Mapping[str, Any]) -> None:
         """Raise `UserError` if a search that began with this `protocol` cannot be continued."""
         del protocol
-
-    def build_visualization(self, elites: Elites) -> EliteVisualization | None:
-        """Build the report visualization for these elites, or return None if the task has none."""
-        del elites
-        return None
-
-    def sample(self, num: int, generator: Generator) -> Tensor:
-        """Sample (num, D) uniformly random genomes on the generator's device."""
-        import torch
-
-        low, high = self.gene_bounds or (-1.0, 1.0)
-        genomes_BD = torch.rand(num, self.num_genes, generator=generator, device=generator.device)
-        return genomes_BD.mul_(high - low).add_(low)
-
-    @property
-    def gene_range(self) -> float:
-        """Width of the gene bounds (1 if unbounded), used to scale mutation strengths."""
-        low, high = self.gene_bounds or (0.0, 1.0)
-        return high - low
-
-    @property
-    def gene_midpoint(self) -> float:
-        """Midpoint of the gene bounds (0 if unbounded)."""
-        return sum(self.gene_bounds or (0.0, 0.0)) / 2

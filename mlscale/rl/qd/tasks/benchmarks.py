@@ -31,6 +31,7 @@ class LinearProjectionTask(QdTask):
     """
 
     gene_bounds = None
+    min_fitness = 0.0
 
     def __init__(self, num_genes: int | None = None) -> None:
         self.num_genes = DEFAULT_NUM_GENES if num_genes is None else num_genes

@@ -33,6 +33,13 @@ def make_archive() -> Archive:
     return Archive(GridCells(SHAPE, LOW, HIGH), num_genes=1, num_descriptors=2)
 
 
+def add_valid_solutions(archive, genomes, numbers):
+    """Add rows of (fitness, *descriptors), skip the non-finite ones and return the old fitness."""
+    is_finite = numbers.isfinite().all(dim=1)
+    fitness = numbers[:, 0].where(is_finite, -math.inf)
+    return archive.add(genomes, fitness, numbers[:, 1:].where(is_finite[:, None], 0.0))[1]
+
+
 def reference_cell_index(descriptor: tuple[float, float]) -> int:
     indices = []
     for value, low, high, num in zip(descriptor, LOW.tolist(), HIGH.tolist(), SHAPE, strict=True):
@@ -50,7 +57,7 @@ def test_archive_add_matches_sequential_insertion(
         genomes = torch.arange(number, number + len(batch)).float()[:, None]
         number += len(batch)
         numbers = torch.tensor(batch)
-        before = archive.add(genomes, numbers[:, 0], numbers[:, 1:])
+        before = add_valid_solutions(archive, genomes, numbers)
         earlier = dict(expected)
         for (fitness, *descriptor), genome, actual in zip(batch, genomes, before, strict=True):
             if not all(map(math.isfinite, (fitness, *descriptor))):

@@ -7,11 +7,9 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.rl.qd.archive import Archive
-from mlscale.rl.qd.cells import GridCells
+from mlscale.rl.qd import QdSearch
 from mlscale.rl.qd.emitters.cma_me import (
     OFFSPRING_PER_STRATEGY,
-    CmaMeEmitter,
     CmaState,
     update_cma_state,
 )
@@ -69,28 +67,25 @@ def test_cma_update_matches_single_strategy_reference() -> None:
             assert np.allclose(actual[k], expected, rtol=1e-4, atol=1e-5)
 
 
-def test_cma_me_improves_qd_score_and_resumes_from_state_dict() -> None:
+def test_cma_me_improves_qd_score() -> None:
     arm, batch = ArmTask(), 10 * OFFSPRING_PER_STRATEGY + 5
-    archive = Archive(GridCells((32, 32), torch.zeros(2), torch.ones(2)), 8, 2)
-    generator = torch.Generator().manual_seed(0)
-    genomes = arm.sample(batch, generator)
-    archive.add(genomes, *arm.evaluate(genomes))
-    first, emitter = archive.qd_score(-1.0), CmaMeEmitter(arm, batch, 0.05)
+    search = QdSearch(
+        arm,
+        algorithm="cma-me",
+        cells=(32, 32),
+        batch_size=batch,
+        cma_sigma=0.05,
+        array_type="torch",
+    )
+    scores = []
     for _ in range(100):
-        genomes = emitter.ask(archive, batch, generator)
+        genomes = search.ask()
         assert genomes.shape == (batch, 8)
-        evaluation = arm.evaluate(genomes)
-        emitter.tell(genomes, evaluation.fitness_B, archive.add(genomes, *evaluation))
-    assert archive.qd_score(-1.0) > 2 * first
-    # A restored emitter produces the same offspring.
-    other = CmaMeEmitter(arm, batch, 0.05)
-    other.load_state_dict(emitter.state_dict())
-    state = generator.get_state()
-    expected = emitter.ask(archive, 40, generator)
-    generator.set_state(state)
-    assert torch.equal(other.ask(archive, 40, generator), expected)
+        search.tell(*arm.evaluate(genomes))
+        scores.append(search.get_metrics()["qd_score"])
+    assert scores[-1] > 2 * scores[0]
 
 
 def test_cma_me_rejects_more_than_256_genes() -> None:
     with pytest.raises(UserError, match=r"256 genes.*quadruped has 2,636"):
-        CmaMeEmitter(QuadrupedTask(), 512, 0.1)
+        QdSearch(QuadrupedTask(), algorithm="cma-me")

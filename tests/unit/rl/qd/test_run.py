@@ -18,6 +18,7 @@ from mlscale.rl.qd.cells import GridCells
 from mlscale.rl.qd.config import RunConfig
 from mlscale.rl.qd.emitters.map_elites import IsoLineEmitter
 from mlscale.rl.qd.evolution import QdSearchLoop
+from mlscale.rl.qd.space import GenomeSpace
 from mlscale.rl.qd.tasks.arm import ArmTask
 
 
@@ -55,13 +56,13 @@ def test_iso_line_emitter_samples_along_line_between_parents() -> None:
     archive = Archive(GridCells((2,), torch.zeros(1), torch.ones(1)), 2, 1)
     archive.add(torch.tensor([[0.4, 0.4], [0.6, 0.5]]), torch.ones(2), torch.tensor([[0.1], [0.9]]))
     generator = torch.Generator().manual_seed(0)
-    children = IsoLineEmitter(ArmTask(2), 0.0, 0.3).ask(archive, 4_000, generator)
+    children = IsoLineEmitter(GenomeSpace(2, (0, 1)), 0.0, 0.3).ask(archive, 4_000, generator)
     x, y = children.T
     assert torch.allclose(y - 0.4, (x - 0.4) / 2, atol=1e-6)
     # Half of the offspring have the same elite as both parents, so they do not move.
     away = torch.minimum((x - 0.4).abs(), (x - 0.6).abs())
     assert 0.45 < (away < 1e-6).float().mean() < 0.55
-    noisy = IsoLineEmitter(ArmTask(2), 0.05, 0.0).ask(archive, 4_000, generator)
+    noisy = IsoLineEmitter(GenomeSpace(2, (0, 1)), 0.05, 0.0).ask(archive, 4_000, generator)
     noise = noisy[noisy[:, 0] < 0.5] - torch.tensor([0.4, 0.4])
     assert noise[:, 1].std().item() == pytest.approx(0.05, rel=0.1)
 
@@ -103,7 +104,15 @@ def test_qd_archive_is_determined_by_seed(tmp_path: Path) -> None:
     assert texts[0] == texts[1] != texts[2]
 
 
-@pytest.mark.parametrize("changes", [{}, {"cells": "cvt:100"}, {"start": "point"}])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"cells": "cvt:100"},
+        {"start": "point"},
+        *({"search": name} for name in ("cma-me", "cma-mae", "sep-cma-mae", "random")),
+    ],
+)
 def test_resumed_qd_run_matches_uninterrupted_run(
     changes: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,7 +147,7 @@ def test_qd_point_initialization_clusters_population_near_center() -> None:
     evolution.advance()
     assert (evolution.archive.elites().genomes_FD - 0.5).abs().max() < 0.06
     evolution.advance()
-    assert (evolution.step, evolution.generation) == (150, 2)
+    assert (evolution.step, evolution.get_metrics()["generation"]) == (150, 2)
 
 
 @pytest.mark.parametrize(
@@ -148,7 +157,8 @@ def test_qd_point_initialization_clusters_population_near_center() -> None:
         ({"cells": "0,4"}, "--cells 0,4"),
         ({"search": "random", "start": "point"}, "--start point"),
         ({"bounds": (1.0, 0.0)}, "--bounds value 1,0"),
-        ({"gene_bounds": (0.0, 1.0, 0.0, 1.0)}, "invalid --gene-bounds"),
+        ({"gene_bounds": (0.0, 1.0, 0.0)}, "invalid --gene-bounds"),
+        ({"search": "cma-mae", "batch": 1}, "at least 2"),
         ({"line_sigma": math.nan}, "finite"),
     ],
 )

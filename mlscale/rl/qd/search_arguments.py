@@ -1,0 +1,71 @@
+"""Validation of the keyword arguments of `QdSearch`."""
+
+from __future__ import annotations
+
+import numbers
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.config import SeededConfig, opt
+from mlscale.core.errors import UserError
+from mlscale.rl.qd.cells import check_cells
+from mlscale.rl.qd.search_config import SearchSettings
+from mlscale.rl.qd.tasks.base import BaseProblem
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+DEFAULT_NUM_CELLS = 4096
+MAX_DEFAULT_CELLS_PER_AXIS = 256
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SearchConfig(SearchSettings, SeededConfig):
+    """The arguments of a `QdSearch`, under the names that `mlscale qd run` stores."""
+
+    batch: int = opt(help="Number of solutions per generation.", ge=1, cli_name="batch-size")
+    cells: str = opt(help="Comma-separated cell counts, or cvt:N.")
+
+
+def parse_search_arguments(
+    problem: BaseProblem, cells: Sequence[int] | str | None, **settings: Any
+) -> SearchConfig:
+    """Validate the arguments like the command's options, but name keywords instead of flags."""
+    if not isinstance(problem, BaseProblem):
+        raise UserError(f"problem must be a QdProblem, got {type(problem).__name__}")
+    # Convert NumPy and torch scalars.
+    values = {
+        name: value.item() if hasattr(value, "item") else value for name, value in settings.items()
+    }
+    try:
+        config = SearchConfig(cells=_format_cells(cells, len(problem.descriptors)), **values)
+        config.check_search_settings(config.batch)
+        check_cells(config.cells, len(problem.descriptors))
+    except UserError as error:
+        hint = error.hint and flags_to_keywords(error.hint)
+        raise UserError(flags_to_keywords(error.message), hint) from None
+    return config
+
+
+def _format_cells(cells: Sequence[int] | str | None, num_descriptors: int) -> str:
+    if isinstance(cells, str):
+        return cells
+    if cells is None:
+        size = min(
+            max(2, round(DEFAULT_NUM_CELLS ** (1 / num_descriptors))), MAX_DEFAULT_CELLS_PER_AXIS
+        )
+        is_too_large = size**num_descriptors > 2 * DEFAULT_NUM_CELLS
+        return (
+            f"cvt:{DEFAULT_NUM_CELLS}" if is_too_large else ",".join([str(size)] * num_descriptors)
+        )
+    if isinstance(cells, numbers.Number):
+        return str(cells)
+    return ",".join(map(str, cells.tolist() if hasattr(cells, "tolist") else cells))
+
+
+def flags_to_keywords(text: str) -> str:
+    """Replace the flags of `mlscale qd run` in a message with the names of the Python API."""
+    text = re.sub(r"--bounds\b", "descriptor_bounds", text)
+    text = re.sub(r"--search\b", "algorithm", text)
+    return re.sub(r"--([a-z][a-z-]*)", lambda match: match[1].replace("-", "_"), text)

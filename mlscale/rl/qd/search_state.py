@@ -1,0 +1,158 @@
+"""The mutable state of a search, and its conversion to and from a flat dictionary of tensors."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from mlscale.core.errors import UserError
+from mlscale.core.seeding import restore_rng_state
+from mlscale.rl.qd.tasks.outputs import move_to_device
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Generator, Tensor
+
+    from mlscale.rl.qd.archive import Archive
+    from mlscale.rl.qd.emitters.base import Emitter
+    from mlscale.rl.qd.initialization import InitialPopulation
+
+COUNTER_NAMES = ("step", "generation", "num_dropped", "num_outside")
+HISTORY_KEYS = ("step", "qd_score", "coverage")
+MAX_HISTORY_RECORDS = 64
+RNG_KEY = "draws"
+ARCHIVE_PREFIX, EMITTER_PREFIX = "archive/", "search/"
+
+
+class PendingBatch(NamedTuple):
+    """Genomes that await their results, and whether they belong to the initial population."""
+
+    genomes_BD: Tensor
+    is_initial: bool
+
+
+@dataclass
+class MetricHistory:
+    """Evenly spaced metrics for the report's curves. The spacing doubles whenever it is full."""
+
+    records: list[list[float]] = field(default_factory=list)
+    interval: int = 1
+
+    def is_due(self, generation: int) -> bool:
+        """Return whether the metrics after a generation should be recorded."""
+        return (generation - 1) % self.interval == 0
+
+    def append(self, metrics: Mapping[str, Any]) -> None:
+        """Record the metrics named in `HISTORY_KEYS`."""
+        self.records.append([metrics[key] for key in HISTORY_KEYS])
+        if len(self.records) > MAX_HISTORY_RECORDS:
+            self.records, self.interval = self.records[::2], 2 * self.interval
+
+
+class SearchState:
+    """Everything that changes during a search.
+
+    Attributes:
+        step: Number of solutions evaluated.
+        generation: Number of completed generations.
+        num_dropped: Number of solutions with a non-finite fitness or descriptor.
+        num_outside: Number of solutions with an out-of-bounds descriptor.
+    """
+
+    def __init__(
+        self, archive: Archive, emitter: Emitter, initial: InitialPopulation, generator: Generator
+    ) -> None:
+        self.archive, self.emitter, self.initial = archive, emitter, initial
+        self.generator = generator
+        self.history = MetricHistory()
+        self.pending: PendingBatch | None = None
+        self.step = self.generation = self.num_dropped = self.num_outside = 0
+
+
+def save_search_state(state: SearchState, structure: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return contiguous tensors that share no memory with the search.
+
+    Args:
+        state: The state to save.
+        structure: JSON values that a search must also have in order to load the state.
+    """
+    import torch
+
+    shared = {EMITTER_PREFIX + name: value for name, value in state.emitter.state_dict().items()}
+    if state.pending is not None:
+        shared["pending/genomes"] = state.pending.genomes_BD
+        shared["pending/is_initial"] = torch.tensor(state.pending.is_initial)
+    if state.initial.queue_ND is not None:
+        shared["initial_genomes"] = state.initial.queue_ND
+    tensors = {
+        name: value.clone(memory_format=torch.contiguous_format) for name, value in shared.items()
+    }
+    tensors |= {ARCHIVE_PREFIX + name: value for name, value in state.archive.state_dict().items()}
+    tensors |= {name: torch.tensor(getattr(state, name)) for name in COUNTER_NAMES}
+    return tensors | {
+        RNG_KEY: state.generator.get_state(),
+        "history/records": torch.tensor(state.history.records, dtype=torch.float64),
+        "history/interval": torch.tensor(state.history.interval),
+        "structure": torch.tensor(list(json.dumps(structure).encode()), dtype=torch.uint8),
+    }
+
+
+def load_search_state(
+    state: SearchState, tensors: Mapping[str, Tensor], structure: Mapping[str, Any]
+) -> None:
+    """Overwrite a state with the output of `save_search_state`.
+
+    Checkpoints of earlier releases have no structure and no history.
+
+    Raises:
+        UserError: The tensors are not a saved search, or have a different structure.
+    """
+    if not isinstance(tensors, Mapping) or not {RNG_KEY, *COUNTER_NAMES} <= tensors.keys():
+        raise UserError("load_state_dict() expects the output of QdSearch.state_dict()")
+    if "structure" in tensors:
+        for name, saved in json.loads(bytes(tensors["structure"].tolist())).items():
+            if saved != structure.get(name):
+                raise UserError(
+                    f"the state was saved with {name}={saved!r}, but this search has "
+                    f"{name}={structure.get(name)!r}",
+                    "create the search with the same arguments, or pass the old search's elites as "
+                    "initial_genomes",
+                )
+    device = state.generator.device
+    state.archive.load_state_dict(_select(tensors, ARCHIVE_PREFIX))
+    emitter_tensors = _select(tensors, EMITTER_PREFIX)
+    state.emitter.load_state_dict(
+        {name: _copy_to(value, device) for name, value in emitter_tensors.items()}
+    )
+    pending, queue_ND = _select(tensors, "pending/"), tensors.get("initial_genomes")
+    state.pending = (
+        PendingBatch(_copy_to(pending["genomes"], device), bool(pending["is_initial"]))
+        if pending
+        else None
+    )
+    state.initial.queue_ND = None if queue_ND is None else _copy_to(queue_ND, device)
+    for name in COUNTER_NAMES:
+        setattr(state, name, int(tensors[name]))
+    history = _select(tensors, "history/")
+    state.history = (
+        MetricHistory(history["records"].tolist(), int(history["interval"]))
+        if history
+        else MetricHistory()
+    )
+    restore_rng_state(state.generator, tensors[RNG_KEY].cpu())
+
+
+def _select(tensors: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    return {
+        name.removeprefix(prefix): value
+        for name, value in tensors.items()
+        if name.startswith(prefix)
+    }
+
+
+def _copy_to(tensor: Tensor, device: torch.device) -> Tensor:
+    if tensor.is_floating_point():
+        return move_to_device(tensor, device).clone()
+    return tensor.to(device, copy=True)
