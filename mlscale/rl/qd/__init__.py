@@ -18,13 +18,18 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.lazy import lazy_exports
 
-__all__ = ["QdProblem", "QdSearch"]
+__all__ = ["QdProblem", "QdSearch", "make_policy"]
 
 if TYPE_CHECKING:
     from mlscale.rl.qd.problem import QdProblem
     from mlscale.rl.qd.search import QdSearch
+    from mlscale.rl.qd.tasks.policy import make_policy
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
-        {"mlscale.rl.qd.problem": ["QdProblem"], "mlscale.rl.qd.search": ["QdSearch"]},
+        {
+            "mlscale.rl.qd.problem": ["QdProblem"],
+            "mlscale.rl.qd.search": ["QdSearch"],
+            "mlscale.rl.qd.tasks.policy": ["make_policy"],
+        },
     )

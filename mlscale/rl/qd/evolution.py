@@ -52,8 +52,8 @@ class QdSearchLoop:
         search: The search.
         task: The task that is optimized.
         on_generation: Called after every generation.
-        on_evaluation_error: Called with an exception of the evaluator before it propagates. The
-            search is then in a consistent state, and would repeat the same batch.
+        on_evaluation_error: Called with an error or interrupt of the evaluator before it
+            propagates. The search is then in a consistent state, and would repeat the batch.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class QdSearchLoop:
     ) -> None:
         self._config, self.task, self.search, self._evaluator = config, task, search, evaluator
         self.on_generation: Callable[[], None] = lambda: None
-        self.on_evaluation_error: Callable[[Exception], None] = lambda _: None
+        self.on_evaluation_error: Callable[[BaseException], None] = lambda _: None
 
     @property
     def step(self) -> int:
@@ -84,7 +84,7 @@ class QdSearchLoop:
         genomes_BD = search.ask(num, copy=False)
         try:
             evaluation = self._evaluator.evaluate(genomes_BD, step)
-        except Exception as error:
+        except BaseException as error:
             self.on_evaluation_error(error)
             raise
         search.tell(*evaluation)

@@ -45,7 +45,15 @@ def estimate_search(
         archive_bytes = max(archive_bytes, num_cells * CVT_SAMPLES_PER_CELL * sample_bytes)
     return [
         Allocation(
-            f"the archive of {num_cells:,} cells", archive_bytes, ("cells", "genes"), device
+            f"the archive of {num_cells:,} cells",
+            archive_bytes,
+            ("cells", "genes", "hidden"),
+            device,
         ),
-        Allocation("a batch", config.batch * solution_bytes, ("batch", "batches", "genes"), device),
+        Allocation(
+            "a batch",
+            config.batch * solution_bytes,
+            ("batch", "batches", "genes", "hidden"),
+            device,
+        ),
     ]

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.errors import MlscaleError, UserError
+from mlscale.core.interrupts import is_stopping
 from mlscale.core.size_checks import check_sizes
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
 from mlscale.rl.qd.archive_csv import ARCHIVE_FILE, elites_to_csv, read_archive_genomes
 from mlscale.rl.qd.cells import check_cells
 from mlscale.rl.qd.emitters.registry import check_num_genes
-from mlscale.rl.qd.evaluation.evaluator import open_evaluator
+from mlscale.rl.qd.evaluation.evaluator import open_evaluator, prepare_workers
 from mlscale.rl.qd.evolution import QdSearchLoop, make_search
 from mlscale.rl.qd.memory import estimate_search
 from mlscale.rl.qd.results import build_run_result, finalize_search
@@ -22,6 +23,8 @@ from mlscale.rl.qd.tasks.devices import resolve_task_device
 from mlscale.rl.qd.tasks.registry import make_task
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import numpy as np
     from numpy.typing import NDArray
 
@@ -42,18 +45,28 @@ def run(config: RunConfig, run: Run) -> Result:
         UserError: The task is invalid or raised an exception, or the search does not fit in memory.
         WorkFailed: An evaluation worker died.
     """
+    prepare_workers(config)
     run.device = resolve_task_device(config.task, config.device)
     initial_genomes = _read_initial_genomes(config, run)
     log_every = max(1, math.ceil(config.evaluations / config.batch) // NUM_LOG_RECORDS)
 
+    status = ""
+
+    def report_progress(num_evaluated: int) -> None:
+        run.reporter.progress(num_evaluated, config.evaluations, status)
+
     def log() -> None:
+        nonlocal status
         if loop.search.state.generation % log_every == 0 or loop.step == config.evaluations:
             metrics = loop.get_metrics()
             run.log(metrics)
             status = f"coverage {metrics['coverage']:.1%}, QD-score {metrics['qd_score']:,.0f}"
-            run.reporter.progress(loop.step, config.evaluations, status)
+            report_progress(loop.step)
 
-    with contextlib.closing(make_search_loop(config, run.device, initial_genomes)) as loop:
+    loop = make_search_loop(
+        config, run.device, initial_genomes, on_progress=report_progress, on_note=run.note
+    )
+    with contextlib.closing(loop):
         loop.on_generation = log
         loop.on_evaluation_error = lambda error: _save_after_error(config, run, loop, error)
         run.reporter.note(describe_compute_setup("float32", run.device))
@@ -63,7 +76,7 @@ def run(config: RunConfig, run: Run) -> Result:
             )
         except KeyboardInterrupt:
             # Without a checkpoint of this step, a second Ctrl-C has asked to exit without saving.
-            if loop.step in CheckpointManager(run).steps():
+            if loop.step in CheckpointManager(run).steps() and ARCHIVE_FILE not in run.artifacts:
                 run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
             raise
     return finalize_search(config, run, loop)
@@ -82,30 +95,38 @@ def _read_initial_genomes(config: RunConfig, run: Run) -> NDArray[np.float32] | 
     return genomes_FD
 
 
-def _save_after_error(config: RunConfig, run: Run, loop: QdSearchLoop, error: Exception) -> None:
+def _save_after_error(
+    config: RunConfig, run: Run, loop: QdSearchLoop, error: BaseException
+) -> None:
     """Save the finished generations, so that the run can be resumed or can seed a new run."""
     if run.path is None or not len(loop.archive.filled_F):
         return
+    if isinstance(error, MlscaleError):
+        error.partial = build_run_result(config, run, loop, "failed")
     try:
         CheckpointManager(run).save(loop)
         run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
     except MlscaleError as save_error:  # The evaluation's error is the one to report.
         run.note(f"the archive could not be saved: {save_error.message}")
-    else:
+        return
+    if not is_stopping():
         run.reporter.note(
             f"saved the archive after {loop.step:,} evaluations; resume the run, or start a new "
             f"one with --init-from {run.path} if you change the task"
         )
-    if isinstance(error, MlscaleError):
-        error.partial = build_run_result(config, run, loop, "failed")
 
 
 def make_search_loop(
-    config: RunConfig, device: str, initial_genomes: NDArray[np.float32] | None = None
+    config: RunConfig,
+    device: str,
+    initial_genomes: NDArray[np.float32] | None = None,
+    *,
+    on_progress: Callable[[int], None] | None = None,
+    on_note: Callable[[str], None] = lambda _: None,
 ) -> QdSearchLoop:
     """Build the task, its evaluator and an empty search for a config on a resolved device.
 
-    The caller must close the loop.
+    The caller must close the loop. See `open_evaluator` for the callbacks.
 
     Raises:
         UserError: The task is invalid, or the archive or a batch does not fit in memory.
@@ -123,4 +144,5 @@ def make_search_loop(
         )
     check_sizes(config, lambda candidate: estimate_search(candidate, task, device))
     search = make_search(config, task, device, initial_genomes)
-    return QdSearchLoop(config, task, search, open_evaluator(config, task, device))
+    evaluator = open_evaluator(config, task, device, on_progress=on_progress, on_note=on_note)
+    return QdSearchLoop(config, task, search, evaluator)

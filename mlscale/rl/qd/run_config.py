@@ -12,7 +12,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.qd.evaluation.config import EvaluationSettings
 from mlscale.rl.qd.search_config import SearchSettings
-from mlscale.rl.qd.tasks.config import TaskSettings
+from mlscale.rl.qd.tasks.config import TaskSettings, is_gym_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -118,20 +118,34 @@ def make_gait_preset() -> RunConfig:
     return replace(make_quadruped_preset(), descriptor="gait", cells="5,5,5,5")
 
 
+def make_gymnasium_preset() -> RunConfig:
+    """Return the preset for Gymnasium environments, sized for a minute on classic control."""
+    return RunConfig(
+        task="Pendulum-v1",
+        evaluations=6400,
+        batch=128,
+        cells="16,16",
+        iso_sigma=0.05,
+        cma_sigma=0.2,
+    )
+
+
 RUN_PRESETS: Mapping[str, Callable[[], RunConfig]] = {
     "arm": make_arm_preset,
     "sphere": make_sphere_preset,
     "rastrigin": make_rastrigin_preset,
     "quadruped": make_quadruped_preset,
     "gait": make_gait_preset,
+    "gymnasium": make_gymnasium_preset,
     "tiny": make_tiny_preset,
 }
 
 
 def select_default_preset(options: Mapping[str, Any]) -> str:
     """Choose the preset that matches `--task` and `--descriptor` when `--preset` is omitted."""
-    if options.get("task") in ("sphere", "rastrigin"):
-        return str(options["task"])
-    if options.get("task") != "quadruped":
-        return "arm"
-    return "gait" if options.get("descriptor") == "gait" else "quadruped"
+    task = str(options.get("task", "arm"))
+    if task == "quadruped":
+        return "gait" if options.get("descriptor") == "gait" else "quadruped"
+    if task in ("sphere", "rastrigin"):
+        return task
+    return "gymnasium" if is_gym_task(task) else "arm"
