@@ -4,15 +4,25 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 from mlscale.commands.base import Command, Invocation
+from mlscale.commands.state_files import CHECKPOINT_FILES, in_directory
 from mlscale.core.gates.declarations import MetricSet, read_conditions
+from mlscale.core.run_files import RunPolicy
 from mlscale.core.trust import is_untrusted_reference
 from mlscale.rl.qd.run_config import RUN_PRESETS, RunConfig, select_default_preset
-from mlscale.rl.qd.study.config import STUDY_PRESETS, StudyConfig
+from mlscale.rl.qd.study.config import (
+    STUDY_PRESETS,
+    StudyConfig,
+    get_task_defaults,
+    select_default_study_preset,
+)
+
+ConfigT = TypeVar("ConfigT", RunConfig, StudyConfig)
 
 
-def _trust_named_task(invocation: Invocation[RunConfig]) -> Invocation[RunConfig]:
+def _trust_named_task(invocation: Invocation[ConfigT]) -> Invocation[ConfigT]:
     """Trust a custom task that the user named. Resuming the run requires `--trust` again."""
     config = invocation.config
     if ":" in config.task and not is_untrusted_reference(config.task, Path("config.json")):
@@ -30,7 +40,10 @@ RUN_METRICS = MetricSet(
 STUDY_METRICS = MetricSet(
     higher=("batch_{size}/qd_score",),
     placeholders=lambda config: {"size": config["batches"]},
-    conditions=read_conditions("protocol", "task", "cells"),
+    conditions={
+        **read_conditions("protocol", "task", "cells", "offset", "descriptors"),
+        **read_conditions("config", "genes", "gene_bounds"),
+    },
 )
 
 QD_RUN_COMMAND = Command(
@@ -49,13 +62,17 @@ QD_RUN_COMMAND = Command(
 QD_STUDY_COMMAND = Command(
     name="qd.study",
     summary="Measure the effect of the batch size on the final archive.",
-    examples=("mlscale qd study --seeds 5",),
+    examples=("mlscale qd study --seeds 5", "mlscale qd study --task quadruped"),
     config_type=StudyConfig,
     run="mlscale.rl.qd.study.run:run",
-    summarize="mlscale.rl.qd.terminal:summarize_study",
+    summarize="mlscale.rl.qd.study.terminal:summarize_study",
     metrics=STUDY_METRICS,
     presets=STUDY_PRESETS,
-    label=lambda config: "batches",
+    default_preset=select_default_study_preset,
+    defaults=get_task_defaults,
+    label=lambda config: "batches" if config.task == "arm" else f"{config.task}-batches",
+    rewrite=_trust_named_task,
+    policy=RunPolicy(state=in_directory("unfinished/**", CHECKPOINT_FILES)),
 )
 
 GROUP_COMMANDS = (QD_RUN_COMMAND, QD_STUDY_COMMAND)

@@ -9,7 +9,7 @@ from rich.console import Console
 
 from mlscale.cli.main import run_command
 from mlscale.cli.summary import print_summary
-from mlscale.rl.qd.terminal import summarize_study
+from mlscale.rl.qd.study.terminal import summarize_study
 
 SOURCE = "def solve(genomes): return -genomes.std(axis=1), genomes[:, :2]\n"
 FLAGS = ["--evaluations", "600", "--batch-size", "200", "--cells", "5,5", "--genes", "3", "--json"]

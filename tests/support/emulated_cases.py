@@ -20,6 +20,21 @@ ATARI_EVAL = "atari eval --episodes 1 --max-frames 200 --lanes 1 --workers 1 --n
 RL_CASES = (
     Case("qd-map-elites", f"{QD} --cells 8,8 --start point", dtype=None),
     Case("qd-cma-me", f"{QD} --search cma-me --cells 8,8", moves=True, has_generator=True),
+    *(
+        Case(
+            f"qd-{search}",
+            f"{QD} --search {search} --cells 8,8",
+            moves=True,
+            has_generator=True,
+            dtype=dtype,
+        )
+        for search, dtype in (("cma-mae", "float32"), ("sep-cma-mae", None))
+    ),
+    Case(
+        "qd-custom-torch",
+        f"{QD} --search cma-mae --task torch_sphere:evaluate --gene-bounds 0,1,-1,1,0,2"
+        " --cells 8,8 --trust",
+    ),
     Case(
         "qd-custom",
         f"{QD} --search random --task sphere:evaluate --genes 4 --cells cvt:16"
@@ -29,10 +44,14 @@ RL_CASES = (
     ),
     Case(
         "qd-quadruped",
-        "qd run --task quadruped --evaluations 2 --batch 1",
-        interrupt=None,
-        devices=("mps",),
+        "qd run --task quadruped --evaluations 7 --batch 2",
         dtype=None,
+    ),
+    Case(
+        "qd-study-quadruped",
+        "qd study --task quadruped --batches 2,4 --seeds 1 --evaluations 4 --workers 1",
+        has_checkpoint=False,
+        devices=("cuda",),
     ),
     Case(
         "qd-study",
@@ -253,6 +272,12 @@ STUDY_CASES = (
     ),
 )
 
+TORCH_SPHERE_TASK = """
+import torch
+
+def evaluate(genomes):
+    return 9 - torch.square(genomes - 0.5).sum(dim=1), genomes[:, :2].abs()
+"""
 SPHERE_TASK = """\
 import torch
 
@@ -297,6 +322,7 @@ def write_inputs(folder: Path) -> None:
     (folder / "texts" / "all.txt").write_text(text)
     (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
     (folder / "sphere.py").write_text(SPHERE_TASK)
+    (folder / "torch_sphere.py").write_text(TORCH_SPHERE_TASK)
     for name, settings in CONFIGS.items():
         (folder / f"{name}.json").write_text(json.dumps(settings))
 

@@ -30,6 +30,7 @@ from mlscale.core import checkpoints
 
 LOADED_MARKER_VARIABLE = "EMULATED_LOADED_MARKER"
 INTERRUPT_PID_VARIABLE = "EMULATED_INTERRUPT_PID"
+PHYSICS_VARIABLE = "EMULATED_PHYSICS"
 WORKER_KILL_TIMEOUT_S = 60
 JOB_MODULES = {
     "atari": ("ale_py", "mlscale.rl.atari.play.jobs", "mlscale.rl.dqn.atari.study.job"),
@@ -60,6 +61,8 @@ def load_checkpoint_and_mark(*args, **kwargs):
 checkpoints.save_checkpoint = save_checkpoint_and_interrupt
 checkpoints.load_checkpoint = load_checkpoint_and_mark
 vars(blank_figures.figures).update(blank_figures.REPLACEMENTS)
+if os.environ.get(PHYSICS_VARIABLE):  # in a worker process
+    importlib.import_module("emulated_physics").install()
 
 
 def treat_blocks_as_checkpoints() -> None:
@@ -140,7 +143,8 @@ def main(exchange: Path) -> None:
     groups = {step.arguments[0] for step in steps.values()}
     if "quant" in groups:
         treat_blocks_as_checkpoints()
-    if "walk" in groups:
+    if groups & {"qd", "walk"}:
+        os.environ[PHYSICS_VARIABLE] = "1"
         importlib.import_module("emulated_physics").install()
     modules = [module for group in sorted(groups) for module in JOB_MODULES.get(group, ())]
     prepare_fork_server(["torch", "emulated_driver", *modules], num_threads=1)

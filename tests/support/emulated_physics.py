@@ -5,14 +5,28 @@ It simulates with MuJoCo on the CPU, but takes and returns device tensors as `Wa
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import importlib.machinery
 import sys
 import types
 
+import strict_device
+
 from mlscale.rl.robots import backends
 from mlscale.rl.robots.physics import CpuPhysics, RobotStates
 from mlscale.rl.walk import rollouts, train
+
+
+@contextlib.contextmanager
+def uncounted_transfers():
+    """Omit the stand-in's transfers from the usage, because MuJoCo Warp has none."""
+    counters = (strict_device.usage.syncs, strict_device.usage.blocking_copies)
+    saved = [counter.copy() for counter in counters]
+    yield
+    for counter, counts in zip(counters, saved, strict=True):
+        counter.clear()
+        counter.update(counts)
 
 
 class DevicePhysics:
@@ -23,6 +37,7 @@ class DevicePhysics:
         return getattr(self._physics, name)
 
     @property
+    @uncounted_transfers()
     def states(self) -> RobotStates:
         return RobotStates(*(tensor.to(self._device) for tensor in self._physics.states))
 
@@ -33,6 +48,7 @@ class DevicePhysics:
     def read_sensors(self):
         return self._physics.read_sensors().to(self._device)
 
+    @uncounted_transfers()
     def step(self, targets_N12):
         assert targets_N12.is_cuda
         return self._physics.step(targets_N12.cpu()).to(self._device)

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from dataclasses import dataclass, fields
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import SeededConfig, opt
+from mlscale.core.config import SeededConfig, opt, to_dict
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
 from mlscale.core.trackers.options import TrackerNames, log_to_option
-from mlscale.rl.qd.run_config import RunConfig, check_batch_size
+from mlscale.rl.qd.run_config import RUN_PRESETS, RunConfig, check_batch_size, select_default_preset
+from mlscale.rl.qd.search_config import SearchSettings
 from mlscale.rl.qd.tasks.config import TaskSettings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+CHEAP_TASKS = ("arm", "sphere", "rastrigin")
+"""Tasks that take microseconds per solution. Only these are evaluated during the warm-up."""
+JOB_FIELDS = ("device", "engine", "silence_limit_s", "report", "log_to")
+"""Settings of the study as a whole, which its searches do not inherit."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StudyConfig(JobSettings, TaskSettings, SeededConfig):
-    """Configuration of the MAP-Elites batch size sweep on the planar arm (`mlscale qd study`)."""
+class StudyConfig(JobSettings, SearchSettings, TaskSettings, SeededConfig):
+    """Configuration of the batch size sweep (`mlscale qd study`)."""
 
     batches: tuple[int, ...] = opt(
         (64, 256, 1024, 4096, 16_384, 65_536, 131_072),
@@ -34,34 +41,46 @@ class StudyConfig(JobSettings, TaskSettings, SeededConfig):
         metavar="N,N",
         help="Archive size: comma-separated cell counts, one per descriptor, or cvt:N.",
     )
-    start: Literal["uniform", "point"] = opt(
-        "uniform",
-        help="Initial population: uniform over the genome space, or clustered around one point.",
-    )
     report: bool = opt(
         True, help="Write the HTML report (report.html).", may_change=True, flag=False
+    )
+    checkpoint_every_s: float = opt(
+        30.0, help="Seconds between checkpoints of a search.", gt=0, may_change=True, flag=False
     )
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
-        """Validate the batch sizes."""
+        """Validate the batch sizes, the algorithm and the task."""
         SeededConfig.__post_init__(self)
         if len(set(self.batches)) < max(2, len(self.batches)):
             raise UserError("--batch-sizes requires at least two sizes, without duplicates")
         check_batch_size("--batch-sizes", max(self.batches), self.evaluations)
+        self.check_search_settings(min(self.batches))
+        self.check_task_settings()
 
     def make_run_config(self, batch: int, seed: int) -> RunConfig:
         """Return the config of the sweep's run with the given batch size and seed."""
-        return RunConfig(
-            batch=batch,
-            evaluations=self.evaluations,
-            cells=self.cells,
-            start=self.start,
-            seed=seed,
-            report=False,
-        )
+        settings = get_shared_settings(self) | {"batch": batch, "seed": seed, "report": False}
+        # A task receives whole batches, since the study measures the effect of their size.
+        return RunConfig(**settings, eval_chunk_size=0)
 
     search_of = make_run_config  # alias for backward compatibility
+
+
+def get_shared_settings(config: RunConfig | StudyConfig) -> dict[str, Any]:
+    """Return the values of the settings that a study has in common with its searches."""
+    names = {field.name for field in fields(RunConfig)} & {
+        field.name for field in fields(StudyConfig)
+    }
+    return {name: getattr(config, name) for name in sorted(names) if name not in JOB_FIELDS}
+
+
+def uses_cpu_time(task: str, device: str) -> bool:
+    """Return whether a search is timed in CPU time, which is robust to machine load.
+
+    CPU time would omit GPU work, and the time that third-party code spends in other processes.
+    """
+    return device == "cpu" and task in (*CHEAP_TASKS, "quadruped")
 
 
 def make_paper_study_preset() -> StudyConfig:
@@ -74,7 +93,50 @@ def make_tiny_study_preset() -> StudyConfig:
     return StudyConfig(batches=(256, 1024, 4096), seeds=3, evaluations=65_536, cells="32,32")
 
 
-STUDY_PRESETS: Mapping[str, Callable[[], StudyConfig]] = {
-    "paper": make_paper_study_preset,
-    "tiny": make_tiny_study_preset,
+def make_small_study_preset() -> StudyConfig:
+    """Return the sweep for custom tasks, whose cost is unknown."""
+    return StudyConfig(batches=(64, 256, 1024, 4096), seeds=5, evaluations=65_536)
+
+
+def make_task_study_preset(name: str) -> StudyConfig:
+    """Return a sweep with the task, archive and mutation strengths of a `qd run` preset."""
+    batches, evaluations = TASK_BUDGETS[name]
+    settings = get_shared_settings(RUN_PRESETS[name]())
+    return StudyConfig(**settings | {"batches": batches, "evaluations": evaluations, "seeds": 5})
+
+
+TASK_BUDGETS = {
+    "sphere": ((540, 2700, 13_500, 54_000, 135_000), 5_400_000),
+    "rastrigin": ((540, 2700, 13_500, 54_000, 135_000), 5_400_000),
+    "quadruped": ((64, 256, 1024, 4096), 20_480),
+    "gait": ((64, 256, 1024, 4096), 20_480),
 }
+"""Batch sizes and evaluations per search, by `qd run` preset."""
+STUDY_PRESETS: Mapping[str, Callable[[], StudyConfig]] = {
+    "arm": StudyConfig,
+    "paper": make_paper_study_preset,
+    "small": make_small_study_preset,
+    "tiny": make_tiny_study_preset,
+    **{name: partial(make_task_study_preset, name) for name in TASK_BUDGETS},
+}
+
+
+def select_default_study_preset(options: Mapping[str, Any]) -> str:
+    """Choose the preset that matches `--task` when `--preset` is omitted."""
+    if options.get("task", "arm") == "arm":
+        return "arm"
+    name = select_default_preset(options)
+    return name if name in TASK_BUDGETS else "small"
+
+
+def get_task_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the archive and variation settings that `qd run` would use for an explicit `--task`.
+
+    They let a preset's budget apply to any task, as in `--preset paper --task quadruped`.
+    """
+    if "task" not in options:
+        return {}
+    preset = RUN_PRESETS[select_default_preset(options)]()
+    values, defaults = to_dict(preset), to_dict(RunConfig())
+    names = get_shared_settings(preset).keys() - {"evaluations"}
+    return {name: values[name] for name in names if values[name] != defaults[name]}

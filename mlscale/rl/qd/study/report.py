@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.study.results import BatchSizeRow
 
 X_AXIS_LABELS = {"step": "evaluations", "generation": "generations", "seconds": "time (s)"}
+SCORE_DIGITS = 4
+"""Significant digits of the largest QD-score in the table."""
+MAX_DECIMALS = 9
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -47,9 +51,8 @@ def write_report(run: Run, result: Result) -> None:
         ),
         Section("Protocol", (KeyValueList.from_values(result.protocol),)),
     )
-    write_html_report(
-        run, build_report(run, result, title="MAP-Elites batch size study", sections=sections)
-    )
+    title = f"Batch size study: {result.protocol['search']} on {result.protocol['task']}"
+    write_html_report(run, build_report(run, result, title=title, sections=sections))
 
 
 def average_curves(
@@ -98,16 +101,18 @@ def plot_qd_score_curves(
 
 def build_batch_sizes_table(rows: Sequence[BatchSizeRow]) -> SortableTable:
     """Build the table of QD-score, coverage and time, with one row per batch size."""
+    largest = max(abs(row["qd_score"]["mean"]) for row in rows)
+    decimals = min(max(SCORE_DIGITS - 1 - math.floor(math.log10(largest or 1)), 0), MAX_DECIMALS)
     return SortableTable(
         caption=(
             "Means over seeds. The confidence interval is for the QD-score difference from the "
-            "baseline batch size, in percent of the baseline."
+            "baseline batch size, in percent of the baseline's magnitude."
         ),
         columns=(
             Column("batch size", "number", 0, short="batch"),
             Column("generations", "number", 0),
             Column("seeds", "number", 0),
-            Column("QD-score", "number", 0, short="QD-score"),
+            Column("QD-score", "number", decimals, short="QD-score"),
             Column("coverage (%)", "percent", 1, short="coverage %"),
             Column("difference, 95% CI low (%)", "percent", 2, short="diff. % low"),
             Column("difference, 95% CI high (%)", "percent", 2, short="high"),

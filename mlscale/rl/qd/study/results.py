@@ -6,14 +6,15 @@ Shape suffixes: N batch sizes.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypedDict
 
 import numpy as np
 
 from mlscale.core.comparison import index_by_seed, summarize_values
-from mlscale.core.report.numbers import format_count, format_fixed
+from mlscale.core.report.numbers import format_count, format_fixed, format_magnitude
 from mlscale.core.results import Result
 from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
+from mlscale.rl.qd.study.config import uses_cpu_time
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -23,12 +24,13 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.qd.study.config import StudyConfig
+    from mlscale.rl.qd.tasks.base import QdTask
 
 BASELINE_BATCH_SIZE = 256
 EQUIVALENCE_MARGIN = 0.01
 """Relative QD-score difference below which two archives count as equivalent."""
 MIN_USEFUL_GENERATIONS = 20
-"""Below this many generations, a QD-score difference is attributed to too few generations."""
+"""Below this many generations, a lower QD-score is attributed to too few generations."""
 NEGLIGIBLE_OVERHEAD_FRACTION = 0.1
 """Fraction of a generation's time below which the fixed overhead is negligible."""
 
@@ -57,7 +59,8 @@ FINDING_KEYS = {
 class BatchSizeRow(TypedDict):
     """A row of the `batches` table.
 
-    `difference` is the 95% CI of the QD-score difference, as a fraction of the baseline's score.
+    `absolute_difference` is the 95% CI of the QD-score minus the baseline's. `difference` is that
+    CI as a fraction of the magnitude of the baseline's score, or None if the score is near zero.
     """
 
     batch: int
@@ -66,6 +69,7 @@ class BatchSizeRow(TypedDict):
     qd_score: SeedSummary
     coverage: SeedSummary
     difference: list[float] | None
+    absolute_difference: NotRequired[list[float] | None]
     verdict: EquivalenceVerdict
     seconds: float
 
@@ -94,7 +98,14 @@ def make_sweep(config: StudyConfig) -> SeedSweep:
     )
 
 
-def compare_batch_sizes(config: StudyConfig, run: Run, *, status: RunStatus) -> Result:
+def compare_batch_sizes(
+    config: StudyConfig,
+    run: Run,
+    task: QdTask,
+    task_protocol: Mapping[str, Any],
+    *,
+    status: RunStatus,
+) -> Result:
     """Compare the batch sizes over the completed searches in `run.records`."""
     baseline = BASELINE_BATCH_SIZE if BASELINE_BATCH_SIZE in config.batches else min(config.batches)
     sweep = make_sweep(config)
@@ -110,6 +121,12 @@ def compare_batch_sizes(config: StudyConfig, run: Run, *, status: RunStatus) -> 
     rows = [_build_row(batch, runs[batch], runs[baseline]) for batch in batches]
     costs = fit_cost_model(batches, [row["seconds"] / config.evaluations for row in rows])
     cost_table = {**costs._asdict(), "enough": costs.min_efficient_batch_size} if costs else None
+    findings = describe_findings(rows, baseline, costs)
+    if any(record.get("num_below_offset") for record in final_records):
+        findings["offset"] = (
+            f"Some elites have a fitness below the offset of {task.offset:g}, so filling more "
+            "cells can lower the QD-score. Set a lower --offset to reward coverage."
+        )
     return Result(
         study=run.study,
         metrics={
@@ -117,20 +134,26 @@ def compare_batch_sizes(config: StudyConfig, run: Run, *, status: RunStatus) -> 
             for row in rows
         },
         protocol={
-            "task": "arm",
-            "search": "map-elites",
+            "task": task.name,
+            "search": config.search,
             "evaluations": config.evaluations,
             "cells": config.cells,
             "start": config.start,
+            "fitness": task.fitness,
+            "offset": task.offset,
+            "descriptors": [
+                f"{axis.name}, {axis.low:g} to {axis.high:g}" for axis in task.descriptors
+            ],
+            **task_protocol,
             "seeds": config.seeds,
             "compared_with": f"batch {baseline:,}",
             "same": "the 95% CI of the mean difference over seeds lies within 1%",
-            "seconds": "CPU time" if run.device == "cpu" else "wall time",
+            "seconds": "CPU time" if uses_cpu_time(config.task, run.device) else "wall time",
         },
         tables={
             "batches": rows,
             "costs": cost_table,
-            "verdict": describe_findings(rows, baseline, costs),
+            "verdict": findings,
         },
         status=status,
     )
@@ -144,14 +167,15 @@ def _build_row(batch: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) ->
     """Summarize the searches of one batch size and compare their QD-score with the baseline's."""
     final_records = [records[-1] for records in runs.values()]
     qd_score = _summarize_qd_scores(runs)
-    relative_ci = None
+    absolute_ci = relative_ci = None
     if baseline_runs and runs is not baseline_runs:
         baseline = SeedValues(list(baseline_runs), _summarize_qd_scores(baseline_runs))
         paired, _ = compare_paired(SeedValues(list(runs), qd_score), baseline)
         if paired and paired["ci95"]:
-            baseline_scores = index_by_seed(*baseline)
-            baseline_mean = float(np.mean([baseline_scores[seed] for seed in paired["seeds"]]))
-            relative_ci = [bound / baseline_mean for bound in paired["ci95"]]
+            scores, absolute_ci = index_by_seed(*baseline), list(paired["ci95"])
+            relative_ci = normalize_interval(
+                absolute_ci, [scores[seed] for seed in paired["seeds"]]
+            )
     return {
         "batch": batch,
         "generations": final_records[0]["generation"],
@@ -159,23 +183,41 @@ def _build_row(batch: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) ->
         "qd_score": qd_score,
         "coverage": summarize_values(record["coverage"] for record in final_records),
         "difference": relative_ci,
+        "absolute_difference": absolute_ci,
         "verdict": EquivalenceVerdict.BASELINE
         if runs is baseline_runs
-        else assess_equivalence(relative_ci),
+        else assess_equivalence(relative_ci, absolute_ci),
         "seconds": float(np.median([record["seconds"] for record in final_records])),
     }
 
 
-def assess_equivalence(relative_ci: Sequence[float] | None) -> EquivalenceVerdict:
-    """Classify the confidence interval of a relative QD-score difference.
+def normalize_interval(
+    absolute_ci: Sequence[float], baseline_scores: Sequence[float]
+) -> list[float] | None:
+    """Divide a CI by the magnitude of the mean baseline score, which keeps its sign and order.
 
-    An interval inside the margin shows equivalence, which a test for a difference cannot. Any
-    other interval that excludes zero shows a difference.
+    Returns None if the mean is near zero, i.e. no larger than the scores' standard deviation.
     """
-    if relative_ci is None:
+    magnitude = abs(float(np.mean(baseline_scores)))
+    if magnitude <= np.std(baseline_scores, ddof=1):
+        return None
+    return [bound / magnitude for bound in absolute_ci]
+
+
+def assess_equivalence(
+    relative_ci: Sequence[float] | None, absolute_ci: Sequence[float] | None = None
+) -> EquivalenceVerdict:
+    """Classify the confidence interval of a QD-score difference.
+
+    A relative interval inside the margin shows equivalence, which a test for a difference cannot.
+    Any other interval that excludes zero shows a difference. An absolute interval has no margin,
+    so it can only show a difference.
+    """
+    interval = relative_ci or absolute_ci
+    if interval is None:
         return EquivalenceVerdict.INCONCLUSIVE
-    low, high = relative_ci
-    if low > -EQUIVALENCE_MARGIN and high < EQUIVALENCE_MARGIN:
+    low, high = interval
+    if relative_ci and max(-low, high) < EQUIVALENCE_MARGIN:
         return EquivalenceVerdict.EQUIVALENT
     return EquivalenceVerdict.DIFFERENT if low > 0 or high < 0 else EquivalenceVerdict.INCONCLUSIVE
 
@@ -205,16 +247,26 @@ def describe_findings(
         if batches:
             findings[key] = f"Batch size {', '.join(batches)} compared with {baseline:,}."
     for row in rows:
-        if row["verdict"] != EquivalenceVerdict.DIFFERENT or row["difference"] is None:
+        interval = row["difference"] or row.get("absolute_difference")
+        if row["verdict"] != EquivalenceVerdict.DIFFERENT or interval is None:
             continue
-        low, high = (format_fixed(100 * bound, 1) for bound in row["difference"])
-        text = f"The QD-score differs by {low}% to {high}% from that of batch size {baseline:,}"
-        if row["generations"] < MIN_USEFUL_GENERATIONS:
+        low, high = (
+            f"{format_fixed(100 * bound, 1)}%" if row["difference"] else format_magnitude(bound)
+            for bound in interval
+        )
+        text = f"The QD-score differs by {low} to {high} from that of batch size {baseline:,}"
+        is_lower = row["batch"] > baseline and interval[1] < 0
+        if is_lower and row["generations"] < MIN_USEFUL_GENERATIONS:
             text += (
                 f": the budget allows only {format_count(row['generations'], 'generation')}, and "
                 "solutions improve only between generations"
             )
         findings[f"batches of {row['batch']:,}"] = f"{text}."
+    if any(row.get("absolute_difference") and not row["difference"] for row in rows):
+        findings["baseline"] = (
+            f"The QD-score of batch size {baseline:,} is too close to zero for differences in "
+            "percent."
+        )
     if costs and costs.min_efficient_batch_size:
         rounded = float(f"{costs.min_efficient_batch_size:.2g}")
         findings["fixed costs"] = (

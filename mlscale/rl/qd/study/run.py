@@ -1,98 +1,115 @@
-"""`mlscale qd study`: runs MAP-Elites with several batch sizes and the same evaluation budget.
-
-Each search is a job that is deterministic given its seed. An interrupted job restarts from scratch,
-reproduces the same archive and logs the missing records.
-"""
+"""`mlscale qd study`: runs a search with several batch sizes and the same evaluation budget."""
 
 from __future__ import annotations
 
-import time
+import contextlib
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import from_dict, to_dict
+from mlscale.core.config import to_dict
 from mlscale.core.devices import list_job_devices
 from mlscale.core.engine.factory import make_job_engine
-from mlscale.core.engine.jobs import Progress, Record
+from mlscale.core.engine.jobs import JobWorkspace
 from mlscale.core.size_checks import fit_sweep, override
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.qd.memory import estimate_search
 from mlscale.rl.qd.run import make_search_loop
-from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.study.report import write_report
 from mlscale.rl.qd.study.results import compare_batch_sizes, make_sweep
+from mlscale.rl.qd.tasks.devices import resolve_task_device
+from mlscale.rl.qd.tasks.quadruped import QuadrupedTask, check_same_physics, get_physics_name
 from mlscale.rl.qd.tasks.registry import make_task
+from mlscale.rl.qd.tasks.user_task import UserTask
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from pathlib import Path
 
     from mlscale.core.allocations import Allocation
+    from mlscale.core.engine.jobs import Job, JobEngine
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.rl.qd.study.config import StudyConfig
+    from mlscale.rl.qd.tasks.base import QdTask
 
-JOB_FUNCTION_PATH = "mlscale.rl.qd.study.run:search_job"
-NUM_CURVE_POINTS = 32
-WARMUP_GENERATIONS = 3
-"""Untimed generations, because the first calls load code and allocate memory."""
+JOB_FUNCTION_PATH = "mlscale.rl.qd.study.job:search_job"
+UNFINISHED_DIR = "unfinished"
+"""Holds a directory of checkpoints for each search that has not finished."""
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Run the unfinished MAP-Elites searches and compare QD-scores across batch sizes.
+    """Run the unfinished searches and compare QD-scores across batch sizes.
 
     Raises:
-        UserError: A batch or the archive does not fit in memory.
+        UserError: The task is invalid, a batch or the archive does not fit in memory, or earlier
+            searches used another physics backend.
         WorkFailed: A search failed; `partial` holds the results of the others.
     """
-    engine = make_job_engine(config, ("torch",))
+    # Check the settings here, so that they do not fail in every job.
+    engine = _make_engine(config)
     largest = config.make_run_config(max(config.batches), config.seed)
     task, device = make_task(largest), engine.device or "cpu"
+    if not engine.is_remote:
+        task.set_device(device)
 
     def estimate(study: StudyConfig) -> list[Allocation]:
-        search = override(largest, batch=max(study.batches), cells=study.cells)
+        search = override(largest, batch=max(study.batches), cells=study.cells, genes=study.genes)
         return estimate_search(search, task, device)
 
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(config.batches))
-    if not engine.is_remote:  # fail here rather than in every job
-        make_search_loop(largest, list_job_devices(engine.device or "cpu")[0])
+    if not engine.is_remote:
+        make_search_loop(largest, list_job_devices(device)[0]).close()
+    for note in task.notes if isinstance(task, UserTask) else ():
+        run.note(note)
+    task_protocol = _get_task_protocol(task, device, run)
 
+    # Run one search per batch size and seed.
     def make_payload(batch: int, seed: int) -> dict[str, Any]:
-        return {"settings": to_dict(config.make_run_config(batch, seed))}
+        settings = to_dict(config.make_run_config(batch, seed))
+        return {"settings": settings, "folder": None}
 
     sweep = make_sweep(config)
-    grid = sweep.make_grid(JOB_FUNCTION_PATH, sweep.make_jobs(make_payload))
+    jobs = sweep.make_jobs(make_payload)
+    if run.path is not None:
+        jobs = [_add_checkpoint_dir(job, run.path.absolute()) for job in jobs]
+    grid = sweep.make_grid(JOB_FUNCTION_PATH, jobs)
     outcome = run_sweep(run, grid, engine, unit="evaluations", job_size=config.evaluations)
-    result = compare_batch_sizes(config, run, status=outcome.status)
+    if run.path is not None:
+        with contextlib.suppress(OSError):  # absent, or a failed search left its checkpoints
+            (run.path / UNFINISHED_DIR).rmdir()
+
+    result = compare_batch_sizes(config, run, task, task_protocol, status=outcome.status)
     if config.report and run.path is not None and result.tables["batches"]:
         write_report(run, result)
     return outcome.raise_on_failure(result)
 
 
-def search_job(
-    payload: Mapping[str, Any], finished: Sequence[Record]
-) -> Iterator[Record | Progress | None]:
-    """Run one search and yield the archive metrics that are not yet logged; see `Work`."""
-    config = from_dict(RunConfig, payload["settings"], where="job settings")
-    device = payload["device"]
-    warmup_search = make_search_loop(config, device)
-    for _ in range(min(WARMUP_GENERATIONS, config.evaluations // config.batch)):
-        warmup_search.advance()
-    del warmup_search
-    evolution = make_search_loop(config, device)
-    # CPU time is robust to machine load, but does not include GPU work.
-    clock = time.process_time if device == "cpu" else time.perf_counter
-    seconds, num_points, num_recorded = 0.0, 0, 0
-    while evolution.step < config.evaluations:
-        start = clock()
-        evolution.advance()
-        seconds += clock() - start
-        if evolution.step * NUM_CURVE_POINTS < (num_points + 1) * config.evaluations:
-            continue
-        num_points = evolution.step * NUM_CURVE_POINTS // config.evaluations
-        record: Record = {"batch": config.batch, "seed": config.seed, **evolution.get_metrics()}
-        record["seconds"] = round(seconds, 6)
-        if evolution.step == config.evaluations:
-            record["outcome"] = "finished"
-        if num_recorded >= len(finished):
-            yield record
-        num_recorded += 1
-        yield Progress({"evaluations": evolution.step})
+def _make_engine(config: StudyConfig) -> JobEngine:
+    """Create the engine, on the CPU if the task cannot use the GPU that "auto" selects."""
+    engine = make_job_engine(config, ("torch",))
+    if engine.is_remote or resolve_task_device(config.task, config.device) == engine.device:
+        return engine
+    return make_job_engine(replace(config, device="cpu"), ("torch",))
+
+
+def _get_task_protocol(task: QdTask, device: str, run: Run) -> dict[str, Any]:
+    """Return the task's protocol on the jobs' device, which may be on another machine.
+
+    Raises:
+        UserError: The run's earlier searches used another physics backend.
+    """
+    protocol = dict(task.protocol)
+    if isinstance(task, QuadrupedTask):
+        protocol["physics"] = get_physics_name(device)
+        for record in run.records:
+            check_same_physics(record, protocol["physics"])
+    return protocol
+
+
+def _add_checkpoint_dir(job: Job, run_dir: Path) -> Job:
+    settings = job.payload["settings"]
+    name = f"{UNFINISHED_DIR}/batch-{settings['batch']}-s{settings['seed']}"
+    return replace(
+        job,
+        payload={**job.payload, "folder": str(run_dir / name)},
+        workspace=JobWorkspace(run_dir=run_dir, output=name),
+    )

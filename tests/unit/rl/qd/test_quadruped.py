@@ -1,21 +1,31 @@
 """Tests of the quadruped task: batched controllers, fitness and descriptors."""
 
+import base64
 import math
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 
+from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import open_run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.config import RunConfig
+from mlscale.rl.qd.tasks import quadruped
+from mlscale.rl.qd.tasks.devices import resolve_task_device
 from mlscale.rl.qd.tasks.quadruped import (
     CONTROLLER_LAYER_SHAPES,
     QuadrupedTask,
     compute_actions,
     unpack_controller_layers,
 )
+from mlscale.rl.robots import backends, warp_physics
 from mlscale.rl.robots.physics import RobotStates
+from mlscale.rl.robots.robot import load_default_robot
+from mlscale.rl.robots.warp_physics import WarpPhysics
 
 
 def test_batched_controllers_match_per_genome_loop() -> None:
@@ -68,14 +78,103 @@ def test_quadruped_fitness_is_zero_when_tipped_over(monkeypatch: pytest.MonkeyPa
     assert ends.tolist() == [[0.5, 0.0], [0.0, 0.0]]
 
 
-def test_quadruped_evaluation_is_independent_of_batch() -> None:
-    task = QuadrupedTask()
+def assert_independent_of_batch(task: QuadrupedTask) -> None:
     genomes = task.sample(6, torch.Generator().manual_seed(1))
-    together, alone = task.evaluate(genomes), task.evaluate(genomes[2:3])
-    again = task.evaluate(genomes)
-    assert torch.equal(together.descriptors_BK, again.descriptors_BK)
-    assert torch.allclose(together.descriptors_BK[2], alone.descriptors_BK[0], atol=1e-3)
+    genomes[3:] *= 3  # these robots fall
+    together = task.evaluate(genomes)
     assert len({tuple(position) for position in together.descriptors_BK.tolist()}) == 6
+    task.evaluate(torch.full_like(genomes, math.nan))
+    for rows in ([5, 4, 3, 2, 1, 0], [4], [3, 0]):
+        for actual, expected in zip(task.evaluate(genomes[rows]), together, strict=True):
+            assert torch.equal(actual, expected[rows])
+
+
+def test_quadruped_evaluation_is_independent_of_batch() -> None:
+    assert_independent_of_batch(QuadrupedTask())
+
+
+@pytest.fixture
+def warp_simulations(monkeypatch: pytest.MonkeyPatch) -> list[WarpPhysics]:
+    """Make the task treat the CPU as a GPU, and return the simulations that it creates."""
+    pytest.importorskip("mujoco_warp")
+    simulations, prepare = [], QuadrupedTask._prepare_physics
+
+    def make_physics(robot, num, device, threads, **options):
+        simulations.append(WarpPhysics(robot, num, "cpu", **options))
+        return simulations[-1]
+
+    monkeypatch.setattr(quadruped, "make_physics", make_physics)
+    monkeypatch.setattr(
+        QuadrupedTask, "_prepare_physics", lambda task, num, _: prepare(task, num, "cuda")
+    )
+    return simulations
+
+
+@pytest.mark.slow
+def test_quadruped_on_warp_reuses_one_simulation_for_smaller_batches(warp_simulations) -> None:
+    assert_independent_of_batch(QuadrupedTask())
+    assert len(warp_simulations) == 1
+
+
+@pytest.mark.slow
+def test_quadruped_on_warp_matches_mujoco(request: pytest.FixtureRequest) -> None:
+    genomes = QuadrupedTask().sample(16, torch.Generator().manual_seed(0))
+    expected = QuadrupedTask().evaluate(genomes)
+    request.getfixturevalue("warp_simulations")
+    fitness, ends = QuadrupedTask().evaluate(genomes)
+    # Contacts amplify rounding errors, so a few robots end up much further apart than the median.
+    for errors in ((fitness - expected.fitness_B).abs(), (ends - expected.descriptors_BK).abs()):
+        assert errors.median() < 1e-4
+        assert errors.max() < 0.05
+
+
+@pytest.mark.slow
+def test_quadruped_on_warp_fails_if_contacts_are_dropped(warp_simulations, monkeypatch) -> None:
+    rows = warp_physics.compute_contact_capacity(load_default_robot().model)[1]
+    monkeypatch.setattr(warp_physics, "compute_contact_capacity", lambda _: (2, rows))
+    with pytest.raises(WorkFailed, match="dropped contacts"):
+        QuadrupedTask().evaluate(torch.zeros(2, QuadrupedTask.num_genes))
+
+
+def test_quadruped_selects_physics_by_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(backends, "_is_warp_installed", lambda: False)
+    assert resolve_task_device("quadruped", "auto") == "cpu"
+    assert resolve_task_device("arm", "auto") == "cuda"
+    task = QuadrupedTask()
+    for select in (task.set_device, partial(resolve_task_device, "quadruped")):
+        with pytest.raises(UserError, match="'gpu' extra"):
+            select("cuda")
+    task.check_resume({})  # checkpoints that name no backend were simulated with MuJoCo
+    with pytest.raises(UserError, match="simulated with MuJoCo Warp"):
+        task.check_resume({"physics": "MuJoCo Warp"})
+
+    monkeypatch.setattr(backends, "_is_warp_installed", lambda: True)
+    task.set_device(resolve_task_device("quadruped", "auto"))
+    assert task.protocol == {"physics": "MuJoCo Warp"}
+    with pytest.raises(UserError, match="cannot continue with MuJoCo Warp"):
+        task.check_resume({})
+
+
+def test_quadruped_motions_end_at_stored_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quadruped, "MIN_REPLAY_BATCH_SIZE", 3)
+    genomes = QuadrupedTask().sample(4, torch.Generator().manual_seed(1))
+    genomes[3] *= 10
+    fitness, ends = QuadrupedTask().evaluate(genomes)
+    ends[2] += 0.5
+    elites = SimpleNamespace(
+        cells_F=torch.arange(4), genomes_FD=genomes, fitness_F=fitness, descriptors_FK=ends
+    )
+    motions = QuadrupedTask().build_visualization(elites).motions
+    for motion, end in zip(motions[:2], ends, strict=False):
+        points_mm = np.frombuffer(base64.b64decode(motion["points"]), "<i2").reshape(-1, 17, 3)
+        assert points_mm[-1, 0, :2] == pytest.approx(1000 * end.numpy(), abs=0.6)
+        assert (motion["num"] - 1) / motion["fps"] == 2.0
+        assert not motion["texts"]
+    assert "differs" in motions[2]["texts"]["0"]
+    ((frame, caption),) = motions[3]["texts"].items()
+    assert caption == "fallen"
+    assert int(frame) / 50 == pytest.approx(float(fitness[3]) / 0.9, abs=0.04)
 
 
 @pytest.mark.parametrize(("descriptor", "cells"), [("position", "8,8"), ("gait", "3,3,3,3")])

@@ -1,15 +1,28 @@
 """Tests for `qd study`: the equivalence test, the cost model and a small end-to-end study."""
 
 import dataclasses
+import json
+import sys
 from pathlib import Path
 
 import pytest
 
+from mlscale.cli.main import run_command
+from mlscale.commands.qd import QD_RUN_COMMAND, QD_STUDY_COMMAND
+from mlscale.commands.resolution import resolve_config
+from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
+from mlscale.rl.qd.study import job
 from mlscale.rl.qd.study import run as study
-from mlscale.rl.qd.study.config import StudyConfig, make_tiny_study_preset
-from mlscale.rl.qd.study.results import assess_equivalence, describe_findings, fit_cost_model
+from mlscale.rl.qd.study.config import StudyConfig, get_shared_settings, make_tiny_study_preset
+from mlscale.rl.qd.study.results import (
+    assess_equivalence,
+    compare_batch_sizes,
+    describe_findings,
+    fit_cost_model,
+)
+from mlscale.rl.qd.tasks.arm import ArmTask
 
 
 @pytest.mark.parametrize(
@@ -90,3 +103,122 @@ def test_qd_study_rejects_invalid_cells_before_starting_jobs() -> None:
     config = dataclasses.replace(make_tiny_study_preset(), cells="32")
     with pytest.raises(UserError, match=r"^[^/]*--cells.*32"):
         study.run(config, Run("qd.study", config))
+
+
+@pytest.mark.parametrize(
+    ("baseline", "scores", "verdict", "difference"),
+    [
+        ([-100, -101, -99], [-90, -92, -88], "differs", [0.07516, 0.12484]),
+        ([-100, -101, -99], [-110, -112, -108], "differs", [-0.12484, -0.07516]),
+        ([-100, -101, -99], [-100.5, -101.6, -99.4], "same", [-0.00748, -0.00252]),
+        ([-100, -101, -99], [-80, -121, -99], "open", [-0.49683, 0.49683]),
+        ([-1, 0, 1], [4, 5.5, 6], "differs", None),
+        ([-1, 1e-9, 1], [1, 0, -1], "open", None),
+        ([0, 0, 0], [0.001, -0.001, 0], "open", None),
+    ],
+)
+def test_compare_batch_sizes_handles_negative_and_near_zero_scores(
+    baseline: list, scores: list, verdict: str, difference: list | None
+) -> None:
+    config = StudyConfig(batches=(4, 8), seeds=3, evaluations=8)
+    run = Run("qd.study", config)
+    common = {"step": 8, "generation": 1, "coverage": 0.5, "seconds": 1.0, "outcome": "finished"}
+    for batch, values in ((4, baseline), (8, scores)):
+        for seed, value in enumerate(values):
+            run.log({**common, "batch": batch, "seed": seed, "qd_score": value})
+    tables = compare_batch_sizes(config, run, ArmTask(), {}, status="complete").tables
+    row, findings = tables["batches"][1], tables["verdict"]
+    assert row["verdict"] == verdict
+    assert row["difference"] == (difference and pytest.approx(difference, abs=1e-5))
+    assert ("baseline" in findings) == (difference is None)
+    assert ("batches of 8" in findings) == (verdict == "differs")
+    # Too few generations cannot explain a higher score.
+    assert ("generation" in findings.get("batches of 8", "")) == (scores[0] == -110)
+
+
+@pytest.mark.parametrize("preset", [None, "paper"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"task": "arm", "search": "cma-me"},
+        {"task": "quadruped"},
+        {"task": "quadruped", "descriptor": "gait", "search": "sep-cma-mae"},
+        {"task": "sphere"},
+        {"task": "rastrigin", "search": "cma-mae"},
+        {"task": "Pendulum-v1"},
+        {"task": "module:function", "genes": 3, "offset": -2.0},
+    ],
+)
+def test_qd_study_searches_with_the_settings_of_qd_run(options: dict, preset: str | None) -> None:
+    config = resolve_config(QD_STUDY_COMMAND, options, preset=preset)
+    expected = resolve_config(QD_RUN_COMMAND, options)
+    search = config.make_run_config(config.batches[0], seed=0)
+    budget = {"evaluations": config.evaluations}
+    assert get_shared_settings(search) == get_shared_settings(expected) | budget
+    assert (config.evaluations == 39 * 131_072) == (preset == "paper")
+
+
+COUNTING_TASK = """
+sizes = []
+
+def evaluate(genomes):
+    sizes.append(len(genomes))
+    return -1 - genomes.sum(axis=1), genomes[:, :2]
+"""
+
+
+def test_search_job_evaluates_each_solution_once_and_resumes_exactly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "counting_task.py").write_text(COUNTING_TASK)
+    monkeypatch.syspath_prepend(tmp_path)
+    config = StudyConfig(
+        task="counting_task:evaluate",
+        trust=True,
+        genes=3,
+        batches=(4, 8),
+        evaluations=42,
+        cells="4,4",
+        checkpoint_every_s=1e-9,
+    )
+    settings = to_dict(config.make_run_config(4, seed=1))
+
+    def run_job(folder: Path | None, finished: list, stop_at: int | None = None) -> list[dict]:
+        payload, records = {"settings": settings, "device": "cpu", "folder": folder}, []
+        for item in job.search_job(payload, finished):
+            if isinstance(item, dict):
+                records.append(item | {"seconds": None})
+                if item["step"] == stop_at:
+                    break
+        return records
+
+    expected = run_job(None, [])
+    sizes = sys.modules["counting_task"].sizes
+    assert sizes == [4] * 10 + [2]
+    assert expected[-1]["num_below_offset"] == 16 * expected[-1]["coverage"]
+    # The checkpoints are at steps 16 and 20. Those that are ahead of the log must be skipped.
+    for num_logged, num_evaluated in ((6, 22), (4, 26), (2, 42)):
+        folder = tmp_path / str(num_logged)
+        logged = run_job(folder, [], stop_at=24)[:num_logged]
+        sys.modules["counting_task"].sizes.clear()
+        assert logged + run_job(folder, logged) == expected
+        assert sum(sys.modules["counting_task"].sizes) == num_evaluated
+
+
+@pytest.mark.slow  # starts processes
+def test_qd_study_runs_custom_task_and_requires_trust_to_resume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("study_task.py").write_text(COUNTING_TASK)
+    command = "qd study --task study_task:evaluate --genes 3 --search cma-me --cells 4,4 --json"
+    budget = "--batch-sizes 32,64 --evaluations 128 --seeds 2 --workers 1 --out run"
+    assert run_command([*command.split(), *budget.split()]) == 0
+    document = json.loads(capsys.readouterr().out)
+    protocol = document["protocol"]
+    assert (protocol["task"], protocol["search"]) == ("study_task:evaluate", "cma-me")
+    assert protocol["seconds"] == "wall time"
+    assert "--offset" in document["tables"]["verdict"]["offset"]
+    assert "cma-me on study_task:evaluate" in Path("run/report.html").read_text()
+    assert run_command(["runs", "resume", "run"]) == 2
+    assert "--trust" in capsys.readouterr().err

@@ -1,0 +1,28 @@
+"""Terminal summary of `mlscale qd study`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.report.numbers import format_count
+from mlscale.core.summary import Document, SummaryBlock, short_table, to_plain_text
+from mlscale.rl.qd.study.report import build_batch_sizes_table
+from mlscale.rl.qd.study.results import label_findings
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def summarize_study(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the final archive at each batch size, and the conclusions."""
+    tables = document["tables"]
+    if not tables.get("batches"):
+        return
+    yield short_table(build_batch_sizes_table(tables["batches"]))
+    if protocol := document.get("protocol"):
+        yield (
+            f"{protocol['task']}, {protocol['search']}: {protocol['evaluations']:,} evaluations "
+            f"per search, {format_count(protocol['seeds'], 'seed')}"
+        )
+    for title, text in label_findings(tables["verdict"]).items():
+        yield to_plain_text(f"{title}: {text}")
