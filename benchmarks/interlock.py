@@ -22,7 +22,7 @@ import multiprocessing
 import tempfile
 import time
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
@@ -49,6 +49,8 @@ from mlscale.interlock.training.setup import PipelineSetup
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+    from mlscale.core.tasks.base import TrainingTask
 
 HEAD_TIME = 0.3
 HIDDEN_SIZE = 64
@@ -117,10 +119,16 @@ def build_mlp(num_layers: int) -> nn.Module:
     return nn.Sequential(nn.Flatten(), *hidden_layers, nn.Linear(HIDDEN_SIZE, 10))
 
 
+@cache
+def load_text_task(batch_size: int) -> TrainingTask:
+    """Load the text task once, so that forked stages inherit it."""
+    return make_task("text-gpt", max_train=NUM_BATCHES * batch_size)
+
+
 def build_benchmark_pipeline(config: TrainConfig, *, computes: bool) -> PipelineSetup:
     """Build a two-stage GPT if `computes` is set, and otherwise a tiny MLP for emulated times."""
     if computes:
-        text = make_task("text-gpt", max_train=NUM_BATCHES * config.batch)
+        text = load_text_task(config.batch)
         return PipelineSetup(
             config, dataclasses.replace(text, build=partial(ByteGPT, 128, num_layers=4)), (3,), 6
         )
@@ -203,6 +211,8 @@ def compare_real_compute(num_rounds: int) -> None:
     single_process = TrainConfig(
         strategy="end-to-end", stages=2, batch=16, micro_batches=1, epochs=1, lr=0.01, engine="one"
     )
+    torch.set_num_threads(1)
+    load_text_task(single_process.batch)
     settings = {"one process": single_process}
     for name in ("local", "end-to-end", "gpipe", "1f1b"):
         settings[name] = dataclasses.replace(
