@@ -4,9 +4,11 @@ Run: python benchmarks/quant_int8.py [--shapes 512x2048x2048,1x2048x2048] [--rou
      python benchmarks/quant_int8.py --models openai-community/gpt2     # 1, 8 and 512 tokens
 
 The benchmark uses one thread. After a warmup call, each round times every implementation in random
-order. Reported are the fastest round, which is least affected by other load, its speedup over
-float32, and the median and quartiles of the per-round speedup. The default clock is process CPU
-time, which other load affects only through the caches; `--clock wall` measures latency.
+order. Reported are the fastest round, which is least affected by other load, and the median and
+quartiles of two per-round ratios: the speedup over float32, and the time relative to the fastest
+peer (below 1 is faster). Peers that are far slower than float32 are timed once. The default clock
+is process CPU time, which other load affects only through the caches; `--clock wall` measures
+latency.
 
 All implementations take and return float32 (bfloat16 uses its own dtype), so activation
 quantization is included in the time. `_int_mm only` is the bare integer matmul, a bound for the
@@ -42,18 +44,23 @@ from mlscale.quant.runtime.convert import (
     make_quantized_linear,
     quantize_layer,
 )
+from mlscale.quant.runtime.layers import LlmInt8Linear
+from mlscale.quant.runtime.packing import describe_int8_backend
 from mlscale.quant.schemes.quantizers import quantize_rows
 
 Layer: TypeAlias = Callable[[], Tensor]
 """A callable that runs one implementation on fixed inputs."""
 
 DEFAULT_SHAPES = (
-    "256x768x3072,512x2048x2048,512x4096x4096,1x2048x2048,1x384x384,1x768x768,8x2048x2048"
+    "256x768x3072,512x2048x2048,512x4096x4096,"
+    "1x2048x2048,2x2048x2048,8x2048x2048,32x2048x2048,1x384x384,1x768x768"
 )
 CLOCKS = {"cpu": time.process_time, "wall": time.perf_counter}
 BASELINE = "float32"
-SINGLE_CALL_THRESHOLD_S = 0.02
-MIN_TIMED_S = 0.002
+NUM_OUTLIERS = 6
+SLOW_CALL_S, MAX_SLOWDOWN = 0.1, 4
+"""A peer that takes this long, and this many times as long as float32, is timed once."""
+MIN_TIMED_S = 0.01
 """Faster implementations are called several times per round."""
 
 
@@ -77,7 +84,13 @@ def make_implementations(num_tokens: int, num_in: int, num_out: int) -> dict[str
             scheme, float_layer.weight.detach(), float_layer.bias.detach(), maxima_I=maxima
         )
         layers[f"mlscale {scheme}"] = lambda layer=layer: layer(x)
-    dynamic = torch.ao.quantization.quantize_dynamic(nn.Sequential(float_layer), {nn.Linear})
+    # Normal inputs have no outliers at the default threshold.
+    threshold = float(maxima.topk(min(NUM_OUTLIERS, num_in)).values[-1])
+    mixed = LlmInt8Linear.from_float_with_outliers(
+        float_layer.weight.detach(), maxima, float_layer.bias.detach(), threshold
+    )
+    layers[f"mlscale llm-int8, {NUM_OUTLIERS} outliers"] = lambda: mixed(x)
+    dynamic = torch.ao.quantization.quantize_dynamic(nn.Sequential(float_layer), {nn.Linear})[0]
     layers["quantize_dynamic"] = lambda: dynamic(x)
     if find_spec("torchao"):
         layers["torchao, eager"] = make_torchao_layer(float_layer, x)
@@ -91,7 +104,7 @@ def make_torchao_layer(float_layer: nn.Linear, x: Tensor) -> Layer:
     quantized = nn.Sequential(nn.Linear(float_layer.in_features, float_layer.out_features))
     quantized[0].load_state_dict(float_layer.state_dict())
     quantize_(quantized, Int8DynamicActivationInt8WeightConfig(set_inductor_config=False))
-    return lambda: quantized(x)
+    return lambda layer=quantized[0]: layer(x)
 
 
 def make_model_implementations(name: str, num_tokens: int) -> dict[str, Layer]:
@@ -107,18 +120,18 @@ def make_model_implementations(name: str, num_tokens: int) -> dict[str, Layer]:
 def time_interleaved(
     layers: dict[str, Layer], rounds: int, clock: Callable[[], float]
 ) -> dict[str, list[float]]:
-    """Return each implementation's seconds per call in every round."""
-    calls = {}
+    """Return each implementation's seconds per call in every round, or once if it is very slow."""
+    calls, times = {}, {}
     for name, layer in layers.items():
         layer()
-        elapsed_s = min(time_calls(layer, 1, clock) for _ in range(3))
-        calls[name] = (
-            max(1, round(MIN_TIMED_S / max(elapsed_s, 1e-6)))
-            if elapsed_s < SINGLE_CALL_THRESHOLD_S
-            else 1
-        )
-    times: dict[str, list[float]] = {name: [] for name in layers}
-    rng, order = random.Random(0), list(layers)  # noqa: S311 - not used for security
+        elapsed_s = time_calls(layer, 1, clock)
+        if name == BASELINE:
+            slow_s = max(SLOW_CALL_S, MAX_SLOWDOWN * elapsed_s)
+        if elapsed_s > slow_s and not name.startswith("mlscale"):
+            times[name] = [elapsed_s]
+        else:
+            calls[name], times[name] = max(1, round(MIN_TIMED_S / max(elapsed_s, 1e-6))), []
+    rng, order = random.Random(0), list(calls)  # noqa: S311 - not used for security
     for _ in range(rounds):
         rng.shuffle(order)  # cache state depends on the previous implementation
         for name in order:
@@ -136,20 +149,29 @@ def time_calls(layer: Layer, num_calls: int, clock: Callable[[], float]) -> floa
 
 def print_table(layers: dict[str, Layer], times: dict[str, list[float]]) -> None:
     """Print a Markdown table with one row per implementation."""
-    print("| layer | fastest, ms | speedup | median (quartiles) | SQNR, dB |")
+    peers = [name for name in times if not name.startswith(("mlscale", "_int_mm"))]
+    peer = min(peers, key=lambda name: statistics.median(times[name]))
+    print(f"fastest peer: {peer}; median (quartiles) over rounds\n")
+    print("| layer | fastest, ms | speedup over float32 | time / fastest peer | SQNR, dB |")
     print("| --- | ---: | ---: | ---: | ---: |")
     reference = layers[BASELINE]()
     for name, values in times.items():
-        ratios = sorted(a / b for a, b in zip(times[BASELINE], values, strict=True))
-        low, middle, high = statistics.quantiles(ratios, n=4)
-        y = layers[name]().float()
-        sqnr = (
-            "" if name.startswith("_int_mm") or name == BASELINE else f"{sqnr_db(reference, y):.1f}"
-        )
+        sqnr = ""
+        if not name.startswith("_int_mm") and name != BASELINE:
+            sqnr = f"{sqnr_db(reference, layers[name]().float()):.1f}"
         print(
-            f"| {name} | {1e3 * min(values):.3f} | {min(times[BASELINE]) / min(values):.2f}"
-            f" | {middle:.2f} ({low:.2f} to {high:.2f}) | {sqnr} |"
+            f"| {name} | {1e3 * min(values):.3f} | {format_quartiles(times[BASELINE], values)}"
+            f" | {format_quartiles(values, times[peer])} | {sqnr} |"
         )
+
+
+def format_quartiles(numerators: list[float], denominators: list[float]) -> str:
+    """Format the median and quartiles of the per-round ratios of two implementations."""
+    if min(len(numerators), len(denominators)) == 1:
+        return f"{statistics.median(numerators) / statistics.median(denominators):.2f} (one call)"
+    ratios = [a / b for a, b in zip(numerators, denominators, strict=True)]
+    low, middle, high = statistics.quantiles(ratios, n=4)
+    return f"{middle:.2f} ({low:.2f} to {high:.2f})"
 
 
 @torch.inference_mode()
@@ -169,6 +191,7 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.manual_seed(0)
     print(f"torch {torch.__version__}, one thread, {arguments.clock} time")
+    print(f"mlscale kernels: {describe_int8_backend()}")
     for name in filter(None, arguments.models.split(",")):
         for num_tokens in (1, 8, 512):
             layers = make_model_implementations(name, num_tokens)
