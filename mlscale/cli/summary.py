@@ -26,7 +26,8 @@ def print_summary(blocks: Iterable[SummaryBlock], console: Console) -> None:
     """Print paragraphs and tables at the width of the console."""
     for block in blocks:
         if isinstance(block, TextTable):
-            console.print(_to_rich_table(block, console.width))
+            width = min(console.width, block.max_width or console.width)
+            console.print(_to_rich_table(block, width), width=width)
         elif isinstance(block, StyledText):
             console.print(block.text, style=block.style or None, soft_wrap=not block.wrap)
         else:

@@ -63,6 +63,7 @@ class Command(Generic[ConfigT]):
         creates_run_dir: Whether to create a run directory even without `--out`.
         distributed: Whether the processes of a torchrun launch share one run, owned by rank 0.
         policy: Which files of an existing run directory are reused.
+        saves_progress: Returns whether an interrupted run continues instead of restarting.
         report: Content of the generic training report, if the command writes one.
         hidden: Whether this is a variant that is reachable only through another command.
     """
@@ -86,6 +87,7 @@ class Command(Generic[ConfigT]):
     creates_run_dir: bool = True
     distributed: bool = False
     policy: RunPolicy = field(default_factory=RunPolicy)
+    saves_progress: Callable[[ConfigT], bool] = lambda config: True
     report: TrainingReport | None = None
     hidden: bool = False
 

@@ -174,8 +174,14 @@ def _run_and_record(invocation: Invocation[Any], run: Run, recorder: _ResultReco
         recorder.record_failure(run, interrupt)
         if run.path is None:
             raise Interrupted("interrupted") from None
-        hint = f"resume with: {format_resume_command(run.path, to_dict(run.config))}"
-        raise Interrupted("interrupted; progress has been saved", hint) from None
+        resume = format_resume_command(run.path, to_dict(run.config))
+        if not command.saves_progress(run.config):
+            raise Interrupted(
+                "interrupted; no progress was saved", f"restart with: {resume}"
+            ) from None
+        raise Interrupted(
+            "interrupted; progress has been saved", f"resume with: {resume}"
+        ) from None
     except MlscaleError as error:
         if isinstance(error, UserError) and error.partial is None:
             run.withdraw()

@@ -101,6 +101,7 @@ QUANT_PROBE_COMMAND = Command(
     metrics=PROBE_METRICS,
     presets=PROBE_PRESETS,
     label=lambda config: config.ckpt.name,
+    saves_progress=lambda config: config.sweep,
 )
 QUANT_QUANTIZE_COMMAND = Command(
     name="quant.quantize",
@@ -128,6 +129,7 @@ QUANT_DIFF_COMMAND = Command(
     metrics=DIFF_METRICS,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
+    saves_progress=lambda config: False,
 )
 QUANT_RECIPE_COMMAND = Command(
     name="quant.recipe",

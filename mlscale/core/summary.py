@@ -61,11 +61,12 @@ class TextColumn:
 
 @dataclass(slots=True)
 class TextTable:
-    """A table of preformatted cells."""
+    """A table of preformatted cells, at most `max_width` columns wide even on a wider console."""
 
     columns: list[TextColumn]
     rows: list[Sequence[str | StyledText]] = field(default_factory=list)
     show_header: bool = True
+    max_width: int | None = None
 
     def add_row(self, *cells: str | StyledText) -> None:
         """Append a row."""

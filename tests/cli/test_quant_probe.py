@@ -112,6 +112,35 @@ def test_probe_summary_fits_80_columns(capsys: Capture) -> None:
     assert max(map(len, stream.getvalue().splitlines())) <= 80
     assert "feature 507 in 2 blocks, up to 24,179 (13,529x median)" in stream.getvalue()
     assert "measured error: " in stream.getvalue()
+    # Piped output has no width limit, but the layer table is the same.
+    piped = io.StringIO()
+    print_summary(summarize_probe(result), Console(file=piped, width=1000, markup=False))
+    narrow_table, piped_table = (
+        text[text.index("most sensitive") : text.index("ranked by")]
+        for text in (stream.getvalue(), piped.getvalue())
+    )
+    assert piped_table == narrow_table
+
+
+@pytest.mark.parametrize(
+    ("flags", "message", "hint"),
+    [((), "no progress was saved", "restart"), (("--sweep",), "progress has been saved", "resume")],
+)
+def test_interrupted_probe_reports_saved_progress_only_for_sweep(
+    capsys: Capture,
+    monkeypatch: pytest.MonkeyPatch,
+    flags: tuple[str, ...],
+    message: str,
+    hint: str,
+) -> None:
+    def interrupt(*arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("mlscale.quant.probe.run._probe_checkpoint", interrupt)
+    assert run_probe("--ckpt", "model.pt", "--out", "run", *flags) == 130
+    err = capsys.readouterr().err
+    assert f"interrupted; {message}" in err
+    assert f"{hint} with: mlscale runs resume run" in err
 
 
 def test_terminal_summaries_do_not_import_torch() -> None:

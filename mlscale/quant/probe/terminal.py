@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import (
@@ -84,7 +85,8 @@ def _summarize_end_to_end_error(document: Document) -> Iterator[SummaryBlock]:
 
 def _summarize_sensitive_layers(document: Document) -> Iterator[SummaryBlock]:
     tables, protocol = document["tables"], document["protocol"]
-    yield short_table(build_sensitive_layers_table(tables["layers"], protocol))
+    table = build_sensitive_layers_table(tables["layers"], protocol)
+    yield replace(short_table(table), max_width=TERMINAL_WIDTH)
     yield f"ranked by {protocol['ranking']}"
     if warning := protocol.get("ranking_warning"):
         yield StyledText(textwrap.fill(f"WARNING: {warning}", TERMINAL_WIDTH), "bold red")
@@ -155,7 +157,7 @@ def _summarize_weights(document: Document) -> Iterator[SummaryBlock]:
         document["protocol"]["weights_only"], TERMINAL_WIDTH, break_on_hyphens=False
     )
     yield ""
-    yield short_table(build_lowest_sqnr_table(rows))
+    yield replace(short_table(build_lowest_sqnr_table(rows)), max_width=TERMINAL_WIDTH)
     yield "weight SQNR in dB (- if lossless); activations were not measured"
 
 
