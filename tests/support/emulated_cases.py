@@ -31,8 +31,8 @@ RL_CASES = (
         for search, dtype in (("cma-mae", "float32"), ("sep-cma-mae", None))
     ),
     Case(
-        "qd-custom-torch",
-        f"{QD} --search cma-mae --task torch_sphere:evaluate --gene-bounds 0,1,-1,1,0,2"
+        "qd-custom-cma-mae",
+        f"{QD} --search cma-mae --task sphere:evaluate --gene-bounds 0,1,-1,1,0,2"
         " --cells 8,8 --trust",
     ),
     Case(
@@ -272,12 +272,6 @@ STUDY_CASES = (
     ),
 )
 
-TORCH_SPHERE_TASK = """
-import torch
-
-def evaluate(genomes):
-    return 9 - torch.square(genomes - 0.5).sum(dim=1), genomes[:, :2].abs()
-"""
 SPHERE_TASK = """\
 import torch
 
@@ -322,7 +316,6 @@ def write_inputs(folder: Path) -> None:
     (folder / "texts" / "all.txt").write_text(text)
     (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
     (folder / "sphere.py").write_text(SPHERE_TASK)
-    (folder / "torch_sphere.py").write_text(TORCH_SPHERE_TASK)
     for name, settings in CONFIGS.items():
         (folder / f"{name}.json").write_text(json.dumps(settings))
 

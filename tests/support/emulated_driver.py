@@ -95,8 +95,10 @@ def summarize_weights(directory: Path) -> dict[str, float]:
     projections = {}
     for file in files:
         for name, tensor in safetensors.deserialize(file.read_bytes()):
-            if tensor["dtype"] == "F32" and tensor["data"]:
-                values = np.frombuffer(tensor["data"], np.float32)
+            # CMA-MAE's thresholds are float32 only on MPS, which has no float64.
+            is_double = tensor["dtype"] == "F64" and name == "search/thresholds"
+            if (tensor["dtype"] == "F32" or is_double) and tensor["data"]:
+                values = np.frombuffer(tensor["data"], np.float64 if is_double else np.float32)
                 projection = np.nan_to_num(values, neginf=0) @ np.cos(np.arange(len(values)))
                 projections[f"{file.relative_to(directory)}/{name}"] = float(projection)
     return projections

@@ -110,6 +110,7 @@ TASK_BUDGETS = {
     "rastrigin": ((540, 2700, 13_500, 54_000, 135_000), 5_400_000),
     "quadruped": ((64, 256, 1024, 4096), 20_480),
     "gait": ((64, 256, 1024, 4096), 20_480),
+    "gymnasium": ((64, 256, 1024), 8192),
 }
 """Batch sizes and evaluations per search, by `qd run` preset."""
 STUDY_PRESETS: Mapping[str, Callable[[], StudyConfig]] = {
