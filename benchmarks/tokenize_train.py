@@ -1,13 +1,15 @@
 """Benchmark the time and memory of `mlscale tokenize train` against other trainers.
 
-Run: python benchmarks/tokenize_train.py FILE [--mb 50,1000] [--only PART,PART] [--limit-s 600]
-     [--peers PYTHON]
+Run: python benchmarks/tokenize_train.py FILE [--mb 50,1000] [--only PART,PART] [--rounds 3]
+     [--limit-s 600] [--peers PYTHON]
 
-Each trainer learns 32,000 tokens from the same file, sequentially and in its own process. The table
-shows wall and CPU time, from reading the file to having the vocabulary on disk or in memory, and
-peak resident memory. All trainers pre-tokenize like `prime`, into words, punctuation runs and
-single whitespace characters. For SentencePiece, the closest equivalent is to make the space a
-user-defined symbol.
+Each trainer is a whole command that reads the same file, learns 32,000 tokens and writes them to
+disk. The commands alternate over the rounds. The first table shows the median wall time, CPU time
+and peak memory of all processes of each command. The second divides each peer's figures by
+mlscale's, round by round, so a ratio above 1 favors mlscale.
+
+All trainers pre-tokenize like `prime`, into words, punctuation runs and single whitespace
+characters. For SentencePiece, the closest equivalent is to make the space a user-defined symbol.
 
 Texts larger than FILE are noisy repetitions of it: every copy after the first has 3 in 1,000
 letters replaced, which creates new words as additional text would.
@@ -22,13 +24,13 @@ from __future__ import annotations
 
 import argparse
 import os
-import resource
-import subprocess
+import statistics
 import sys
 import tempfile
-import time
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+
+from measure import Measurement, alternate, format_ratios, run_command
 
 VOCAB_SIZE = 32_000
 SPLIT_PATTERN = r"\w+|[^\w\s]+|\s"
@@ -36,7 +38,7 @@ LETTER_NOISE_RATE = 0.003
 BYTES_PER_MB = 1_000_000
 
 
-def train_with_tokenizers(file: str, model: str) -> None:
+def train_with_tokenizers(file: str, model: str, output: Path) -> None:
     """Train directly on the text with the trainers of Hugging Face `tokenizers`."""
     from tokenizers import Regex, Tokenizer, models, pre_tokenizers, trainers
 
@@ -53,15 +55,16 @@ def train_with_tokenizers(file: str, model: str) -> None:
         )
     tokenizer.pre_tokenizer = pre_tokenizers.Split(Regex(SPLIT_PATTERN), "isolated")
     tokenizer.train([file], trainer)
+    tokenizer.save(str(output))
 
 
-def train_with_sentencepiece(file: str, model: str) -> None:
+def train_with_sentencepiece(file: str, model: str, output: Path) -> None:
     """Train with SentencePiece, whose default character coverage equals mlscale's."""
-    import train_with_sentencepiece as spm
+    import sentencepiece as spm
 
     spm.SentencePieceTrainer.train(
         input=file,
-        model_prefix=str(Path(tempfile.mkdtemp()) / "trained"),
+        model_prefix=str(output),
         model_type=model,
         vocab_size=VOCAB_SIZE,
         user_defined_symbols=["\u2581"],
@@ -74,20 +77,23 @@ def train_with_sentencepiece(file: str, model: str) -> None:
     )
 
 
-def train_with_rustbpe(file: str, model: str) -> None:
+def train_with_rustbpe(file: str, model: str, output: Path) -> None:
     """Train byte-level BPE with rustbpe."""
-    import train_with_rustbpe
+    import rustbpe
 
+    tokenizer = rustbpe.Tokenizer()
     with Path(file).open(encoding="utf-8") as lines:
-        train_with_rustbpe.Tokenizer().train_from_iterator(lines, VOCAB_SIZE, pattern=SPLIT_PATTERN)
+        tokenizer.train_from_iterator(lines, VOCAB_SIZE, pattern=SPLIT_PATTERN)
+    output.write_text(repr(tokenizer.get_mergeable_ranks()), encoding="utf-8")
 
 
-def train_with_bpeasy(file: str, model: str) -> None:
+def train_with_bpeasy(file: str, model: str, output: Path) -> None:
     """Train byte-level BPE with bpeasy."""
-    import train_with_bpeasy
+    import bpeasy
 
     with Path(file).open(encoding="utf-8") as lines:
-        train_with_bpeasy.train_bpe(lines, SPLIT_PATTERN, 128, VOCAB_SIZE)
+        ranks = bpeasy.train_bpe(lines, SPLIT_PATTERN, 128, VOCAB_SIZE)
+    output.write_text(repr(ranks), encoding="utf-8")
 
 
 PEER_TRAINERS = {
@@ -109,7 +115,7 @@ MLSCALE_TRAINERS = {
 def build_command(name: str, file: Path, peers: str, directory: str) -> list[str]:
     """Build the command line that runs one trainer."""
     if name not in MLSCALE_TRAINERS:
-        return [peers, __file__, str(file), "--alone", name]
+        return [peers, __file__, str(file), "--alone", name, "--out", f"{directory}/trained"]
     model, spaces, *more = MLSCALE_TRAINERS[name]
     return [
         *(sys.executable, "-m", "mlscale", "tokenize", "train", str(file), "--quiet"),
@@ -118,31 +124,34 @@ def build_command(name: str, file: Path, peers: str, directory: str) -> list[str
     ]
 
 
-class ResourceUsage(NamedTuple):
-    """Time and memory used by one trainer; `status` is nonzero if it did not finish."""
-
-    wall_s: float
-    cpu_s: float
-    peak_mb: float
-    status: int
+def measure_trainer(name: str, file: Path, peers: str, limit_s: float) -> Measurement:
+    """Run one trainer on all cores, and exit if it fails or exceeds the time limit."""
+    with tempfile.TemporaryDirectory() as directory:
+        command = build_command(name, file, peers, directory)
+        return run_command(command, env={"TOKENIZERS_PARALLELISM": "true"}, timeout_s=limit_s)
 
 
-def measure_process(arguments: list[str], limit_s: float) -> ResourceUsage:
-    """Run a command under a CPU time limit and measure its resource usage."""
-    start_s = time.monotonic()
-    process = subprocess.Popen(
-        arguments, stdout=subprocess.DEVNULL, preexec_fn=lambda: _limit_cpu(limit_s)
-    )
-    _, status, used = os.wait4(process.pid, 0)
-    process.returncode = status
-    wall_s = time.monotonic() - start_s
-    return ResourceUsage(
-        wall_s, used.ru_utime + used.ru_stime, used.ru_maxrss * 1024 / BYTES_PER_MB, status
-    )
-
-
-def _limit_cpu(limit_s: float) -> None:
-    resource.setrlimit(resource.RLIMIT_CPU, (int(limit_s), int(limit_s)))
+def print_tables(results: dict[str, list[Measurement]]) -> None:
+    """Print the medians of every trainer, and the ratios of each peer to mlscale."""
+    columns = {
+        name: list(
+            zip(
+                *((run.wall_s, run.cpu_s, run.peak_bytes / BYTES_PER_MB) for run in runs),
+                strict=True,
+            )
+        )
+        for name, runs in results.items()
+    }
+    print("| trainer | wall, s | CPU, s | peak, MB |\n| --- | ---: | ---: | ---: |")
+    for name, samples in columns.items():
+        wall_s, cpu_s, peak_mb = map(statistics.median, samples)
+        print(f"| {name} | {wall_s:,.1f} | {cpu_s:,.1f} | {peak_mb:,.0f} |")
+    print("\n| peer / mlscale | wall time | CPU time | peak memory |\n| --- | ---: | ---: | ---: |")
+    for name, samples in columns.items():
+        counterpart = f"mlscale {name.partition(' ')[2]}"
+        if name in PEER_TRAINERS and counterpart in columns:
+            ratios = map(format_ratios, samples, columns[counterpart])
+            print(f"| {name} | {' | '.join(ratios)} |", flush=True)
 
 
 def write_resized_corpus(file: Path, size: int, directory: str) -> Path:
@@ -167,15 +176,16 @@ def write_resized_corpus(file: Path, size: int, directory: str) -> Path:
 
 
 def main() -> None:
-    """Run every trainer and print one table per corpus size."""
+    """Run every trainer and print the tables for each corpus size."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("file", type=Path, help="UTF-8 text file.")
     parser.add_argument("--mb", default="50", help="Comma-separated corpus sizes in MB.")
     parser.add_argument(
         "--only", default="", help="Comma-separated substrings of the trainer names to run."
     )
+    parser.add_argument("--rounds", type=int, default=3, help="Number of runs of each trainer.")
     parser.add_argument(
-        "--limit-s", type=float, default=600, help="CPU time limit per trainer, in seconds."
+        "--limit-s", type=float, default=600, help="Wall time limit per run, in seconds."
     )
     parser.add_argument(
         "--peers",
@@ -183,9 +193,10 @@ def main() -> None:
         help="Python interpreter that has the other trainers installed.",
     )
     parser.add_argument("--alone", help=argparse.SUPPRESS)
+    parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.alone:
-        PEER_TRAINERS[args.alone](str(args.file), args.alone.replace(",", " ").split()[1])
+        PEER_TRAINERS[args.alone](str(args.file), args.alone.replace(",", " ").split()[1], args.out)
         return
     filters = [part for part in args.only.split(",") if part]
     names = [
@@ -198,17 +209,13 @@ def main() -> None:
             file = write_resized_corpus(args.file, int(float(size) * BYTES_PER_MB), directory)
             print(
                 f"\n{file.stat().st_size / BYTES_PER_MB:,.0f} MB, {VOCAB_SIZE:,} tokens, "
-                f"{os.cpu_count()} cores"
+                f"{os.cpu_count()} cores, {args.rounds} rounds"
             )
-            print("| trainer | wall, s | CPU, s | peak, MB |\n| --- | ---: | ---: | ---: |")
-            for name in names:
-                with tempfile.TemporaryDirectory() as output_dir:
-                    cost = measure_process(
-                        build_command(name, file, args.peers, output_dir), args.limit_s
-                    )
-                numbers = f"{cost.wall_s:,.1f} | {cost.cpu_s:,.1f} | {cost.peak_mb:,.0f}"
-                failed = f" (status {cost.status})" if cost.status else ""
-                print(f"| {name}{failed} | {numbers} |", flush=True)
+            trainers = {
+                name: partial(measure_trainer, name, file, args.peers, args.limit_s)
+                for name in names
+            }
+            print_tables(alternate(trainers, args.rounds))
 
 
 if __name__ == "__main__":

@@ -9,26 +9,31 @@ from __future__ import annotations
 
 import itertools
 import threading
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import pyarrow as pa  # type: ignore[import-untyped]
-import pyarrow.compute as pc  # type: ignore[import-untyped]
 from numpy.typing import NDArray
 
+from mlscale.core.resources import count_usable_cpus
 from mlscale.tokenize.train.word_arrays import IntArray
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 
+T = TypeVar("T")
+U = TypeVar("U")
+
+MAX_THREADS = 4
 MIN_PENDING_STRINGS = 1 << 20
 BATCH_BYTES = 1 << 19
+MIN_PARTITIONED_STRINGS = 1 << 16
 NUM_PARTITIONS = 32
-"""Strings are merged in this many partitions, whose hash tables are small enough for the cache."""
-MEMORY_POOL = pa.system_memory_pool()
-"""Unlike Arrow's default pool, this one lets the trainers reuse the memory that counting frees."""
+"""Many strings are merged in this many partitions, whose hash tables fit in the CPU cache."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,20 +63,19 @@ class StringCounts:
         # Each part has distinct strings; the first one is the result of the last merge.
         self._parts = [(_make_strings(b"", np.zeros(1, np.int64)), np.zeros(0, np.int64))]
 
-    @classmethod
-    def combine(cls, *counters: StringCounts) -> StringCounts:
-        """Return the sum of several counters."""
-        combined = cls()
-        combined._parts += [part for counter in counters for part in counter._parts if len(part[1])]
-        return combined
-
     def add_slices(
         self, data: bytes, bounds: IntArray, index_S: IntArray, count_S: IntArray | int = 1
     ) -> None:
         """Count the UTF-8 strings `data[bounds[i] : bounds[i + 1]]` for each `i` in `index_S`."""
-        if not len(index_S):
-            return
-        self._parts.append(_sum_by_string(_take(_make_strings(data, bounds), index_S), count_S))
+        if len(index_S):
+            self._add_parts([_sum_by_string(_take(_make_strings(data, bounds), index_S), count_S)])
+
+    def merge(self, other: StringCounts) -> None:
+        """Add the counts of another counter."""
+        self._add_parts(other._parts)
+
+    def _add_parts(self, parts: Iterable[tuple[Any, IntArray]]) -> None:
+        self._parts += [(strings, counts) for strings, counts in parts if len(counts)]
         merged, *pending = (len(counts) for _, counts in self._parts)
         if sum(pending) > max(MIN_PENDING_STRINGS, merged):
             self._merge_parts()
@@ -118,8 +122,34 @@ class StringCounts:
         with self._lock:
             if len(self._parts) > 1:
                 self._parts = [_concatenate(self._parts)]
-                self._parts = [_concatenate(list(_sum_by_partition(*self._parts[0])))]
+                if len(self._parts[0][1]) < MIN_PARTITIONED_STRINGS:
+                    self._parts = [_sum_by_string(*self._parts[0])]
+                else:
+                    self._parts = [_concatenate(list(_sum_by_partition(*self._parts[0])))]
+                    release_unused_memory()
             return self._parts[0]
+
+
+def release_unused_memory() -> None:
+    """Return the free memory of Arrow's pool and of the C allocator to the operating system."""
+    pa.default_memory_pool().release_unused()
+    pa.system_memory_pool().release_unused()
+
+
+def map_in_threads(function: Callable[[T], U], items: Iterable[T]) -> Iterator[U]:
+    """Apply a function that releases the GIL to items in parallel, and yield the results in order.
+
+    Unlike `Executor.map`, this reads only a few items ahead.
+    """
+    num_threads = min(MAX_THREADS, count_usable_cpus())
+    futures: deque[Future[U]] = deque()
+    with ThreadPoolExecutor(num_threads) as executor:
+        for item in items:
+            futures.append(executor.submit(function, item))
+            if len(futures) > num_threads:
+                yield futures.popleft().result()
+        while futures:
+            yield futures.popleft().result()
 
 
 def _make_strings(data: bytes, bounds: IntArray) -> Any:
@@ -136,27 +166,29 @@ def _get_bounds(strings: Any) -> IntArray:
 def _take(strings: Any, index_S: IntArray) -> Any:
     indices = pa.py_buffer(np.ascontiguousarray(index_S, np.int64))
     array = pa.Array.from_buffers(pa.int64(), len(index_S), [None, indices])
-    return pc.take(strings, array, memory_pool=MEMORY_POOL)
+    return strings.take(array)
 
 
 def _concatenate(parts: Sequence[tuple[Any, IntArray]]) -> tuple[Any, IntArray]:
     strings, counts = zip(*parts, strict=True)
-    return pa.concat_arrays(strings, MEMORY_POOL), np.concatenate(counts)
+    return pa.concat_arrays(strings), np.concatenate(counts)
 
 
 def _sum_by_partition(strings: Any, count_S: IntArray) -> Iterator[tuple[Any, IntArray]]:
     """Apply `_sum_by_string` to partitions, which are chosen by a string's first and last byte."""
     bounds, data = _get_bounds(strings), np.frombuffer(strings.buffers()[2], np.uint8)
     partition_S = (data[bounds[:-1]] + 3 * data[bounds[1:] - 1]) % NUM_PARTITIONS
-    for partition in range(NUM_PARTITIONS):
+
+    def sum_partition(partition: int) -> tuple[Any, IntArray]:
         selected = np.flatnonzero(partition_S == partition)
-        if len(selected):
-            yield _sum_by_string(_take(strings, selected), count_S[selected])
+        return _sum_by_string(_take(strings, selected), count_S[selected])
+
+    return map_in_threads(sum_partition, np.flatnonzero(np.bincount(partition_S)).tolist())
 
 
 def _sum_by_string(strings: Any, count_S: IntArray | int) -> tuple[Any, IntArray]:
     """Return the distinct strings with a nonzero total count, and those totals."""
-    encoded = pc.dictionary_encode(strings, memory_pool=MEMORY_POOL)
+    encoded = strings.dictionary_encode()
     totals = np.zeros(len(encoded.dictionary), np.int64)
     np.add.at(totals, np.frombuffer(encoded.indices.buffers()[1], np.int32, len(strings)), count_S)
     if totals.all():

@@ -75,7 +75,8 @@ def train_unigram(words: Mapping[str, int], size: int, alphabet: Sequence[str]) 
 
     `alphabet` lists characters to include even if no word contains them.
     """
-    arrays = concatenate_words(words)
+    # Sorting makes rounding errors independent of the order in which the words were counted.
+    arrays = concatenate_words({word: words[word] for word in sorted(words)})
     text, spans = arrays.text, _find_word_spans(arrays)
     index, score_V = make_seed_tokens(arrays)
     model = UnigramModel(index=index, score_V=score_V, is_known_V=np.ones(len(score_V), bool))
@@ -107,6 +108,8 @@ def run_em_step(model: UnigramModel, words: WordSpans) -> UnigramModel:
         expected_E *= words.count_W[lattice.word_W][lattice.row_E]
         np.add.at(expected_V, lattice.token_E, expected_E)
     is_known_V = model.is_known_V & (expected_V >= MIN_EXPECTED_COUNT)
+    if not is_known_V.any():  # the corpus is too small to re-estimate any token
+        return model
     counts = expected_V[is_known_V]
     score_V = np.zeros(len(expected_V))
     score_V[is_known_V] = compute_digamma(counts) - compute_digamma(counts.sum(keepdims=True))

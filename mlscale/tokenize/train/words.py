@@ -1,15 +1,15 @@
 """Word counts and character coverage of a corpus, which are all that the trainers need.
 
-Shape suffixes: B bytes; C characters.
+Shape suffixes: B bytes.
 """
 
 from __future__ import annotations
 
 import re
 import sys
-import threading
 from collections import Counter
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -23,8 +23,8 @@ from mlscale.tokenize.tokenizer.splitting import (
     split_chunk,
 )
 from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
-from mlscale.tokenize.train.string_counts import StringCounts
-from mlscale.tokenize.train.word_splitting import ChunkSplitter
+from mlscale.tokenize.train.string_counts import StringCounts, map_in_threads
+from mlscale.tokenize.train.word_splitting import count_words
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -76,12 +76,9 @@ class WordCounts:
         self.num_chars = 0
         self.longest_split_word = 0
         self._num_added_chunks = 0
-        self._words: tuple[StringCounts, StringCounts] | None = None
-        self._lock = threading.Lock()
 
     def add(self, block: str) -> None:
         """Count a block of whole lines; the last line may lack its newline."""
-        self._words = None
         if self._special is not None:
             block = self._special.sub("\n", block)
         if self._form is not None:
@@ -105,6 +102,14 @@ class WordCounts:
         self.num_lines += int(np.count_nonzero(is_newline_B[1:] & ~is_newline_B[:-1]))
         self.num_chars += len(block) + 2 - int(np.count_nonzero(is_newline_B))
 
+    def merge(self, other: WordCounts) -> None:
+        """Add the counts of another text, whose long words have not been split."""
+        self.after_space.merge(other.after_space)
+        self.after_other.merge(other.after_other)
+        self.whitespace.update(other.whitespace)
+        self.num_lines += other.num_lines
+        self.num_chars += other.num_chars
+
     def num_chunks(self) -> int:
         """Return the number of whitespace-delimited words."""
         return self.after_space.total() + self.after_other.total() - self._num_added_chunks
@@ -126,7 +131,6 @@ class WordCounts:
 
     def drop_long_words(self, max_chars: int) -> int:
         """Remove chunks that contain a word longer than `max_chars`; return their total count."""
-        self._words = None
         num_dropped = 0
         for chunks in (self.after_space, self.after_other):
             long = self._find_long_chunks(chunks, max_chars)
@@ -136,7 +140,6 @@ class WordCounts:
 
     def split_long_words(self, max_chars: int) -> None:
         """Split words into parts of at most `max_chars`; only the first part follows a space."""
-        self._words = None
         later_parts: Counter[str] = Counter()
         for chunks in (self.after_space, self.after_other):
             changes: Counter[str] = Counter()
@@ -158,7 +161,9 @@ class WordCounts:
 
     def count_plain(self) -> Counter[str]:
         """Count the words, punctuation runs and whitespace characters separately."""
-        counts = Counter(StringCounts.combine(*self._split_chunks()).to_dict())
+        words = StringCounts()
+        self._split_chunks(words, words)
+        counts = Counter(words.to_dict())
         counts.update(self.whitespace)
         return counts
 
@@ -167,24 +172,19 @@ class WordCounts:
 
         Spaces that are not followed by a word are counted as separate pre-tokens.
         """
-        after_space, others = self._split_chunks()
-        counts = Counter(others.to_dict())
-        dict.update(counts, {f" {word}": count for word, count in after_space.to_dict().items()})
+        after_space, others = StringCounts(), StringCounts()
+        self._split_chunks(after_space, others)
+        prefixed = {f" {word}": count for word, count in after_space.to_dict().items()}
+        counts = Counter(prefixed | others.to_dict())
         num_lone_spaces = self.num_lines + self.whitespace[" "] - self.after_space.total()
         counts.update({" ": num_lone_spaces})
         counts.update({char: count for char, count in self.whitespace.items() if char != " "})
         return counts
 
-    def _split_chunks(self) -> tuple[StringCounts, StringCounts]:
+    def _split_chunks(self, after_space: StringCounts, others: StringCounts) -> None:
         """Count the words that follow a space or start a line, and all other words."""
-        with self._lock:
-            if self._words is None:
-                splitter = ChunkSplitter(self._version)
-                after_space, others = StringCounts(), StringCounts()
-                splitter.count_words(self.after_space, after_space, others)
-                splitter.count_words(self.after_other, others, others)
-                self._words = after_space, others
-            return self._words
+        count_words(self.after_space, after_space, others, self._version)
+        count_words(self.after_other, others, others, self._version)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -240,11 +240,21 @@ def count_corpus_words(
         UserError: The corpus is unreadable or contains no words to train on.
     """
     corpus = open_configured_corpus(config, run)
-    words = WordCounts(
-        config.normalise, special_tokens=special_tokens, pre_tokenization=pre_tokenization
+    make_counts = partial(
+        WordCounts,
+        config.normalise,
+        special_tokens=special_tokens,
+        pre_tokenization=pre_tokenization,
     )
-    for block in corpus.iter_blocks(run.reporter.progress):
-        words.add(block)
+
+    def count_block(block: str) -> tuple[str, WordCounts]:
+        counts = make_counts()
+        counts.add(block)
+        return block, counts
+
+    words = make_counts()
+    for block, counts in map_in_threads(count_block, corpus.iter_blocks(run.reporter.progress)):
+        words.merge(counts)
         if on_block is not None:
             on_block(block)
     if not words.num_chunks():

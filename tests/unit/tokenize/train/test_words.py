@@ -87,7 +87,7 @@ def test_word_counts_match_reference_values() -> None:
 def test_word_counts_are_independent_of_block_boundaries(blocks: list[str]) -> None:
     parts = WordCounts()
     for block in blocks:
-        parts.add(block + "\n")
+        parts.merge(count_words(block + "\n"))
     whole = count_words("".join(f"{block}\n" for block in blocks))
     assert parts.count_space_prefixed() == whole.count_space_prefixed()
     assert (parts.num_lines, parts.num_chars) == (whole.num_lines, whole.num_chars)
