@@ -1,297 +1,223 @@
-"""Benchmark Atari evaluation speed against Stable-Baselines3, Gymnasium and AtariVectorEnv.
+"""Benchmark the `mlscale atari eval` command against EnvPool and AtariVectorEnv loops.
 
-Run: python benchmarks/atari_eval.py [--rounds 5] [--games pong,breakout]
-The baselines require `pip install stable-baselines3 opencv-python-headless`.
+Run: python benchmarks/atari_eval.py [--episodes 16,96] [--rounds 3] [--policy cnn|random]
+     python benchmarks/atari_eval.py --against CHECKOUT [--rounds 2]
+EnvPool requires `pip install envpool`, or `--envpool-site DIR` if it was installed with `--target`.
 
-Every method runs the same policy on the same game, with sticky actions, all 18 actions, frame skip
-4, four stacked 84x84 grayscale frames, unclipped rewards and full episodes. Methods are
-interleaved, and ratios are computed within each round. Throughput is in emulator frames per second
-of wall time. The remaining differences are:
+Every method is a whole process, timed from start to exit. It runs the same policy with sticky
+actions, all 18 actions, frame skip 4, four stacked 84x84 grayscale frames and full episodes. The
+peers run the CNN in channels-last layout. The remaining differences are:
 
-- Baseline environments are created before timing starts. mlscale's time includes creating its
-  emulators and seeding each episode chunk, which no baseline does.
-- Baselines keep their defaults: ALE's cap of 108,000 frames, and FIRE on reset in
-  Stable-Baselines3. mlscale uses the `saber` protocol. No episode here reaches the cap.
-- Baselines use eight environments and one torch thread; two threads or sixteen environments were no
-  faster. mlscale uses the `atari eval` defaults: sixteen environments, one torch thread.
+- mlscale also seeds its episodes, stores them, scores them and writes an HTML report.
+- A peer stops as soon as enough episodes have ended. The frames of its unfinished episodes count
+  toward its speed.
+
+`--against` instead times the README's command in this checkout and in another one, and checks that
+their episodes are identical.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
+import json
 import os
 import platform
-import statistics
-import time
+import sys
+import tempfile
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import numpy as np
+from measure import Measurement, alternate, format_median_and_range, format_ratios, run_command
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
-BASELINE_NUM_ENVS = 8
-STICKY_PROB = 0.25
-NUM_ACTIONS = 18
-MLSCALE_NUM_ENVS = 16  # the default of `atari eval`
-BASELINE_TORCH_THREADS = 1
+BENCHMARKS_DIR = Path(__file__).resolve().parent
+README_ARGUMENTS = ("--agent", "dqn_mbe", "--metric", "hwr")
+AGENTS = {"cnn": "atari_policy:make_agent", "random": "random"}
+DEFAULT_PEERS = "envpool:16,envpool:8,vector:8"
+PEER_NAMES = {"envpool": "EnvPool, asynchronous", "vector": "AtariVectorEnv"}
+FRAME_SKIP, NUM_ACTIONS = 4, 18
+SETTINGS = {"repeat_action_probability": 0.25, "full_action_space": True, "use_fire_reset": False}
 
 
-def build_nature_cnn() -> Any:
-    """Build the Nature DQN network with fixed random weights."""
+class Evaluation(NamedTuple):
+    """A measured command, its emulator frames, and its episodes if it records them."""
+
+    measurement: Measurement
+    frames: int
+    episodes: Sequence[tuple[Any, ...]] = ()
+
+
+def make_policy(name: str, num_threads: int) -> Callable[[Any], Any]:
+    """Return a peer's function from a batch of observations to actions."""
+    if name == "random":
+        import numpy as np
+
+        generator = np.random.default_rng(0)
+        return lambda observations: generator.integers(NUM_ACTIONS, size=len(observations))
+
     import torch
-    from torch import nn
+    from atari_policy import build_nature_cnn
 
-    torch.manual_seed(0)
-    network = nn.Sequential(
-        nn.Conv2d(4, 32, 8, stride=4),
-        nn.ReLU(),
-        nn.Conv2d(32, 64, 4, stride=2),
-        nn.ReLU(),
-        nn.Conv2d(64, 64, 3),
-        nn.ReLU(),
-        nn.Flatten(),
-        nn.Linear(3136, 512),
-        nn.ReLU(),
-        nn.Linear(512, NUM_ACTIONS),
+    torch.set_num_threads(num_threads)
+    network = build_nature_cnn().to(memory_format=torch.channels_last)
+
+    @torch.inference_mode()
+    def act(observations: Any) -> Any:
+        frames = torch.from_numpy(observations).contiguous(memory_format=torch.channels_last)
+        return network(frames.float().div_(255)).argmax(dim=1).numpy()
+
+    return act
+
+
+def play_envpool(game: str, policy: str, num_episodes: int, num_envs: int) -> int:
+    """Act in half of EnvPool's environments while the others step; return the frame count."""
+    import envpool
+
+    act = make_policy(policy, num_threads=1)
+    env = envpool.make_gymnasium(
+        f"{game.title().replace('_', '')}-v5",
+        num_envs=num_envs,
+        batch_size=num_envs // 2,
+        noop_max=1,  # EnvPool's value for no no-op frames
+        **SETTINGS,
     )
-    return network.eval()
+    env.async_reset()
+    num_steps = num_ended = 0
+    while num_ended < num_episodes:
+        observations, _, terminated, truncated, info = env.recv()
+        env.send(act(observations), info["env_id"])
+        num_ended += int((terminated | truncated).sum())
+        num_steps += len(observations)
+    return FRAME_SKIP * num_steps
 
 
-def measure_mlscale(game: str, policy: str, episodes: int, number_format: str = "float32") -> float:
-    """Measure mlscale's evaluation throughput in frames per second."""
-    from mlscale.rl.atari.agents.actions import FULL_ACTION_SET
-    from mlscale.rl.atari.agents.base import Task
-    from mlscale.rl.atari.agents.baselines import RandomAgent
-    from mlscale.rl.atari.agents.network_agent import NetworkAgent
-    from mlscale.rl.atari.agents.number_format import acting_network
-    from mlscale.rl.atari.play.async_env import Episode, EpisodeSeeds, split_into_chunks
-    from mlscale.rl.atari.play.episodes import play_episodes
-    from mlscale.rl.atari.play.jobs import POLICY_THREADS
-    from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
-
-    task = Task(game=game, action_ids=FULL_ACTION_SET)
-    if policy == "cnn":
-        import torch
-
-        torch.set_num_threads(POLICY_THREADS)
-        network = acting_network(build_nature_cnn(), number_format)
-
-    def make_agent(group: int) -> Any:
-        if policy == "random":
-            return RandomAgent(task)
-        return NetworkAgent(network, FULL_ACTION_SET, task)
-
-    starts = [EpisodeSeeds(episode=n, emulator_seed=n, agent_seed=n) for n in range(episodes)]
-    start_s = time.perf_counter()
-    events = play_episodes(
-        game,
-        EVAL_PROTOCOLS["saber"],
-        split_into_chunks(starts, episodes),
-        make_agent,
-        num_actions=NUM_ACTIONS,
-        max_envs=MLSCALE_NUM_ENVS,
-    )
-    frames = sum(event.frames for event in events if isinstance(event, Episode))
-    return frames / (time.perf_counter() - start_s)
-
-
-def measure_atari_vector_env(game: str, policy: str, episodes: int) -> float:
-    """Measure the throughput of ale-py's vector environment under random actions."""
+def play_vector_env(game: str, policy: str, num_episodes: int, num_envs: int) -> int:
+    """Alternate between the policy and ale-py's vector environment; return the frame count."""
     from ale_py.vector_env import AtariVectorEnv
 
-    env = AtariVectorEnv(
-        game,
-        BASELINE_NUM_ENVS,
-        repeat_action_probability=STICKY_PROB,
-        full_action_space=True,
-        reward_clipping=False,
-        use_fire_reset=False,
-        noop_max=0,
+    act = make_policy(policy, num_threads=len(os.sched_getaffinity(0)))
+    env = AtariVectorEnv(game, num_envs, noop_max=0, reward_clipping=False, **SETTINGS)
+    observations, _ = env.reset()
+    num_steps = num_ended = 0
+    while num_ended < num_episodes:
+        observations, _, terminated, truncated, _ = env.step(act(observations))
+        num_ended += int((terminated | truncated).sum())
+        num_steps += num_envs
+    return FRAME_SKIP * num_steps
+
+
+def run_peer(peer: str, num_episodes: int, options: argparse.Namespace) -> Evaluation:
+    """Measure a peer, given as `NAME:NUM_ENVS`, in a new process."""
+    command = [sys.executable, __file__, "--play", peer, "--episodes", str(num_episodes)]
+    command += ["--game", options.game, "--policy", options.policy]
+    uses_site = peer.startswith("envpool") and options.envpool_site
+    measurement = run_command(
+        command, env={"PYTHONPATH": options.envpool_site} if uses_site else {}
     )
-    generator = np.random.default_rng(0)
-    env.reset(seed=0)
-    steps = ended = 0
-    start_s = time.perf_counter()
-    while ended < episodes:
-        actions = generator.integers(NUM_ACTIONS, size=BASELINE_NUM_ENVS)
-        _, _, terminated, truncated, _ = env.step(actions)
-        ended += int((terminated | truncated).sum())
-        steps += BASELINE_NUM_ENVS
-    return 4 * steps / (time.perf_counter() - start_s)
+    return Evaluation(measurement, int(measurement.stdout.split()[-1]))
 
 
-def measure_gymnasium_async(game: str, policy: str, episodes: int) -> float:
-    """Measure the throughput of a plain loop over Gymnasium's `AsyncVectorEnv`."""
-    import gymnasium
-    import torch
-
-    torch.set_num_threads(BASELINE_TORCH_THREADS)
-    network = build_nature_cnn()
-    env = gymnasium.vector.AsyncVectorEnv([_make_gymnasium_factory(game)] * BASELINE_NUM_ENVS)
-    generator = np.random.default_rng(0)
-    observations, _ = env.reset(seed=0)
-    steps = ended = 0
-    start_s = time.perf_counter()
-    with torch.inference_mode():
-        while ended < episodes:
-            if policy == "random":
-                actions = generator.integers(NUM_ACTIONS, size=BASELINE_NUM_ENVS)
-            else:
-                frames = torch.from_numpy(np.ascontiguousarray(observations))
-                actions = network(frames.float() / 255).argmax(dim=1).numpy()
-            observations, _, terminated, truncated, _ = env.step(actions)
-            ended += int((terminated | truncated).sum())
-            steps += BASELINE_NUM_ENVS
-    elapsed_s = time.perf_counter() - start_s
-    env.close()
-    return 4 * steps / elapsed_s
-
-
-def _make_gymnasium_factory(game: str) -> Callable[[], Any]:
-    def make() -> Any:
-        import ale_py
-        import gymnasium
-        from gymnasium.wrappers import AtariPreprocessing, FrameStackObservation
-
-        gymnasium.register_envs(ale_py)
-        env = gymnasium.make(
-            _ale_id(game),
-            frameskip=1,
-            full_action_space=True,
-            repeat_action_probability=STICKY_PROB,
+def run_mlscale(checkout: Path, arguments: Sequence[str]) -> Evaluation:
+    """Measure `mlscale atari eval` with the code of a checkout."""
+    with tempfile.TemporaryDirectory() as directory:
+        measurement = run_command(
+            [sys.executable, "-m", "mlscale", "atari", "eval", *arguments, "--out", "run"],
+            env={"PYTHONPATH": os.pathsep.join([str(checkout), str(BENCHMARKS_DIR)])},
+            cwd=directory,
         )
-        return FrameStackObservation(AtariPreprocessing(env, noop_max=0), 4)
-
-    return make
-
-
-def _ale_id(game: str) -> str:
-    from mlscale.rl.atari.games import find_game
-
-    return find_game(game).ale_id
+        lines = Path(directory, "run", "metrics.jsonl").read_text(encoding="utf-8").splitlines()
+    records = [json.loads(line) for line in lines]
+    fields = ("game", "seed", "episode", "score", "frames", "end")
+    episodes = sorted(tuple(record[name] for name in fields) for record in records)
+    return Evaluation(measurement, sum(record["frames"] for record in records), episodes)
 
 
-def measure_sb3_evaluate_policy(game: str, policy: str, episodes: int) -> float:
-    """Measure the throughput of Stable-Baselines3's `evaluate_policy` on a `SubprocVecEnv`."""
-    import ale_py
-    import gymnasium
-    import torch
-    from stable_baselines3 import DQN
-    from stable_baselines3.common.atari_wrappers import AtariWrapper
-    from stable_baselines3.common.evaluation import evaluate_policy
-    from stable_baselines3.common.monitor import Monitor
-    from stable_baselines3.common.vec_env import SubprocVecEnv, VecFrameStack, VecTransposeImage
-
-    torch.set_num_threads(BASELINE_TORCH_THREADS)
-
-    def make() -> Any:
-        gymnasium.register_envs(ale_py)
-        env = gymnasium.make(
-            _ale_id(game),
-            frameskip=1,
-            full_action_space=True,
-            repeat_action_probability=STICKY_PROB,
-        )
-        wrapped = AtariWrapper(env, noop_max=0, terminal_on_life_loss=False, clip_reward=False)
-        return Monitor(wrapped)
-
-    env = VecTransposeImage(VecFrameStack(SubprocVecEnv([make] * BASELINE_NUM_ENVS), 4))
-    model = DQN("CnnPolicy", env, buffer_size=1, device="cpu")
-    _copy_weights(model)
-    if policy == "random":
-        generator = np.random.default_rng(0)
-        model.predict = lambda observations, **_: (  # type: ignore[method-assign]
-            generator.integers(NUM_ACTIONS, size=len(observations)),
-            None,
-        )
-    steps = 0
-
-    def count(local: dict[str, Any], _: dict[str, Any]) -> None:
-        nonlocal steps
-        steps += 1
-
-    start_s = time.perf_counter()
-    evaluate_policy(model, env, n_eval_episodes=episodes, callback=count)
-    elapsed_s = time.perf_counter() - start_s
-    env.close()
-    return 4 * steps / elapsed_s
+def compare_with_peers(num_episodes: int, options: argparse.Namespace) -> None:
+    """Print a table of mlscale and the peers."""
+    arguments = ["--agent", AGENTS[options.policy], "--games", options.game]
+    arguments += ["--episodes", str(num_episodes)]
+    methods = {"mlscale": functools.partial(run_mlscale, BENCHMARKS_DIR.parent, arguments)}
+    for peer in options.peers.split(","):
+        name, _, num_envs = peer.partition(":")
+        label = f"{PEER_NAMES[name]}, {num_envs} environments"
+        methods[label] = functools.partial(run_peer, peer, num_episodes, options)
+    print(f"\n{options.game}, {options.policy} policy, {num_episodes} episodes\n")
+    print_table(alternate(methods, options.rounds))
 
 
-def _copy_weights(model: Any) -> None:
-    """Copy the benchmark's Nature CNN weights into a Stable-Baselines3 model."""
-    source = build_nature_cnn().state_dict()
-    target = model.q_net.state_dict()
-    values = iter(source.values())
-    model.q_net.load_state_dict({name: next(values) for name in target})
+def compare_with_checkout(options: argparse.Namespace) -> None:
+    """Print a table of the README's command in two checkouts; exit with 1 if episodes differ."""
+    checkouts = {"mlscale": BENCHMARKS_DIR.parent, "other checkout": options.against.resolve()}
+    if not (checkouts["other checkout"] / "mlscale" / "__init__.py").is_file():
+        sys.exit(f"{options.against} is not a checkout of mlscale")
+    arguments = [*README_ARGUMENTS, *(["--games", options.games] if options.games else [])]
+    methods = {
+        name: functools.partial(run_mlscale, path, arguments) for name, path in checkouts.items()
+    }
+    print(f"\nmlscale atari eval {' '.join(arguments)}\n")
+    results = alternate(methods, options.rounds)
+    print_table(results)
+    times_s = ([run.measurement.wall_s for run in runs] for runs in results.values())
+    print(f"\nWall time, mlscale / other checkout: {format_ratios(*times_s)}")
+    first, *others = (run.episodes for runs in results.values() for run in runs)
+    if differing := {episode[:3] for other in others for episode in set(first) ^ set(other)}:
+        sys.exit(f"episodes differ (game, seed, episode): {sorted(differing)}")
+    print(f"All {len(first)} episodes are identical in every run.")
 
 
-METHODS_BY_POLICY: dict[str, dict[str, Callable[[str, str, int], float]]] = {
-    "random": {
-        "mlscale": measure_mlscale,
-        "AtariVectorEnv only": measure_atari_vector_env,
-        "gymnasium AsyncVectorEnv": measure_gymnasium_async,
-        "SB3 evaluate_policy": measure_sb3_evaluate_policy,
-    },
-    "cnn": {
-        "mlscale": measure_mlscale,
-        "mlscale bfloat16": lambda *task: measure_mlscale(*task, number_format="bfloat16"),
-        "gymnasium AsyncVectorEnv": measure_gymnasium_async,
-        "SB3 evaluate_policy": measure_sb3_evaluate_policy,
-    },
-}
+def print_table(results: dict[str, list[Evaluation]]) -> None:
+    """Print the median and range of each method's results as Markdown."""
+    print("| Method | Wall s | CPU s | Peak MB | Frames/s | Speed ratio, mlscale / method |")
+    print("| --- | ---: | ---: | ---: | ---: | ---: |")
+    speeds = {
+        name: [run.frames / run.measurement.wall_s for run in runs]
+        for name, runs in results.items()
+    }
+    for name, runs in results.items():
+        cells = [
+            format_median_and_range([run.measurement.wall_s for run in runs], ".1f"),
+            format_median_and_range([run.measurement.cpu_s for run in runs], ".1f"),
+            f"{max(run.measurement.peak_bytes for run in runs) / 1e6:.0f}",
+            format_median_and_range(speeds[name], ".0f"),
+            format_ratios(speeds["mlscale"], speeds[name]),
+        ]
+        print(f"| {name} | {' | '.join(cells)} |", flush=True)
 
 
-def run_benchmark(games: list[str], rounds: int, episodes: int) -> None:
-    """Run the methods in interleaved rounds and print a Markdown table per game and policy."""
-    from mlscale.core.devices import resolve_dtype
+def main() -> None:
+    """Run the benchmark, or one peer's loop."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--game", default="pong")
+    parser.add_argument("--policy", choices=AGENTS, default="cnn")
+    parser.add_argument("--episodes", default="16,96", help="comma-separated episode counts")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--peers", default=DEFAULT_PEERS, help="comma-separated NAME:NUM_ENVS")
+    parser.add_argument("--envpool-site", help="directory from which to import EnvPool")
+    parser.add_argument("--against", type=Path, help="another checkout of mlscale")
+    parser.add_argument("--games", help="with --against, a subset of the agent's games")
+    parser.add_argument("--play", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.play:
+        name, _, num_envs = options.play.partition(":")
+        play = {"envpool": play_envpool, "vector": play_vector_env}[name]
+        print(play(options.game, options.policy, int(options.episodes), int(num_envs)))
+        return
 
-    print(_describe_machine())
-    skipped = ""
-    if resolve_dtype("auto", "cpu") != "bfloat16":
-        skipped = "mlscale bfloat16"
-        print(f"skipping {skipped}: this CPU emulates bfloat16, which is tens of times slower")
-    for game in games:
-        for policy, all_methods in METHODS_BY_POLICY.items():
-            methods = {name: method for name, method in all_methods.items() if name != skipped}
-            throughputs: dict[str, list[float]] = {name: [] for name in methods}
-            for _ in range(rounds):
-                for name, measure_fps in methods.items():
-                    throughputs[name].append(measure_fps(game, policy, episodes))
-            print(f"\n{game}, {policy} policy, {episodes} episodes, {rounds} rounds\n")
-            _print_table(throughputs)
-
-
-def _print_table(throughputs: dict[str, list[float]]) -> None:
-    print("| method | frames/s median (min to max) | mlscale / method, median (min to max) |")
-    print("| --- | ---: | ---: |")
-    mlscale_fps = throughputs["mlscale"]
-    for name, values in throughputs.items():
-        ratios = [fps / method_fps for fps, method_fps in zip(mlscale_fps, values, strict=True)]
-        print(
-            f"| {name} | {_format_median_and_range(values, '.0f')} | "
-            f"{_format_median_and_range(ratios, '.2f')} |",
-            flush=True,
-        )
-
-
-def _format_median_and_range(values: list[float], number_spec: str) -> str:
-    median = statistics.median(values)
-    return f"{median:{number_spec}} ({min(values):{number_spec}} to {max(values):{number_spec}})"
-
-
-def _describe_machine() -> str:
-    packages = ("ale-py", "gymnasium", "stable-baselines3", "torch", "numpy")
-    versions = ", ".join(f"{name} {version(name)}" for name in packages)
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return f"{platform.machine()}, {cores} cores, Python {platform.python_version()}, {versions}"
+    versions = ", ".join(f"{name} {version(name)}" for name in ("ale-py", "torch", "numpy"))
+    num_cores = len(os.sched_getaffinity(0))
+    print(
+        f"{platform.machine()}, {num_cores} cores, Python {platform.python_version()}, {versions}"
+    )
+    if options.against:
+        compare_with_checkout(options)
+        return
+    for num_episodes in options.episodes.split(","):
+        compare_with_peers(int(num_episodes), options)
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--games", default="pong,breakout")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--episodes", type=int, default=96)
-    arguments = parser.parse_args()
-    run_benchmark(arguments.games.split(","), arguments.rounds, arguments.episodes)
+    main()

@@ -206,7 +206,7 @@ class EvalConfig(ScoringOptions):
     )
     workers: int | None = opt(
         None,
-        help="Number of worker processes. Default: one per CUDA GPU, or per two CPU cores.",
+        help="Number of worker processes. Default: one per CUDA GPU or CPU core.",
         ge=1,
         may_change=True,
         section="Execution",

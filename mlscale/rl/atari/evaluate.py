@@ -6,9 +6,12 @@ uninterrupted one.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
+import importlib
 import json
+import sys
 import time
 from collections import Counter
 from pathlib import Path
@@ -38,6 +41,7 @@ from mlscale.rl.atari.metrics.scoring import (
     describe_scoring_options,
 )
 from mlscale.rl.atari.play.fire import resolve_fire_reset
+from mlscale.rl.atari.play.inline_emulator import supports_inline
 from mlscale.rl.atari.play.jobs import (
     EVAL_JOB_FUNCTION,
     THREADS_PER_WORKER,
@@ -49,6 +53,13 @@ from mlscale.rl.atari.play.jobs import (
     resolve_protocol,
 )
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
+from mlscale.rl.atari.play.shards import shard_cpu_jobs
+from mlscale.rl.atari.play.startup import (
+    get_worker_modules,
+    import_torch_in_parallel,
+    may_have_gpu,
+    start_worker_imports,
+)
 from mlscale.rl.atari.published import find_published_agent, is_published_agent
 from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
@@ -71,6 +82,7 @@ if TYPE_CHECKING:
 
 EPISODE_COLUMNS = ("game", "seed", "episode", "score")
 WEIGHTS_FILE = "weights.json"
+REPORT_MODULE = "matplotlib.figure"
 
 
 def run(config: EvalConfig, run: Run) -> Result:
@@ -87,13 +99,14 @@ def run(config: EvalConfig, run: Run) -> Result:
 
     # Resolve the agent and its games. A resumed evaluation must use the same weights.
     config = _restore_legacy_sb3_settings(config, run)
-    entry = find_agent(
-        config.agent,
-        trust=config.trust,
-        checkpoints=config.ckpt,
-        deterministic=config.deterministic,
-        observation=config.observation,
-    )
+    with import_torch_in_parallel() if config.engine == "local" else contextlib.nullcontext():
+        entry = find_agent(
+            config.agent,
+            trust=config.trust,
+            checkpoints=config.ckpt,
+            deterministic=config.deterministic,
+            observation=config.observation,
+        )
     observation = choose_observation(entry, config.observation)
     recorded_observation = get_recorded_observation(run.records)
     if entry.observation:  # otherwise the workers check the agent instance's declaration
@@ -104,7 +117,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     check_weights_unchanged(run, weights)
 
     # One job per game and seed
-    engine = _make_eval_engine(config, entry)
+    engine = _make_eval_engine(config, entry, is_inline=supports_inline(observation))
     check_sizes(config, lambda sizes: estimate_records(sizes, len(games)))
     estimate = functools.partial(estimate_eval_job, observation=observation)
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=len(games))
@@ -132,7 +145,9 @@ def run(config: EvalConfig, run: Run) -> Result:
         save_weights_metadata(run, weights)
         record_build(run, is_remote=config.engine == "ray")
 
-    grid_result = run_grid(run, grid, engine, take=progress.update, begin=begin)
+    if num_finished < len(grid.jobs) * config.episodes:
+        _start_imports(config, run, entry)
+    grid_result = run_grid(run, grid, shard_cpu_jobs(engine), take=progress.update, begin=begin)
 
     # Score both new and previously recorded episodes
     protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
@@ -163,25 +178,41 @@ def _restore_legacy_sb3_settings(config: EvalConfig, run: Run) -> EvalConfig:
     return dataclasses.replace(config, fire=bool(config.fire), deterministic=True)
 
 
-def _make_eval_engine(config: EvalConfig, entry: AgentEntry) -> JobEngine:
-    """Create the engine, skipping device detection for agents that do not use torch.
+def _make_eval_engine(
+    config: EvalConfig, entry: AgentEntry, *, is_inline: bool = False
+) -> JobEngine:
+    """Create the engine, skipping device detection if the agent cannot use a GPU.
+
+    `is_inline` is whether the emulators can run on the agent's thread, with one worker per core.
 
     Raises:
         UserError: The requested device is not available.
     """
+    is_local = config.engine == "local"
+    can_use_gpu = entry.uses_torch and (not is_local or may_have_gpu())
     make = functools.partial(
         make_engine,
         config.engine,
-        device="cpu" if config.device == "auto" and not entry.uses_torch else config.device,
+        device="cpu" if config.device == "auto" and not can_use_gpu else config.device,
         threads_per_worker=THREADS_PER_WORKER,
         silence_limit_s=config.silence_limit_s,
-        preload=("ale_py", "torch") if entry.uses_torch else ("ale_py",),
+        preload=get_worker_modules(uses_torch=entry.uses_torch),
     )
     engine = make(num_workers=config.workers)
+    if engine.device == "cpu" and is_local and is_inline:
+        return make(num_workers=config.workers, threads_per_worker=1)
     if engine.device == "mps" and not config.workers and not engine.is_remote:
         # Emulation is the bottleneck, and an MPS process has no costly context as a CUDA one does.
         return make(num_workers=get_default_num_workers(THREADS_PER_WORKER))
     return engine
+
+
+def _start_imports(config: EvalConfig, run: Run, entry: AgentEntry) -> None:
+    """Start the local workers' imports, and use the wait for them to import the plotting code."""
+    if config.engine == "local":
+        start_worker_imports(uses_torch=entry.uses_torch)
+        if config.report and run.path is not None and "torch" not in sys.modules:
+            importlib.import_module(REPORT_MODULE)
 
 
 def _choose_games(config: EvalConfig, covered: Sequence[str] | None) -> list[str]:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.play.protocols import EvalProtocol
 
 FULL_ACTION_SET = tuple(range(18))
+GAMES_WITH_ILLEGAL_ACTIONS = ("lost_luggage", "skiing")  # ALE's overrides of `isLegal`
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +48,8 @@ def get_action_sets(game: str) -> ActionSets:
 
 def get_protocol_actions(game: str, protocol: EvalProtocol) -> tuple[int, ...]:
     """Return the ALE action IDs available in `game` under an evaluation protocol."""
+    if protocol.full_actions and game not in GAMES_WITH_ILLEGAL_ACTIONS:
+        return FULL_ACTION_SET  # without loading the ROM
     sets = get_action_sets(game)
     return sets.legal if protocol.full_actions else sets.minimal
 
@@ -57,8 +60,10 @@ def infer_policy_actions(game: str, num_outputs: int) -> tuple[int, ...]:
     Raises:
         UserError: The number matches neither the game's minimal action set nor the full set.
     """
+    if num_outputs == len(FULL_ACTION_SET):
+        return FULL_ACTION_SET  # without loading the ROM
     sets = get_action_sets(game)
-    for actions in (sets.minimal, sets.legal, FULL_ACTION_SET):
+    for actions in (sets.minimal, sets.legal):
         if num_outputs == len(actions):
             return actions
     raise UserError(

@@ -89,6 +89,19 @@ def build_impala_cnn(
     return nn.Sequential(*modules, nn.Flatten(), nn.ReLU(), *_build_mlp_layers(linear))
 
 
+class ScaledInputNetwork(nn.Module):
+    """Converts uint8 frames to `dtype` and scales them to [0, 1] for a network."""
+
+    def __init__(self, network: nn.Module, dtype: torch.dtype) -> None:
+        super().__init__()
+        self._network, self._dtype = network, dtype
+
+    def forward(self, frames: Tensor) -> Tensor:
+        """Return the network's outputs."""
+        values: Tensor = self._network(frames.to(self._dtype).div_(255))
+        return values
+
+
 class CategoricalQNetwork(nn.Module):
     """Computes Q-values as the expectation of a categorical return distribution (C51).
 

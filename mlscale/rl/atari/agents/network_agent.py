@@ -15,6 +15,7 @@ import numpy as np
 
 from mlscale.rl.atari.agents.actions import map_policy_outputs
 from mlscale.rl.atari.agents.base import PolicyOutputError
+from mlscale.rl.atari.agents.fast_path import FastPath
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -30,7 +31,8 @@ RNG_BLOCK_STEPS = 1024  # sampling in blocks is 100x cheaper than sampling per s
 class NetworkAgent:
     """Greedy agent that takes the legal action with the highest Q-value or logit.
 
-    An output of -inf masks its action. Any other non-finite output is an error.
+    An output of -inf masks its action. Any other non-finite output is an error. On a CPU, a
+    module that `split_network` supports runs incrementally, which selects the same actions.
 
     Args:
         network: Maps a batch of uint8 observations to (N, A) values on the task's device.
@@ -41,26 +43,58 @@ class NetworkAgent:
     def __init__(
         self, network: Callable[[Tensor], Tensor], policy_ids: Sequence[int], task: Task
     ) -> None:
-        import torch
+        from mlscale.rl.atari.agents.split_network import split_network
 
         self._network = network
         self._device = task.device
         legal, indices = map_policy_outputs(policy_ids, task)
-        self._legal_L = None if len(legal) == len(policy_ids) else torch.tensor(legal)
-        self._task_index_L = torch.tensor(indices)
+        self._legal_L = slice(None) if len(legal) == len(policy_ids) else legal
+        self._task_index_L = np.array(indices, np.int64)
         self._allows_masks = True
+        self._network_batch_size: int | None = None
+        split = split_network(network) if task.device == "cpu" else None
+        self._fast_path = None if split is None else FastPath(split, self._run_network)
+
+    def merge_batches(self, batch_size: int) -> bool:
+        """Prepare for larger batches with the outputs of `batch_size`, if that would be faster."""
+        if self._fast_path is not None:
+            self._network_batch_size = batch_size
+        return self._fast_path is not None
 
     def reset(self, num_lanes: int) -> None:
         """Do nothing, since the greedy agent is stateless."""
 
     def act(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[np.integer[Any]]:
         """Return (N,) indices of the greedy legal actions."""
-        best_N = self._compute_values(observations_NFHW).argmax(dim=1)
-        actions_N: NDArray[np.int64] = self._task_index_L[best_N].numpy()
+        values_NL = self._compute_values(observations_NFHW, compute_greedy_margins)
+        actions_N: NDArray[np.int64] = self._task_index_L[values_NL.argmax(axis=1)]
         return actions_N
 
-    def _compute_values(self, observations_NFHW: NDArray[np.uint8]) -> Tensor:
-        """Return the network's (N, L) outputs for the legal actions.
+    def _compute_values(
+        self,
+        observations_NFHW: NDArray[np.uint8],
+        compute_margins: Callable[[NDArray[Any]], NDArray[Any]],
+    ) -> NDArray[Any]:
+        """Return (N, L) outputs for the legal actions. See `FastPath` for `compute_margins`."""
+        if self._fast_path is None or not self._fast_path.is_enabled:
+            return self._run_network(observations_NFHW)[:, self._legal_L]
+        return self._fast_path.compute(
+            observations_NFHW, lambda values_NA: compute_margins(values_NA[:, self._legal_L])
+        )[:, self._legal_L]
+
+    def _run_network(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[Any]:
+        """Return the network's (N, A) outputs, at the batch size of `merge_batches` if any."""
+        size, num_rows = self._network_batch_size, len(observations_NFHW)
+        if size is None or size == num_rows:
+            return self._run_batch(observations_NFHW)
+        batches = (
+            observations_NFHW.take(range(start, start + size), axis=0, mode="wrap")
+            for start in range(0, num_rows, size)
+        )
+        return np.concatenate([self._run_batch(batch) for batch in batches])[:num_rows]
+
+    def _run_batch(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[Any]:
+        """Return the (N, A) outputs of one forward pass.
 
         Raises:
             PolicyOutputError: An output is not finite and is not a valid action mask.
@@ -71,11 +105,11 @@ class NetworkAgent:
             values_NA = self._network(torch.from_numpy(observations_NFHW).to(self._device)).cpu()
             if values_NA.dtype == torch.bfloat16:  # NumPy has no bfloat16
                 values_NA = values_NA.float()
-            values_NL = values_NA if self._legal_L is None else values_NA[:, self._legal_L]
-            if not np.isfinite(values_NA.detach().numpy()).all():
+            array_NA: NDArray[Any] = values_NA.detach().numpy()
+            if not np.isfinite(array_NA).all():
                 check_policy_outputs(values_NA, allow_masks=self._allows_masks)
-                check_policy_outputs(values_NL, allow_masks=self._allows_masks)
-            return values_NL
+                check_policy_outputs(values_NA[:, self._legal_L], allow_masks=self._allows_masks)
+            return array_NA
 
 
 class SamplingAgent(NetworkAgent):
@@ -109,16 +143,19 @@ class SamplingAgent(NetworkAgent):
 
     def act(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[np.integer[Any]]:
         """Return (N,) indices of sampled legal actions."""
-        values_NL = self._compute_values(observations_NFHW).numpy()
         uniform_N = self._rng.next()
         if self._epsilon is None:
+            values_NL = self._compute_values(
+                observations_NFHW, lambda logits_NL: compute_sampling_margins(logits_NL, uniform_N)
+            )
             chosen_N = sample_categorical(values_NL, uniform_N)
         else:
+            values_NL = self._compute_values(observations_NFHW, compute_greedy_margins)
             num_legal = values_NL.shape[1]
             chosen_N = select_epsilon_greedy(
                 values_NL.argmax(axis=1), uniform_N, self._epsilon, num_legal
             )
-        actions_N: NDArray[np.int64] = self._task_index_L.numpy()[chosen_N]
+        actions_N: NDArray[np.int64] = self._task_index_L[chosen_N]
         return actions_N
 
 
@@ -201,8 +238,34 @@ def sample_categorical(
     logits_NA: NDArray[np.floating[Any]], uniform_N: NDArray[np.float64]
 ) -> NDArray[np.integer[Any]]:
     """Sample (N,) actions from the softmax of (N, A) logits, given (N,) uniform samples."""
-    weights_NA = np.exp(logits_NA.astype(np.float64) - logits_NA.max(axis=1, keepdims=True))
-    cumulative_NA = weights_NA.cumsum(axis=1)
+    cumulative_NA = _accumulate_softmax_weights(logits_NA)
     chosen_N = (cumulative_NA <= uniform_N[:, None] * cumulative_NA[:, -1:]).sum(axis=1)
     last: int = logits_NA.shape[1] - 1
     return np.asarray(np.minimum(chosen_N, last))
+
+
+def _accumulate_softmax_weights(logits_NA: NDArray[np.floating[Any]]) -> NDArray[np.float64]:
+    weights_NA = np.exp(logits_NA.astype(np.float64) - logits_NA.max(axis=1, keepdims=True))
+    cumulative_NA: NDArray[np.float64] = weights_NA.cumsum(axis=1)
+    return cumulative_NA
+
+
+def compute_greedy_margins(values_NA: NDArray[Any]) -> NDArray[Any]:
+    """Return the (N,) errors in the values below which the greedy action cannot change."""
+    if values_NA.shape[1] == 1:
+        return np.full(len(values_NA), np.inf)
+    sorted_NA = np.sort(values_NA, axis=1)
+    return np.asarray((sorted_NA[:, -1] - sorted_NA[:, -2]) / 2)
+
+
+def compute_sampling_margins(
+    logits_NA: NDArray[Any], uniform_N: NDArray[np.float64]
+) -> NDArray[Any]:
+    """Return the (N,) errors in the logits below which `sample_categorical` cannot change.
+
+    An error of e shifts the log-odds of a cumulative probability by at most 2e, and therefore the
+    probability by at most e / 2.
+    """
+    cumulative_NA = _accumulate_softmax_weights(logits_NA)
+    distances_NA = np.abs(cumulative_NA / cumulative_NA[:, -1:] - uniform_N[:, None])
+    return np.asarray(2 * distances_NA.min(axis=1))

@@ -31,6 +31,8 @@ def acting_network(network: nn.Module, number_format: str) -> Callable[[Tensor],
     """
     import torch
 
+    from mlscale.rl.atari.agents.architectures import ScaledInputNetwork
+
     model = copy.deepcopy(network).eval()
     dtype = torch.float32
     if number_format == "bfloat16":
@@ -43,8 +45,4 @@ def acting_network(network: nn.Module, number_format: str) -> Callable[[Tensor],
         linears[-1].float().load_state_dict(float32_state)  # undo the rounding to bfloat16
         linears[-1].register_forward_pre_hook(lambda _, inputs: (inputs[0].float(),))
 
-    def act(frames: Tensor) -> Tensor:
-        values: Tensor = model(frames.to(dtype).div_(255))
-        return values
-
-    return act
+    return ScaledInputNetwork(model, dtype)

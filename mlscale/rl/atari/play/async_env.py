@@ -1,15 +1,15 @@
 """Asynchronous Atari environments that run episodes in chunks.
 
-Each environment is a single-instance `AtariVectorEnv`, so it has its own C++ thread and can be
-reset independently: none waits for another or runs without an episode. Eight of them measured as
-fast as one vector environment of size eight. Seeded resets are slow and run on a helper thread.
+Each environment has its own emulator and is reset independently: none waits for another or runs
+without an episode. A threaded emulator is a single-instance `AtariVectorEnv`, whose slow seeded
+resets run on a helper thread. An `InlineEmulator` takes less CPU time but runs on the caller's
+thread.
 
 A chunk is a sequence of up to `MAX_CHUNK_EPISODES` (eight) episodes that one environment runs from
 a single emulator seed. Seeding reloads the ROM, which takes about 90 ms of CPU time in ale-py
-0.12.1, as long as a short episode. Restoring saved states cannot replace seeding: ale-py's vector
-environment does not expose its emulators, and a saved state includes the RNG. Large evaluations
-therefore continue the emulator's random stream within a chunk until it reaches `MAX_CHUNK_FRAMES`.
-The rest of the chunk is then reseeded and runs in any free environment.
+0.12.1, as long as a short episode. Large evaluations therefore continue the emulator's random
+stream within a chunk until it reaches `MAX_CHUNK_FRAMES`. The rest of the chunk is then reseeded
+and runs in any free environment.
 
 Chunk boundaries depend only on episode indices and lengths, never on timing, so results are
 reproducible. A chunk's episodes are reported together when it ends. Recorded episodes are never
@@ -21,6 +21,7 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -29,10 +30,10 @@ import numpy as np
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.play.episode_score import EpisodeScore
 from mlscale.rl.atari.play.fire import FireResetOverride
-from mlscale.rl.atari.play.ram_emulator import RamEmulator
+from mlscale.rl.atari.play.inline_emulator import InlineEmulator, supports_inline
 
 if TYPE_CHECKING:
-    from concurrent.futures import Executor, Future
+    from concurrent.futures import Executor
 
     from numpy.typing import NDArray
 
@@ -63,6 +64,11 @@ class EpisodeSeeds:
 EpisodeChunk = Sequence[EpisodeSeeds]
 
 
+def get_chunk_length(num_episodes: int) -> int:
+    """Return the number of episodes per chunk in an evaluation of `num_episodes` per seed."""
+    return min(MAX_CHUNK_EPISODES, max(1, num_episodes // MIN_EPISODE_CHUNKS))
+
+
 def split_into_chunks(starts: Sequence[EpisodeSeeds], num_episodes: int) -> list[EpisodeChunk]:
     """Group episodes into chunks that share an emulator seed.
 
@@ -71,7 +77,7 @@ def split_into_chunks(starts: Sequence[EpisodeSeeds], num_episodes: int) -> list
         num_episodes: Total number of episodes requested. Chunk boundaries depend on this, not on
             which episodes remain.
     """
-    length = min(MAX_CHUNK_EPISODES, max(1, num_episodes // MIN_EPISODE_CHUNKS))
+    length = get_chunk_length(num_episodes)
     chunks = itertools.groupby(starts, key=lambda start: start.episode // length)
     return [list(chunk) for _, chunk in chunks]
 
@@ -104,6 +110,7 @@ class AsyncAtariEnv:
         protocol: Evaluation protocol.
         resetter: Executor that runs resets off the main thread.
         observation: The kind and layout of observations. It does not affect the episodes.
+        threaded: Whether to prefer an emulator with its own thread. It does not affect them either.
     """
 
     def __init__(
@@ -112,8 +119,14 @@ class AsyncAtariEnv:
         protocol: EvalProtocol,
         resetter: Executor,
         observation: ObservationSpec = DEFAULT_OBSERVATION,
+        *,
+        threaded: bool = True,
     ) -> None:
-        self._env = make_emulator(game, protocol, observation)
+        self._env = (
+            InlineEmulator(game, protocol, observation)
+            if not threaded and supports_inline(observation)
+            else make_emulator(game, protocol, observation)
+        )
         self._observation = observation
         self._score = EpisodeScore(game, protocol)
         self._fire = FireResetOverride(game, protocol)
@@ -135,7 +148,11 @@ class AsyncAtariEnv:
     def _begin(self, *, seeded: bool) -> None:
         self.start = self._remaining.popleft()
         seed_1 = np.array([self.start.emulator_seed]) if seeded else None
-        self._reset = self._reset_pool.submit(self._env.reset, seed=seed_1)
+        if isinstance(self._env, InlineEmulator):  # it holds the GIL, so a thread would not help
+            self._reset = Future()
+            self._reset.set_result(self._env.reset(seed=seed_1))
+        else:
+            self._reset = self._reset_pool.submit(self._env.reset, seed=seed_1)
 
     def end_episode(self, episode: Episode) -> list[Episode]:
         """Start the chunk's next episode, or return all of its episodes if this was the last."""
@@ -226,7 +243,7 @@ def make_emulator(
     from ale_py.vector_env import AtariVectorEnv
 
     if observation.kind == "ram":
-        return RamEmulator(game, protocol, observation.num_frames)
+        return InlineEmulator(game, protocol, observation)
     height, width = observation.frame_size
     return AtariVectorEnv(
         game,

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.rl.atari.agents.network_agent import NetworkAgent
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.play.async_env import AsyncAtariEnv, Episode
 from mlscale.rl.atari.play.checked_agent import CheckedAgent
@@ -51,6 +52,8 @@ def play_episodes(
     max_envs: int,
     observation: ObservationSpec = DEFAULT_OBSERVATION,
     agent_name: str = "",
+    num_groups: int = 2,
+    threaded: bool = True,
 ) -> Iterator[Episode | RolloutHeartbeat]:
     """Run episodes of one game, yielding completed episodes and about one heartbeat per second.
 
@@ -64,29 +67,40 @@ def play_episodes(
             this, rounded up.
         observation: The observation that the agent receives.
         agent_name: Name of the agent in error messages.
+        num_groups: 2, or 1 if another process runs the other half of the environments.
+        threaded: Whether to prefer emulators with their own threads.
 
     Raises:
         WorkFailed: The agent raised an exception or returned invalid actions.
     """
     queue = deque(chunks)
-    num_envs = min(max_envs, len(queue))
+    batch_size = -(-max_envs // 2)
+    num_envs = min(max_envs, num_groups * batch_size, len(queue))
     if num_envs == 0:
         return
     with ThreadPoolExecutor(max_workers=2, thread_name_prefix="reset") as reset_pool:
         # Creating an emulator holds the GIL but seeding does not, so the two can overlap.
         envs = []
         for _ in range(num_envs):
-            envs.append(AsyncAtariEnv(game, protocol, reset_pool, observation))
+            envs.append(AsyncAtariEnv(game, protocol, reset_pool, observation, threaded=threaded))
             envs[-1].start_chunk(queue.popleft())
-        batch_size, middle = -(-max_envs // 2), -(-num_envs // 2)
+        agents = [make_agent(0)]
+        if (
+            not threaded
+            and isinstance(agents[0], NetworkAgent)
+            and agents[0].merge_batches(batch_size)
+        ):  # there is no emulation to overlap with, and one batch is cheaper than two
+            batch_size = num_envs
+        elif num_groups > 1 and num_envs > 1:
+            agents.append(make_agent(1))
+        middle = -(-num_envs // len(agents))
         groups = [
             EnvGroup(
                 half,
-                CheckedAgent(make_agent(group_index), agent_name, num_actions, batch_size),
+                CheckedAgent(agent, agent_name, num_actions, batch_size),
                 (batch_size, *observation.shape),
             )
-            for group_index, half in enumerate((envs[:middle], envs[middle:]))
-            if half
+            for agent, half in zip(agents, (envs[:middle], envs[middle:]), strict=False)
         ]
         yield from _step_groups(groups, queue)
 

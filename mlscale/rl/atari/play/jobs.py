@@ -29,6 +29,7 @@ from mlscale.rl.atari.play.async_env import (
 )
 from mlscale.rl.atari.play.episodes import RolloutHeartbeat, play_episodes
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
+from mlscale.rl.atari.play.shards import select_episodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -41,7 +42,7 @@ EVAL_JOB_FUNCTION = "mlscale.rl.atari.play.jobs:run_eval_job"
 EMULATOR_BYTES = 500_000
 EPISODE_BYTES = 250
 """Memory for the record of one episode, at least."""
-THREADS_PER_WORKER = 2  # one emulates while the other acts
+THREADS_PER_WORKER = 2  # with threaded emulators, one emulates while the other acts
 POLICY_THREADS = 1  # a second thread would spin-wait for the emulators' core
 
 
@@ -178,14 +179,14 @@ def run_eval_job(
         task = Task(
             game=game,
             action_ids=action_ids,
-            seed=derive_seed(seed, "group", game, group),
+            seed=derive_seed(seed, "group", game, payload.get("shard", group)),
             device=payload.get("device", "cpu"),
         )
         return make_agent(entry.factory, task)
 
     # Episode seeds depend only on the episode index, so completed episodes can be skipped.
     recorded = {record["episode"] for record in finished}
-    remaining = [episode for episode in range(payload["episodes"]) if episode not in recorded]
+    remaining = [episode for episode in select_episodes(payload) if episode not in recorded]
     starts = [derive_episode_seeds(game, seed, episode) for episode in remaining]
     if not starts:
         return
@@ -205,6 +206,8 @@ def run_eval_job(
         max_envs=min(payload["lanes"], payload["episodes"]),
         observation=observation,
         agent_name=entry.name,
+        num_groups=1 if "shard" in payload else 2,
+        threaded=payload.get("threaded", True),
     )
 
     # Emit a record per episode, with heartbeats in between.

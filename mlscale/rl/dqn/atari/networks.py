@@ -12,15 +12,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
+from mlscale.rl.atari.agents.architectures import ScaledInputNetwork
+from mlscale.rl.atari.agents.incremental import LayerNormWeights, SplitNetwork, wrap_torch_head
+from mlscale.rl.atari.agents.split_network import read_conv_block, split_network
 from mlscale.rl.dqn.learning.dueling import DuelingHead
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    import numpy as np
     from numpy.typing import NDArray
 
 FRAME_STACK_SIZE = 4
@@ -76,6 +79,13 @@ class AtariQNetwork(nn.Module):
         values_NA: Tensor = self.head(self.features(frames_NFHW))
         return values_NA
 
+    def split_for_incremental_inference(self) -> SplitNetwork | None:
+        """Split the network for evaluation; None for an IMPALA or bfloat16 encoder."""
+        if self._bfloat16:
+            return None
+        layers = nn.Sequential(self.encoder, self.head)
+        return split_network(ScaledInputNetwork(layers, torch.float32))
+
 
 class CompactNetwork(AtariQNetwork):
     """A Q-network for half-resolution frames with the game's static background subtracted.
@@ -106,6 +116,44 @@ class CompactNetwork(AtariQNetwork):
         background_1FHW = torch.empty_like(x_NFHW[:1]).copy_(self.background / -255)
         x_NFHW = torch.add(background_1FHW, x_NFHW, alpha=1 / 255)
         return x_NFHW.to(dtype).contiguous(memory_format=torch.channels_last)
+
+    def split_for_incremental_inference(self) -> SplitNetwork | None:
+        """Split the network for evaluation on 84-pixel frames; None for a bfloat16 encoder."""
+        if self._bfloat16:
+            return None
+        layers: list[Any] = list(self.encoder.children())
+        blocks = [
+            read_conv_block(conv)._replace(norm=_read_norm(norm))
+            for conv, norm in (layers[0:2], layers[3:5])
+        ]
+        blocks[0] = blocks[0]._replace(weight=blocks[0].weight / (4 * 255))
+        background_HW = 4 * self.background.numpy()
+
+        def preprocess(frames_NFHW: NDArray[np.uint8]) -> NDArray[np.float32]:
+            pairs = frames_NFHW.view(np.uint16)  # of horizontal neighbors
+            sums = (pairs & 0xFF) + (pairs >> 8)
+            x_NFHW: NDArray[np.float32] = (sums[:, :, ::2] + sums[:, :, 1::2]).astype(np.float32)
+            x_NFHW -= background_HW
+            return x_NFHW
+
+        linear = layers[7].weight.detach().numpy(), layers[7].bias.detach().numpy()
+        if not isinstance(self.head, nn.Linear):
+            head = wrap_torch_head(nn.Sequential(*layers[8:], self.head))
+            return SplitNetwork(blocks, linear, head, preprocess)
+        norm = _read_norm(layers[8])
+        weight_DA, bias_A = self.head.weight.detach().numpy().T, self.head.bias.detach().numpy()
+
+        def run_head(x_ND: NDArray[np.float32]) -> NDArray[np.float32]:
+            x_ND -= x_ND.sum(axis=1, keepdims=True) / x_ND.shape[1]
+            norm.normalize_centered(x_ND)
+            values_NA: NDArray[np.float32] = np.maximum(x_ND, 0) @ weight_DA + bias_A
+            return values_NA
+
+        return SplitNetwork(blocks, linear, run_head, preprocess)
+
+
+def _read_norm(norm: nn.LayerNorm) -> LayerNormWeights:
+    return LayerNormWeights(norm.weight.detach().numpy(), norm.bias.detach().numpy(), norm.eps)
 
 
 class ChannelNorm(nn.LayerNorm):
