@@ -9,13 +9,14 @@ import contextlib
 import time
 from collections import deque
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
 from mlscale.core.allocations import FLOAT32_BYTES, THREADS_PER_TORCH_THREAD, Allocation, in_workers
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.environment import get_default_num_workers
+from mlscale.core.errors import UserError
 from mlscale.core.inputs.recorder import get_active_recorder
 from mlscale.core.interrupts import is_stopping
 from mlscale.core.size_checks import check_sizes, override
@@ -23,6 +24,7 @@ from mlscale.core.user_code import isolate_user_output
 from mlscale.rl.qd.evaluation.chunks import ChunkEvaluator, needs_tensors, split_batch
 from mlscale.rl.qd.tasks.base import TaskEvaluation
 from mlscale.rl.qd.tasks.config import BUILTIN_TASKS, is_gym_task
+from mlscale.rl.qd.tasks.custom import CustomTask
 from mlscale.rl.qd.tasks.outputs import move_to_device
 from mlscale.rl.qd.tasks.user_task import UserTask, isolate_user_code
 
@@ -51,13 +53,16 @@ class Evaluator:
         device: str,
         pool: WorkerPool | None,
         on_progress: Callable[[int], None] | None,
+        on_note: Callable[[str], None],
         cleanup: contextlib.ExitStack,
     ) -> None:
         self._config, self._task, self._device, self._pool = config, task, device, pool
-        self._on_progress, self._cleanup = on_progress, cleanup
+        self._on_progress, self._on_note, self._cleanup = on_progress, on_note, cleanup
         self._chunks = ChunkEvaluator(task, config.seed, device)
         self._idle_workers: list[int] = []
         self._batch_start_s = 0.0
+        # True until a custom function has evaluated one of the default chunks.
+        self._may_need_whole_batch = isinstance(task, CustomTask) and config.eval_chunk_size is None
 
     def evaluate(self, genomes_BD: Tensor, first_index: int) -> TaskEvaluation:
         """Evaluate a batch that follows `first_index` earlier solutions.
@@ -74,16 +79,23 @@ class Evaluator:
         self._batch_start_s = time.monotonic()
         num_workers = self._pool.num_workers if self._pool else 0
         chunks = split_batch(len(genomes_BD), self._config, self._task, self._device, num_workers)
-        if self._pool is not None:
-            outputs = self._evaluate_on_workers(
-                self._pool, genomes_BD.cpu().numpy(), chunks, first_index
-            )
-            return _concatenate(outputs, self._device)
-        set_torch_threads(self._config.eval_threads)
         try:
-            return self._evaluate_here(genomes_BD, chunks, first_index)
-        finally:
-            set_torch_threads()  # The search's rounding must not depend on the task's threads.
+            if self._pool is None:
+                return self._evaluate_here(genomes_BD, chunks, first_index)
+            host_BD = genomes_BD.cpu().numpy()
+            outputs = self._evaluate_on_workers(self._pool, host_BD, chunks, first_index)
+            return _concatenate(outputs, self._device)
+        except UserError as error:
+            if not self._may_need_whole_batch or len(chunks) == 1 or is_stopping():
+                raise
+            if self._pool is not None:
+                self._on_note(
+                    f"workers call the function on {chunks[0].stop:,} of the batch's "
+                    f"{len(genomes_BD):,} solutions at a time; --eval-chunk-size sets this number"
+                )
+                raise
+            chunk_error = error
+        return self._switch_to_whole_batches(genomes_BD, chunks[0], first_index, chunk_error)
 
     def close(self) -> None:
         """Stop the workers, and release the task's resources."""
@@ -102,17 +114,37 @@ class Evaluator:
     ) -> TaskEvaluation:
         import torch
 
-        if not needs_tensors(self._task):
-            host_BD, arrays = genomes_BD.cpu().numpy(), []
+        uses_tensors = needs_tensors(self._task)
+        inputs_BD: Any = genomes_BD if uses_tensors else genomes_BD.cpu().numpy()
+        evaluate = self._chunks.evaluate_tensor if uses_tensors else self._chunks.evaluate_array
+        outputs: list[Any] = []
+        set_torch_threads(self._config.eval_threads)
+        try:
             for rows in chunks:
                 self._check_in(first_index + rows.start)
-                arrays.append(self._chunks.evaluate_array(host_BD[rows], first_index + rows.start))
-            return _concatenate(arrays, self._device)
-        tensors = []
-        for rows in chunks:
-            self._check_in(first_index + rows.start)
-            tensors.append(self._chunks.evaluate_tensor(genomes_BD[rows], first_index + rows.start))
-        return TaskEvaluation(*(torch.cat(parts) for parts in zip(*tensors, strict=True)))
+                outputs.append(evaluate(inputs_BD[rows], first_index + rows.start))
+                self._may_need_whole_batch = False
+        finally:
+            set_torch_threads()  # The search's rounding must not depend on the task's threads.
+        if not uses_tensors:
+            return _concatenate(outputs, self._device)
+        return TaskEvaluation(*(torch.cat(parts) for parts in zip(*outputs, strict=True)))
+
+    def _switch_to_whole_batches(
+        self, genomes_BD: Tensor, failed_rows: slice, first_index: int, error: UserError
+    ) -> TaskEvaluation:
+        """Stop splitting batches if the function accepts the batch, but never its first chunk."""
+        evaluation = self._evaluate_here(genomes_BD, [slice(0, len(genomes_BD))], first_index)
+        try:
+            self._evaluate_here(genomes_BD, [failed_rows], first_index)
+        except UserError:
+            self._config = override(self._config, eval_chunk_size=0)
+            self._on_note(
+                f"{self._task.name} fails on part of a batch, so it is called on whole batches "
+                "(--eval-chunk-size 0)"
+            )
+            return evaluation
+        raise error  # The failure had another cause.
 
     def _evaluate_on_workers(
         self, pool: WorkerPool, genomes_BD: FloatArray, chunks: list[slice], first_index: int
@@ -133,6 +165,7 @@ class Evaluator:
                 if reply.outputs is not None:
                     outputs[running.pop(worker).start] = reply.outputs
                     num_done += len(reply.outputs[0])
+                    self._may_need_whole_batch = False
         return [outputs[rows.start] for rows in chunks]
 
     def _check_in(self, num_evaluated: int) -> None:
@@ -193,7 +226,7 @@ def open_evaluator(
             stack.enter_context(isolate_user_code(config.eval_threads))
             stack.callback(task.close)
             set_torch_threads()
-        return Evaluator(config, task, device, pool, on_progress, stack.pop_all())
+        return Evaluator(config, task, device, pool, on_progress, on_note, stack.pop_all())
 
 
 def _start_pool(

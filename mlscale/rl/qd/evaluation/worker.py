@@ -102,6 +102,7 @@ class EvaluationWorker:
         if imports_torch:
             importlib.import_module("torch")
         task = make_task(config)
+        task.set_device(device)
         self._cleanup.enter_context(isolate_user_code(config.eval_threads))
         if isinstance(task, UserTask):
             self._cleanup.callback(task.close)

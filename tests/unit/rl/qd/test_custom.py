@@ -4,6 +4,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
@@ -58,7 +59,6 @@ def run_custom_task(task: str, **changes: Any) -> tuple[Result, Run]:
         "genes": 3,
         "offset": -1.0,
         "trust": True,
-        "eval_chunk_size": 100,
     }
     config = RunConfig(task=task, report=False, **{**settings, **changes})
     run = Run("qd.run", config)
@@ -90,8 +90,16 @@ def test_custom_task_uses_given_gene_and_descriptor_bounds() -> None:
     assert "out-of-bounds" in run.notes[0]
 
 
+def test_custom_task_takes_one_pair_of_bounds_per_gene() -> None:
+    ends = {"genes": None, "gene_bounds": (0.0, 0.5, 0.0, 1.0, 7.0, 8.0), "cells": "2,2"}
+    result, _ = run_custom_task("with_numpy:solve", **ends, bounds=(0.0, 1.01))
+    assert result.metrics["coverage"].value == 0.5
+    best = -np.std([0.5, 1.0, 7.0])
+    assert best - 0.05 < result.metrics["max_fitness"].value <= best + 1e-6
+
+
 def test_qd_run_warns_once_about_dropped_and_clipped_solutions() -> None:
-    _, run = run_custom_task("with_numpy:some_nan")
+    _, run = run_custom_task("with_numpy:some_nan", eval_chunk_size=100)
     (note,) = run.notes
     assert "1,000 of 4,000 solutions were dropped" in note
     _, run = run_custom_task("with_numpy:far", search="random")
@@ -106,8 +114,8 @@ def test_qd_run_warns_once_about_dropped_and_clipped_solutions() -> None:
     ("task", "changes", "message"),
     [
         ("with_numpy:all_nan", {}, "none of the first 400 solutions"),
-        ("with_numpy:two_columns", {}, r"fitness of shape \(\d+, 2\), expected \(\d+,\)"),
-        ("with_numpy:three", {}, r"descriptors of shape \(\d+, 3\), expected \(\d+, 2\)"),
+        ("with_numpy:two_columns", {}, r"fitness of shape \(400, 2\), expected \(400,\)"),
+        ("with_numpy:three", {}, r"descriptors of shape \(400, 3\), expected \(400, 2\)"),
         ("with_numpy:no_pair", {}, "returned a ndarray; expected"),
         ("with_numpy:words", {}, "non-numeric fitness"),
         ("with_numpy:raises", {}, "raised ValueError: legs must be longer"),
@@ -115,6 +123,7 @@ def test_qd_run_warns_once_about_dropped_and_clipped_solutions() -> None:
         ("with_numpy:solved", {}, "no function 'solved'"),
         ("broken:solve", {}, "importing broken failed: ModuleNotFoundError"),
         ("with_numpy:solve", {"genes": None}, "--genes is required"),
+        ("with_numpy:solve", {"gene_bounds": (0.0, 1.0) * 2}, "2 LOW,HIGH pairs for 3 genes"),
         ("with_numpy:solve", {"cells": "cvt:50"}, "number of descriptors"),
         ("with_numpy:solve", {"bounds": (0.0, 1.0) * 3}, "3 LOW,HIGH pairs for 2 descriptors"),
         ("with_numpy:solve", {"cells": "9999999,9999999"}, "cells: the run needs at least .* TB"),

@@ -31,6 +31,10 @@ def reuses_buffer(g):
     return buffer[: len(g)], g[:, :2]
 def raises(g): sys.exit("no license")
 def crashes(g): os._exit(7)
+def fixed_size(g): return np.full(37, len(g)), g[:, :2]
+def fails_once(g, calls=[]):
+    calls.append(1)
+    return np.ones(len(g)) * (1 / (len(calls) - 1)), g[:, :2]
 """
 TORCH_SOURCE = """
 import torch
@@ -78,6 +82,12 @@ def test_evaluator_splits_by_chunk_size() -> None:
     assert set(evaluate("arrays.py:sizes", batch=160)[:, 0].tolist()) == {10}
     assert evaluate("arrays.py:sizes", eval_chunk_size=36)[-2:, 0].tolist() == [36, 1]
     assert set(evaluate("arrays.py:sizes", eval_chunk_size=0)[:, 0].tolist()) == {37}
+
+
+def test_evaluator_stops_splitting_only_if_the_function_needs_the_whole_batch() -> None:
+    assert set(evaluate("arrays.py:fixed_size", (0, 37))[:, 0].tolist()) == {37}
+    with pytest.raises(UserError, match="ZeroDivisionError"):
+        evaluate("arrays.py:fails_once")
 
 
 def test_stored_runs_keep_whole_batches_and_unit_bounds() -> None:
