@@ -158,8 +158,12 @@ def get_auto_tokenizer(tokenizer: Any) -> Any:
 
 def is_legacy_model(directory: Path) -> bool:
     """Return whether an earlier version of mlscale trained this model on `AutoTokenizer`'s IDs."""
-    was_trained_here = not _read_config(directory / "config.json").keys().isdisjoint(_TRAINING_KEYS)
-    return was_trained_here and not _read_config(directory / TOKENIZER_CONFIG).get(AS_WRITTEN_KEY)
+    was_trained_here = (
+        not read_json_config(directory / "config.json").keys().isdisjoint(_TRAINING_KEYS)
+    )
+    return was_trained_here and not read_json_config(directory / TOKENIZER_CONFIG).get(
+        AS_WRITTEN_KEY
+    )
 
 
 def find_encoding_difference(
@@ -206,7 +210,7 @@ def has_same_pipeline(first: Tokenizer, second: Tokenizer) -> bool:
 def save_transformers_tokenizer(tokenizer: Any, directory: Path) -> None:
     """Save a result of `load_transformers_tokenizer` so that it is loaded with the same IDs."""
     tokenizer.save_pretrained(directory)
-    config = _read_config(directory / TOKENIZER_CONFIG)
+    config = read_json_config(directory / TOKENIZER_CONFIG)
     config[AS_WRITTEN_KEY] = hasattr(tokenizer, _AUTO_ATTRIBUTE)
     write_atomic(directory / TOKENIZER_CONFIG, to_json(config) + "\n")
     if config[AS_WRITTEN_KEY]:
@@ -230,11 +234,11 @@ def align_auto_tokenizer(directory: Path) -> None:
         return
     if not get_tokenizer_notes(tokenizer):
         return
-    spec, backend = _read_config(directory / TOKENIZER_JSON), tokenizer.backend_tokenizer
+    spec, backend = read_json_config(directory / TOKENIZER_JSON), tokenizer.backend_tokenizer
     if spec.get("post_processor") is None and backend.post_processor is not None:
         spec["post_processor"] = json.loads(backend.post_processor.__getstate__())
         write_atomic(directory / TOKENIZER_JSON, to_json(spec))
-    config = _read_config(directory / TOKENIZER_CONFIG)
+    config = read_json_config(directory / TOKENIZER_CONFIG)
     config = {key: value for key, value in config.items() if key not in _PIPELINE_KEYS}
     for role in tokenizer.SPECIAL_TOKENS_ATTRIBUTES:
         token = tokenizer.special_tokens_map.get(role)
@@ -274,7 +278,7 @@ def _get_pipeline(backend: Tokenizer) -> list[Any]:
     return [spec["added_tokens"], spec["normalizer"], spec["pre_tokenizer"], model]
 
 
-def _read_config(file: Path) -> dict[str, Any]:
+def read_json_config(file: Path) -> dict[str, Any]:
     """Return the JSON object in a file, or an empty one if it is missing or invalid."""
     try:
         config = json.loads(file.read_text(encoding="utf-8-sig"))

@@ -8,9 +8,11 @@ from importlib import resources
 from typing import TYPE_CHECKING
 
 import jsonschema
+import pyarrow.parquet as pq
 import pytest
 
 from mlscale.cli import main
+from mlscale.core.errors import UserError
 from mlscale.tokenize.encoding.reader import open_ids
 from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
@@ -78,6 +80,8 @@ def test_encode_json_output_and_default_run_directory(directory: Path, capsys: C
         (b"abc\0", [], "error: text.txt is a binary file: byte 3"),
         (b"a", ["--format", "parquet", "--out", "a.bin"], "error: --format parquet conflicts"),
         (b"a", ["--tokenizer", "none"], "error: tokenizer not found: none"),
+        (b"a", ["--eos-token", "[SEP]"], "error: --eos-token requires --append-eos"),
+        (b"a", ["--append-eos", "--eos-token", "<x>"], "error: the EOS token '<x>' is not in"),
     ],
 )
 def test_encode_invalid_input_prints_error_and_writes_nothing(
@@ -112,3 +116,42 @@ def test_encode_keeps_finished_shards_after_disk_full(
     assert run_encode("text.txt", "--out", "ids.bin") == 0
     assert "1 of 1 shards are already encoded" in capsys.readouterr().err
     assert len(open_ids("ids.bin")) > 0
+
+
+def test_encode_no_words_omits_word_boundaries(directory: Path, capsys: Capture) -> None:
+    assert run_encode("text.txt", "--out", "all.bin") == 0
+    (directory / "ids.words.bin").write_bytes(b"from another run")
+    capsys.readouterr()
+    assert run_encode("text.txt", "--out", "ids.bin", "--no-words", "--json") == 0
+    assert "words" not in json.loads(capsys.readouterr().out)["metrics"]
+    assert not (directory / "ids.words.bin").exists()
+    window = open_ids("ids.bin").document(1)
+    assert window.ids_W.tolist() == open_ids("all.bin").document(1).ids_W.tolist()
+    assert window.word_W is None
+    with pytest.raises(UserError, match="no word boundaries"):
+        _ = window.start_W
+    assert run_encode("text.txt", "--out", "table.parquet", "--no-words") == 0
+    assert pq.read_table("table.parquet").column_names == ["input_ids"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "eos_id"), [((), 3), (("--eos-token", "[PAD]", "--documents", "files"), 0)]
+)
+def test_encode_append_eos_ends_every_document(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], eos_id: int
+) -> None:
+    # Documents span several blocks, part files and shards.
+    monkeypatch.setattr("mlscale.tokenize.encoding.worker.READ_CHUNK_BYTES", 1)
+    monkeypatch.setattr("mlscale.core.data.corpus.records.READ_CHUNK_BYTES", 16)
+    monkeypatch.setattr("mlscale.tokenize.encoding.writing.TOKENS_PER_PART_FILE", 7)
+    (directory / "text.txt").write_text("\n".join([TEXT] * 3), encoding="utf-8")
+    (directory / "small.json").write_text('{"stretch_mb": 0.0001, "workers": 1}')
+    common = ("text.txt", "--config", "small.json")
+    assert run_encode(*common, "--out", "plain.bin", *arguments[2:]) == 0
+    assert run_encode(*common, "--out", "ids.bin", "--append-eos", *arguments) == 0
+    plain, ids = open_ids("plain.bin"), open_ids("ids.bin")
+    assert ids.facts["eos_token_id"] == eos_id
+    assert len(ids.begin_D) == len(plain.begin_D) == (1 if arguments else 6)
+    for index in range(len(plain.begin_D)):
+        assert ids.document(index).ids_W.tolist() == [*plain.document(index).ids_W, eos_id]
+        assert ids.document(index).word_W.tolist() == [*plain.document(index).word_W, -1]

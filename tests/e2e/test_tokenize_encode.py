@@ -123,3 +123,16 @@ def test_bulk_encoder_matches_tokenizer_on_real_text(
             )
             starts_T = np.concatenate([encoded.start_T for encoded in whole])
             assert np.array_equal(token_codes.word_starts(), starts_T)
+
+
+def test_encode_imports_neither_torch_nor_transformers(directory: Path) -> None:
+    arguments = ("--tokenizer", "distilbert/distilgpt2", "--no-words", "--append-eos")
+    head = ("-X", "importtime", "-m", "mlscale")  # the fork server inherits the option
+    for workers in ("1", "2"):
+        out = ("--out", f"gpt2-{workers}/ids.bin", "--workers", workers)
+        _, stderr = run_encode(directory, *arguments, *out, head=head)
+        modules = {line.rpartition("|")[2].strip() for line in stderr.splitlines()}
+        assert "tokenizers" in modules
+        assert not modules & {"torch", "transformers"}
+    assert read_directory_files(directory / "gpt2-1") == read_directory_files(directory / "gpt2-2")
+    assert open_ids(directory / "gpt2-1/ids.bin").document(0).ids_W[-1] == 50256

@@ -61,6 +61,12 @@ def compile_longest_match(strings: Iterable[str]) -> re.Pattern[str]:
     return re.compile(join(list(strings), 0) or "(?!)")
 
 
+def compile_added_token_pattern(contents: Iterable[str]) -> re.Pattern[bytes]:
+    """Compile a pattern for the longest of some strings in UTF-8 text."""
+    spelled = (content.encode().decode("latin-1") for content in contents if content)
+    return re.compile(compile_longest_match(spelled).pattern.encode("latin-1"))
+
+
 @cache
 def _is_word_char(char: str) -> bool:
     """Return whether `single_word` sees a word character; `Whitespace` uses the same class."""

@@ -30,8 +30,10 @@ _MASK_LOW = np.array(
 _MASK_HIGH = np.array(
     [*((1 << 8 * max(n - 8, 0)) - 1 for n in range(MAX_HASH_KEY_BYTES + 1)), 0], np.uint64
 )
-MAX_CACHED_UNITS = 4_000_000
-"""The cache is cleared when it exceeds this many distinct units, to bound its memory."""
+MAX_CACHED_UNITS = 2_000_000
+MAX_CACHED_BYTES = 128_000_000
+"""The cache is cleared when it has this many units, or bytes of tokens and long units."""
+LONG_UNIT_OVERHEAD_BYTES = 120
 
 
 def pack_hash_keys(
@@ -171,7 +173,7 @@ class CachedBulkEncoder:
         self._long_unit_indices: dict[bytes, int] = {}
         self._codes = np.zeros(1 << 16, np.uint32)
         self._end = np.zeros(1 << 16, np.int64)
-        self._num_units = 0
+        self._num_units = self._num_bytes = 0
         known = self._encoder.get_predefined_units()
         if known:
             codes = np.array(list(itertools.chain(*known.values())), np.uint32)
@@ -182,7 +184,7 @@ class CachedBulkEncoder:
 
     def _lookup_units(self, data: bytes, edges: NDArray[np.intp]) -> NDArray[np.intp]:
         """Return the (U,) cache indices of the units, encoding those that are not cached."""
-        if self._num_units > MAX_CACHED_UNITS:
+        if self._num_units > MAX_CACHED_UNITS or self._num_bytes > MAX_CACHED_BYTES:
             self._reset_cache()
         length_U = np.diff(edges)
         if b"\0" in data:  # keys cannot contain NUL
@@ -232,6 +234,7 @@ class CachedBulkEncoder:
             indices = self._store_tokens(
                 *self._encoder.encode(UNIT_SEPARATOR + UNIT_SEPARATOR.join(new))
             )
+            self._num_bytes += sum(map(len, new)) + LONG_UNIT_OVERHEAD_BYTES * len(new)
             known.update(zip(new, indices.tolist(), strict=True))
         return [known[unit] for unit in units]
 
@@ -247,6 +250,7 @@ class CachedBulkEncoder:
         self._codes[begin : ends[-1]] = codes
         self._end[first : last + 1] = ends
         self._num_units = last
+        self._num_bytes += codes.nbytes
         return np.arange(first, last + 1, dtype=np.intp)
 
 

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.tokenize.encoding.added_tokens import compile_longest_match
 from mlscale.tokenize.encoding.token_codes import to_token_codes
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE, CharClassifier, find_chunk_boundaries
 from mlscale.tokenize.encoding.word_encoder import UNIT_SEPARATOR
-from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
-from mlscale.tokenize.tokenizer.vocabulary import from_byte_level
+from mlscale.tokenize.tokenizer.splitting import BYTE_LEVEL_SPACE, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.vocabulary import from_byte_level, to_byte_level
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,6 +48,10 @@ CHUNKING_PROBE_TEXTS = (
 )
 """Texts with features that tokenizers commonly handle in special ways."""
 INNER_SPACE_PATTERN = re.compile(r"\S \S")
+SPELLED_INNER_SPACE_PATTERN = re.compile(
+    f".(?:[ {WORD_START_MARKER}{BYTE_LEVEL_SPACE}]|{to_byte_level(WORD_START_MARKER)})."
+)
+"""Matches every vocabulary entry whose text may have an inner space, without decoding it."""
 MAX_PROBED_TOKENS = 1_000
 """Maximum number of space-spanning vocabulary tokens to include in the probe texts."""
 
@@ -69,6 +74,9 @@ class ChunkEncoder:
     ) -> None:
         self._tokenizer, self._stream, self._marks_starts = tokenizer, stream, marks_starts
         self._isolated_pattern = TEXT_EDGE_PATTERN if isolates_starts else EDGE_WHITESPACE_PATTERN
+        added = tokenizer.backend.get_added_tokens_decoder().values()
+        contents = (token.content for token in added)
+        self._added_pattern = compile_longest_match(filter(None, contents))
         self._classifier = CharClassifier()
 
     def normalize(self, data: bytes) -> bytes:
@@ -90,7 +98,13 @@ class ChunkEncoder:
             for raw in units.replace(TEXT_START_BYTE, TEXT_BOUNDARY_BYTES).split(UNIT_SEPARATOR)[1:]
         ]
         # Whitespace at a chunk's edge could merge with its neighbors, so encode those separately.
-        isolated = [unit for unit, text in enumerate(texts) if self._isolated_pattern.search(text)]
+        # So are chunks with added tokens: if SentencePiece's normalizer deletes the character after
+        # one, `tokenizers` shifts all later offsets, which would move tokens between chunks.
+        isolated = [
+            unit
+            for unit, text in enumerate(texts)
+            if self._isolated_pattern.search(text) or self._added_pattern.search(text)
+        ]
         isolated_set = set(isolated)
         batched = [unit for unit in range(len(texts)) if unit not in isolated_set]
         joined = DUMMY_FIRST_WORD + "".join([texts[unit] for unit in batched])
@@ -124,6 +138,21 @@ def _to_standalone_text(chunk: str) -> str:
     return chunk[1:] if chunk.startswith(TEXT_BOUNDARY_BYTES.decode()) else DUMMY_FIRST_WORD + chunk
 
 
+def find_chunk_split_point(data: bytes, tokenizer: Tokenizer) -> int:
+    """Return the offset of the last space at which a part of one text can be split, or -1.
+
+    It is a single space between two words, with no added token nearby.
+    """
+    added = tokenizer.backend.get_added_tokens_decoder().values()
+    contents = [token.content.encode() for token in added]
+    margin = 2 + max(map(len, contents), default=0)
+    for offset in find_chunk_boundaries(data, CharClassifier())[::-1]:
+        context = data[offset - margin : offset + margin]
+        if len(context) == 2 * margin and not any(content in context for content in contents):
+            return int(offset)
+    return -1
+
+
 def iter_probe_texts(tokenizer: Tokenizer) -> Iterator[str]:
     """Yield texts on which chunk-level and whole-text encoding are most likely to differ."""
     yield from CHUNKING_PROBE_TEXTS
@@ -132,6 +161,7 @@ def iter_probe_texts(tokenizer: Tokenizer) -> Iterator[str]:
         if token.content != token.content.strip():  # its own space may be the only one
             yield f"some {token.content.strip()} text"
     to_text = from_byte_level if tokenizer.byte_level else str
-    spaced = (to_text(piece).replace(WORD_START_MARKER, " ") for piece in tokenizer.vocabulary)
+    pieces = filter(SPELLED_INNER_SPACE_PATTERN.search, tokenizer.vocabulary)
+    spaced = (to_text(piece).replace(WORD_START_MARKER, " ") for piece in pieces)
     for piece in itertools.islice(filter(INNER_SPACE_PATTERN.search, spaced), MAX_PROBED_TOKENS):
         yield f"{piece}, x{piece} {piece}"

@@ -41,6 +41,17 @@ class EncodeConfig(CorpusConfig):
     line_ends: NewlineMode = opt(
         "space", help="Whether newlines within a document are replaced with a space or kept."
     )
+    append_eos: bool = opt(
+        False, help="Append the tokenizer's end-of-sequence (EOS) token to each document."
+    )
+    eos_token: str | None = opt(
+        None,
+        help="Token that --append-eos appends. Default: the tokenizer's EOS or separator token.",
+        metavar="TOKEN",
+    )
+    words: bool = opt(
+        True, help="Whether to write word boundaries. Encoding can be much faster without them."
+    )
     format: OutputFormat = opt(
         "bin",
         help="Output format: memory-mappable token IDs (bin), or one Parquet row per document.",

@@ -16,11 +16,14 @@ from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.tokenize.encoding.writing import (
+    DOCUMENTS_SUFFIX,
     ID_FILE_SCHEMA,
-    ID_FILE_SUFFIXES,
+    IDS_SUFFIX,
     TOKENS_PER_FLAG_BYTE,
+    WORDS_SUFFIX,
     append_suffix,
     compute_document_word_indices,
+    has_word_boundaries,
 )
 
 RUN_ENCODE_COMMAND_HINT = (
@@ -37,17 +40,27 @@ class TokenWindow:
         document_W: (W,) index of each token's document in the whole file.
         word_W: (W,) index of each token's word, counted from the start of its document or of the
             window; -1 for whitespace. A word that the window truncates starts at the window's edge.
-        in_word_W: (W,) position of each token within its word; -1 for whitespace.
+            None if the file was encoded with `--no-words`.
+        in_word_W: (W,) position of each token within its word; -1 for whitespace. None if the file
+            was encoded with `--no-words`.
     """
 
     ids_W: NDArray[np.unsignedinteger]
     document_W: NDArray[np.int64]
-    word_W: NDArray[np.int64]
-    in_word_W: NDArray[np.int64]
+    word_W: NDArray[np.int64] | None
+    in_word_W: NDArray[np.int64] | None
 
     @property
     def start_W(self) -> NDArray[np.bool_]:  # noqa: N802 - a shape suffix
-        """(W,) mask of the tokens that start a word."""
+        """(W,) mask of the tokens that start a word.
+
+        Raises:
+            UserError: The file was encoded with `--no-words`.
+        """
+        if self.in_word_W is None:
+            raise UserError(
+                "these token IDs have no word boundaries", "encode the corpus without --no-words"
+            )
         starts: NDArray[np.bool_] = self.in_word_W == 0
         return starts
 
@@ -60,7 +73,7 @@ class TokenIdFile:
         facts: Metadata from `ids.json`.
         ids_T: (T,) token IDs, read from disk on access.
         begin_D: (D,) token offset at which each document starts.
-        word_bits: Packed word flags, two bits per token.
+        word_bits: Packed word flags, two bits per token; empty if encoded with `--no-words`.
     """
 
     facts: dict[str, Any]
@@ -83,11 +96,13 @@ class TokenIdFile:
     def window(self, begin: int, end: int) -> TokenWindow:
         """Return the tokens in the range [begin, end), truncated at the end of the file."""
         end = min(end, len(self.ids_T))
-        starts_W, has_word_W = self._read_word_flags(begin, end)
-        starts_W[np.flatnonzero(has_word_W)[:1]] = True
         first, last = np.searchsorted(self.begin_D, [begin, end - 1], side="right") - 1
         edges = np.maximum(self.begin_D[first : last + 1] - begin, 0)
-        word_W, in_word_W = compute_document_word_indices(starts_W, has_word_W, edges)
+        word_W = in_word_W = None
+        if has_word_boundaries(self.facts):
+            starts_W, has_word_W = self._read_word_flags(begin, end)
+            starts_W[np.flatnonzero(has_word_W)[:1]] = True
+            word_W, in_word_W = compute_document_word_indices(starts_W, has_word_W, edges)
         return TokenWindow(
             ids_W=np.array(self.ids_T[begin:end]),
             document_W=np.repeat(np.arange(first, last + 1), np.diff(edges, append=end - begin)),
@@ -119,9 +134,12 @@ def open_ids(path: Path | str) -> TokenIdFile:
         metadata = json.loads(description.read_text(encoding="utf-8"))
         if not isinstance(metadata, dict) or metadata.get("schema") != ID_FILE_SCHEMA:
             raise ValueError(f"expected schema {ID_FILE_SCHEMA} for token ID metadata")
-        dtypes = (metadata["dtype"], "u1", "<i8")
-        files = [append_suffix(target, suffix) for suffix in ID_FILE_SUFFIXES]
-        ids, words, documents = map(_memmap, files, dtypes)
+        ids_path = append_suffix(target, IDS_SUFFIX)
+        ids = _memmap(ids_path, metadata["dtype"])
+        words = np.zeros(0, np.uint8)
+        if has_word_boundaries(metadata):
+            words = _memmap(append_suffix(target, WORDS_SUFFIX), "u1")
+        documents = _memmap(append_suffix(target, DOCUMENTS_SUFFIX), "<i8")
     except FileNotFoundError as error:
         raise UserError(
             f"token ID file not found: {error.filename}", RUN_ENCODE_COMMAND_HINT
@@ -133,7 +151,7 @@ def open_ids(path: Path | str) -> TokenIdFile:
         ) from error
     if len(ids) != metadata["num_tokens"]:
         raise UserError(
-            f"{files[0]} has {len(ids):,} token IDs; expected {metadata['num_tokens']:,}",
+            f"{ids_path} has {len(ids):,} token IDs; expected {metadata['num_tokens']:,}",
             RUN_ENCODE_COMMAND_HINT,
         )
     return TokenIdFile(metadata, ids, documents, words)

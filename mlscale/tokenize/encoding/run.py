@@ -15,19 +15,28 @@ from mlscale.core.config import to_dict
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.engine.factory import make_engine
-from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded, WorkerLost
+from mlscale.core.engine.jobs import (
+    Job,
+    JobFailed,
+    JobProgressed,
+    JobRecorded,
+    Progress,
+    WorkerLost,
+)
+from mlscale.core.engine.work import make_failure_message
 from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.core.results import Metric, Result
 from mlscale.core.size_checks import check_sizes
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
-from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
+from mlscale.tokenize.encoding.selection import check_flota_support
 from mlscale.tokenize.encoding.shards import (
     assign_shards_to_workers,
     fingerprint_corpus,
     split_into_shards,
 )
+from mlscale.tokenize.encoding.worker import encode_shards
 from mlscale.tokenize.encoding.writing import (
     append_suffix,
     has_all_shard_parts,
@@ -35,11 +44,12 @@ from mlscale.tokenize.encoding.writing import (
     write_ids,
     write_parquet,
 )
+from mlscale.tokenize.tokenizer.config_files import find_eos_token_id
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Generator, Mapping, Sequence
     from pathlib import Path
 
     from mlscale.core.data.corpus.read import Corpus
@@ -95,19 +105,25 @@ def run(config: EncodeConfig, run: Run) -> Result:
         "corpus": list(corpus.names),
         "tokenizer": encoding.describe_tokenizer(),
     }
+    if encoding.eos_id is not None:
+        metadata["eos_token_id"] = encoding.eos_id
+    metrics = {
+        "tokens": Metric(totals["num_tokens"], "tokens", 1),
+        "documents": Metric(totals["num_documents"], "documents", 1),
+        "words": Metric(totals["num_words"], "words and runs of punctuation", 1),
+        "unknown_tokens": Metric(totals["num_unknown"], "tokens", 1),
+        "text_bytes": Metric(totals["text_bytes"], "bytes", 1),
+    }
+    if not config.words:
+        del metadata["num_words"], metrics["words"]
+        metadata["words"] = False
 
     # Merge the shards into the output file.
     if not encoding.is_written():
         encoding.write(metadata)
     return Result(
         study=run.study,
-        metrics={
-            "tokens": Metric(totals["num_tokens"], "tokens", 1),
-            "documents": Metric(totals["num_documents"], "documents", 1),
-            "words": Metric(totals["num_words"], "words and runs of punctuation", 1),
-            "unknown_tokens": Metric(totals["num_unknown"], "tokens", 1),
-            "text_bytes": Metric(totals["text_bytes"], "bytes", 1),
-        },
+        metrics=metrics,
         protocol=metadata,
         tables={"files": [str(path) for path in encoding.get_output_paths()]},
     )
@@ -119,6 +135,7 @@ class CorpusEncodingRun:
     Attributes:
         directory: Directory of the encoded shards that have not been merged yet.
         stream: Whether whitespace tokens are kept or removed.
+        eos_id: ID of the token that is appended to each document, or None.
     """
 
     def __init__(self, config: EncodeConfig, run: Run) -> None:
@@ -129,23 +146,37 @@ class CorpusEncodingRun:
         self._config, self._run = config, run
         self.directory: Path = run.path / UNMERGED_SHARDS_DIR
         self._target: Path = config.file or run.path / DEFAULT_OUTPUT_STEM
-        self._tokenizer: Tokenizer = load_tokenizer(config.tokenizer, note=run.note)
+        self._tokenizer: Tokenizer = load_tokenizer(
+            config.tokenizer, note=run.note, import_transformers=False
+        )
         self.stream: TokenStream = (
             self._tokenizer.default_stream if config.spaces == "own" else config.spaces
         )
-        bulk_encoder = make_bulk_encoder(
-            self._tokenizer, self.stream, max_pieces=config.flota
-        )  # validates --flota
-        if isinstance(bulk_encoder, WholeTextEncoder):
-            run.note("tokens may span spaces, so each text is encoded whole, which is slow")
+        check_flota_support(self._tokenizer, config.flota)
+        self.eos_id: int | None = self._find_eos_id()
+
+    def _find_eos_id(self) -> int | None:
+        config = self._config
+        if not config.append_eos:
+            if config.eos_token is not None:
+                raise UserError("--eos-token requires --append-eos", "add --append-eos")
+            return None
+        directory = config.tokenizer if config.tokenizer.is_dir() else config.tokenizer.parent
+        eos_id = find_eos_token_id(self._tokenizer, directory, config.eos_token)
+        if config.eos_token is None:
+            token = self._tokenizer.id_to_token(eos_id)
+            self._run.note(f"appending {token} (ID {eos_id}) to each document")
+        return eos_id
 
     def compute_fingerprint(self, corpus: Corpus, shards: Sequence[CorpusShard]) -> str:
         """Compute a fingerprint of the corpus and tokenizer, to detect changes on resume.
 
         Earlier versions put every file in its own shard, so their unfinished runs are restarted.
         """
-        inputs = to_json([fingerprint_corpus(corpus), self.describe_tokenizer()["sha256"]])
-        plan = hashlib.sha256(inputs.encode()).hexdigest()[:16]
+        inputs = [fingerprint_corpus(corpus), self.describe_tokenizer()["sha256"]]
+        if self.eos_id is not None:
+            inputs.append(self.eos_id)
+        plan = hashlib.sha256(to_json(inputs).encode()).hexdigest()[:16]
         if any(len(shard["spans"]) != 1 for shard in shards):
             if self._has_records_of(plan):
                 self._run.rewind(0)
@@ -231,7 +262,7 @@ class CorpusEncodingRun:
         return [index for index in range(len(shards)) if index not in finished_shards]
 
     def encode(self, missing: list[int], shards: Sequence[CorpusShard], plan: str) -> None:
-        """Encode the given shards, distributed over worker processes."""
+        """Encode the given shards, in this process or distributed over several workers."""
         check_sizes(
             self._config,
             lambda sizes: in_workers([], min(sizes.workers or 1, len(missing)), "workers"),
@@ -244,15 +275,20 @@ class CorpusEncodingRun:
                 {
                     "config": to_dict(replace(self._config, tokenizer=tokenizer)),
                     "stream": self.stream,
+                    "eos_id": self.eos_id,
                     "folder": str(self.directory.absolute()),
                     "shards": [(index, shards[index]) for index in group],
                 },
             )
             for group in assign_shards_to_workers(missing, shards, num_workers)
         ]
-        engine = make_engine(num_workers=len(jobs))
+        if len(jobs) > 1:
+            events = make_engine(num_workers=len(jobs)).run(WORKER_ENTRY_POINT, jobs, {})
+        else:  # a serialized backend is loaded again, to round its scores as in a worker
+            is_serialized = tokenizer.parent == self.directory.absolute()
+            events = _run_in_process(jobs[0], None if is_serialized else self._tokenizer)
         progress = _ProgressTracker(self._run, shards, missing)
-        with closing(engine.run(WORKER_ENTRY_POINT, jobs, {})) as events:
+        with closing(events):
             for event in events:
                 if isinstance(event, JobRecorded):
                     self._run.log({**event.record, "plan": plan})
@@ -305,12 +341,26 @@ class CorpusEncodingRun:
         shutil.rmtree(self.directory)
 
 
+def _run_in_process(job: Job, tokenizer: Tokenizer | None) -> Generator[JobEvent]:
+    """Run a job without the start-up time of a worker, yielding the events of an engine."""
+    try:
+        for item in encode_shards(job.payload, [], tokenizer):
+            if isinstance(item, Progress):
+                yield JobProgressed(job, item.values)
+            else:
+                yield JobRecorded(job, item)
+    except Exception as error:  # noqa: BLE001 - reported as from a worker
+        failure = make_failure_message(error)
+        yield JobFailed(job, failure.error, failure.traceback)
+
+
 class _ProgressTracker:
     """Progress reporter that sums the megabytes read across all shards."""
 
     def __init__(self, run: Run, shards: Sequence[CorpusShard], missing: Sequence[int]) -> None:
         sizes = {index: shards[index]["size"] for index in missing}
-        self._reporter, self._sizes = run.reporter, sizes
+        self._run, self._sizes = run, sizes
+        self._is_slow = False
         self._total_mb = sum(sizes.values()) / 1e6 if all(sizes.values()) else None
         self._read: dict[int, float] = {}
         self._start_s = time.monotonic()
@@ -319,6 +369,11 @@ class _ProgressTracker:
         """Update the megabytes read from a worker's progress event."""
         if isinstance(event, JobProgressed):
             self._read[int(event.values["stretch"] or 0)] = float(event.values["bytes_read"] or 0)
+            if event.values["slow"] and not self._is_slow:
+                self._is_slow = True
+                self._run.note(
+                    "tokens may span spaces, so each text is encoded whole, which is slow"
+                )
         elif isinstance(event, JobRecorded):
             index = int(event.record["stretch"] or 0)
             self._read[index] = self._sizes[index]
@@ -326,7 +381,7 @@ class _ProgressTracker:
             return
         done_mb = sum(self._read.values()) / 1e6
         rate = done_mb / max(time.monotonic() - self._start_s, 1e-3)
-        self._reporter.progress(done_mb, self._total_mb, f"MB read, {rate:.0f} MB/s")
+        self._run.reporter.progress(done_mb, self._total_mb, f"MB read, {rate:.0f} MB/s")
 
 
 def sum_shard_records(records: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

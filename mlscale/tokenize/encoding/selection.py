@@ -1,11 +1,11 @@
-"""Selection of the bulk encoding strategy for a tokenizer: cached units or whole texts.
+"""Selection of the bulk encoder for a tokenizer: gigatoken, cached units or whole texts.
 
 Shape suffixes: T tokens; S texts.
 """
 
 from __future__ import annotations
 
-from dataclasses import astuple
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,6 +16,8 @@ from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
 from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
 from mlscale.tokenize.encoding.chunk_encoder import ChunkEncoder, iter_probe_texts
 from mlscale.tokenize.encoding.flota import FlotaEncoder, make_flota_tokenizer, supports_flota
+from mlscale.tokenize.encoding.gigatoken_encoder import GigatokenEncoder, supports_gigatoken
+from mlscale.tokenize.encoding.pre_token_encoder import PreTokenEncoder, supports_pre_token_caching
 from mlscale.tokenize.encoding.token_codes import TokenCodes, to_token_codes
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import (
@@ -24,12 +26,15 @@ from mlscale.tokenize.encoding.word_encoder import (
     has_variant_normalizer,
     is_plain_variant,
 )
+from mlscale.tokenize.tokenizer.pipelines import identify_pipeline
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from mlscale.tokenize.encoding.token_codes import BulkEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
+
+MAX_SAMPLE_BYTES = 16_000
 
 
 class WholeTextEncoder:
@@ -47,15 +52,11 @@ class WholeTextEncoder:
         return TokenCodes(np.concatenate(codes), ends_S[:-1])
 
 
-def make_bulk_encoder(
-    tokenizer: Tokenizer, stream: TokenStream, *, max_pieces: int | None = None
-) -> BulkEncoder:
-    """Build the fastest exact bulk encoder: cached units if possible, otherwise whole texts.
-
-    `max_pieces` enables FLOTA with that many tokens per word.
+def check_flota_support(tokenizer: Tokenizer, max_pieces: int | None) -> None:
+    """Check that FLOTA is defined for a vocabulary if `max_pieces` requests it.
 
     Raises:
-        UserError: FLOTA is requested for a vocabulary for which it is not defined.
+        UserError: It is not.
     """
     if max_pieces is not None and not supports_flota(tokenizer):
         raise UserError(
@@ -63,6 +64,41 @@ def make_bulk_encoder(
             "boundaries as BERT, GPT-2 or SentencePiece does",
             "use --flota with such a tokenizer, or with one trained by `mlscale tokenize train`",
         )
+
+
+def make_bulk_encoder(
+    tokenizer: Tokenizer,
+    stream: TokenStream,
+    *,
+    max_pieces: int | None = None,
+    needs_words: bool = True,
+    sample: bytes = b"",
+) -> BulkEncoder:
+    """Build the fastest bulk encoder that gives the tokens of encoding each text whole.
+
+    Args:
+        tokenizer: The tokenizer to reproduce.
+        stream: Whether whitespace tokens are kept or removed.
+        max_pieces: Enables FLOTA with that many tokens per word.
+        needs_words: Whether the token codes must have word flags.
+        sample: The first texts of the input, as for `encode_bytes`. The encoder of a third-party
+            tokenizer is checked on their start, in addition to fixed probe texts.
+
+    Raises:
+        UserError: FLOTA is requested for a vocabulary for which it is not defined.
+    """
+    check_flota_support(tokenizer, max_pieces)
+    if (
+        not needs_words
+        and max_pieces is None
+        and stream == "kept"
+        and supports_gigatoken(tokenizer)
+    ):
+        make_fallback = partial(make_bulk_encoder, tokenizer, stream, sample=sample)
+        with suppress(ImportError, ValueError):
+            encoder = GigatokenEncoder(tokenizer, make_fallback)
+            if _has_same_ids(encoder, tokenizer, _list_check_texts(tokenizer, sample)):
+                return encoder
     candidates: list[Callable[[], BulkEncoder]] = []
     if has_known_pre_tokenization(tokenizer):
         words = (
@@ -77,6 +113,8 @@ def make_bulk_encoder(
         candidates.append(partial(AddedTokenEncoder, tokenizer, words))
     if max_pieces is not None:
         tokenizer = make_flota_tokenizer(tokenizer, max_pieces)
+    elif (pipeline := identify_pipeline(tokenizer)) and supports_pre_token_caching(tokenizer):
+        candidates.append(partial(CachedBulkEncoder, PreTokenEncoder(tokenizer, stream, pipeline)))
     candidates += [
         partial(
             CachedBulkEncoder,
@@ -84,18 +122,41 @@ def make_bulk_encoder(
         )
         for marks, isolates in ((False, False), (True, False), (False, True))
     ]
-    return _select_exact_encoder(candidates, tokenizer, stream)
+    return _select_exact_encoder(candidates, tokenizer, stream, sample)
+
+
+def _list_check_texts(tokenizer: Tokenizer, sample: bytes) -> list[str]:
+    """Return the probe texts and the texts at the start of a sample of the input."""
+    parts = sample[:MAX_SAMPLE_BYTES].split(TEXT_START_BYTE)
+    texts = (part.decode(errors="ignore") for part in parts)
+    return [*iter_probe_texts(tokenizer), *filter(None, texts)]
+
+
+def _join_texts(texts: Iterable[str]) -> bytes:
+    return b"".join(TEXT_START_BYTE + text.encode() for text in texts)
+
+
+def _has_same_ids(encoder: BulkEncoder, tokenizer: Tokenizer, texts: list[str]) -> bool:
+    actual = encoder.encode_bytes(_join_texts(texts))
+    expected = tokenizer.backend.encode_batch_fast(texts, add_special_tokens=False)
+    ids = [part.tolist() for part in np.split(actual.ids(), actual.starts_S)]
+    return ids == [[], *(encoding.ids for encoding in expected)]
 
 
 def _select_exact_encoder(
-    candidates: Iterable[Callable[[], BulkEncoder]], tokenizer: Tokenizer, stream: TokenStream
+    candidates: Iterable[Callable[[], BulkEncoder]],
+    tokenizer: Tokenizer,
+    stream: TokenStream,
+    sample: bytes,
 ) -> BulkEncoder:
-    """Build the first candidate that is exact on probe texts, or else a whole-text encoder."""
-    data = b"".join(TEXT_START_BYTE + text.encode() for text in iter_probe_texts(tokenizer))
+    """Build the first candidate that is exact on the check texts, or else a whole-text encoder."""
+    data = _join_texts(_list_check_texts(tokenizer, sample))
     whole_text_encoder = WholeTextEncoder(tokenizer, stream)
     expected = whole_text_encoder.encode_bytes(data)
     for make_encoder in candidates:
         actual = make_encoder().encode_bytes(data)
-        if all(map(np.array_equal, astuple(actual), astuple(expected))):
+        if np.array_equal(actual.codes_T, expected.codes_T) and np.array_equal(
+            actual.starts_S, expected.starts_S
+        ):
             return make_encoder()
     return whole_text_encoder

@@ -43,6 +43,23 @@ class TokenCodes:
         return ~(self.codes_T & NON_WORD_BIT).astype(bool)
 
 
+def insert_eos_tokens(codes: TokenCodes, eos_id: int, *, is_first: bool) -> TokenCodes:
+    """End each text that precedes another with an EOS token.
+
+    `is_first` is whether the batch starts the stream, so that its first text has no predecessor.
+    """
+    ends = codes.starts_S[int(is_first) :]
+    shift_S = np.arange(len(codes.starts_S)) + (not is_first)
+    return TokenCodes(
+        np.insert(codes.codes_T, ends, get_eos_code(eos_id)), codes.starts_S + shift_S
+    )
+
+
+def get_eos_code(eos_id: int) -> int:
+    """Return the token code of an appended EOS token, which belongs to no word."""
+    return eos_id << TOKEN_ID_SHIFT | NON_WORD_BIT
+
+
 def to_token_codes(text: EncodedText) -> NDArray[np.uint32]:
     """Pack an encoded text's token IDs and word flags into (T,) token codes."""
     bits_T = np.where(text.word_T < 0, NON_WORD_BIT, 0) | np.where(text.start_T, WORD_START_BIT, 0)

@@ -68,15 +68,15 @@ class CharClassifier:
         kinds_M = self._kind_of_code[codes_M]
         if not kinds_M.all():
             new = np.unique(codes_M[kinds_M == 0])
-            in_word = _match_chars(WORD_CHAR_PATTERN, new)
+            in_word = match_chars(WORD_CHAR_PATTERN, new)
             self._kind_of_code[new] = np.where(in_word, WORD_CLASS, PUNCTUATION_CLASS)
             if self._marks_extend_runs:
-                self._kind_of_code[new[_match_chars(MARK_PATTERN, new)]] |= EXTENDS_RUN_BIT
+                self._kind_of_code[new[match_chars(MARK_PATTERN, new)]] |= EXTENDS_RUN_BIT
             kinds_M = self._kind_of_code[codes_M]
         return kinds_M
 
 
-def _match_chars(pattern: str, codes_M: NDArray[np.uint32]) -> NDArray[np.bool_]:
+def match_chars(pattern: str, codes_M: NDArray[np.uint32]) -> NDArray[np.bool_]:
     """Return a mask of the code points that each individually match a pattern."""
     text = "\n".join(map(chr, codes_M.tolist()))
     is_match = np.ones(len(text), bool)
@@ -105,6 +105,7 @@ def find_chunk_boundaries(data: bytes, classifier: CharClassifier) -> NDArray[np
     begins_N = text_N == TEXT_START_BYTE[0]
     in_word_N = kind_N < WHITESPACE_CLASS
     begins_N[1:-1] |= (text_N[1:-1] == ord(" ")) & in_word_N[:-2] & in_word_N[2:]
+    begins_N[:1] = True  # a continued text has no start byte
     return np.append(np.flatnonzero(begins_N), len(data))
 
 
@@ -123,19 +124,28 @@ def _classify_multibyte_chars(
 ) -> tuple[NDArray[np.uint8], NDArray[np.bool_]]:
     """Fill in the classes of multibyte characters, and return them with the continuation mask."""
     inside_N = (text_N & 0xC0) == 0x80
-    at_M = np.flatnonzero((text_N >= 0xC0) & (text_N != TEXT_START_BYTE[0]))
+    at_M, length_M, codes_M = decode_multibyte_chars(text_N)
+    kind_M = classifier.classify(codes_M)
+    _extend_runs(kind_M, at_M, length_M, kind_N)
+    for offset in range(4):
+        more = length_M > offset
+        kind_N[at_M[more] + offset] = kind_M[more]
+    return kind_N, inside_N
+
+
+def decode_multibyte_chars(
+    text_N: NDArray[np.uint8],
+) -> tuple[NDArray[np.intp], NDArray[np.int64], NDArray[np.uint32]]:
+    """Return the (M,) offsets, byte lengths and code points of the non-ASCII characters."""
+    at_M = np.flatnonzero(text_N >= 0xC0)
+    at_M = at_M[text_N[at_M] != TEXT_START_BYTE[0]]
     first_M = text_N[at_M].astype(np.uint32)
     length_M = 2 + (first_M >= 0xE0) + (first_M >= 0xF0)
     codes_M = first_M & (0x7F >> length_M)
     for offset in range(1, 4):
         more = length_M > offset
         codes_M[more] = codes_M[more] << 6 | text_N[at_M[more] + offset] & 0x3F
-    kind_M = classifier.classify(codes_M.astype(np.uint32))
-    _extend_runs(kind_M, at_M, length_M, kind_N)
-    for offset in range(4):
-        more = length_M > offset
-        kind_N[at_M[more] + offset] = kind_M[more]
-    return kind_N, inside_N
+    return at_M, length_M, codes_M.astype(np.uint32)
 
 
 def _extend_runs(

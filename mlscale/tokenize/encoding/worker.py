@@ -8,8 +8,12 @@ from __future__ import annotations
 import hashlib
 import re
 from dataclasses import replace
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from mlscale.core.config import from_dict
 from mlscale.core.data.corpus.records import (
@@ -24,8 +28,10 @@ from mlscale.core.data.text_files import TextFile
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import UserError
 from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
+from mlscale.tokenize.encoding.chunk_encoder import find_chunk_split_point
 from mlscale.tokenize.encoding.config import EncodeConfig
-from mlscale.tokenize.encoding.selection import make_bulk_encoder
+from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
+from mlscale.tokenize.encoding.token_codes import TokenCodes, get_eos_code, insert_eos_tokens
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import is_plain_variant
 from mlscale.tokenize.encoding.writing import ShardWriter
@@ -39,6 +45,7 @@ if TYPE_CHECKING:
     from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
     from mlscale.tokenize.encoding.shards import CorpusShard, SourceSpan
     from mlscale.tokenize.encoding.token_codes import BulkEncoder
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 DOCUMENT_SEPARATORS = {
     "lines": re.compile(rb"\n(?:[ \t]*\n)*"),
@@ -51,24 +58,25 @@ INITIAL_DOCUMENT_SEPARATORS = {"lines": b"\n", "blank-lines": b"\n\n", "files": 
 
 
 def encode_shards(
-    payload: Mapping[str, Any], finished: Sequence[Record]
+    payload: Mapping[str, Any], finished: Sequence[Record], tokenizer: Tokenizer | None = None
 ) -> Iterator[Record | Progress]:
     """Encode the unfinished corpus shards assigned to a worker and write their token codes.
+
+    `tokenizer` is the payload's tokenizer, if this process has already loaded it.
 
     Yields:
         Periodic progress in bytes read, and one record per written shard.
     """
     config = from_dict(EncodeConfig, payload["config"], where="the job")
-    tokenizer = load_tokenizer(config.tokenizer)
-    bulk_encoder = make_bulk_encoder(tokenizer, payload["stream"], max_pieces=config.flota)
+    tokenizer = tokenizer or load_tokenizer(config.tokenizer)
+    encoder = _ShardEncoder(config, tokenizer, payload["stream"], payload.get("eos_id"))
     finished_shards = {record["stretch"] for record in finished}
     for index, shard in payload["shards"]:
-        if index in finished_shards:
-            continue
-        texts = _ShardReader(config, index, shard)
-        parts = texts if is_plain_variant(tokenizer) else _align_blocks(texts, bulk_encoder)
-        writer = ShardWriter(Path(payload["folder"]), index)
-        yield from _encode_shard(bulk_encoder, parts, writer, texts, tokenizer.unk_id)
+        if index not in finished_shards:
+            writer = ShardWriter(
+                Path(payload["folder"]), index, whole_documents=config.format == "parquet"
+            )
+            yield from encoder.encode(_ShardReader(config, index, shard), writer)
 
 
 class _ShardReader:
@@ -105,13 +113,82 @@ class _ShardReader:
         self.num_read = num_read
 
 
-def _align_blocks(parts: Iterable[bytes], bulk_encoder: BulkEncoder) -> Iterator[bytes]:
+class _ShardEncoder:
+    """Encoder of shards, which selects its bulk encoder on the first text that it reads."""
+
+    def __init__(
+        self, config: EncodeConfig, tokenizer: Tokenizer, stream: TokenStream, eos_id: int | None
+    ) -> None:
+        self._config, self._tokenizer = config, tokenizer
+        self._stream, self._eos_id = stream, eos_id
+        self._encoder: BulkEncoder | None = None
+
+    def encode(self, texts: _ShardReader, writer: ShardWriter) -> Iterator[Record | Progress]:
+        """Encode and write one shard, yielding progress and then its record."""
+        unk_id, eos_id = self._tokenizer.unk_id, self._eos_id
+        documents = tokens = words = unknown = 0
+        for codes in self._encode_blocks(iter(texts)):
+            if self._config.words:
+                words += int(np.count_nonzero(codes.word_starts()))
+            if unk_id is not None:
+                unknown += int(np.count_nonzero(codes.ids() == unk_id))
+            if eos_id is not None:
+                codes = insert_eos_tokens(codes, eos_id, is_first=not documents)
+            writer.add(codes)
+            documents += len(codes.starts_S)
+            tokens += len(codes.codes_T)
+            is_slow = isinstance(self._encoder, WholeTextEncoder)
+            yield Progress({"stretch": texts.index, "bytes_read": texts.num_read, "slow": is_slow})
+        if eos_id is not None and documents:
+            last = np.array([get_eos_code(eos_id)], np.uint32)
+            writer.add(TokenCodes(last, np.zeros(0, np.int64)))
+            tokens += 1
+        writer.close()
+        yield {
+            "stretch": texts.index,
+            "files": writer.num_files,
+            "documents": documents,
+            "tokens": tokens,
+            "words": words,
+            "unknown_tokens": unknown,
+            "text_bytes": texts.num_bytes,
+            "text_sha256": texts.digest.hexdigest(),
+        }
+
+    def _encode_blocks(self, blocks: Iterator[bytes]) -> Iterator[TokenCodes]:
+        first = next(blocks, None)
+        if first is None:
+            return
+        self._encoder = self._encoder or make_bulk_encoder(
+            self._tokenizer,
+            self._stream,
+            max_pieces=self._config.flota,
+            needs_words=self._config.words,
+            sample=first,
+        )
+        blocks = chain([first], blocks)
+        if not is_plain_variant(self._tokenizer):
+            blocks = _align_blocks(blocks, partial(self._find_split_point, self._encoder))
+        yield from map(self._encoder.encode_bytes, blocks)
+
+    def _find_split_point(self, encoder: BulkEncoder, data: bytes) -> int:
+        """Return an offset at which a part of one document can be split, or -1."""
+        if isinstance(encoder, AddedTokenEncoder):
+            return encoder.find_split_point(data)
+        if isinstance(encoder, WholeTextEncoder):
+            return -1
+        return find_chunk_split_point(data, self._tokenizer)
+
+
+def _align_blocks(
+    parts: Iterable[bytes], find_split_point: Callable[[bytes], int]
+) -> Iterator[bytes]:
     """Regroup blocks of text so that a document is split only where the encoder can continue it."""
     pending: list[bytes] = []
     for part in parts:
         split = part.rfind(TEXT_START_BYTE)
-        if split < 0 and isinstance(bulk_encoder, AddedTokenEncoder):
-            split = bulk_encoder.find_split_point(part)
+        if split < 0:
+            split = find_split_point(part)
         if split >= 0 and (block := b"".join([*pending, part[:split]])):
             yield block
             pending = [part[split:]]
@@ -119,35 +196,6 @@ def _align_blocks(parts: Iterable[bytes], bulk_encoder: BulkEncoder) -> Iterator
             pending.append(part)
     if block := b"".join(pending):
         yield block
-
-
-def _encode_shard(
-    bulk_encoder: BulkEncoder,
-    parts: Iterable[bytes],
-    writer: ShardWriter,
-    texts: _ShardReader,
-    unk_id: int | None,
-) -> Iterator[Record | Progress]:
-    documents = tokens = words = unknown = 0
-    for part in parts:
-        codes = bulk_encoder.encode_bytes(part)
-        writer.add(codes)
-        documents += len(codes.starts_S)
-        tokens += len(codes.codes_T)
-        words += int(codes.word_starts().sum())
-        unknown += 0 if unk_id is None else int((codes.ids() == unk_id).sum())
-        yield Progress({"stretch": texts.index, "bytes_read": texts.num_read})
-    writer.close()
-    yield {
-        "stretch": texts.index,
-        "files": writer.num_files,
-        "documents": documents,
-        "tokens": tokens,
-        "words": words,
-        "unknown_tokens": unknown,
-        "text_bytes": texts.num_bytes,
-        "text_sha256": texts.digest.hexdigest(),
-    }
 
 
 def iter_text_documents(

@@ -1,8 +1,8 @@
 """Writing of token IDs: temporary shard files, the final binary files, and Parquet.
 
 `ids.bin` contains raw IDs only. `ids.words.bin` has two bits per token (starts a word, belongs to a
-word). `ids.documents.bin` has the 64-bit token offset of each document. `ids.json` describes them
-all and is written last.
+word) and is optional. `ids.documents.bin` has the 64-bit token offset of each document. `ids.json`
+describes them all and is written last.
 
 Shape suffixes: T tokens; D documents; S texts that start in a batch.
 """
@@ -17,16 +17,20 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import numpy as np
 
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
-from mlscale.tokenize.encoding.token_codes import TokenCodes
+from mlscale.tokenize.encoding.token_codes import NON_WORD_BIT, WORD_START_BIT, TokenCodes
 from mlscale.tokenize.tokenizer.tokenizer import compute_word_indices
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
     from pathlib import Path
 
     from numpy.typing import NDArray
 
-ID_FILE_SUFFIXES = (".bin", ".words.bin", ".documents.bin")
+IDS_SUFFIX, WORDS_SUFFIX, DOCUMENTS_SUFFIX = ID_FILE_SUFFIXES = (
+    ".bin",
+    ".words.bin",
+    ".documents.bin",
+)
 TOKENS_PER_FLAG_BYTE = 4
 ID_FILE_SCHEMA = "mlscale.ids/1"
 TOKENS_PER_PART_FILE = 1 << 24
@@ -64,32 +68,43 @@ def append_suffix(target: Path, suffix: str) -> Path:
     return target.with_name(target.name + suffix)
 
 
+def has_word_boundaries(metadata: Mapping[str, Any]) -> bool:
+    """Return whether the output that `metadata` describes includes word boundaries."""
+    return bool(metadata.get("words", True))
+
+
+def list_id_file_suffixes(metadata: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the suffixes of the binary files that `metadata` describes."""
+    return ID_FILE_SUFFIXES if has_word_boundaries(metadata) else (IDS_SUFFIX, DOCUMENTS_SUFFIX)
+
+
 def write_ids(target: Path, parts: Iterable[TokenCodes], metadata: dict[str, Any]) -> None:
     """Write the binary token ID files, replacing existing ones only after writing succeeds.
 
     Args:
         target: Output path without a suffix.
         parts: Token codes in corpus order.
-        metadata: Metadata to store in `ids.json`, in addition to the schema and dtype.
+        metadata: Metadata to store in `ids.json`, in addition to the schema and dtype. Word
+            boundaries are written unless its `words` is False.
 
     Raises:
         WorkFailed: The disk is full.
     """
     dtype = select_id_dtype(metadata["tokenizer"]["vocabulary_size"])
-    files = [append_suffix(target, suffix) for suffix in ID_FILE_SUFFIXES]
-    unfinished = [append_suffix(target, f"{suffix}.unfinished") for suffix in ID_FILE_SUFFIXES]
+    suffixes = list_id_file_suffixes(metadata)
+    files = [append_suffix(target, suffix) for suffix in suffixes]
+    unfinished = [append_suffix(target, f"{suffix}.unfinished") for suffix in suffixes]
     with translate_write_errors(target), ExitStack() as stack:
         for path in unfinished:
             stack.callback(path.unlink, missing_ok=True)
         with ExitStack() as opened:
-            ids, words, documents = (
-                opened.enter_context(partial.open("wb")) for partial in unfinished
-            )
-            _write_all(parts, dtype, ids, words, documents)
-            for file in (ids, words, documents):
+            outputs = [opened.enter_context(partial.open("wb")) for partial in unfinished]
+            _write_all(parts, dtype, dict(zip(suffixes, outputs, strict=True)))
+            for file in outputs:
                 file.flush()
                 os.fsync(file.fileno())
         append_suffix(target, ".json").unlink(missing_ok=True)
+        append_suffix(target, WORDS_SUFFIX).unlink(missing_ok=True)
         for path, final in zip(unfinished, files, strict=True):
             path.replace(final)
     write_atomic(
@@ -98,22 +113,31 @@ def write_ids(target: Path, parts: Iterable[TokenCodes], metadata: dict[str, Any
     )
 
 
-def _write_all(
-    parts: Iterable[TokenCodes], dtype: str, ids: BinaryIO, words: BinaryIO, documents: BinaryIO
-) -> None:
+def _write_all(parts: Iterable[TokenCodes], dtype: str, files: Mapping[str, BinaryIO]) -> None:
     num_written = 0
-    pending = np.zeros((0, 2), bool)  # flags that do not fill a byte yet
+    pending = np.zeros(0, np.uint8)  # flags that do not fill a byte yet
     for part in parts:
-        ids.write(part.ids().astype(dtype).data)
-        documents.write((part.starts_S + num_written).astype("<i8").data)
+        files[IDS_SUFFIX].write(part.ids().astype(dtype).data)
+        files[DOCUMENTS_SUFFIX].write((part.starts_S + num_written).astype("<i8").data)
         num_written += len(part.codes_T)
-        bits = np.concatenate(
-            [pending, np.stack([part.word_starts(), part.in_word_mask()], axis=1)]
-        )
-        num_complete = len(bits) - len(bits) % TOKENS_PER_FLAG_BYTE
-        words.write(np.packbits(bits[:num_complete]).data)
-        pending = bits[num_complete:]
-    words.write(np.packbits(pending).data)
+        if WORDS_SUFFIX in files:
+            flags = np.concatenate([pending, part.codes_T.astype(np.uint8)])
+            num_complete = len(flags) - len(flags) % TOKENS_PER_FLAG_BYTE
+            files[WORDS_SUFFIX].write(_pack_word_flags(flags[:num_complete]).data)
+            pending = flags[num_complete:]
+    if len(pending):
+        padding = (0, TOKENS_PER_FLAG_BYTE - len(pending))
+        last = np.pad(pending, padding, constant_values=NON_WORD_BIT)
+        files[WORDS_SUFFIX].write(_pack_word_flags(last).data)
+
+
+def _pack_word_flags(flags_T: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Pack the low bytes of token codes into two bits each: starts a word, belongs to a word."""
+    bits_T = (flags_T & WORD_START_BIT) * np.uint8(2) + (flags_T & NON_WORD_BIT == 0)
+    packed: NDArray[np.uint8] = (
+        bits_T[::4] << 6 | bits_T[1::4] << 4 | bits_T[2::4] << 2 | bits_T[3::4]
+    )
+    return packed
 
 
 def write_parquet(target: Path, parts: Iterable[TokenCodes], metadata: dict[str, Any]) -> None:
@@ -122,7 +146,8 @@ def write_parquet(target: Path, parts: Iterable[TokenCodes], metadata: dict[str,
     Args:
         target: Output path without a suffix.
         parts: Token codes in corpus order; each part becomes a row group.
-        metadata: Stored in the file's schema metadata under the key `mlscale`.
+        metadata: Stored in the file's schema metadata under the key `mlscale`. `word_ids` is
+            omitted if its `words` is False.
 
     Raises:
         WorkFailed: The disk is full.
@@ -133,46 +158,48 @@ def write_parquet(target: Path, parts: Iterable[TokenCodes], metadata: dict[str,
     id_type = pa.from_numpy_dtype(
         np.dtype(select_id_dtype(metadata["tokenizer"]["vocabulary_size"]))
     )
-    schema = pa.schema(
-        {"input_ids": pa.large_list(id_type), "word_ids": pa.large_list(pa.int32())},
-        metadata={"mlscale": to_json(metadata)},
-    )
+    fields = {"input_ids": pa.large_list(id_type)}
+    if has_words := has_word_boundaries(metadata):
+        fields["word_ids"] = pa.large_list(pa.int32())
+    schema = pa.schema(fields, metadata={"mlscale": to_json(metadata)})
     unfinished = append_suffix(target, ".parquet.unfinished")
     with translate_write_errors(target):
         try:
             with pq.ParquetWriter(unfinished, schema) as file:
                 for part in parts:
-                    file.write_table(pa.table(_to_arrow_columns(part, id_type), schema=schema))
+                    columns = _to_arrow_columns(part, id_type, has_words=has_words)
+                    file.write_table(pa.table(columns, schema=schema))
             unfinished.replace(append_suffix(target, ".parquet"))
         finally:
             unfinished.unlink(missing_ok=True)
 
 
-def _to_arrow_columns(part: TokenCodes, id_type: Any) -> list[Any]:
+def _to_arrow_columns(part: TokenCodes, id_type: Any, *, has_words: bool) -> list[Any]:
     import pyarrow as pa
 
     edges = pa.array(np.append(part.starts_S, len(part.codes_T)))
-    has_word_T = part.in_word_mask()
-    word_T, _ = compute_document_word_indices(part.word_starts(), has_word_T, part.starts_S)
-    return [
-        pa.LargeListArray.from_arrays(
-            edges, pa.array(part.ids().astype(id_type.to_pandas_dtype()))
-        ),
-        pa.LargeListArray.from_arrays(edges, pa.array(word_T.astype(np.int32), mask=~has_word_T)),
-    ]
+    values = [pa.array(part.ids().astype(id_type.to_pandas_dtype()))]
+    if has_words:
+        has_word_T = part.in_word_mask()
+        word_T, _ = compute_document_word_indices(part.word_starts(), has_word_T, part.starts_S)
+        values.append(pa.array(word_T.astype(np.int32), mask=~has_word_T))
+    return [pa.LargeListArray.from_arrays(edges, column) for column in values]
 
 
 class ShardWriter:
-    """Writer of a shard's token codes to temporary part files, counted by `num_files`."""
+    """Writer of a shard's token codes to temporary part files, counted by `num_files`.
 
-    def __init__(self, directory: Path, shard: int) -> None:
-        self._directory, self._shard = directory, shard
-        self._buffer = [TokenCodes(np.zeros(0, np.uint32), np.zeros(0, np.int64))]
+    With `whole_documents`, no document spans two files, so each must fit in memory.
+    """
+
+    def __init__(self, directory: Path, shard: int, *, whole_documents: bool = True) -> None:
+        self._directory, self._shard, self._whole_documents = directory, shard, whole_documents
+        self._buffer = [_make_empty_codes()]
         self._num_buffered, self._capacity = 0, TOKENS_PER_PART_FILE
         self.num_files = 0
 
     def add(self, token_codes: TokenCodes) -> None:
-        """Buffer tokens, and write the completed documents when the buffer is full.
+        """Buffer tokens, and write them when the buffer is full.
 
         Raises:
             WorkFailed: The disk is full.
@@ -182,6 +209,10 @@ class ShardWriter:
         if self._num_buffered < self._capacity:
             return
         buffered = _concatenate(self._buffer)
+        if not self._whole_documents:
+            self._buffer, self._num_buffered = [_make_empty_codes()], 0
+            self._write(buffered)
+            return
         split = int(buffered.starts_S[-1])
         if split:
             self._write(TokenCodes(buffered.codes_T[:split], buffered.starts_S[:-1]))
@@ -213,6 +244,10 @@ def read_shard_parts(directory: Path, shard: int, num_files: int) -> Iterator[To
 def has_all_shard_parts(directory: Path, shard: int, num_files: int) -> bool:
     """Return whether all part files of a shard exist."""
     return all(_get_part_path(directory, shard, index).is_file() for index in range(num_files))
+
+
+def _make_empty_codes() -> TokenCodes:
+    return TokenCodes(np.zeros(0, np.uint32), np.zeros(0, np.int64))
 
 
 def _concatenate(parts: list[TokenCodes]) -> TokenCodes:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tokenizer_files import is_legacy_model, read_tokenizer_json
+from mlscale.tokenize.tokenizer.config_files import describe_ignored_settings
 from mlscale.tokenize.tokenizer.saving import METADATA_FILE, TOKENIZER_JSON, parse_metadata
 from mlscale.tokenize.tokenizer.sentencepiece_import import load_sentencepiece_model
 from mlscale.tokenize.tokenizer.third_party import (
@@ -33,7 +34,11 @@ FILES_LOADED_WITH_DIRECTORY = (TOKENIZER_JSON, "vocab.txt", "vocab.json", "merge
 
 
 def load_tokenizer(
-    path_or_name: Path | str, *, note: Callable[[str], None] | None = None, legacy: bool = False
+    path_or_name: Path | str,
+    *,
+    note: Callable[[str], None] | None = None,
+    legacy: bool = False,
+    import_transformers: bool = True,
 ) -> Tokenizer:
     """Load a tokenizer from a path or the Hugging Face Hub, using `tokenizer.json` as written.
 
@@ -41,9 +46,11 @@ def load_tokenizer(
         path_or_name: An mlscale or Transformers directory, a `tokenizer.json`, a SentencePiece
             model, or a Hub ID.
         note: Called with a message if `AutoTokenizer` gives different IDs for a directory or Hub
-            ID. The comparison imports Transformers.
+            ID.
         legacy: Use `AutoTokenizer`'s IDs, to resume a run of an earlier version. This is implied
             for the directory of a model that such a version trained.
+        import_transformers: Whether to import Transformers, which takes seconds, only for `note`.
+            Otherwise the note is based on the config files.
 
     Raises:
         UserError: There is no tokenizer, or its type is not supported.
@@ -68,8 +75,11 @@ def load_tokenizer(
     should_compare = (legacy or path.name != TOKENIZER_JSON) and (
         directory / TOKENIZER_JSON
     ).is_file()
-    if note and should_compare and (message := compare_with_auto_tokenizer(tokenizer, directory)):
-        note(f"{tokenizer.name}: {message}")
+    if note and should_compare:
+        is_exact = import_transformers or tokenizer.path is None
+        compare = compare_with_auto_tokenizer if is_exact else describe_ignored_settings
+        if message := compare(tokenizer, directory):
+            note(f"{tokenizer.name}: {message}")
     return tokenizer
 
 

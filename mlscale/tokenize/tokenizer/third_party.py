@@ -30,7 +30,7 @@ from mlscale.tokenize.tokenizer.splitting import BYTE_LEVEL_SPACE, WORD_START_MA
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
     from pathlib import Path
 
     from tokenizers import Tokenizer as Backend
@@ -46,6 +46,7 @@ PLAIN_SENTENCEPIECE_FILES = ("tokenizer.model", "spiece.model")
 XLMR_SENTENCEPIECE_FILE = "sentencepiece.bpe.model"
 """File name used by XLM-R and related models, which shift IDs to put special tokens first."""
 SENTENCEPIECE_FILES = (*PLAIN_SENTENCEPIECE_FILES, XLMR_SENTENCEPIECE_FILE)
+NUM_EARLY_TOKENS = 3_000
 TOKENIZER_FORMATS_HINT = (
     "expected a directory with tokenizer.json, a tokenizer.json file, or a SentencePiece .model "
     "file"
@@ -216,22 +217,30 @@ def wrap_third_party_backend(backend: Backend, *, name: str = "", path: Path | N
         spaces="unknown",
         path=path,
         backend=backend,
-        marker=_detect_marker(
-            backend.get_vocab(with_added_tokens=False), model, byte_level=byte_level
-        ),
+        marker=_detect_marker(backend, byte_level=byte_level),
         end_marker=getattr(model, "end_of_word_suffix", None) or "",
         byte_level=byte_level,
         punctuation_is_word=bool(pre_tokenizer_types - {"Metaspace", "ByteFallback"}),
     )
 
 
-def _detect_marker(pieces: Mapping[str, int], model: Any, *, byte_level: bool) -> str:
+def _detect_marker(backend: Backend, *, byte_level: bool) -> str:
     """Return the word-boundary marker used in a vocabulary, or "" if there is none."""
+    model: Any = backend.model
+
+    def is_marker(prefix: str) -> bool:
+        def has_marked(pieces: Iterable[str | None]) -> bool:
+            return any(piece and piece.startswith(prefix) and piece != prefix for piece in pieces)
+
+        # Copying the whole vocabulary is slow, and a marker almost always occurs early.
+        first = map(model.id_to_token, range(NUM_EARLY_TOKENS))
+        return has_marked(first) or has_marked(backend.get_vocab(with_added_tokens=False))
+
     prefix = getattr(model, "continuing_subword_prefix", None) or ""
-    if prefix and any(piece.startswith(prefix) and piece != prefix for piece in pieces):
+    if prefix and is_marker(prefix):
         return str(prefix)
     space = BYTE_LEVEL_SPACE if byte_level else WORD_START_MARKER
-    return space if any(len(token) > 1 and token.startswith(space) for token in pieces) else ""
+    return space if is_marker(space) else ""
 
 
 def _get_component_types(step: Any) -> set[str]:

@@ -16,9 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 from tokenizers import Tokenizer as Backend
 
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WHITESPACE, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, from_byte_level
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, from_byte_level, to_byte_level
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -29,6 +29,8 @@ TokenStream = Literal["kept", "removed"]
 """Whether whitespace tokens are kept in the output or removed from it."""
 
 SEGMENT_BATCH_SIZE = 10_000
+_IS_WHITESPACE = np.isin(np.arange(ord(WHITESPACE[-1]) + 2), list(map(ord, WHITESPACE)))
+"""Lookup table by code point, whose last entry stands for all higher code points."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +113,7 @@ class Tokenizer:
     def vocabulary(self) -> dict[str, int]:
         """Mapping from token to ID, including special tokens, in ID order."""
         vocab: dict[str, int] = self.backend.get_vocab(with_added_tokens=True)
-        return dict(sorted(vocab.items(), key=lambda item: item[1]))
+        return {token: vocab[token] for token in sorted(vocab, key=vocab.__getitem__)}
 
     @cached_property
     def special_ids(self) -> frozenset[int]:
@@ -137,16 +139,21 @@ class Tokenizer:
         unk_token = getattr(self.backend.model, "unk_token", None)
         if unk_token is not None:
             return self.vocabulary.get(unk_token)
+        if self.kind == "bpe":  # skip the slow serialization
+            return None
         unk_id = json.loads(self.backend.to_str())["model"].get("unk_id")  # Unigram only
         return None if unk_id is None else int(unk_id)
 
     @cached_property
     def space_ids(self) -> frozenset[int]:
         """IDs of tokens that consist only of whitespace or word-start markers."""
+        chars = WHITESPACE + WORD_START_MARKER
+        chars += to_byte_level(chars)
         whitespace_ids = {
             token_id
             for piece, token_id in self.vocabulary.items()
-            if self._to_text(piece).replace(WORD_START_MARKER, " ").isspace()
+            if not piece.strip(chars)
+            and self._to_text(piece).replace(WORD_START_MARKER, " ").isspace()
         }
         return frozenset(whitespace_ids - self.special_ids)
 
@@ -251,16 +258,19 @@ class Tokenizer:
         encodings = self.backend.encode_batch(list(texts), add_special_tokens=False)
         resolved_stream = stream or self.default_stream
         return [
-            self._convert_encoding(text, encoding, resolved_stream)
+            self.convert_encoding(text, encoding, resolved_stream)
             for text, encoding in zip(texts, encodings, strict=True)
         ]
 
     encode_all = encode_batch  # Former name.
 
-    def _convert_encoding(self, text: str, encoding: Encoding, stream: TokenStream) -> EncodedText:
+    def convert_encoding(self, text: str, encoding: Encoding, stream: TokenStream) -> EncodedText:
+        """Add word indices to the backend's encoding of a text."""
         ids_T = np.array(encoding.ids, np.int64)
-        offsets_T2 = np.array(encoding.offsets, np.int64).reshape(-1, 2)
-        is_whitespace_C = np.array([char.isspace() for char in text], bool)
+        offsets = itertools.chain.from_iterable(encoding.offsets)
+        offsets_T2 = np.fromiter(offsets, np.int64, 2 * len(ids_T)).reshape(-1, 2)
+        chars_C = np.frombuffer(text.encode("utf-32-le"), "<u4")
+        is_whitespace_C = _IS_WHITESPACE.take(chars_C, mode="clip")
         is_space_T = self._find_whitespace_tokens(ids_T, offsets_T2, is_whitespace_C)
         has_word_T = ~is_space_T & ~np.isin(ids_T, self._special_array)
         word_T, in_word_T = compute_word_indices(

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
-from inline_engine import InlineEngine
 from tokenizers import AddedToken, Regex, normalizers, pre_tokenizers
 from tokenizers import Tokenizer as Backend
 from transformers import AutoTokenizer
@@ -122,8 +121,7 @@ def test_added_token_encoder_continues_text_at_split_point(tmp_path):
     assert ids == oracle(data.decode(), add_special_tokens=False).input_ids
 
 
-def test_encode_command_uses_added_tokens(tmp_path, monkeypatch):
-    monkeypatch.setattr(encoding, "make_engine", lambda **_: InlineEngine())
+def test_encode_command_uses_added_tokens(tmp_path):
     (tmp_path / "text.txt").write_text("the <gene>")
     directory = tmp_path / "tokenizer"
 

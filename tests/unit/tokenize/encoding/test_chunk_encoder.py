@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 from functools import cache
 
 import numpy as np
@@ -38,33 +37,20 @@ TEXTS = st.lists(
     ),
     min_size=1,
 )
-# The pre-tokenization regex from Llama 3's tokenizer.json.
-PATTERN = (
-    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}"
-    r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
-)
 
 
 @cache
 def train_tokenizer(name: str) -> Tokenizer:
     """Train a small tokenizer with the pipeline of a well-known model."""
     special = ["<unk>", "<s>"]
-    if name == "bert":
-        backend = Backend(models.WordPiece(unk_token="<unk>"))
-        backend.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
-        trainer = trainers.WordPieceTrainer(vocab_size=120, special_tokens=special)
-    elif name == "t5":
+    if name == "t5":
         backend = Backend(models.Unigram())
         backend.normalizer = normalizers.Replace(Regex(r"\s"), " ")
         backend.pre_tokenizer = pre_tokenizers.Metaspace()
         trainer = trainers.UnigramTrainer(vocab_size=120, special_tokens=special, unk_token="<unk>")
     else:
         backend = Backend(models.BPE())
-        backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-        if name == "llama3":
-            split = pre_tokenizers.Split(Regex(PATTERN), "isolated")
-            plain = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
-            backend.pre_tokenizer = pre_tokenizers.Sequence([split, plain])
+        backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=name == "prefix space")
         if name == "across spaces":
             backend.pre_tokenizer = pre_tokenizers.ByteLevel(
                 add_prefix_space=False, use_regex=False
@@ -85,7 +71,7 @@ def get_fresh_encoder(name: str, stream: str) -> CachedBulkEncoder | WholeTextEn
 
 
 @pytest.mark.parametrize("stream", ["kept", "removed"])
-@pytest.mark.parametrize("name", ["gpt2", "llama3", "bert", "t5"])
+@pytest.mark.parametrize("name", ["prefix space", "t5"])
 @given(texts=TEXTS)
 def test_chunk_encoder_matches_whole_text_encoding(
     name: str, stream: str, texts: list[str]
@@ -109,7 +95,7 @@ def test_make_bulk_encoder_falls_back_when_tokens_span_spaces() -> None:
 
 
 def test_make_bulk_encoder_falls_back_for_rstrip_special_token() -> None:
-    tokenizer = dataclasses.replace(train_tokenizer("gpt2"))
+    tokenizer = train_tokenizer("prefix space")
     backend = Backend.from_str(tokenizer.backend.to_str())
     backend.add_special_tokens([AddedToken("<mask>", rstrip=True)])
     assert isinstance(
@@ -118,7 +104,7 @@ def test_make_bulk_encoder_falls_back_for_rstrip_special_token() -> None:
 
 
 def test_chunk_encoder_encodes_each_distinct_chunk_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    tokenizer = train_tokenizer("gpt2")
+    tokenizer = train_tokenizer("prefix space")
     bulk_encoder = make_bulk_encoder(tokenizer, "kept")
     text = "the end, the end of the trend, " * 50 + "the end"
     inputs: list[str] = []

@@ -48,20 +48,11 @@ def test_load_tokenizer_applies_edits_to_mlscale_tokenizer_json(edit, tmp_path):
     assert (tokenizer.spaces, tokenizer.facts["model"]) == ("prime", "bpe")
 
 
-class InlineEngine:
-    def run(self, work, jobs, finished):
-        for job in jobs:
-            for item in encode_shards(job.payload, []):
-                if isinstance(item, dict):
-                    yield encoding.JobRecorded(job, item)
-
-
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_encode_does_not_reuse_auto_tokenizer_ids(is_finished, tmp_path, monkeypatch):
     oracle = write_tokenizer(tmp_path / "tokenizer")
     (tmp_path / "text.txt").write_text(TEXTS[1])
     config = EncodeConfig(corpus=(str(tmp_path / "text.txt"),), tokenizer=tmp_path / "tokenizer")
-    monkeypatch.setattr(encoding, "make_engine", lambda **_: InlineEngine())
 
     def run_encode():
         run = open_run("tokenize.encode", config, out=tmp_path / "run")
@@ -73,7 +64,9 @@ def test_encode_does_not_reuse_auto_tokenizer_ids(is_finished, tmp_path, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr(encoding.CorpusEncodingRun, "_reads_tokenizer_json", lambda _: False)
         patch.setattr(
-            encoding.CorpusEncodingRun, "_get_worker_tokenizer_path", lambda _: tmp_path / "auto"
+            encoding,
+            "encode_shards",
+            lambda *arguments: encode_shards(*arguments[:2], load_tokenizer(tmp_path / "auto")),
         )
         if not is_finished:
             patch.setattr(encoding.CorpusEncodingRun, "write", lambda *_: None)

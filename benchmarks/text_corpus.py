@@ -1,0 +1,69 @@
+"""Build a corpus of real text in which no file is repeated, from Debian 12 packages.
+
+Run: python benchmarks/text_corpus.py FILE [--mb 200] [--packages DIR]
+
+The sources are concatenated in the order of `SOURCES` and truncated to the requested size. The
+packages are downloaded with `apt-get download` and unpacked, not installed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gzip
+import subprocess
+import tempfile
+from pathlib import Path
+
+SOURCES = {
+    "dict-gcide": ("usr/share/dictd/*.dict.dz",),
+    "linux-doc-6.1": tuple(
+        f"usr/share/doc/*/Documentation/**/*.{suffix}.gz" for suffix in ("rst", "txt", "yaml")
+    ),
+    "python3.11-doc": ("usr/share/doc/python3.11/html/_sources/**/*.txt",),
+    "perl-doc": ("usr/share/perl/**/*.pod",),
+    "dict-wn": ("usr/share/dictd/*.dict.dz",),
+    "dict-foldoc": ("usr/share/dictd/*.dict.dz",),
+    "postgresql-doc-15": ("usr/share/doc/**/*.html",),
+    "manpages-de": ("usr/share/man/**/*.gz",),
+    "manpages-fr": ("usr/share/man/**/*.gz",),
+    "dict-freedict-eng-deu": ("usr/share/dictd/*.dict.dz",),
+}
+"""Glob patterns of the text files in each package."""
+
+
+def read_package(name: str, directory: Path) -> bytes:
+    """Return the text files of a package, separated by blank lines."""
+    if not any(directory.glob(f"{name}_*.deb")):
+        subprocess.run(["apt-get", "download", name], cwd=directory, check=True)  # noqa: S607
+    texts = {}
+    with tempfile.TemporaryDirectory() as root:
+        archive = next(directory.glob(f"{name}_*.deb"))
+        subprocess.run(["dpkg-deb", "-x", archive, root], check=True)  # noqa: S607
+        for pattern in SOURCES[name]:
+            for path in sorted(Path(root).glob(pattern)):
+                if not path.is_symlink():
+                    data = path.read_bytes()
+                    texts[gzip.decompress(data) if path.suffix in (".gz", ".dz") else data] = None
+    return b"\n\n".join([*texts, b""])
+
+
+def main() -> None:
+    """Write the corpus and print the size of each source."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("file", type=Path)
+    parser.add_argument("--mb", type=float, default=200)
+    parser.add_argument("--packages", type=Path, help="directory for the .deb files")
+    arguments = parser.parse_args()
+    remaining = int(arguments.mb * 1e6)
+    with arguments.file.open("wb") as file, tempfile.TemporaryDirectory() as temporary:
+        for name in SOURCES:
+            data = read_package(name, arguments.packages or Path(temporary))[:remaining]
+            file.write(data.decode(errors="ignore").replace("\0", "").replace("\r", "").encode())
+            print(f"{name}: {len(data) / 1e6:.1f} MB")
+            remaining -= len(data)
+            if not remaining:
+                break
+
+
+if __name__ == "__main__":
+    main()
