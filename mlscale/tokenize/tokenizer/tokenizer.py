@@ -29,7 +29,7 @@ TokenStream = Literal["kept", "removed"]
 """Whether whitespace tokens are kept in the output or removed from it."""
 
 SEGMENT_BATCH_SIZE = 10_000
-_IS_WHITESPACE = np.isin(np.arange(ord(WHITESPACE[-1]) + 2), list(map(ord, WHITESPACE)))
+_IS_WHITESPACE = np.isin(np.arange(ord(max(WHITESPACE)) + 2), list(map(ord, WHITESPACE)))
 """Lookup table by code point, whose last entry stands for all higher code points."""
 
 

@@ -97,6 +97,8 @@ def test_make_bulk_encoder_falls_back_when_tokens_span_spaces() -> None:
 def test_make_bulk_encoder_falls_back_for_rstrip_special_token() -> None:
     tokenizer = train_tokenizer("prefix space")
     backend = Backend.from_str(tokenizer.backend.to_str())
+    backend.normalizer = normalizers.Lowercase()
+    backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     backend.add_special_tokens([AddedToken("<mask>", rstrip=True)])
     assert isinstance(
         make_bulk_encoder(wrap_third_party_backend(backend, path=None), "kept"), WholeTextEncoder
