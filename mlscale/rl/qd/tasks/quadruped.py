@@ -219,10 +219,11 @@ class QuadrupedTask(QdTask):
         fitting = [stride for stride in FRAME_STRIDES if EPISODE_STEPS // stride < max_frames]
         stride = min(fitting, default=FRAME_STRIDES[-1])
         size = max(self._capacity, MIN_REPLAY_BATCH_SIZE)
-        columns = (elites.genomes_FD, elites.fitness_F, elites.descriptors_FK)
         motions = []
-        for genomes_BD, *stored in zip(*(column.split(size) for column in columns), strict=True):
-            motions += self._record_motions(genomes_BD, TaskEvaluation(*stored), stride)
+        for start in range(0, len(elites.cells_F), size):
+            rows = slice(start, start + size)
+            stored = TaskEvaluation(elites.fitness_F[rows], elites.descriptors_FK[rows])
+            motions += self._record_motions(elites.genomes_FD[rows], stored, stride)
         return EliteVisualization(
             MOTION_PLAYER_SCRIPT + ELITE_VIEWER_SCRIPT, MOTION_PLAYER_STYLE, motions
         )

@@ -190,3 +190,4 @@ def test_quadruped_report_embeds_one_motion_per_elite(
     num = round(result.metrics["coverage"].value * math.prod(map(int, cells.split(","))))
     html = (tmp_path / "run" / "report.html").read_text()
     assert html.count('"fps"') == num > 1
+    assert "replay differs" not in html
