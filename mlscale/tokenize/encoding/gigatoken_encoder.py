@@ -65,6 +65,13 @@ class GigatokenEncoder:
         self._char_states = np.zeros(0x110000, np.uint8)
         path = tokenizer.path
         spec = json.loads(tokenizer.backend.to_str() if path is None else path.read_bytes())
+        merges = [
+            pair if isinstance(pair, str) else tuple(pair) for pair in spec["model"]["merges"]
+        ]
+        if len(set(merges)) < len(merges):
+            raise ValueError("gigatoken and tokenizers rank a repeated merge differently")
+        if len(steps := spec["pre_tokenizer"].get("pretokenizers", ())) == 1:
+            spec["pre_tokenizer"] = steps[0]  # gigatoken rejects a sequence without a pattern
         added = [
             {**token.__getstate__(), "id": token_id}
             for token_id, token in sorted(tokenizer.backend.get_added_tokens_decoder().items())
@@ -77,7 +84,6 @@ class GigatokenEncoder:
         ]
         if self._normalizes and not all(t["content"].isascii() for t in added if t["normalized"]):
             raise ValueError("the normalizer may change an added token")
-        # A match of another added token can depend on an excluded one only in the same text.
         self._excluded_pattern = compile_added_token_pattern(excluded) if excluded else None
         self._separator_id = max(tokenizer.vocabulary.values()) + 1
         options = dict.fromkeys(("lstrip", "rstrip", "single_word", "normalized"), False)

@@ -139,6 +139,16 @@ def test_gigatoken_encoder_matches_whole_text_encoding(pipeline, monkeypatch):
 
 
 @pytest.mark.slow
+def test_make_bulk_encoder_avoids_gigatoken_for_repeated_merges(tmp_path):
+    pytest.importorskip("gigatoken")
+    spec = json.loads(train_tokenizer("llama3").backend.to_str())
+    spec["model"]["merges"].append(spec["model"]["merges"][-1])
+    (tmp_path / "tokenizer.json").write_text(json.dumps(spec))
+    encoder = make_bulk_encoder(load_tokenizer(tmp_path), "kept", needs_words=False)
+    assert not isinstance(encoder, GigatokenEncoder)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
