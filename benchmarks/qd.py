@@ -158,8 +158,8 @@ def compare(workload: str, num_rounds: int) -> None:
         return " / ".join(f"{median:,.0f}" for median in medians)
 
     ratios = format_ratios(*([row["rate"] for row in results[name]] for name in LIBRARIES))
-    others = map(format_medians, ("beyond_imports", "beyond_warmup", "score"))
-    print(f"| {workload} | {format_medians('rate')} | {ratios} | {' | '.join(others)} |", flush=True)
+    others = " | ".join(map(format_medians, ("beyond_imports", "beyond_warmup", "score")))
+    print(f"| {workload} | {format_medians('rate')} | {ratios} | {others} |", flush=True)
 
 
 def profile_quadruped_physics(generations: int) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+import numpy as np
+
 from mlscale.rl.qd.tasks.outputs import move_to_device
 
 if TYPE_CHECKING:
@@ -35,7 +37,7 @@ def get_widest_float_dtype(device: torch.device) -> torch.dtype:
 class Archive:
     """MAP-Elites archive with at most one elite per cell, stored on one device.
 
-    Genomes are float32. Fitness and descriptors are float32 until float64 values are added.
+    Values have torch's default dtype. Fitness and descriptors are promoted when float64 is added.
 
     Attributes:
         cells: Partition of the descriptor space.
@@ -49,7 +51,7 @@ class Archive:
         import torch
 
         self.cells, num_cells = cells, cells.num_cells
-        self.fitness_C = torch.full((num_cells,), EMPTY_FITNESS, dtype=torch.float32, device=device)
+        self.fitness_C = torch.full((num_cells,), EMPTY_FITNESS, device=device)
         # Short genomes are gene-major, so that operations on a batch run on long contiguous rows.
         is_gene_major = num_genes <= MAX_GENE_MAJOR_GENES
         self.genomes_CD = (
@@ -73,33 +75,56 @@ class Archive:
             The (B,) cell of each solution, and that cell's (B,) previous fitness, or -inf if empty.
         """
         if fitness_B.dtype != self.fitness_C.dtype:
-            self.fitness_C, fitness_B = _promote(self.fitness_C, fitness_B)
+            self.fitness_C, fitness_B = self.fitness_C.double(), fitness_B.double()
+        if descriptors_BK.dtype != self.descriptors_CK.dtype:
+            self.descriptors_CK = self.descriptors_CK.double()
         cell_B = self.cells.index(descriptors_BK)
         previous_B = self.fitness_C.index_select(0, cell_B)
-        better_b = (fitness_B > previous_B).nonzero()[:, 0]
-        if len(better_b):
-            rows_b, cell_b = self._update_fitness(fitness_B, cell_B, better_b)
-            descriptors_bK = descriptors_BK.index_select(0, rows_b)
-            if descriptors_bK.dtype != self.descriptors_CK.dtype:
-                self.descriptors_CK, descriptors_bK = _promote(self.descriptors_CK, descriptors_bK)
-            self.descriptors_CK.index_copy_(0, cell_b, descriptors_bK)
-            self.genomes_CD.index_put_((cell_b,), _select_rows(genomes_BD, rows_b))
-            if float(previous_B.index_select(0, rows_b).min()) == EMPTY_FITNESS:
-                self.filled_F = (self.fitness_C > EMPTY_FITNESS).nonzero()[:, 0]
+        insert = self._insert_with_numpy if cell_B.device.type == "cpu" else self._insert_with_torch
+        if insert(genomes_BD, fitness_B, descriptors_BK, cell_B, previous_B):
+            self.filled_F = (self.fitness_C > EMPTY_FITNESS).nonzero()[:, 0]
         return cell_B, previous_B
 
-    def _update_fitness(
-        self, fitness_B: Tensor, cell_B: Tensor, better_b: Tensor
-    ) -> tuple[Tensor, Tensor]:
-        """Store the best fitness per cell of the rows `better_b`; return the winners and cells."""
-        cell_b, fitness_b = cell_B.index_select(0, better_b), fitness_B.index_select(0, better_b)
+    def _insert_with_torch(
+        self,
+        genomes_BD: Tensor,
+        fitness_B: Tensor,
+        descriptors_BK: Tensor,
+        cell_B: Tensor,
+        previous_B: Tensor,
+    ) -> bool:
+        """Store the best improving solution of each cell; return whether a cell was empty."""
+        rows_b = (fitness_B > previous_B).nonzero()[:, 0]
+        if not len(rows_b):
+            return False
+        cell_b, fitness_b = cell_B[rows_b], fitness_B[rows_b]
         self.fitness_C.scatter_reduce_(0, cell_b, fitness_b, "amax")
-        is_beaten_b = fitness_b < self.fitness_C.index_select(0, cell_b)
-        rows_b = better_b.masked_fill(is_beaten_b, len(cell_B))
-        self._winner_C.scatter_reduce_(0, cell_b, rows_b, "amin", include_self=False)
-        is_winner_b = self._winner_C.index_select(0, cell_b) == better_b
-        winners = is_winner_b.nonzero()[:, 0]
-        return better_b.index_select(0, winners), cell_b.index_select(0, winners)
+        best_rows_b = rows_b.masked_fill(fitness_b < self.fitness_C[cell_b], len(cell_B))
+        self._winner_C.scatter_reduce_(0, cell_b, best_rows_b, "amin", include_self=False)
+        rows_b = rows_b[self._winner_C[cell_b] == rows_b]
+        cell_b = cell_B[rows_b]
+        self.genomes_CD[cell_b] = genomes_BD[rows_b]
+        self.descriptors_CK[cell_b] = descriptors_BK[rows_b].to(self.descriptors_CK.dtype)
+        return bool(previous_B[rows_b].min() == EMPTY_FITNESS)
+
+    def _insert_with_numpy(self, *tensors: Tensor) -> bool:
+        """Do the same on views of CPU tensors, since NumPy has less overhead per operation."""
+        genomes_BD, fitness_B, descriptors_BK, cell_B, previous_B = (x.numpy() for x in tensors)
+        rows_b = (fitness_B > previous_B).nonzero()[0]
+        if not len(rows_b):
+            return False
+        fitness_C, winner_C = self.fitness_C.numpy(), self._winner_C.numpy()
+        cell_b, fitness_b = cell_B[rows_b], fitness_B[rows_b]
+        np.maximum.at(fitness_C, cell_b, fitness_b)
+        rows_b = rows_b[fitness_b == fitness_C[cell_b]]
+        cell_b = cell_B[rows_b]
+        winner_C[cell_b] = len(cell_B)
+        np.minimum.at(winner_C, cell_b, rows_b)
+        rows_b = rows_b[winner_C[cell_b] == rows_b]
+        cell_b = cell_B[rows_b]
+        self.genomes_CD.numpy()[cell_b] = genomes_BD[rows_b]
+        self.descriptors_CK.numpy()[cell_b] = descriptors_BK[rows_b]
+        return bool(previous_B[rows_b].min() == EMPTY_FITNESS)
 
     def sample_cells(self, num: int, generator: Generator) -> Tensor:
         """Sample (num,) occupied cells uniformly, with replacement."""
@@ -112,7 +137,9 @@ class Archive:
 
     def get_genomes(self, cell_B: Tensor) -> Tensor:
         """Return a copy (B, D) of the genomes in occupied cells, in the archive's memory layout."""
-        return _select_rows(self.genomes_CD, cell_B)
+        if self.genomes_CD.is_contiguous():
+            return self.genomes_CD.index_select(0, cell_B)
+        return self.genomes_CD.T.index_select(1, cell_B).T
 
     def sample_genomes(self, num: int, generator: Generator) -> Tensor:
         """Sample the genomes (num, D) of random elites."""
@@ -155,17 +182,5 @@ class Archive:
         self.fitness_C = fitness_F.new_full((num_cells,), EMPTY_FITNESS)
         self.descriptors_CK = descriptors_FK.new_zeros(num_cells, descriptors_FK.shape[1])
         self.fitness_C[cells_F] = fitness_F
-        self.genomes_CD[cells_F] = genomes_FD
+        self.genomes_CD[cells_F] = genomes_FD.to(self.genomes_CD.dtype)
         self.descriptors_CK[cells_F] = descriptors_FK
-
-
-def _promote(first: Tensor, second: Tensor) -> tuple[Tensor, Tensor]:
-    """Convert a float32 and a float64 tensor, in either order, to float64."""
-    return first.double(), second.double()
-
-
-def _select_rows(values_ND: Tensor, rows_B: Tensor) -> Tensor:
-    """Gather rows (B, D), keeping a row-major or column-major layout."""
-    if values_ND.is_contiguous():
-        return values_ND.index_select(0, rows_B)
-    return values_ND.T.index_select(1, rows_B).T

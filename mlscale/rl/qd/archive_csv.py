@@ -42,7 +42,7 @@ def elites_to_csv(elites: Elites) -> str:
     return "\n".join([*lines, ""])
 
 
-def read_archive_genomes(path: Path) -> NDArray[np.float32]:
+def read_archive_genomes(path: Path) -> NDArray[np.float64]:
     """Read the (F, D) genomes of a run directory, or of a table with the columns of pyribs.
 
     Raises:
@@ -76,7 +76,7 @@ def read_archive_genomes(path: Path) -> NDArray[np.float32]:
                 raise UserError(
                     f"{table.name}, {table.unit} {number}: every gene must be a finite number"
                 )
-            genomes.append(np.array(values, dtype=np.float32))
+            genomes.append(np.array(values))
         if not genomes:
             raise UserError(f"{table.name} contains no solutions")
     return np.stack(genomes)

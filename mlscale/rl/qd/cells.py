@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
 
 from mlscale.core.errors import UserError
 
@@ -55,20 +57,20 @@ class GridCells(CellPartition):
 
     def index(self, descriptors_BK: Tensor) -> Tensor:
         """Map finite descriptors to grid cell indices (B,)."""
-        columns = descriptors_BK.unbind(1)
-        index_B = columns[0]
-        for k, (num, low, size) in enumerate(self._axes):
-            # The operation order reproduces pyribs's rounding errors. Python scalars are faster
-            # than (K,) tensors here, because B is large and K is small.
-            coordinate_B = columns[k]
-            coordinate_B = (
-                (coordinate_B - low if low else coordinate_B).mul(num).add_(CELL_EDGE_EPSILON)
-            )
-            coordinate_B = (
-                (coordinate_B if size == 1 else coordinate_B.div_(size)).clamp_(0, num - 1).long()
-            )
-            index_B = coordinate_B if k == 0 else index_B.mul_(num).add_(coordinate_B)
-        return index_B
+        import torch
+
+        # On the CPU, NumPy has less overhead per operation, and rounds in the same way.
+        is_cpu = descriptors_BK.device.type == "cpu"
+        columns: Any = descriptors_BK.numpy().T if is_cpu else descriptors_BK.T
+        index_B: Any = 0
+        with np.errstate(over="ignore"):
+            for column_B, (num, low, size) in zip(columns, self._axes, strict=True):
+                # The operation order reproduces pyribs's rounding errors. Python scalars are faster
+                # than (K,) arrays here, because B is large and K is small.
+                position_B = (((column_B - low) * num + CELL_EDGE_EPSILON) / size).clip(0, num - 1)
+                position_B = position_B.astype(np.int64) if is_cpu else position_B.long()
+                index_B = index_B * num + position_B
+        return torch.as_tensor(index_B)
 
 
 class CentroidCells(CellPartition):

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def make_search(
-    config: RunConfig, task: QdTask, device: str, initial_genomes: NDArray[np.float32] | None = None
+    config: RunConfig, task: QdTask, device: str, initial_genomes: NDArray[np.float64] | None = None
 ) -> QdSearch:
     """Create the `QdSearch` that a config describes."""
     settings = {

@@ -66,7 +66,7 @@ class InitialPopulation:
 
 
 def convert_genomes(genomes: Any, num_genes: int, device: str, argument: str) -> Tensor:
-    """Copy (N, D) or (D,) genomes of any array type to an (N, D) float32 tensor.
+    """Copy (N, D) or (D,) genomes of any array type to an (N, D) tensor of the default dtype.
 
     Raises:
         UserError: The genomes are not finite numbers of the expected shape.
@@ -76,7 +76,7 @@ def convert_genomes(genomes: Any, num_genes: int, device: str, argument: str) ->
     try:
         if not isinstance(genomes, torch.Tensor):
             genomes = torch.from_numpy(np.array(genomes, dtype=np.float64, order="C"))
-        genomes_ND: Tensor = genomes.detach().to(torch.float32, copy=True).to(device)
+        genomes_ND: Tensor = genomes.detach().to(torch.get_default_dtype(), copy=True).to(device)
     except (TypeError, ValueError, RuntimeError) as error:
         raise UserError(f"{argument} is not a numeric array: {summarize_error(error)}") from None
     shape = tuple(genomes_ND.shape)

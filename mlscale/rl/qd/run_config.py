@@ -93,6 +93,7 @@ def make_sphere_preset() -> RunConfig:
         start="point",
         iso_sigma=0.5,
         cma_sigma=0.5,
+        rank_one_update=False,
     )
 
 

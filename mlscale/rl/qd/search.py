@@ -20,7 +20,7 @@ from mlscale.rl.qd.emitters.base import Feedback
 from mlscale.rl.qd.emitters.registry import check_num_genes, make_emitter
 from mlscale.rl.qd.initialization import InitialPopulation, convert_genomes
 from mlscale.rl.qd.memory import estimate_search
-from mlscale.rl.qd.search_arguments import parse_search_arguments
+from mlscale.rl.qd.search_arguments import DEFAULT_BATCH_SIZE, parse_search_arguments
 from mlscale.rl.qd.search_config import (
     DEFAULT_ARCHIVE_LR,
     DEFAULT_CMA_SIGMA,
@@ -66,7 +66,8 @@ class EliteArrays(NamedTuple):
 class QdSearch:
     """Quality-diversity search that maximizes fitness, driven by alternating `ask` and `tell`.
 
-    Step sizes are fractions of each gene's range, which is 1 for an unbounded gene.
+    Step sizes are fractions of each gene's range, which is 1 for an unbounded gene. Genomes have
+    torch's default dtype, which is float32 unless it was changed before the search is created.
 
     Args:
         problem: The genome space and descriptor space.
@@ -84,6 +85,7 @@ class QdSearch:
         archive_lr: CMA-MAE: learning rate of the cell thresholds.
         min_threshold: CMA-MAE: initial threshold of every cell. Default: the problem's offset if
             it was given, otherwise the lowest fitness in the initial population.
+        rank_one_update: CMA-MAE: whether to apply the rank-one covariance update.
         emitter_batch_size: CMA-MAE: approximate number of solutions per emitter.
         seed: Seed of the search's own random number generator.
         device: Device of the archive and the emitters.
@@ -99,7 +101,7 @@ class QdSearch:
         *,
         algorithm: Algorithm = "map-elites",
         cells: Sequence[int] | str | None = None,
-        batch_size: int = 256,
+        batch_size: int = DEFAULT_BATCH_SIZE,
         start: Initialization = "uniform",
         initial_genomes: Any = None,
         iso_sigma: float = DEFAULT_ISO_SIGMA,
@@ -107,6 +109,7 @@ class QdSearch:
         cma_sigma: float = DEFAULT_CMA_SIGMA,
         archive_lr: float = DEFAULT_ARCHIVE_LR,
         min_threshold: float | None = None,
+        rank_one_update: bool = True,
         emitter_batch_size: int = DEFAULT_EMITTER_BATCH_SIZE,
         seed: int = 0,
         device: Any = "cpu",
@@ -127,6 +130,7 @@ class QdSearch:
             cma_sigma=cma_sigma,
             archive_lr=archive_lr,
             min_threshold=min_threshold,
+            rank_one_update=rank_one_update,
             emitter_batch_size=emitter_batch_size,
             seed=seed,
         )
@@ -162,7 +166,7 @@ class QdSearch:
         return self.state.step
 
     def ask(self, num: int | None = None, *, copy: bool = True) -> Any:
-        """Return the next (B, D) float32 genomes to evaluate.
+        """Return the next (B, D) genomes to evaluate.
 
         Until `tell` is called, asking again returns the same batch, so a failed evaluation can be
         repeated. Asking for another number of solutions replaces that batch.
@@ -300,6 +304,7 @@ class QdSearch:
             "algorithm": self.config.search,
             "num_genes": self.problem.num_genes,
             "descriptor_bounds": self._bounds_2K.T.tolist(),
+            "dtype": str(self.state.archive.genomes_CD.dtype),
             "cells": self.config.cells,
             "batch_size": self.config.batch,
             "emitter_batch_size": self.config.emitter_batch_size,

@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import SeededConfig, opt
+from mlscale.core.config import SeededConfig, from_dict, opt
 from mlscale.core.errors import UserError
 from mlscale.rl.qd.cells import check_cells
 from mlscale.rl.qd.search_config import SearchSettings
@@ -16,6 +16,7 @@ from mlscale.rl.qd.tasks.base import BaseProblem
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+DEFAULT_BATCH_SIZE = 256
 DEFAULT_NUM_CELLS = 4096
 MAX_DEFAULT_CELLS_PER_AXIS = 256
 
@@ -24,8 +25,10 @@ MAX_DEFAULT_CELLS_PER_AXIS = 256
 class SearchConfig(SearchSettings, SeededConfig):
     """The arguments of a `QdSearch`, under the names that `mlscale qd run` stores."""
 
-    batch: int = opt(help="Number of solutions per generation.", ge=1, cli_name="batch-size")
-    cells: str = opt(help="Comma-separated cell counts, or cvt:N.")
+    batch: int = opt(
+        DEFAULT_BATCH_SIZE, help="Number of solutions per generation.", ge=1, cli_name="batch-size"
+    )
+    cells: str = opt("64,64", help="Comma-separated cell counts, or cvt:N.")
 
 
 def parse_search_arguments(
@@ -39,7 +42,8 @@ def parse_search_arguments(
         name: value.item() if hasattr(value, "item") else value for name, value in settings.items()
     }
     try:
-        config = SearchConfig(cells=_format_cells(cells, len(problem.descriptors)), **values)
+        values["cells"] = _format_cells(cells, len(problem.descriptors))
+        config = from_dict(SearchConfig, values, where="QdSearch")
         config.check_search_settings(config.batch)
         check_cells(config.cells, len(problem.descriptors))
     except UserError as error:

@@ -75,6 +75,14 @@ class SearchSettings:
         ),
         section="Algorithm",
     )
+    rank_one_update: bool = opt(
+        True,
+        help=(
+            "CMA-MAE: apply the rank-one covariance update of CMA-ES. In pyribs it has almost no "
+            "effect, so the sphere and rastrigin presets disable it."
+        ),
+        section="Algorithm",
+    )
     emitter_batch_size: int = opt(
         DEFAULT_EMITTER_BATCH_SIZE,
         help="CMA-MAE: approximate number of solutions per emitter and generation.",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
@@ -21,7 +21,7 @@ UNBOUNDED_SAMPLING_RADIUS = 1.0
 
 
 class GenomeSpace:
-    """Box of float32 genomes on one device.
+    """Box of genomes on one device, in torch's default dtype.
 
     A gene with an infinite bound has a range of 1, and its midpoint is the value closest to 0.
 
@@ -32,7 +32,7 @@ class GenomeSpace:
         aspect_D: (D,) range of each gene relative to `scale`, or None if all ranges are equal.
 
     Raises:
-        UserError: float32 cannot represent a gene's range.
+        UserError: The dtype cannot represent a gene's range.
     """
 
     def __init__(self, num_genes: int, bounds: GeneBounds, device: str = "cpu") -> None:
@@ -48,7 +48,7 @@ class GenomeSpace:
         self.is_bounded = bool(np.isfinite(low_D).any() or np.isfinite(high_D).any())
 
         def to_tensor(values_D: NDArray[np.floating]) -> Tensor:
-            return torch.tensor(values_D.tolist(), dtype=torch.float32, device=device)
+            return torch.tensor(values_D.tolist(), device=device)
 
         is_isotropic = bool((range_D == self.scale).all())
         self.aspect_D = None if is_isotropic else to_tensor(range_D / self.scale)
@@ -61,10 +61,11 @@ class GenomeSpace:
         self._sample_low_D = to_tensor(sample_low_D)
         self._sample_range_D = to_tensor(sample_high_D - sample_low_D)
 
-        inner_low_D, inner_high_D = _round_up(low_D), -_round_up(-high_D)
+        dtype = np.dtype("float64" if torch.get_default_dtype() == torch.float64 else "float32")
+        inner_low_D, inner_high_D = _round_up(low_D, dtype), -_round_up(-high_D, dtype)
         if (inner_low_D >= inner_high_D).any() or not self._sample_range_D.isfinite().all():
             raise UserError(
-                "the gene bounds are too narrow or too wide for float32 genomes",
+                f"the gene bounds are too narrow or too wide for {dtype} genomes",
                 "use bounds such as 0 to 1, and rescale the genes in the objective",
             )
         self._bounds = to_tensor(inner_low_D), to_tensor(inner_high_D)
@@ -109,8 +110,8 @@ class GenomeSpace:
         return self.clamp_(steps_BD.add_(self._midpoint_D if centers_BD is None else centers_BD))
 
 
-def _round_up(values_D: NDArray[np.float64]) -> NDArray[np.float32]:
-    """Round up to float32, so that a clipped gene never lies outside the bound as given."""
+def _round_up(values_D: NDArray[np.float64], dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Round up to a dtype, so that a clipped gene never lies outside the bound as given."""
     with np.errstate(over="ignore"):
-        rounded_D = values_D.astype(np.float32)
+        rounded_D = values_D.astype(dtype)
         return np.where(rounded_D < values_D, np.nextafter(rounded_D, np.inf), rounded_D)

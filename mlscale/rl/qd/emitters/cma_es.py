@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 MIN_STEP_RATIO, MAX_STEP_RATIO = 1e-11, 1e11
 """A strategy terminates if its largest standard deviation leaves this range, relative to sigma."""
-FLOAT32_EPSILON = 2.0**-23
 STATE_NAMES = ("mean_ED", "sigma_E", "path_ED", "sigma_path_ED", "age_E", "covariance", "factor")
 
 
@@ -43,7 +42,9 @@ class CmaParameters(NamedTuple):
     damping: float
 
 
-def compute_cma_parameters(num_genes: int, num_parents: int, *, separable: bool) -> CmaParameters:
+def compute_cma_parameters(
+    num_genes: int, num_parents: int, *, separable: bool, rank_one_update: bool = True
+) -> CmaParameters:
     """Compute Hansen's defaults. A diagonal covariance learns (D + 2) / 3 times faster."""
     weights = [math.log(num_parents + 0.5) - math.log(rank + 1) for rank in range(num_parents)]
     total = sum(weights)
@@ -51,7 +52,7 @@ def compute_cma_parameters(num_genes: int, num_parents: int, *, separable: bool)
     mu_eff = 1 / sum(weight**2 for weight in weights)
     sigma_rate = (mu_eff + 2) / (num_genes + mu_eff + 5)
     speedup = (num_genes + 2) / 3 if separable else 1.0
-    rank_one_rate = speedup * 2 / ((num_genes + 1.3) ** 2 + mu_eff)
+    rank_one_rate = speedup * 2 / ((num_genes + 1.3) ** 2 + mu_eff) if rank_one_update else 0.0
     rank_mu_rate = speedup * 2 * (mu_eff - 2 + 1 / mu_eff) / ((num_genes + 2) ** 2 + mu_eff)
     return CmaParameters(
         weights=weights,
@@ -73,6 +74,7 @@ class BatchedCmaEs:
         num_parents: Number of offspring per instance that contribute to an update.
         sigma: Initial step size.
         separable: Whether the covariance matrices are diagonal.
+        rank_one_update: Whether the evolution path contributes to the covariance.
         device: Device of the state.
 
     Attributes:
@@ -89,18 +91,22 @@ class BatchedCmaEs:
         sigma: float,
         *,
         separable: bool,
+        rank_one_update: bool = True,
         device: str = "cpu",
     ) -> None:
         import torch
 
         self.num_parents, self._initial_sigma, self._separable = num_parents, sigma, separable
-        self.parameters = compute_cma_parameters(num_genes, num_parents, separable=separable)
+        self.parameters = compute_cma_parameters(
+            num_genes, num_parents, separable=separable, rank_one_update=rank_one_update
+        )
         self._weights_M = torch.tensor(self.parameters.weights, device=device)
         rate = self.parameters.rank_one_rate + self.parameters.rank_mu_rate
-        self._factor_interval = 1 if separable else math.ceil(0.5 / (rate * num_genes))
+        self._factor_interval = 1 if separable or not rate else math.ceil(0.5 / (rate * num_genes))
         self._num_updates = 0
 
         self.mean_ED = torch.zeros(num_strategies, num_genes, device=device)
+        self._epsilon = torch.finfo(self.mean_ED.dtype).eps
         self.sigma_E = torch.full((num_strategies,), sigma, device=device)
         self.path_ED = torch.zeros_like(self.mean_ED)
         self.sigma_path_ED = torch.zeros_like(self.mean_ED)
@@ -164,7 +170,7 @@ class BatchedCmaEs:
 
         # The covariance path stalls while the step size is growing quickly.
         limit_E = (1 - (1 - sigma_rate) ** (2 * self.age_E)) * (2 + 4 / (num_genes + 1))
-        is_active_E1 = (mean_square_E < limit_E)[:, None].float()
+        is_active_E1 = (mean_square_E < limit_E)[:, None].to(step_ED.dtype)
         path_variance = path_rate * (2 - path_rate)
         self.path_ED.mul_(1 - path_rate)
         self.path_ED.addcmul_(
@@ -205,11 +211,11 @@ class BatchedCmaEs:
         self.covariance.mul_(decay_E1[..., None]).baddbmm_(rows.mT, rows)
 
     def _has_invalid_step_size(self) -> Tensor:
-        """Return an (E,) mask of step sizes that are out of range, or too small for float32."""
+        """Return an (E,) mask of step sizes that are out of range, or too small for the dtype."""
         variance_ED = self.covariance if self._separable else self.covariance.diagonal(0, 1, 2)
         std_ED = variance_ED.sqrt().mul_(self.sigma_E[:, None])
         ratio_E = std_ED.amax(dim=1) / self._initial_sigma
-        is_resolved_E = (std_ED > self.mean_ED.abs().mul_(FLOAT32_EPSILON)).any(dim=1)
+        is_resolved_E = (std_ED > self.mean_ED.abs().mul_(self._epsilon)).any(dim=1)
         return ~(is_resolved_E & (ratio_E > MIN_STEP_RATIO) & (ratio_E < MAX_STEP_RATIO))
 
     def _factorize(self) -> Tensor:

@@ -49,7 +49,7 @@ class CmaMaeEmitter(Emitter):
 
     Attributes:
         min_threshold: The initial threshold, or inf until it is known.
-        thresholds_C: (C,) threshold of each cell, or None before the first `ask`.
+        thresholds_C: (C,) threshold of each cell, or None before their first update.
         num_below_threshold: Number of valid offspring that did not exceed `min_threshold`.
 
     Sources: Fontaine and Nikolaidis 2023, "Covariance Matrix Adaptation MAP-Annealing"; Tjanaka et
@@ -78,21 +78,18 @@ class CmaMaeEmitter(Emitter):
             self._min_offspring // 2,
             settings.cma_sigma * space.scale,
             separable=settings.search == "sep-cma-mae",
+            rank_one_update=settings.rank_one_update,
             device=device,
         )
         self._emitters_E1 = torch.arange(self.num_emitters, device=device)[:, None]
         self._needs_restart_E = torch.ones(self.num_emitters, dtype=torch.bool, device=device)
-        self.infers_min_threshold = min_threshold is None
+        self._infers_min_threshold = min_threshold is None
         self.min_threshold = math.inf if min_threshold is None else min_threshold
         self.thresholds_C: Tensor | None = None
         self.num_below_threshold = 0
 
     def ask(self, archive: Archive, num: int, generator: Generator) -> Tensor:
         """Restart the converged emitters, and sample (num, D) offspring."""
-        if self.thresholds_C is None:
-            dtype = get_widest_float_dtype(generator.device)
-            shape = (self._num_cells,)
-            self.thresholds_C = archive.fitness_C.new_full(shape, self.min_threshold, dtype=dtype)
         emitters_e = self._needs_restart_E.nonzero()[:, 0]
         if len(emitters_e):
             elites_eD = archive.sample_genomes(len(emitters_e), generator)
@@ -102,12 +99,12 @@ class CmaMaeEmitter(Emitter):
         return self._space.clamp_(self._space.from_isotropic(points_PED.flatten(0, 1)[:num]))
 
     def observe(self, feedback: Feedback) -> None:
-        """Track the lowest initial fitness, or update the thresholds once they exist."""
-        if self.thresholds_C is not None:
-            self._update_thresholds(feedback)
-        elif self.infers_min_threshold:
+        """Update the thresholds, or track the lowest fitness while the minimum is not fixed."""
+        if self.thresholds_C is None and self._infers_min_threshold:
             lowest = feedback.fitness_B.where(feedback.fitness_B > EMPTY_FITNESS, math.inf).min()
             self.min_threshold = min(self.min_threshold, float(lowest))
+        else:
+            self._update_thresholds(feedback)
 
     def tell(self, feedback: Feedback) -> None:
         """Update the thresholds, and each emitter's distribution if its population is complete."""
@@ -138,7 +135,10 @@ class CmaMaeEmitter(Emitter):
         self._needs_restart_E |= ~(best_E - worst_E > FLAT_RANKING_TOLERANCE * best_E.abs())
 
     def _update_thresholds(self, feedback: Feedback) -> Tensor:
-        assert self.thresholds_C is not None  # noqa: S101 - created by the first `ask`
+        if self.thresholds_C is None:
+            dtype = get_widest_float_dtype(feedback.fitness_B.device)
+            shape = (self._num_cells,)
+            self.thresholds_C = feedback.fitness_B.new_full(shape, self.min_threshold, dtype=dtype)
         return update_thresholds_(
             self.thresholds_C, feedback.cell_B, feedback.fitness_B, self._learning_rate
         )

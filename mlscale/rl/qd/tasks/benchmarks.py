@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from abc import abstractmethod
 from typing import TYPE_CHECKING
@@ -48,17 +49,26 @@ class LinearProjectionTask(QdTask):
     def compute_cost(self, offsets_BD: Tensor) -> Tensor:
         """Compute each gene's cost (B, D) from its offset from the optimum, in place."""
 
+    @functools.cached_property
+    def _cost_scale(self) -> float:
+        """Loss of fitness per unit of cost."""
+        import torch
+
+        worst_offset_11 = torch.tensor([[-DOMAIN_LIMIT - OPTIMUM]], dtype=torch.float64)
+        return MAX_FITNESS / (self.num_genes * float(self.compute_cost(worst_offset_11)))
+
     def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
         """Compute the normalized fitness and the two descriptors."""
         import torch
 
-        worst_offset_11 = torch.tensor([[-DOMAIN_LIMIT - OPTIMUM]], dtype=torch.float64)
-        scale = MAX_FITNESS / (self.num_genes * float(self.compute_cost(worst_offset_11)))
+        genomes_BD = genomes_BD.contiguous()  # The rounding of the sums depends on the layout.
         cost_B = self.compute_cost(genomes_BD - OPTIMUM).sum(dim=1)
-        folded_BD = genomes_BD.where(genomes_BD.abs() <= DOMAIN_LIMIT, DOMAIN_LIMIT / genomes_BD)
-        halves = (folded_BD[:, : self._split], folded_BD[:, self._split :])
+        # With L = 5.12, this is x / L inside the domain and 1 / x outside. `where` is much slower.
+        divisors_BD = torch.threshold_(genomes_BD.square(), DOMAIN_LIMIT**2, DOMAIN_LIMIT)
+        halves = torch.div(genomes_BD, divisors_BD, out=divisors_BD).tensor_split([self._split], 1)
         descriptors_B2 = torch.stack([half_Bd.sum(dim=1) for half_Bd in halves], dim=1)
-        return TaskEvaluation(cost_B.mul_(-scale).add_(MAX_FITNESS), descriptors_B2)
+        fitness_B = cost_B.mul_(-self._cost_scale).add_(MAX_FITNESS)
+        return TaskEvaluation(fitness_B, descriptors_B2.mul_(DOMAIN_LIMIT))
 
 
 class SphereTask(LinearProjectionTask):

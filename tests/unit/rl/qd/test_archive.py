@@ -48,11 +48,13 @@ def reference_cell_index(descriptor: tuple[float, float]) -> int:
     return indices[0] * SHAPE[1] + indices[1]
 
 
-@given(st.lists(st.lists(solutions, min_size=1, max_size=12), max_size=5))
+@given(st.lists(st.lists(solutions, min_size=1, max_size=12), max_size=5), st.booleans())
 def test_archive_add_matches_sequential_insertion(
-    batches: list[list[tuple[float, float, float]]],
+    batches: list[list[tuple[float, float, float]]], use_accelerator_code: bool
 ) -> None:
     archive, expected, number = make_archive(), {}, 0
+    if use_accelerator_code:
+        archive._insert_with_numpy = archive._insert_with_torch
     for batch in batches:
         genomes = torch.arange(number, number + len(batch)).float()[:, None]
         number += len(batch)

@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 import torch
 
+from mlscale.rl.qd import QdProblem, QdSearch
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.archive_csv import elites_to_csv
 from mlscale.rl.qd.cells import CentroidCells, GridCells
@@ -60,3 +61,30 @@ def test_cvt_cell_indices_match_pyribs() -> None:
     assert np.array_equal(
         reference.index_of(descriptors.numpy()), CentroidCells(centroids).index(descriptors)
     )
+
+
+@pytest.mark.parametrize("learning_rate", [0.01, 0.5, 1.0])
+def test_cma_mae_thresholds_and_result_archive_match_pyribs(learning_rate: float) -> None:
+    shape = {"solution_dim": 3, "dims": (5, 4), "ranges": [(-1, 1)] * 2}
+    soft = archives.GridArchive(**shape, learning_rate=learning_rate, threshold_min=-1.5)
+    result = archives.GridArchive(**shape)
+    search = QdSearch(
+        QdProblem(3, shape["ranges"], offset=-1.5),
+        algorithm="cma-mae",
+        cells=shape["dims"],
+        batch_size=72,
+        cma_sigma=0.5,
+        archive_lr=learning_rate,
+    )
+    for _ in range(30):
+        genomes = search.ask().astype(np.float64)
+        batch = genomes, -(genomes**2).sum(axis=1), genomes[:, :2]
+        search.tell(*batch[1:])
+        soft.add(*batch)
+        result.add(*batch)
+
+    expected = np.full(20, -1.5)
+    expected[soft.data("index")] = soft.data("threshold")
+    np.testing.assert_allclose(search.state.emitter.thresholds_C, expected, atol=1e-12)
+    order = result.data("index").argsort()
+    np.testing.assert_array_equal(search.elites().genomes, result.data("solution")[order])
