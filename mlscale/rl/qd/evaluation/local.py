@@ -8,6 +8,7 @@ import gc
 import io
 import os
 import signal
+import sys
 import time
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING
@@ -110,7 +111,10 @@ class _WorkerHandle:
         return WorkerReply(failure=JobFailureMessage(WorkFailed(message, LOST_WORKER_HINT)))
 
     def kill(self) -> None:
-        self._lifeline.close()  # also kills the processes that the task has started
+        if sys.platform == "linux" and self.process.pid:  # Include the task's own processes.
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+        self._lifeline.close()
         self.process.kill()
         self.process.join()
         self.process.close()
