@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import pyarrow as pa  # type: ignore[import-untyped]
+import pyarrow.compute as pc  # type: ignore[import-untyped]
 from numpy.typing import NDArray
 
 from mlscale.core.resources import count_usable_cpus
@@ -29,11 +30,13 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 MAX_THREADS = 4
-MIN_PENDING_STRINGS = 1 << 20
+MIN_PENDING_STRINGS = 1 << 19
 BATCH_BYTES = 1 << 19
 MIN_PARTITIONED_STRINGS = 1 << 16
 NUM_PARTITIONS = 32
 """Many strings are merged in this many partitions, whose hash tables fit in the CPU cache."""
+MEMORY_POOL = pa.system_memory_pool()
+"""Arrow's default pool reserves tens of megabytes more, which NumPy cannot reuse."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,14 +129,8 @@ class StringCounts:
                     self._parts = [_sum_by_string(*self._parts[0])]
                 else:
                     self._parts = [_concatenate(list(_sum_by_partition(*self._parts[0])))]
-                    release_unused_memory()
+                    MEMORY_POOL.release_unused()
             return self._parts[0]
-
-
-def release_unused_memory() -> None:
-    """Return the free memory of Arrow's pool and of the C allocator to the operating system."""
-    pa.default_memory_pool().release_unused()
-    pa.system_memory_pool().release_unused()
 
 
 def map_in_threads(function: Callable[[T], U], items: Iterable[T]) -> Iterator[U]:
@@ -166,12 +163,12 @@ def _get_bounds(strings: Any) -> IntArray:
 def _take(strings: Any, index_S: IntArray) -> Any:
     indices = pa.py_buffer(np.ascontiguousarray(index_S, np.int64))
     array = pa.Array.from_buffers(pa.int64(), len(index_S), [None, indices])
-    return strings.take(array)
+    return pc.take(strings, array, memory_pool=MEMORY_POOL)
 
 
 def _concatenate(parts: Sequence[tuple[Any, IntArray]]) -> tuple[Any, IntArray]:
     strings, counts = zip(*parts, strict=True)
-    return pa.concat_arrays(strings), np.concatenate(counts)
+    return pa.concat_arrays(strings, MEMORY_POOL), np.concatenate(counts)
 
 
 def _sum_by_partition(strings: Any, count_S: IntArray) -> Iterator[tuple[Any, IntArray]]:
@@ -188,7 +185,7 @@ def _sum_by_partition(strings: Any, count_S: IntArray) -> Iterator[tuple[Any, In
 
 def _sum_by_string(strings: Any, count_S: IntArray | int) -> tuple[Any, IntArray]:
     """Return the distinct strings with a nonzero total count, and those totals."""
-    encoded = strings.dictionary_encode()
+    encoded = pc.dictionary_encode(strings, memory_pool=MEMORY_POOL)
     totals = np.zeros(len(encoded.dictionary), np.int64)
     np.add.at(totals, np.frombuffer(encoded.indices.buffers()[1], np.int32, len(strings)), count_S)
     if totals.all():

@@ -3,8 +3,8 @@
 `prime` and `removed` share a vocabulary, because spaces are separate words that no merge or token
 spans. WordPiece without markers has the same vocabulary as BPE, so one trainer produces both.
 
-`tokenizers` is multithreaded for only part of its training, so running two jobs concurrently uses
-two cores better. Worker threads also leave the main thread interruptible, which a trainer is not.
+The trainers use one core most of the time and release the GIL for much of it, so two jobs run
+concurrently. Worker threads also leave the main thread free to report progress and handle Ctrl-C.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from mlscale.core.resources import count_usable_cpus
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
+from mlscale.tokenize.train.string_counts import MEMORY_POOL
 from mlscale.tokenize.train.vocabularies import bpe_to_wordpiece, train_vocabulary
 
 if TYPE_CHECKING:
@@ -107,6 +108,7 @@ def run_training_job(
     """Run one training job; see `run_training_jobs` for the arguments."""
     start_s = time.monotonic()
     trained = train_vocabulary(training.source, words, size, alphabet)
+    MEMORY_POOL.release_unused()  # other threads cannot reuse the memory that this one has freed
     return VocabularyTrainingOutput(
         training=training,
         vocabularies={

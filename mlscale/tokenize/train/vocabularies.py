@@ -20,7 +20,7 @@ from mlscale.tokenize.tokenizer.vocabulary import (
     get_byte_alphabet,
 )
 from mlscale.tokenize.train.bpe import train_bpe
-from mlscale.tokenize.train.string_counts import release_unused_memory
+from mlscale.tokenize.train.string_counts import MEMORY_POOL
 from mlscale.tokenize.train.unigram import train_unigram
 from mlscale.tokenize.train.wordpiece import train_marked_wordpiece
 
@@ -60,7 +60,7 @@ def train_vocabulary(
     initial_alphabet = get_initial_alphabet(variant, alphabet)
     check_vocab_size(variant, counts, size, initial_alphabet)
     size -= len(variant.special_tokens)
-    release_unused_memory()  # the temporary memory of counting would add to the trainer's
+    MEMORY_POOL.release_unused()  # the temporary memory of counting would add to the trainer's
     if variant.model == "unigram":
         vocabulary = train_unigram(counts, size, initial_alphabet)
     elif variant.marks_continuations:
