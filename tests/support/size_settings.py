@@ -69,6 +69,8 @@ SIZES = {
         **SWEEP,
         "cells": "cvt:100000000",
         "batches": ([64, 10**8], {"evaluations": 10**30}),
+        "genes": (10**6, {"task": "{qd_task}", "trust": True}),
+        "hidden": ([30_000] * 2, {"task": "Pendulum-v1"}),
     },
     "walk.train": {
         "robots": (65_536, {"steps": 100}),
@@ -169,7 +171,7 @@ OTHER_SETTINGS = {
         max_train train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
         passage_chars validation_chars validation_sequences measured_sequences micro_batches
         quant.probe:sequences quant.quantize:sequences
-        learn.minibatches cut heads shard_gb target_mb eval_chunk_size
+        learn.minibatches cut heads shard_gb target_mb eval_chunk_size emitter_batch_size
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
     """,
     "a batch size that is accumulated from micro-batches": """
@@ -186,7 +188,7 @@ REAL_VALUED = """
     tracking turning bouncing rolling tilt jerks changes torques strides stride_s clearance
     clearance_target slip base_height base_height_target collisions scan_x scan_y home_pose
     stiffness damping outer_lr weight_decay weight_decays alpha compute_ms tolerance head
-    local_loss_weight loss_margin target_kl floor_db head_weight
+    local_loss_weight loss_margin target_kl floor_db head_weight min_threshold
 """
 """Names of the unbounded floats that are coefficients or thresholds."""
 
