@@ -11,7 +11,6 @@ import dataclasses
 import functools
 import importlib
 import json
-import sys
 import time
 from collections import Counter
 from pathlib import Path
@@ -21,6 +20,7 @@ import numpy as np
 
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import JobProgressed, JobRecorded, Record
+from mlscale.core.engine.local import LocalEngine
 from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
@@ -146,7 +146,7 @@ def run(config: EvalConfig, run: Run) -> Result:
         record_build(run, is_remote=config.engine == "ray")
 
     if num_finished < len(grid.jobs) * config.episodes:
-        _start_imports(config, run, entry)
+        _start_imports(config, run, entry, engine)
     grid_result = run_grid(run, grid, shard_cpu_jobs(engine), take=progress.update, begin=begin)
 
     # Score both new and previously recorded episodes
@@ -207,11 +207,11 @@ def _make_eval_engine(
     return engine
 
 
-def _start_imports(config: EvalConfig, run: Run, entry: AgentEntry) -> None:
+def _start_imports(config: EvalConfig, run: Run, entry: AgentEntry, engine: JobEngine) -> None:
     """Start the local workers' imports, and use the wait for them to import the plotting code."""
-    if config.engine == "local":
+    if isinstance(engine, LocalEngine):
         start_worker_imports(uses_torch=entry.uses_torch)
-        if config.report and run.path is not None and "torch" not in sys.modules:
+        if config.report and run.path is not None:
             importlib.import_module(REPORT_MODULE)
 
 

@@ -13,10 +13,14 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import nn
 
+from mlscale.rl.atari.agents.split_network import split_network
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from torch import Tensor
+
+    from mlscale.rl.atari.agents.incremental import SplitNetwork
 
 NATURE_CNN_STRIDES = (4, 2, 1)
 MAX_POOL_KERNEL_SIZE, MAX_POOL_STRIDE = 3, 2
@@ -100,6 +104,24 @@ class ScaledInputNetwork(nn.Module):
         """Return the network's outputs."""
         values: Tensor = self._network(frames.to(self._dtype).div_(255))
         return values
+
+
+class DynamicBatchNetwork(nn.Module):
+    """Runs a network with a fixed batch size on batches of any size."""
+
+    def __init__(self, network: nn.Module, batch_size: int) -> None:
+        super().__init__()
+        self._network, self._batch_size = network, batch_size
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        """Return the network's outputs."""
+        padding = inputs[:1].expand(-len(inputs) % self._batch_size, *inputs.shape[1:])
+        chunks = torch.split(torch.cat([inputs, padding]), self._batch_size)
+        return torch.cat([self._network(chunk) for chunk in chunks])[: len(inputs)]
+
+    def split_for_incremental_inference(self) -> SplitNetwork | None:
+        """Split the wrapped network."""
+        return split_network(self._network)
 
 
 class CategoricalQNetwork(nn.Module):

@@ -73,6 +73,8 @@ def load_exported_agent(path: Path, task: Task, observation: str = "") -> Agent:
     import torch
     from torch.export.passes import move_to_device_pass
 
+    from mlscale.rl.atari.agents.architectures import DynamicBatchNetwork
+
     logging.getLogger("torch.export").setLevel(logging.ERROR)  # hide its traceback warnings
     try:
         program = torch.export.load(path)
@@ -93,7 +95,7 @@ def load_exported_agent(path: Path, task: Task, observation: str = "") -> Agent:
         raise UserError(f"the forward pass of {path} failed: {summarize_error(error)}") from None
     if not isinstance(values_NA, torch.Tensor) or values_NA.shape[:-1] != (len(inputs),):
         raise UserError(f"{path} must return one (N, actions) tensor of values or logits")
-    network = module if batch_size is None else _with_dynamic_batch(module, batch_size)
+    network = module if batch_size is None else DynamicBatchNetwork(module, batch_size)
     policy_ids = infer_policy_actions(task.game, values_NA.shape[1])
     return ExportedAgent(network, policy_ids, task, str(spec))
 
@@ -126,17 +128,3 @@ def _get_input_signature(
         for size, chosen in zip(sizes, requested, strict=True)
     )
     return (batch_size if isinstance(batch_size, int) else None), shape
-
-
-def _with_dynamic_batch(
-    module: Callable[[Tensor], Tensor], size: int
-) -> Callable[[Tensor], Tensor]:
-    """Wrap a module with a fixed batch size so that it accepts any batch size."""
-    import torch
-
-    def network(inputs: Tensor) -> Tensor:
-        padding = inputs[:1].expand(-len(inputs) % size, *inputs.shape[1:])
-        chunks = torch.split(torch.cat([inputs, padding]), size)
-        return torch.cat([module(chunk) for chunk in chunks])[: len(inputs)]
-
-    return network

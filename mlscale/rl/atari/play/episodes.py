@@ -2,7 +2,8 @@
 
 A group's batch size stays constant even when some environments are idle. A network's outputs change
 in the last bits with the batch size (measured for a float32 Nature CNN), and an episode must not
-depend on which other episodes are still running.
+depend on which other episodes are still running. With inline emulators, a `NetworkAgent` with
+incremental inference acts for both groups at once, and keeps that batch size internally.
 """
 
 from __future__ import annotations
@@ -63,8 +64,8 @@ def play_episodes(
         chunks: Episodes to run. The episodes of a chunk are yielded together.
         make_agent: Creates the agent for an environment group, given the group index.
         num_actions: Number of available actions.
-        max_envs: Maximum number of parallel environments. The agent's batch size is always half of
-            this, rounded up.
+        max_envs: Maximum number of parallel environments. The network's batch size is always half
+            of this, rounded up.
         observation: The observation that the agent receives.
         agent_name: Name of the agent in error messages.
         num_groups: 2, or 1 if another process runs the other half of the environments.

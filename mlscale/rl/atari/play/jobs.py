@@ -12,6 +12,8 @@ import itertools
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from threadpoolctl import threadpool_limits
+
 from mlscale.core.allocations import Allocation
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.work import limit_threads
@@ -211,8 +213,9 @@ def run_eval_job(
     )
 
     # Emit a record per episode, with heartbeats in between.
-    for event in events:
-        if isinstance(event, RolloutHeartbeat):
-            yield Progress({"frames": event.frames})
-        else:
-            yield {"game": game, "seed": seed, **dataclasses.asdict(event), **extra_fields}
+    with threadpool_limits(POLICY_THREADS, "blas"):
+        for event in events:
+            if isinstance(event, RolloutHeartbeat):
+                yield Progress({"frames": event.frames})
+            else:
+                yield {"game": game, "seed": seed, **dataclasses.asdict(event), **extra_fields}

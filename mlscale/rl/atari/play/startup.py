@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,19 +32,25 @@ def start_worker_imports(*, uses_torch: bool) -> None:
 
 @contextlib.contextmanager
 def import_torch_in_parallel() -> Iterator[None]:
-    """Start the workers' import of torch as soon as the enclosed code begins to import it."""
+    """Start the workers' import of torch as soon as the enclosed code begins to import it.
+
+    Garbage collection is paused from then on, because it takes a tenth of the import's time.
+    """
 
     class TorchImportWatcher:
         def find_spec(self, name: str, *_: object) -> None:
             if name == "torch":
                 start_worker_imports(uses_torch=True)
+                gc.disable()
 
-    watcher = TorchImportWatcher()
+    watcher, gc_was_enabled = TorchImportWatcher(), gc.isenabled()
     sys.meta_path.insert(0, watcher)  # type: ignore[arg-type]
     try:
         yield
     finally:
         sys.meta_path.remove(watcher)  # type: ignore[arg-type]
+        if gc_was_enabled:
+            gc.enable()
 
 
 def may_have_gpu() -> bool:

@@ -5,6 +5,7 @@ import pytest
 import torch
 from torch import nn
 
+from mlscale.rl.atari.agents.architectures import DynamicBatchNetwork
 from mlscale.rl.atari.agents.base import PolicyOutputError, Task
 from mlscale.rl.atari.agents.incremental import IncrementalNetwork
 from mlscale.rl.atari.agents.network_agent import (
@@ -76,11 +77,9 @@ def make_compact(head: str) -> nn.Module:
     return network
 
 
-def export_policy() -> nn.Module:
+def export_policy(dynamic_axes) -> nn.Module:
     inputs = (torch.zeros((2, 4, 20, 20), dtype=torch.uint8),)
-    return torch.export.export(
-        Policy(), inputs, dynamic_shapes=({0: torch.export.Dim.AUTO},)
-    ).module()
+    return torch.export.export(Policy(), inputs, dynamic_shapes=(dynamic_axes,)).module()
 
 
 @pytest.mark.parametrize(
@@ -91,7 +90,10 @@ def export_policy() -> nn.Module:
         (lambda: make_compact("plain"), 84),
         (lambda: make_compact("duelling"), 84),
         (lambda: make_atari_q_network("small", 6), 84),
-        pytest.param(export_policy, 20, marks=pytest.mark.slow),
+        pytest.param(lambda: export_policy({0: torch.export.Dim.AUTO}), 20, marks=pytest.mark.slow),
+        pytest.param(
+            lambda: DynamicBatchNetwork(export_policy(None), 2), 20, marks=pytest.mark.slow
+        ),
     ],
 )
 @torch.no_grad()
