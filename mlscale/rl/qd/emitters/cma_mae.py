@@ -124,9 +124,8 @@ class CmaMaeEmitter(Emitter):
             dim=1, descending=True, stable=True
         )
         rows_EM = order_EP[:, : self._strategies.num_parents] * num_emitters + self._emitters_E1
-        parents_EMD = feedback.genomes_BD.index_select(0, rows_EM.flatten()).unflatten(
-            0, rows_EM.shape
-        )
+        parents_EMD = feedback.genomes_BD.index_select(0, rows_EM.flatten())
+        parents_EMD = parents_EMD.view(*rows_EM.shape, -1)
         self._needs_restart_E = self._strategies.update(
             self._space.to_isotropic(parents_EMD), may_be_clipped=self._space.is_bounded
         )
