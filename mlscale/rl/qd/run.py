@@ -46,7 +46,7 @@ def run(config: RunConfig, run: Run) -> Result:
         WorkFailed: An evaluation worker died.
     """
     prepare_workers(config)
-    run.device = resolve_task_device(config.task, config.device)
+    run.device = resolve_task_device(config.task, config.device, run.note)
     initial_genomes = _read_initial_genomes(config, run)
     log_every = max(1, math.ceil(config.evaluations / config.batch) // NUM_LOG_RECORDS)
 

@@ -23,7 +23,7 @@ def resolve_sim_device(name: str) -> str:
     """
     device = resolve_device(name)
     if name == "auto":
-        return device if device == "cuda" and _is_warp_installed() else "cpu"
+        return device if device == "cuda" and is_warp_installed() else "cpu"
     if device != "cpu":
         check_warp_installed()
     return device
@@ -31,13 +31,14 @@ def resolve_sim_device(name: str) -> str:
 
 def check_warp_installed() -> None:
     """Raise `UserError` if MuJoCo Warp is not installed."""
-    if not _is_warp_installed():
+    if not is_warp_installed():
         raise UserError(
             "simulating robots on a GPU requires the 'gpu' extra", "pip install 'mlscale[gpu]'"
         )
 
 
-def _is_warp_installed() -> bool:
+def is_warp_installed() -> bool:
+    """Return whether the `gpu` extra is installed."""
     return importlib.util.find_spec("mujoco_warp") is not None
 
 

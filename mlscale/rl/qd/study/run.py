@@ -45,7 +45,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         WorkFailed: A search failed; `partial` holds the results of the others.
     """
     # Check the settings here, so that they do not fail in every job.
-    engine = _make_engine(config)
+    engine = _make_engine(config, run)
     largest = config.make_run_config(max(config.batches), config.seed)
     task, device = make_task(largest), engine.device or "cpu"
     if not engine.is_remote:
@@ -83,10 +83,10 @@ def run(config: StudyConfig, run: Run) -> Result:
     return outcome.raise_on_failure(result)
 
 
-def _make_engine(config: StudyConfig) -> JobEngine:
-    """Create the engine, on the CPU if the task cannot use the GPU that "auto" selects."""
+def _make_engine(config: StudyConfig, run: Run) -> JobEngine:
+    """Create the engine, on the CPU if the task cannot use the GPU."""
     engine = make_job_engine(config, ("torch",))
-    if engine.is_remote or resolve_task_device(config.task, config.device) == engine.device:
+    if engine.is_remote or resolve_task_device(config.task, config.device, run.note) != "cpu":
         return engine
     return make_job_engine(replace(config, device="cpu"), ("torch",))
 

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from mlscale.core.devices import resolve_device
-from mlscale.rl.robots.backends import resolve_sim_device
+from mlscale.rl.robots import backends
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
-def resolve_task_device(task: str, name: str) -> str:
-    """Resolve `--device` for a task. For the quadruped, "auto" needs MuJoCo Warp to select CUDA.
+def resolve_task_device(task: str, name: str, on_note: Callable[[str], None]) -> str:
+    """Resolve `--device` for a task. Without MuJoCo Warp, the quadruped uses the CPU, not CUDA.
 
     Raises:
-        UserError: The device is unavailable, or the quadruped needs the missing `gpu` extra.
+        UserError: The device is unavailable.
     """
     device = resolve_device(name)
-    return resolve_sim_device(name) if task == "quadruped" and device.startswith("cuda") else device
+    if task == "quadruped" and device.startswith("cuda") and not backends.is_warp_installed():
+        on_note(
+            "using the CPU: simulating the quadruped on a GPU requires pip install 'mlscale[gpu]'"
+        )
+        return "cpu"
+    return device

@@ -2,7 +2,6 @@
 
 import base64
 import math
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -138,19 +137,20 @@ def test_quadruped_on_warp_fails_if_contacts_are_dropped(warp_simulations, monke
 
 def test_quadruped_selects_physics_by_device(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(backends, "_is_warp_installed", lambda: False)
-    assert resolve_task_device("quadruped", "auto") == "cpu"
-    assert resolve_task_device("arm", "auto") == "cuda"
+    monkeypatch.setattr(backends, "is_warp_installed", lambda: False)
+    notes = []
+    assert resolve_task_device("quadruped", "cuda", notes.append) == "cpu"
+    assert resolve_task_device("arm", "auto", notes.append) == "cuda"
+    assert ["mlscale[gpu]" in note for note in notes] == [True]
     task = QuadrupedTask()
-    for select in (task.set_device, partial(resolve_task_device, "quadruped")):
-        with pytest.raises(UserError, match="'gpu' extra"):
-            select("cuda")
+    with pytest.raises(UserError, match="'gpu' extra"):
+        task.set_device("cuda")
     task.check_resume({})  # checkpoints that name no backend were simulated with MuJoCo
     with pytest.raises(UserError, match="simulated with MuJoCo Warp"):
         task.check_resume({"physics": "MuJoCo Warp"})
 
-    monkeypatch.setattr(backends, "_is_warp_installed", lambda: True)
-    task.set_device(resolve_task_device("quadruped", "auto"))
+    monkeypatch.setattr(backends, "is_warp_installed", lambda: True)
+    task.set_device(resolve_task_device("quadruped", "auto", notes.append))
     assert task.protocol == {"physics": "MuJoCo Warp"}
     with pytest.raises(UserError, match="cannot continue with MuJoCo Warp"):
         task.check_resume({})
