@@ -83,7 +83,8 @@ class MlpPolicy:
 
     def unpack_layers(self, genomes_BD: FloatArray) -> list[tuple[FloatArray, FloatArray]]:
         """Split genomes into the weights (B, I, O) and biases (B, 1, O) of each layer."""
-        layers, start = [], 0
+        layers: list[tuple[FloatArray, FloatArray]] = []
+        start = 0
         for num_in, num_out in self.layer_shapes:
             middle, end = start + num_in * num_out, start + (num_in + 1) * num_out
             weights_BIO = genomes_BD[:, start:middle].reshape(-1, num_in, num_out)
