@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.allocator import get_private_memory
 from mlscale.tokenize.encoding.added_tokens import compile_added_token_pattern
 from mlscale.tokenize.encoding.pre_token_encoder import SEPARATOR_TOKEN
 from mlscale.tokenize.encoding.token_codes import TOKEN_ID_SHIFT, TokenCodes
@@ -31,8 +32,10 @@ if TYPE_CHECKING:
     from mlscale.tokenize.encoding.token_codes import BulkEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-MAX_CACHED_TEXT_BYTES = 128_000_000
-"""gigatoken's cache is unbounded, so its tokenizer is rebuilt after this much text."""
+MAX_CACHE_BYTES = 200_000_000
+"""gigatoken's cache is unbounded, so its tokenizer is rebuilt when the cache reaches this size."""
+CACHE_BYTES_PER_TEXT_BYTE = 6
+"""Estimate for text with few repeated words, on systems that do not report resident memory."""
 UNCLASSIFIED, ASSIGNED, UNASSIGNED = range(3)
 
 
@@ -95,7 +98,7 @@ class GigatokenEncoder:
     def _load(self) -> None:
         import gigatoken
 
-        self._backend, self._num_bytes = None, 0  # free the cache first
+        self._backend, self._cache_bytes = None, 0  # free the cache first
         try:
             self._backend = gigatoken.Tokenizer.from_json(self._spec)
         except Exception as error:
@@ -106,9 +109,8 @@ class GigatokenEncoder:
 
         The first text may instead continue one from the previous call, from a space.
         """
-        if self._num_bytes > MAX_CACHED_TEXT_BYTES:
+        if self._cache_bytes > MAX_CACHE_BYTES:
             self._load()
-        self._num_bytes += len(data)
         excluded = self._find_excluded_texts(data)
         if not excluded:
             return self._encode(data)
@@ -132,7 +134,11 @@ class GigatokenEncoder:
     def _encode(self, data: bytes) -> TokenCodes:
         # `encode_batch` would need the slow import of Awkward Array.
         backend: Any = self._backend
-        ids_T = backend.encode(data.replace(TEXT_START_BYTE, SEPARATOR_TOKEN.encode()))
+        text = data.replace(TEXT_START_BYTE, SEPARATOR_TOKEN.encode())
+        before = get_private_memory()
+        ids_T = backend.encode(text)
+        growth = get_private_memory() - before if before else CACHE_BYTES_PER_TEXT_BYTE * len(text)
+        self._cache_bytes += growth
         is_separator_T = ids_T == self._separator_id
         separator_S = np.flatnonzero(is_separator_T)
         return TokenCodes(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import shutil
-import time
 from contextlib import closing
 from dataclasses import replace
 from itertools import chain
@@ -18,25 +17,22 @@ from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import (
     Job,
     JobFailed,
-    JobProgressed,
     JobRecorded,
-    Progress,
     WorkerLost,
 )
-from mlscale.core.engine.work import make_failure_message
 from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.core.results import Metric, Result
 from mlscale.core.size_checks import check_sizes
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
+from mlscale.tokenize.encoding.events import ProgressTracker, run_in_process
 from mlscale.tokenize.encoding.selection import check_flota_support
 from mlscale.tokenize.encoding.shards import (
     assign_shards_to_workers,
     fingerprint_corpus,
     split_into_shards,
 )
-from mlscale.tokenize.encoding.worker import encode_shards
 from mlscale.tokenize.encoding.writing import (
     append_suffix,
     has_all_shard_parts,
@@ -49,11 +45,10 @@ from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from pathlib import Path
 
     from mlscale.core.data.corpus.read import Corpus
-    from mlscale.core.engine.jobs import JobEvent
     from mlscale.core.runs import Run
     from mlscale.tokenize.encoding.config import EncodeConfig
     from mlscale.tokenize.encoding.shards import CorpusShard
@@ -286,8 +281,8 @@ class CorpusEncodingRun:
             events = make_engine(num_workers=len(jobs)).run(WORKER_ENTRY_POINT, jobs, {})
         else:  # a serialized backend is loaded again, to round its scores as in a worker
             is_serialized = tokenizer.parent == self.directory.absolute()
-            events = _run_in_process(jobs[0], None if is_serialized else self._tokenizer)
-        progress = _ProgressTracker(self._run, shards, missing)
+            events = run_in_process(jobs[0], None if is_serialized else self._tokenizer)
+        progress = ProgressTracker(self._run, shards, missing)
         with closing(events):
             for event in events:
                 if isinstance(event, JobRecorded):
@@ -339,49 +334,6 @@ class CorpusEncodingRun:
         )
         write(self._target, chain.from_iterable(parts), metadata)
         shutil.rmtree(self.directory)
-
-
-def _run_in_process(job: Job, tokenizer: Tokenizer | None) -> Generator[JobEvent]:
-    """Run a job without the start-up time of a worker, yielding the events of an engine."""
-    try:
-        for item in encode_shards(job.payload, [], tokenizer):
-            if isinstance(item, Progress):
-                yield JobProgressed(job, item.values)
-            else:
-                yield JobRecorded(job, item)
-    except Exception as error:  # noqa: BLE001 - reported as from a worker
-        failure = make_failure_message(error)
-        yield JobFailed(job, failure.error, failure.traceback)
-
-
-class _ProgressTracker:
-    """Progress reporter that sums the megabytes read across all shards."""
-
-    def __init__(self, run: Run, shards: Sequence[CorpusShard], missing: Sequence[int]) -> None:
-        sizes = {index: shards[index]["size"] for index in missing}
-        self._run, self._sizes = run, sizes
-        self._is_slow = False
-        self._total_mb = sum(sizes.values()) / 1e6 if all(sizes.values()) else None
-        self._read: dict[int, float] = {}
-        self._start_s = time.monotonic()
-
-    def update(self, event: JobEvent) -> None:
-        """Update the megabytes read from a worker's progress event."""
-        if isinstance(event, JobProgressed):
-            self._read[int(event.values["stretch"] or 0)] = float(event.values["bytes_read"] or 0)
-            if event.values["slow"] and not self._is_slow:
-                self._is_slow = True
-                self._run.note(
-                    "tokens may span spaces, so each text is encoded whole, which is slow"
-                )
-        elif isinstance(event, JobRecorded):
-            index = int(event.record["stretch"] or 0)
-            self._read[index] = self._sizes[index]
-        else:
-            return
-        done_mb = sum(self._read.values()) / 1e6
-        rate = done_mb / max(time.monotonic() - self._start_s, 1e-3)
-        self._run.reporter.progress(done_mb, self._total_mb, f"MB read, {rate:.0f} MB/s")
 
 
 def sum_shard_records(records: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

@@ -130,7 +130,7 @@ def test_make_bulk_encoder_rejects_encoder_that_differs_on_sample(monkeypatch):
 @pytest.mark.parametrize("pipeline", PIPELINES)
 def test_gigatoken_encoder_matches_whole_text_encoding(pipeline, monkeypatch):
     pytest.importorskip("gigatoken")
-    monkeypatch.setattr("mlscale.tokenize.encoding.gigatoken_encoder.MAX_CACHED_TEXT_BYTES", 1000)
+    monkeypatch.setattr("mlscale.tokenize.encoding.gigatoken_encoder.MAX_CACHE_BYTES", -1)
     tokenizer = train_tokenizer(pipeline)
     encoder = make_bulk_encoder(tokenizer, "kept", needs_words=False)
     assert isinstance(encoder, GigatokenEncoder) == (pipeline in ("gpt2", "llama3", "qwen2"))

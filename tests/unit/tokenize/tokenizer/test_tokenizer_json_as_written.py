@@ -8,6 +8,7 @@ from mismatched_tokenizer import TEXTS, encode, write_tokenizer
 from tokenizers import Tokenizer, normalizers
 
 from mlscale.core.runs import open_run
+from mlscale.tokenize.encoding import events
 from mlscale.tokenize.encoding import run as encoding
 from mlscale.tokenize.encoding.config import EncodeConfig
 from mlscale.tokenize.encoding.worker import encode_shards
@@ -64,7 +65,7 @@ def test_encode_does_not_reuse_auto_tokenizer_ids(is_finished, tmp_path, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr(encoding.CorpusEncodingRun, "_reads_tokenizer_json", lambda _: False)
         patch.setattr(
-            encoding,
+            events,
             "encode_shards",
             lambda *arguments: encode_shards(*arguments[:2], load_tokenizer(tmp_path / "auto")),
         )
