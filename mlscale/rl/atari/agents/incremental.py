@@ -133,7 +133,7 @@ class _ConvLayer:
     def __init__(self, block: ConvBlock, inputs_NCHW: NDArray[Any]) -> None:
         num_outputs, _, *kernel = block.weight.shape
         stride_y, stride_x = block.stride
-        windows = sliding_window_view(inputs_NCHW, tuple(kernel), axis=(2, 3))  # type: ignore[call-overload]
+        windows = sliding_window_view(inputs_NCHW, tuple(kernel), axis=(2, 3))
         windows = windows[:, :, ::stride_y, ::stride_x]
         batch_size, _, height, width, _, _ = windows.shape
 
@@ -162,9 +162,7 @@ class _ConvLayer:
 
         Returns the same kind of mask for the outputs.
         """
-        output_changes_NHW: NDArray[np.float32] = (
-            self._row_coverage @ changes_NHW @ self._column_coverage
-        )
+        output_changes_NHW: NDArray[Any] = self._row_coverage @ changes_NHW @ self._column_coverage
         (positions_P,) = (output_changes_NHW.ravel() > 0).nonzero()
         patches = self._patches[np.unravel_index(positions_P, output_changes_NHW.shape)]
         patches_PK = patches.ravel().view(self._dtype).reshape(-1, len(self._weight_KO))

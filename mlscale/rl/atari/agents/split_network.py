@@ -64,7 +64,7 @@ def read_conv_block(conv: nn.Conv2d) -> ConvBlock:
 
 
 def _make_block(
-    weight: Any, bias: Any, stride: Any, padding: Any, dilation: Any, groups: int, **_: Any
+    weight: Any, bias: Any, stride: Any, padding: Any, dilation: Any, groups: Any, **_: Any
 ) -> ConvBlock:
     if padding not in (0, "valid", (0, 0), [0, 0]) or np.any(np.not_equal(dilation, 1)):
         raise ValueError("padded and dilated convolutions are not supported")

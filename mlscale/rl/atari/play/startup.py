@@ -44,11 +44,11 @@ def import_torch_in_parallel() -> Iterator[None]:
                 gc.disable()
 
     watcher, gc_was_enabled = TorchImportWatcher(), gc.isenabled()
-    sys.meta_path.insert(0, watcher)  # type: ignore[arg-type]
+    sys.meta_path.insert(0, watcher)
     try:
         yield
     finally:
-        sys.meta_path.remove(watcher)  # type: ignore[arg-type]
+        sys.meta_path.remove(watcher)
         if gc_was_enabled:
             gc.enable()
 

@@ -126,7 +126,8 @@ class CompactNetwork(AtariQNetwork):
             read_conv_block(conv)._replace(norm=_read_norm(norm))
             for conv, norm in (layers[0:2], layers[3:5])
         ]
-        blocks[0] = blocks[0]._replace(weight=blocks[0].weight / (4 * 255))
+        scaled_weight: NDArray[Any] = blocks[0].weight / (4 * 255)
+        blocks[0] = blocks[0]._replace(weight=scaled_weight)
         background_HW = 4 * self.background.numpy()
 
         def preprocess(frames_NFHW: NDArray[np.uint8]) -> NDArray[np.float32]:
