@@ -207,7 +207,8 @@ def _freeze_layout(figure: Figure) -> None:
     engine = figure.get_layout_engine()
     if engine is not None:
         engine.execute(figure)
-        figure.set_layout_engine("none")
+        # With "none", savefig would keep a placeholder engine and draw the figure twice.
+        figure.set_layout_engine(None)
 
 
 def _encode_figure(figure: Figure, **options: Any) -> bytes:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import importlib
 import json
 import time
 from collections import Counter
@@ -20,7 +19,6 @@ import numpy as np
 
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import JobProgressed, JobRecorded, Record
-from mlscale.core.engine.local import LocalEngine
 from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
@@ -58,7 +56,7 @@ from mlscale.rl.atari.play.startup import (
     get_worker_modules,
     import_torch_in_parallel,
     may_have_gpu,
-    start_worker_imports,
+    with_report_imports,
 )
 from mlscale.rl.atari.published import find_published_agent, is_published_agent
 from mlscale.rl.atari.records import resolve_reference_scores
@@ -82,7 +80,6 @@ if TYPE_CHECKING:
 
 EPISODE_COLUMNS = ("game", "seed", "episode", "score")
 WEIGHTS_FILE = "weights.json"
-REPORT_MODULE = "matplotlib.figure"
 
 
 def run(config: EvalConfig, run: Run) -> Result:
@@ -145,9 +142,9 @@ def run(config: EvalConfig, run: Run) -> Result:
         save_weights_metadata(run, weights)
         record_build(run, is_remote=config.engine == "ray")
 
-    if num_finished < len(grid.jobs) * config.episodes:
-        _start_imports(config, run, entry, engine)
-    grid_result = run_grid(run, grid, shard_cpu_jobs(engine), take=progress.update, begin=begin)
+    writes_report = config.report and run.path is not None
+    take = with_report_imports(progress.update) if writes_report else progress.update
+    grid_result = run_grid(run, grid, shard_cpu_jobs(engine), take=take, begin=begin)
 
     # Score both new and previously recorded episodes
     protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
@@ -205,14 +202,6 @@ def _make_eval_engine(
         # Emulation is the bottleneck, and an MPS process has no costly context as a CUDA one does.
         return make(num_workers=get_default_num_workers(THREADS_PER_WORKER))
     return engine
-
-
-def _start_imports(config: EvalConfig, run: Run, entry: AgentEntry, engine: JobEngine) -> None:
-    """Start the local workers' imports, and use the wait for them to import the plotting code."""
-    if isinstance(engine, LocalEngine):
-        start_worker_imports(uses_torch=entry.uses_torch)
-        if config.report and run.path is not None:
-            importlib.import_module(REPORT_MODULE)
 
 
 def _choose_games(config: EvalConfig, covered: Sequence[str] | None) -> list[str]:

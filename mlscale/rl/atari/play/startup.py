@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,10 +13,17 @@ from mlscale.core.engine.process import prepare_fork_server
 from mlscale.rl.atari.play.jobs import EVAL_JOB_FUNCTION, POLICY_THREADS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
+
+    from mlscale.core.engine.jobs import JobEvent
 
 GPU_DEVICE_PATTERNS = ("nvidia*", "nvhost*", "nvgpu*", "kfd", "dxg")  # CUDA, Jetson, ROCm, WSL
 TORCH_WORKER_MODULES = ("torch", "mlscale.rl.atari.agents.split_network")
+REPORT_MODULES = (
+    "matplotlib.figure",
+    "matplotlib.backends.backend_agg",
+    "matplotlib.backends.backend_svg",
+)
 
 
 def get_worker_modules(*, uses_torch: bool) -> tuple[str, ...]:
@@ -51,6 +59,17 @@ def import_torch_in_parallel() -> Iterator[None]:
         sys.meta_path.remove(watcher)
         if gc_was_enabled:
             gc.enable()
+
+
+def with_report_imports(handle_event: Callable[[JobEvent], None]) -> Callable[[JobEvent], None]:
+    """Wrap an event handler to import the plotting code while the workers are already playing."""
+
+    def handle_and_import(event: JobEvent) -> None:
+        handle_event(event)
+        for name in REPORT_MODULES:
+            importlib.import_module(name)
+
+    return handle_and_import
 
 
 def may_have_gpu() -> bool:

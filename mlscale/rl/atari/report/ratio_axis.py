@@ -7,7 +7,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import TEXT_COLOR
+from mlscale.core.figures import MUTED_COLOR, TEXT_COLOR
 from mlscale.core.report.numbers import format_percent_tick
 
 if TYPE_CHECKING:
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 MIN_AXIS_RATIO = 1e-5
 """Smallest normalized score that extends the log axis (0.001%)."""
+MINOR_TICK_LENGTH_PT, MINOR_TICK_WIDTH_PT = 2.0, 0.6
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +77,28 @@ def draw_reference_line(axes: Axes, scale: ScoreScale) -> Any:
 
 def set_log_percent_ticks(axes: Axes, span: LogAxisRange, max_ticks: int = 7) -> None:
     """Label a log axis in percent at up to `max_ticks` powers of ten."""
+    from matplotlib.lines import Line2D
+    from matplotlib.markers import TICKDOWN
+
     first, last = round(math.log10(span.floor)), math.floor(math.log10(span.right))
     step = math.ceil((last - first + 1) / max_ticks)
     # Anchor the ticks at 100%, so that it is always labeled.
     exponents = [e for e in range(first, last + 1) if e % step == 0]
     axes.set_xticks([10.0**e for e in exponents], [format_percent_tick(10.0**e) for e in exponents])
+    # One line of markers is much cheaper to lay out and draw than dozens of minor ticks.
     minor = itertools.product(range(first, last + 1), range(2, 10))
-    axes.set_xticks([m * 10.0**e for e, m in minor if m * 10.0**e <= span.right], minor=True)
-    axes.xaxis.set_minor_formatter("")
+    positions = [m * 10.0**e for e, m in minor if span.left <= m * 10.0**e <= span.right]
+    axes.set_xticks([], minor=True)
+    marks = Line2D(
+        positions,
+        [0] * len(positions),
+        linestyle="none",
+        marker=TICKDOWN,
+        markersize=MINOR_TICK_LENGTH_PT,
+        markeredgewidth=MINOR_TICK_WIDTH_PT,
+        color=MUTED_COLOR,
+        transform=axes.get_xaxis_transform(),
+        clip_on=False,
+        in_layout=False,
+    )
+    axes.add_artist(marks)
