@@ -48,8 +48,8 @@ class QdProblem(BaseProblem):
     ) -> None:
         if not isinstance(num_genes, numbers.Integral) or num_genes < 1:
             raise UserError(f"num_genes must be a positive integer, got {num_genes!r}")
-        if offset is not None and not math.isfinite(offset):
-            raise UserError(f"offset must be finite, got {offset}")
+        if offset is not None and not (hasattr(offset, "__float__") and math.isfinite(offset)):
+            raise UserError(f"offset must be a finite number, got {offset!r}")
         self.name, self.num_genes = name, int(num_genes)
         self.gene_bounds = _parse_gene_bounds(gene_bounds, self.num_genes)
         self.min_fitness = None if offset is None else float(offset)

@@ -20,7 +20,11 @@ from mlscale.rl.qd.emitters.base import Feedback
 from mlscale.rl.qd.emitters.registry import check_num_genes, make_emitter
 from mlscale.rl.qd.initialization import InitialPopulation, convert_genomes
 from mlscale.rl.qd.memory import estimate_search
-from mlscale.rl.qd.search_arguments import DEFAULT_BATCH_SIZE, parse_search_arguments
+from mlscale.rl.qd.search_arguments import (
+    DEFAULT_BATCH_SIZE,
+    parse_search_arguments,
+    use_keyword_names,
+)
 from mlscale.rl.qd.search_config import (
     DEFAULT_ARCHIVE_LR,
     DEFAULT_CMA_SIGMA,
@@ -137,7 +141,8 @@ class QdSearch:
         self.problem, self.config, self.device = problem, config, resolve_device(str(device))
         self._array_type = array_type
         check_num_genes(config.search, problem)
-        check_sizes(config, lambda candidate: estimate_search(candidate, problem, self.device))
+        with use_keyword_names():
+            check_sizes(config, lambda sizes: estimate_search(sizes, problem, self.device))
 
         self._space = GenomeSpace(problem.num_genes, problem.gene_bounds, self.device)
         bounds = [descriptor[1:] for descriptor in problem.descriptors]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import numbers
 import re
 from dataclasses import dataclass
@@ -14,7 +15,7 @@ from mlscale.rl.qd.search_config import SearchSettings
 from mlscale.rl.qd.tasks.base import BaseProblem
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 DEFAULT_BATCH_SIZE = 256
 DEFAULT_NUM_CELLS = 4096
@@ -41,15 +42,23 @@ def parse_search_arguments(
     values = {
         name: value.item() if hasattr(value, "item") else value for name, value in settings.items()
     }
-    try:
+    with use_keyword_names():
         values["cells"] = _format_cells(cells, len(problem.descriptors))
         config = from_dict(SearchConfig, values, where="QdSearch")
         config.check_search_settings(config.batch)
         check_cells(config.cells, len(problem.descriptors))
-    except UserError as error:
-        hint = error.hint and flags_to_keywords(error.hint)
-        raise UserError(flags_to_keywords(error.message), hint) from None
     return config
+
+
+@contextlib.contextmanager
+def use_keyword_names() -> Iterator[None]:
+    """Name the arguments of `QdSearch` instead of flags and config keys in a `UserError`."""
+    try:
+        yield
+    except UserError as error:
+        message = re.sub(r"^batch\b", "batch_size", error.message.removeprefix("QdSearch: "))
+        hint = error.hint and flags_to_keywords(error.hint)
+        raise UserError(flags_to_keywords(message), hint) from None
 
 
 def _format_cells(cells: Sequence[int] | str | None, num_descriptors: int) -> str:

@@ -90,6 +90,7 @@ class QuadrupedTask(QdTask):
     name = "quadruped"
     num_genes = sum((num_in + 1) * num_out for num_in, num_out in CONTROLLER_LAYER_SHAPES)
     gene_bounds = None
+    min_fitness = 0.0
     fitness = "fraction of time upright minus an action penalty"
 
     def __init__(self, descriptor: str = "position") -> None:

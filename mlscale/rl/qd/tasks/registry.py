@@ -43,6 +43,10 @@ def _make_builtin_task(config: RunConfig) -> QdTask:
         from mlscale.rl.qd.tasks.quadruped import QuadrupedTask
 
         return QuadrupedTask(config.descriptor)
+    if config.gene_bounds != UNIT_BOUNDS or config.bounds is not None:
+        raise UserError(
+            f"the {config.task} task has fixed bounds", "omit --gene-bounds and --bounds"
+        )
     from mlscale.rl.qd.tasks.benchmarks import RastriginTask, SphereTask
 
     return (SphereTask if config.task == "sphere" else RastriginTask)(config.genes)

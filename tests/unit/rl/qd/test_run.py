@@ -158,6 +158,7 @@ def test_qd_point_initialization_clusters_population_near_center() -> None:
         ({"search": "random", "start": "point"}, "--start point"),
         ({"bounds": (1.0, 0.0)}, "--bounds value 1,0"),
         ({"gene_bounds": (0.0, 1.0, 0.0)}, "invalid --gene-bounds"),
+        ({"task": "sphere", "bounds": (-1.0, 1.0)}, "sphere task has fixed bounds"),
         ({"search": "cma-mae", "batch": 1}, "at least 2"),
         ({"line_sigma": math.nan}, "finite"),
     ],
