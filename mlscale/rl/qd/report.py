@@ -23,7 +23,7 @@ from mlscale.rl.qd.search_state import HISTORY_KEYS
 if TYPE_CHECKING:
     from mlscale.core.report.blocks import Report
     from mlscale.core.results import Result
-    from mlscale.rl.qd.search import QdSearch
+    from mlscale.rl.qd.search_state import SearchState
 
 CURVE_PANELS = (
     Panel("QD-score", {"qd_score": "QD-score"}),
@@ -37,23 +37,23 @@ genomes, fitness = solutions.get_field("solution"), solutions.get_field("objecti
 archive.add(genomes, fitness, solutions.get_field("measures"))  # any pyribs archive"""
 
 
-def write_report(run: Run, result: Result, search: QdSearch) -> None:
+def write_report(run: Run, result: Result, state: SearchState) -> None:
     """Write `report.html` into the run's directory."""
-    write_html_report(run, _build_report(run, result, search))
+    write_html_report(run, _build_report(run, result, state))
 
 
-def render_search_report(search: QdSearch) -> str:
+def render_search_report(state: SearchState) -> str:
     """Render the report of a search that has no run directory."""
-    run, state = Run("qd.run", search.config), search.state
-    run.notes = [flags_to_keywords(note) for note in generate_notes(search)]
+    run = Run("qd.run", state.config)
+    run.notes = [flags_to_keywords(note) for note in generate_notes(state)]
     run.records = [dict(zip(HISTORY_KEYS, row, strict=True)) for row in state.history.records]
     if run.records and run.records[-1]["step"] < state.step:
-        run.records.append(search.get_metrics())
-    return render_html(_build_report(run, build_search_result(search, run.study), search))
+        run.records.append(state.get_metrics())
+    return render_html(_build_report(run, build_search_result(state, run.study), state))
 
 
-def _build_report(run: Run, result: Result, search: QdSearch) -> Report:
-    archive, task = search.state.archive, search.problem
+def _build_report(run: Run, result: Result, state: SearchState) -> Report:
+    archive, task = state.archive, state.problem
     blocks: list[ReportBlock] = [build_heatmap_widget(archive, task)]
     records = [{name: record[name] for name in HISTORY_KEYS} for record in run.records]
     if curves := extract_curves(records, "step", panels=CURVE_PANELS):

@@ -1,59 +1,31 @@
-"""Result, notes and output files of a finished quality-diversity search."""
+"""Result and notes of a quality-diversity search."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.results import Metric, Result
-from mlscale.rl.qd.archive_csv import ARCHIVE_FILE, elites_to_csv
 from mlscale.rl.qd.emitters.cma_mae import CmaMaeEmitter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
-    from mlscale.rl.qd.evolution import QdSearchLoop
-    from mlscale.rl.qd.run_config import RunConfig
-    from mlscale.rl.qd.search import QdSearch
+    from mlscale.rl.qd.search_state import SearchState
 
 MAX_FRACTION_BELOW_THRESHOLD = 0.1
 
 
-def finalize_search(config: RunConfig, run: Run, loop: QdSearchLoop) -> Result:
-    """Build the result of a search, and write `archive.csv` and the HTML report."""
-    for note in generate_notes(loop.search):
-        run.note(note)
-    run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
-    result = build_run_result(config, run, loop)
-    if config.report and run.path is not None:
-        from mlscale.rl.qd.report import write_report
-
-        write_report(run, result, loop.search)
-    return result
-
-
-def build_run_result(
-    config: RunConfig, run: Run, loop: QdSearchLoop, status: RunStatus = "complete"
-) -> Result:
-    """Build the result of `mlscale qd run` from the current archive."""
-    result = build_search_result(loop.search, run.study, status)
-    if config.init_from is None:
-        return result
-    return replace(result, protocol={**result.protocol, "init_from": str(config.init_from)})
-
-
-def build_search_result(search: QdSearch, study: str, status: RunStatus = "complete") -> Result:
+def build_search_result(state: SearchState, study: str, status: RunStatus = "complete") -> Result:
     """Collect the metrics and the protocol of a search."""
-    problem, state, metrics = search.problem, search.state, search.get_metrics()
+    problem, metrics = state.problem, state.get_metrics()
     protocol: dict[str, Any] = {
         "task": problem.name,
-        "search": search.config.search,
+        "search": state.config.search,
         "evaluations": state.step,
         "generations": state.generation,
         "cells": state.archive.cells.num_cells,
-        "start": search.config.start,
+        "start": state.config.start,
         "fitness": problem.fitness,
         "offset": problem.offset,
         "descriptors": [
@@ -76,9 +48,9 @@ def build_search_result(search: QdSearch, study: str, status: RunStatus = "compl
     )
 
 
-def generate_notes(search: QdSearch) -> Iterator[str]:
+def generate_notes(state: SearchState) -> Iterator[str]:
     """Warn about dropped solutions, clipped descriptors, and unsuitable offsets or thresholds."""
-    state, offset = search.state, search.problem.offset
+    offset = state.problem.offset
     if state.num_dropped:
         yield (
             f"{state.num_dropped:,} of {state.step:,} solutions were dropped because their fitness "

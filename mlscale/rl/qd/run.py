@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
@@ -18,7 +19,7 @@ from mlscale.rl.qd.emitters.registry import check_num_genes
 from mlscale.rl.qd.evaluation.evaluator import open_evaluator, prepare_workers
 from mlscale.rl.qd.evolution import QdSearchLoop, make_search
 from mlscale.rl.qd.memory import estimate_search
-from mlscale.rl.qd.results import build_run_result, finalize_search
+from mlscale.rl.qd.results import build_search_result, generate_notes
 from mlscale.rl.qd.tasks.devices import resolve_task_device
 from mlscale.rl.qd.tasks.registry import make_task
 
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    from mlscale.core.results import Result
+    from mlscale.core.results import Result, RunStatus
     from mlscale.core.runs import Run
     from mlscale.rl.qd.run_config import RunConfig
 
@@ -79,7 +80,30 @@ def run(config: RunConfig, run: Run) -> Result:
             if loop.step in CheckpointManager(run).steps() and ARCHIVE_FILE not in run.artifacts:
                 run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
             raise
-    return finalize_search(config, run, loop)
+    return _finalize_search(config, run, loop)
+
+
+def _finalize_search(config: RunConfig, run: Run, loop: QdSearchLoop) -> Result:
+    """Build the result of a search, and write `archive.csv` and the HTML report."""
+    for note in generate_notes(loop.search.state):
+        run.note(note)
+    run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))
+    result = _build_result(config, run, loop)
+    if config.report and run.path is not None:
+        from mlscale.rl.qd.report import write_report
+
+        write_report(run, result, loop.search.state)
+    return result
+
+
+def _build_result(
+    config: RunConfig, run: Run, loop: QdSearchLoop, status: RunStatus = "complete"
+) -> Result:
+    """Build the result of `mlscale qd run` from the current archive."""
+    result = build_search_result(loop.search.state, run.study, status)
+    if config.init_from is None:
+        return result
+    return replace(result, protocol={**result.protocol, "init_from": str(config.init_from)})
 
 
 def _read_initial_genomes(config: RunConfig, run: Run) -> NDArray[np.float64] | None:
@@ -102,7 +126,7 @@ def _save_after_error(
     if run.path is None or not len(loop.archive.filled_F):
         return
     if isinstance(error, MlscaleError):
-        error.partial = build_run_result(config, run, loop, "failed")
+        error.partial = _build_result(config, run, loop, "failed")
     try:
         CheckpointManager(run).save(loop)
         run.write(ARCHIVE_FILE, elites_to_csv(loop.archive.elites()))

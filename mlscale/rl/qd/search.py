@@ -152,6 +152,8 @@ class QdSearch:
             config.cells, *self._bounds_2K, seed=derive_seed(config.seed, "cells")
         )
         self.state = SearchState(
+            problem,
+            config,
             archive=Archive(partition, problem.num_genes, len(bounds), self.device),
             emitter=make_emitter(
                 config,
@@ -282,14 +284,7 @@ class QdSearch:
 
     def get_metrics(self) -> dict[str, Any]:
         """Return `step` (evaluations), `generation`, `qd_score`, `coverage` and `max_fitness`."""
-        state = self.state
-        return {
-            "step": state.step,
-            "generation": state.generation,
-            "qd_score": state.archive.qd_score(self.problem.offset),
-            "coverage": state.archive.coverage,
-            "max_fitness": state.archive.max_fitness,
-        }
+        return self.state.get_metrics()
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return a snapshot for `torch.save` or safetensors, including a batch awaiting `tell`."""
@@ -329,7 +324,7 @@ class QdSearch:
 
         if not len(self.state.archive.filled_F):
             raise UserError("cannot write a report: the archive is empty")
-        _write_file(Path(path), render_search_report(self))
+        _write_file(Path(path), render_search_report(self.state))
 
 
 def _write_file(path: Path, text: str) -> None:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.archive import Archive
     from mlscale.rl.qd.emitters.base import Emitter
     from mlscale.rl.qd.initialization import InitialPopulation
+    from mlscale.rl.qd.search_arguments import SearchConfig
+    from mlscale.rl.qd.tasks.base import BaseProblem
 
 COUNTER_NAMES = ("step", "generation", "num_dropped", "num_outside")
 HISTORY_KEYS = ("step", "qd_score", "coverage")
@@ -52,7 +54,7 @@ class MetricHistory:
 
 
 class SearchState:
-    """Everything that changes during a search.
+    """The problem and settings of a search, and everything that changes during it.
 
     Attributes:
         step: Number of solutions evaluated.
@@ -62,13 +64,31 @@ class SearchState:
     """
 
     def __init__(
-        self, archive: Archive, emitter: Emitter, initial: InitialPopulation, generator: Generator
+        self,
+        problem: BaseProblem,
+        config: SearchConfig,
+        *,
+        archive: Archive,
+        emitter: Emitter,
+        initial: InitialPopulation,
+        generator: Generator,
     ) -> None:
+        self.problem, self.config = problem, config
         self.archive, self.emitter, self.initial = archive, emitter, initial
         self.generator = generator
         self.history = MetricHistory()
         self.pending: PendingBatch | None = None
         self.step = self.generation = self.num_dropped = self.num_outside = 0
+
+    def get_metrics(self) -> dict[str, Any]:
+        """Return the progress counters, QD-score, coverage and maximum fitness."""
+        return {
+            "step": self.step,
+            "generation": self.generation,
+            "qd_score": self.archive.qd_score(self.problem.offset),
+            "coverage": self.archive.coverage,
+            "max_fitness": self.archive.max_fitness,
+        }
 
 
 def save_search_state(state: SearchState, structure: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -119,11 +119,11 @@ def run_sphere(algorithm, **options):
 def test_cma_mae_explores_only_with_annealed_thresholds():
     annealed, greedy = (run_sphere("cma-mae", archive_lr=rate) for rate in (0.05, 0))
     assert annealed.get_metrics()["coverage"] > 0.5 > 2 * greedy.get_metrics()["coverage"]
-    assert not any("threshold" in note for note in generate_notes(annealed))
+    assert not any("threshold" in note for note in generate_notes(annealed.state))
 
 
 def test_cma_mae_warns_about_too_high_minimum_threshold():
-    notes = generate_notes(run_sphere("sep-cma-mae", min_threshold=101))
+    notes = generate_notes(run_sphere("sep-cma-mae", min_threshold=101).state)
     assert any("minimum threshold of 101" in note for note in notes)
 
 
