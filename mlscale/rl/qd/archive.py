@@ -6,10 +6,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from mlscale.rl.qd.tasks.outputs import move_to_device
+from mlscale.rl.qd.dtypes import move_to_device
 
 if TYPE_CHECKING:
-    import torch
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.cells import CellPartition
@@ -25,13 +24,6 @@ class Elites(NamedTuple):
     genomes_FD: Tensor
     fitness_F: Tensor
     descriptors_FK: Tensor
-
-
-def get_widest_float_dtype(device: torch.device) -> torch.dtype:
-    """Return float64, or float32 on MPS, which has no float64."""
-    import torch
-
-    return torch.float32 if device.type == "mps" else torch.float64
 
 
 class Archive:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import restore_rng_state
-from mlscale.rl.qd.tasks.outputs import move_to_device
+from mlscale.rl.qd.dtypes import move_to_device
 
 if TYPE_CHECKING:
     import torch

@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from mlscale.rl.qd.archive import EMPTY_FITNESS, get_widest_float_dtype
+from mlscale.rl.qd.archive import EMPTY_FITNESS
+from mlscale.rl.qd.dtypes import get_widest_float_dtype
 from mlscale.rl.qd.emitters.base import Emitter
 from mlscale.rl.qd.emitters.cma_es import BatchedCmaEs
 from mlscale.rl.qd.emitters.thresholds import update_thresholds_

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.seeding import derive_seed
-from mlscale.rl.qd.tasks.outputs import move_to_device
+from mlscale.rl.qd.dtypes import move_to_device
 from mlscale.rl.qd.tasks.user_task import UserTask, seed_generators
 
 if TYPE_CHECKING:

@@ -21,11 +21,11 @@ from mlscale.core.inputs.recorder import get_active_recorder
 from mlscale.core.interrupts import is_stopping
 from mlscale.core.size_checks import check_sizes, override
 from mlscale.core.user_code import isolate_user_output
+from mlscale.rl.qd.dtypes import move_to_device
 from mlscale.rl.qd.evaluation.chunks import ChunkEvaluator, needs_tensors, split_batch
 from mlscale.rl.qd.tasks.base import TaskEvaluation
 from mlscale.rl.qd.tasks.config import BUILTIN_TASKS, is_gym_task
 from mlscale.rl.qd.tasks.custom import CustomTask
-from mlscale.rl.qd.tasks.outputs import move_to_device
 from mlscale.rl.qd.tasks.user_task import UserTask, isolate_user_code
 
 if TYPE_CHECKING:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 import numpy as np
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.rl.qd.dtypes import move_to_device
 from mlscale.rl.qd.tasks.base import TaskEvaluation
 
 if TYPE_CHECKING:
@@ -72,18 +73,6 @@ def convert_outputs_to_numpy(
         _reshape(_to_array(fitness, "fitness", source), (num,), source),
         _reshape(_to_array(descriptors, "descriptors", source), (num, num_descriptors), source),
     )
-
-
-def move_to_device(values: torch.Tensor | FloatArray, device: torch.device | str) -> torch.Tensor:
-    """Return real values as a float32 or float64 tensor on a device, copying only if necessary."""
-    import torch
-
-    tensor = torch.from_numpy(values) if isinstance(values, np.ndarray) else values
-    if tensor.dtype == torch.float32:
-        return tensor.to(device)
-    if str(device).startswith("mps"):
-        return tensor.float().to(device)
-    return tensor.to(device).double()
 
 
 def _to_tensor(values: Any, device: torch.device | str, label: str, source: str) -> torch.Tensor:

@@ -17,8 +17,8 @@ from mlscale.core.errors import MlscaleError, UserError, summarize_error
 from mlscale.core.out_of_memory import translate_out_of_memory
 from mlscale.core.seeding import derive_seed
 from mlscale.core.user_code import locate_user_error
+from mlscale.rl.qd.dtypes import move_to_device
 from mlscale.rl.qd.tasks.base import QdTask, TaskEvaluation
-from mlscale.rl.qd.tasks.outputs import move_to_device
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
