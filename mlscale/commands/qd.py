@@ -41,7 +41,10 @@ STUDY_METRICS = MetricSet(
     higher=("batch_{size}/qd_score",),
     placeholders=lambda config: {"size": config["batches"]},
     conditions={
-        **read_conditions("protocol", "task", "cells", "offset", "descriptors"),
+        **read_conditions("protocol", "task", "cells"),
+        # Studies of earlier releases record these only through their config's defaults.
+        "offset": ("protocol.offset", "config.offset"),
+        "descriptors": ("protocol.descriptors", "config.descriptor"),
         **read_conditions("config", "genes", "gene_bounds"),
     },
 )

@@ -122,6 +122,8 @@ def make_case(name, preset, options, **extra):
     num_checks = NUM_CHECKS.get(name, 1)
     if "model" in options:
         num_checks += 1
+    if "eval_workers" in options:  # The workers are checked after the task and the search.
+        num_checks += 2
     return {
         "command": name,
         "preset": preset,
