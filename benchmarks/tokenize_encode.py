@@ -10,7 +10,7 @@ Each peer script reads the file in blocks, splits it into the same documents as 
 them with the library's fastest call and writes the token IDs. mlscale also hashes the text, writes
 document offsets and, by default, word boundaries, and saves its progress. Every command gets
 `--workers` processes or threads. Times include start-up, and CPU time covers all processes. The
-`IDs` column compares each output file with that of `tokenizers`.
+`IDs` column compares each output file with that of the first peer.
 
 `--memory` instead encodes ten copies of FILE with mlscale and reports the peak memory. Each copy
 has another pair of letters swapped, so that new words keep arriving.
@@ -46,7 +46,7 @@ METHODS = {
     "SmolLM2": ("mlscale", "tokenizers"),
     "BERT": ("mlscale", "tokenizers"),
 }
-BLANK_LINES_PATTERN = re.compile(r"\n(?:[ \t]*\n)+")
+BLANK_LINES_PATTERN = re.compile(r"\n[ \t\n]*\n")
 BLOCK_CHARS = 4_000_000
 SWAPPED_LETTERS = (b"aa", b"bc", b"df", b"gh", b"km", b"lp", b"uv", b"wy", b"bg", b"cm")
 
@@ -156,7 +156,9 @@ def download_tokenizer(name: str) -> str:
     return str(Path(hf_hub_download(TOKENIZERS[name], "tokenizer.json")).parent)
 
 
-def compare_speed(file: Path, names: list[str], num_rounds: int, num_workers: int) -> None:
+def compare_speed(
+    file: Path, names: list[str], num_rounds: int, num_workers: int, skipped: list[str]
+) -> None:
     """Print each method's resource usage, and mlscale's speedups within each round."""
     from measure import alternate, format_median_and_range, format_ratios
 
@@ -168,11 +170,13 @@ def compare_speed(file: Path, names: list[str], num_rounds: int, num_workers: in
         run = partial(
             measure, file=file, tokenizer=download_tokenizer(name), num_workers=num_workers
         )
-        results = alternate({method: partial(run, method) for method in METHODS[name]}, num_rounds)
+        methods = [method for method in METHODS[name] if method not in skipped]
+        results = alternate({method: partial(run, method) for method in methods}, num_rounds)
+        reference = next(results[method][0].digest for method in methods if method in PEERS)
         wall_s = {method: [r.usage.wall_s for r in runs] for method, runs in results.items()}
         cpu_s = {method: [r.usage.cpu_s for r in runs] for method, runs in results.items()}
         for method, runs in results.items():
-            is_same = {result.digest for result in runs} == {results["tokenizers"][0].digest}
+            is_same = {result.digest for result in runs} == {reference}
             print(
                 f"| {name} | {method} | {format_median_and_range(wall_s[method], '.1f')} | "
                 f"{format_median_and_range(cpu_s[method], '.1f')} | "
@@ -190,7 +194,7 @@ def compare_speed(file: Path, names: list[str], num_rounds: int, num_workers: in
     print("| --- | --- | --- | ---: | ---: |", *speedups, sep="\n")
 
 
-def report_memory(file: Path, names: list[str], num_workers: int) -> None:
+def report_memory(file: Path, names: list[str], num_workers: int, skipped: list[str]) -> None:
     """Print mlscale's peak memory on ten altered copies of a file."""
     print("| tokenizer | command | text (MB) | CPU time (s) | largest process (MB) |")
     print("| --- | --- | ---: | ---: | ---: |")
@@ -200,7 +204,7 @@ def report_memory(file: Path, names: list[str], num_workers: int) -> None:
             for pair in SWAPPED_LETTERS:
                 stream.write(text.translate(bytes.maketrans(pair, pair[::-1])))
         for name in names:
-            for method in (method for method in METHODS[name] if method not in PEERS):
+            for method in (method for method in METHODS[name] if method not in (*PEERS, *skipped)):
                 usage = measure(method, large, download_tokenizer(name), num_workers).usage
                 print(
                     f"| {name} | {method} | {large.stat().st_size / 1e6:.0f} | {usage.cpu_s:.0f} | "
@@ -220,11 +224,18 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--workers", type=int, default=1)
     parser.add_argument("--memory", action="store_true")
+    parser.add_argument("--skip", nargs="+", default=[], help="commands to omit, e.g. tokenizers")
     arguments = parser.parse_args()
     if arguments.memory:
-        report_memory(arguments.file, arguments.tokenizers, arguments.workers)
+        report_memory(arguments.file, arguments.tokenizers, arguments.workers, arguments.skip)
     else:
-        compare_speed(arguments.file, arguments.tokenizers, arguments.rounds, arguments.workers)
+        compare_speed(
+            arguments.file,
+            arguments.tokenizers,
+            arguments.rounds,
+            arguments.workers,
+            arguments.skip,
+        )
 
 
 if __name__ == "__main__":

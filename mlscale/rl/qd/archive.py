@@ -74,8 +74,15 @@ class Archive:
         previous_B = self.fitness_C.index_select(0, cell_B)
         insert = self._insert_with_numpy if cell_B.device.type == "cpu" else self._insert_with_torch
         if insert(genomes_BD, fitness_B, descriptors_BK, cell_B, previous_B):
-            self.filled_F = (self.fitness_C > EMPTY_FITNESS).nonzero()[:, 0]
+            self.filled_F = self._find_filled_cells()
         return cell_B, previous_B
+
+    def _find_filled_cells(self) -> Tensor:
+        import torch
+
+        if self.fitness_C.device.type == "cpu":  # NumPy is several times faster here.
+            return torch.from_numpy((self.fitness_C.numpy() > EMPTY_FITNESS).nonzero()[0])
+        return (self.fitness_C > EMPTY_FITNESS).nonzero()[:, 0]
 
     def _insert_with_torch(
         self,

@@ -67,8 +67,11 @@ class GridCells(CellPartition):
             for column_B, (num, low, size) in zip(columns, self._axes, strict=True):
                 # The operation order reproduces pyribs's rounding errors. Python scalars are faster
                 # than (K,) arrays here, because B is large and K is small.
-                position_B = (((column_B - low) * num + CELL_EDGE_EPSILON) / size).clip(0, num - 1)
-                position_B = position_B.astype(np.int64) if is_cpu else position_B.long()
+                position_B = ((column_B - low) * num + CELL_EDGE_EPSILON) / size
+                if is_cpu:  # `np.clip` is slower.
+                    position_B = np.minimum(np.maximum(position_B, 0), num - 1).astype(np.int64)
+                else:
+                    position_B = position_B.clamp_(0, num - 1).long()
                 index_B = index_B * num + position_B
         return torch.as_tensor(index_B)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -147,7 +146,6 @@ class QdSearch:
         self._space = GenomeSpace(problem.num_genes, problem.gene_bounds, self.device)
         bounds = [descriptor[1:] for descriptor in problem.descriptors]
         self._bounds_2K = torch.tensor(bounds, dtype=torch.float64).T
-        self._typed_bounds: dict[torch.dtype, tuple[Tensor, ...]] = {}
         partition = make_cell_partition(
             config.cells, *self._bounds_2K, seed=derive_seed(config.seed, "cells")
         )
@@ -254,19 +252,30 @@ class QdSearch:
     def _mask_invalid(self, evaluation: TaskEvaluation) -> tuple[Tensor, Tensor]:
         """Give non-finite solutions a fitness of -inf; count them and the out-of-bounds ones."""
         fitness_B, descriptors_BK = evaluation
-        dtype = descriptors_BK.dtype
-        if dtype not in self._typed_bounds:
-            self._typed_bounds[dtype] = self._bounds_2K.to(dtype).to(self.device).unbind()
-        clipped_BK = descriptors_BK.clamp(*self._typed_bounds[dtype])
-        if math.isfinite(fitness_B.sum()) and clipped_BK.equal(descriptors_BK):
+        if self._is_valid(evaluation):
             return evaluation
+        low_K, high_K = self._bounds_2K.to(descriptors_BK.dtype).to(self.device)
         is_finite_B = fitness_B.isfinite() & descriptors_BK.isfinite().all(dim=1)
-        is_outside_B = (clipped_BK != descriptors_BK).any(dim=1) & is_finite_B
+        is_outside_B = ((descriptors_BK < low_K) | (descriptors_BK > high_K)).any(
+            dim=1
+        ) & is_finite_B
         self.state.num_dropped += len(is_finite_B) - int(is_finite_B.sum())
         self.state.num_outside += int(is_outside_B.sum())
         return (
             fitness_B.where(is_finite_B, EMPTY_FITNESS),
             descriptors_BK.where(is_finite_B[:, None], 0.0),
+        )
+
+    def _is_valid(self, evaluation: TaskEvaluation) -> bool:
+        """Return whether all values are finite and in bounds, which NumPy checks fastest."""
+        if self.device != "cpu":
+            return False
+        fitness_B, descriptors_BK = (tensor.numpy() for tensor in evaluation)
+        return bool(np.isfinite(fitness_B).all()) and all(
+            low <= float(column_B.min()) and float(column_B.max()) <= high
+            for column_B, (_, low, high) in zip(
+                descriptors_BK.T, self.problem.descriptors, strict=True
+            )
         )
 
     def elites(self) -> EliteArrays:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.data.corpus.records import (
     READ_CHUNK_BYTES,
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
 
 DOCUMENT_SEPARATORS = {
     "lines": re.compile(rb"\n(?:[ \t]*\n)*"),
-    "blank-lines": re.compile(rb"\n(?:[ \t]*\n)+"),
+    "blank-lines": re.compile(rb"\n[ \t\n]*\n"),
     "files": None,
 }
 """Pattern that separates two documents in a text file, for each `--documents` mode."""
@@ -68,13 +69,18 @@ def encode_shards(
         Periodic progress in bytes read, and one record per written shard.
     """
     config = from_dict(EncodeConfig, payload["config"], where="the job")
+    if not config.words:  # The encoder is then fast enough for page faults to matter.
+        keep_freed_memory()
     tokenizer = tokenizer or load_tokenizer(config.tokenizer)
     encoder = _ShardEncoder(config, tokenizer, payload["stream"], payload.get("eos_id"))
     finished_shards = {record["stretch"] for record in finished}
     for index, shard in payload["shards"]:
         if index not in finished_shards:
             writer = ShardWriter(
-                Path(payload["folder"]), index, whole_documents=config.format == "parquet"
+                Path(payload["folder"]),
+                index,
+                whole_documents=config.format == "parquet",
+                words=config.words,
             )
             yield from encoder.encode(_ShardReader(config, index, shard), writer)
 
@@ -105,7 +111,9 @@ class _ShardReader:
             line_ends=config.line_ends,
             on_progress=self._on_progress,
         ):
-            self.num_bytes += len(data) - data.count(TEXT_START_BYTE)
+            # NumPy counts several times faster than `bytes.count`.
+            is_text = np.frombuffer(data, np.uint8) != TEXT_START_BYTE[0]
+            self.num_bytes += int(np.count_nonzero(is_text))
             self.digest.update(data)
             yield data
 
@@ -209,7 +217,8 @@ def iter_text_documents(
     separator = DOCUMENT_SEPARATORS[documents]
     pending = INITIAL_DOCUMENT_SEPARATORS[documents]
     for block in blocks:
-        data = pending + block.encode().replace(b"\r\n", b"\n")
+        data = block.encode()
+        data = pending + (data.replace(b"\r\n", b"\n") if b"\r" in data else data)
         text = data.rstrip(b" \t\n")
         if text in (b"", TEXT_START_BYTE):
             pending = data

@@ -17,7 +17,12 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import numpy as np
 
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
-from mlscale.tokenize.encoding.token_codes import NON_WORD_BIT, WORD_START_BIT, TokenCodes
+from mlscale.tokenize.encoding.token_codes import (
+    NON_WORD_BIT,
+    TOKEN_ID_SHIFT,
+    WORD_START_BIT,
+    TokenCodes,
+)
 from mlscale.tokenize.tokenizer.tokenizer import compute_word_indices
 
 if TYPE_CHECKING:
@@ -117,7 +122,7 @@ def _write_all(parts: Iterable[TokenCodes], dtype: str, files: Mapping[str, Bina
     num_written = 0
     pending = np.zeros(0, np.uint8)  # flags that do not fill a byte yet
     for part in parts:
-        files[IDS_SUFFIX].write(part.ids().astype(dtype).data)
+        files[IDS_SUFFIX].write(_get_ids(part, dtype).data)
         files[DOCUMENTS_SUFFIX].write((part.starts_S + num_written).astype("<i8").data)
         num_written += len(part.codes_T)
         if WORDS_SUFFIX in files:
@@ -129,6 +134,13 @@ def _write_all(parts: Iterable[TokenCodes], dtype: str, files: Mapping[str, Bina
         padding = (0, TOKENS_PER_FLAG_BYTE - len(pending))
         last = np.pad(pending, padding, constant_values=NON_WORD_BIT)
         files[WORDS_SUFFIX].write(_pack_word_flags(last).data)
+
+
+def _get_ids(part: TokenCodes, dtype: str) -> NDArray[np.integer]:
+    """Return the token IDs in a dtype that fits them, without a temporary array."""
+    ids_T = np.empty(len(part.codes_T), dtype)
+    np.right_shift(part.codes_T, TOKEN_ID_SHIFT, out=ids_T, casting="unsafe")
+    return ids_T
 
 
 def _pack_word_flags(flags_T: NDArray[np.uint8]) -> NDArray[np.uint8]:
@@ -189,10 +201,14 @@ def _to_arrow_columns(part: TokenCodes, id_type: Any, *, has_words: bool) -> lis
 class ShardWriter:
     """Writer of a shard's token codes to temporary part files, counted by `num_files`.
 
-    With `whole_documents`, no document spans two files, so each must fit in memory.
+    With `whole_documents`, no document spans two files, so each must fit in memory. Without
+    `words`, the word flags are not needed, so IDs that fit in 16 bits are stored at half the size.
     """
 
-    def __init__(self, directory: Path, shard: int, *, whole_documents: bool = True) -> None:
+    def __init__(
+        self, directory: Path, shard: int, *, whole_documents: bool = True, words: bool = True
+    ) -> None:
+        self._words = words
         self._directory, self._shard, self._whole_documents = directory, shard, whole_documents
         self._buffer = [_make_empty_codes()]
         self._num_buffered, self._capacity = 0, TOKENS_PER_PART_FILE
@@ -229,8 +245,12 @@ class ShardWriter:
         with translate_write_errors(path):
             self._directory.mkdir(parents=True, exist_ok=True)
         content = io.BytesIO()
-        np.savez(content, codes_T=token_codes.codes_T, starts_S=token_codes.starts_S)
-        write_atomic(path, content.getvalue())
+        codes_T, starts_S = token_codes.codes_T, token_codes.starts_S
+        if self._words or codes_T.max(initial=0) >> TOKEN_ID_SHIFT > np.iinfo(np.uint16).max:
+            np.savez(content, codes_T=codes_T, starts_S=starts_S)
+        else:
+            np.savez(content, ids_T=_get_ids(token_codes, "<u2"), starts_S=starts_S)
+        write_atomic(path, content.getbuffer())
         self.num_files += 1
 
 
@@ -238,7 +258,11 @@ def read_shard_parts(directory: Path, shard: int, num_files: int) -> Iterator[To
     """Yield a shard's token codes, one part file at a time."""
     for index in range(num_files):
         with np.load(_get_part_path(directory, shard, index), allow_pickle=False) as part:
-            yield TokenCodes(part["codes_T"], part["starts_S"])
+            if "ids_T" in part:
+                codes_T = np.left_shift(part["ids_T"], TOKEN_ID_SHIFT, dtype=np.uint32)
+            else:
+                codes_T = part["codes_T"]
+            yield TokenCodes(codes_T, part["starts_S"])
 
 
 def has_all_shard_parts(directory: Path, shard: int, num_files: int) -> bool:

@@ -50,3 +50,13 @@ def test_shard_writer_keeps_long_document_in_one_file(
     (part,) = read_shard_parts(tmp_path, 0, 1)
     assert len(part.codes_T) == 60
     assert part.starts_S.tolist() == [0]
+
+
+@pytest.mark.parametrize("ids", [[], [0, 65_535, 7], [0, 65_536, 7]])
+def test_shard_writer_without_words_keeps_ids_of_any_width(ids, tmp_path):
+    writer = ShardWriter(tmp_path, 0, words=False)
+    writer.add(TokenCodes(np.array(ids, np.uint32) << 2 | 3, np.zeros(1, np.int64)))
+    writer.close()
+
+    (part,) = read_shard_parts(tmp_path, 0, writer.num_files)
+    assert (part.ids().tolist(), part.starts_S.tolist()) == (ids, [0])
