@@ -93,7 +93,7 @@ def set_log_percent_ticks(axes: Axes, span: LogAxisRange, max_ticks: int = 7) ->
         positions,
         [0] * len(positions),
         linestyle="none",
-        marker=TICKDOWN,
+        marker=TICKDOWN,  # type: ignore[arg-type]  # Matplotlib types it as a plain int.
         markersize=MINOR_TICK_LENGTH_PT,
         markeredgewidth=MINOR_TICK_WIDTH_PT,
         color=MUTED_COLOR,
