@@ -100,5 +100,6 @@ def set_log_percent_ticks(axes: Axes, span: LogAxisRange, max_ticks: int = 7) ->
         transform=axes.get_xaxis_transform(),
         clip_on=False,
         in_layout=False,
+        gid="minor-ticks",
     )
     axes.add_artist(marks)

@@ -79,7 +79,7 @@ def test_published_ranking_plot_shows_scores_budgets_and_off_scale_values() -> N
         "mine, 10M frames",
     ]
     for axes, key in zip(figure.axes, ("hwrns_mean", "hwrns_median"), strict=True):
-        points = [line for line in axes.lines if line.get_gid() != "full"]
+        points = [line for line in axes.lines if line.get_gid() not in ("full", "minor-ticks")]
         assert [point.get_xdata()[0] for point in points[:2]] == [
             row["aggregates"][key]["value"] for row in ranked[:2]
         ]
