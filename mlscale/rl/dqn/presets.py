@@ -129,7 +129,11 @@ def _make_study_factory(name: str) -> Callable[[], StudyConfig]:
 
 
 TRAIN_PRESETS = {name: _make_train_factory(name) for name in PRESET_FACTORIES}
-STUDY_PRESETS = {name: _make_study_factory(name) for name in PRESET_FACTORIES}
+STUDY_PRESETS = {
+    **{name: _make_study_factory(name) for name in PRESET_FACTORIES},
+    "findings_mountaincar": lambda: StudyConfig(env="MountainCar-v0", steps=30_000, seeds=10),
+    "findings_acrobot": lambda: StudyConfig(env="Acrobot-v1", steps=25_000, seeds=10),
+}
 EXPLORE_PRESETS: dict[str, Callable[[], ExplorationConfig]] = {
     "faithful": lambda: ExplorationConfig(mbe=FAITHFUL_MBE_CONFIG),
     "fixed": ExplorationConfig,
