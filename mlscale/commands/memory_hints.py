@@ -27,6 +27,7 @@ MEMORY_HINTS = {
     "quant.probe": "lower --batch-tokens or --seq-len",
     "quant.quantize": "lower --batch-tokens or --seq-len",
     "quant.recipe": 'lower --batch-size, or "micro_batch" in a --config file to keep the batch',
+    "quant.survey": "lower --batch-tokens or --seq-len",
     "walk.train": "lower --num-envs",
 }
 

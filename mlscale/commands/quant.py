@@ -19,6 +19,7 @@ from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
 from mlscale.quant.recipe.config import PRESETS as RECIPE_PRESETS
 from mlscale.quant.recipe.config import RecipeConfig
+from mlscale.quant.survey.config import SURVEY_PRESETS, SurveyConfig
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -73,6 +74,11 @@ DIFF_METRICS = MetricSet(
     lower=("relative_change",),
     neither=("same", "changed", "added", "removed", "reshaped"),
     conditions=read_conditions("protocol", "compared", "judged"),
+)
+SURVEY_METRICS = MetricSet(
+    lower=prefix_names("{model}/", "outlier_features", "max_activation", "kl"),
+    placeholders=lambda config: {"model": config["ckpts"]},
+    conditions=read_conditions("protocol", "data", "sequences", "length"),
 )
 RECIPE_METRICS = MetricSet(
     lower=prefix_names("{recipe}/", "loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl"),
@@ -131,6 +137,17 @@ QUANT_DIFF_COMMAND = Command(
     policy=ALWAYS_RECOMPUTE,
     saves_progress=lambda config: False,
 )
+QUANT_SURVEY_COMMAND = Command(
+    name="quant.survey",
+    summary="Relate the outliers and int8 error of several models to their size.",
+    examples=("mlscale quant survey --ckpts distilbert/distilgpt2,openai-community/gpt2",),
+    config_type=SurveyConfig,
+    run="mlscale.quant.survey.run:run",
+    summarize="mlscale.quant.survey.report:summarize_survey",
+    metrics=SURVEY_METRICS,
+    presets=SURVEY_PRESETS,
+    label=lambda config: f"{len(config.ckpts)}-models",
+)
 QUANT_RECIPE_COMMAND = Command(
     name="quant.recipe",
     summary="Measure how training hyperparameters affect quantization error.",
@@ -166,6 +183,7 @@ GROUP_COMMANDS = (
     QUANT_PROBE_COMMAND,
     QUANT_QUANTIZE_COMMAND,
     QUANT_DIFF_COMMAND,
+    QUANT_SURVEY_COMMAND,
     QUANT_RECIPE_COMMAND,
     QUANT_RECIPE_PLAN_COMMAND,
 )

@@ -28,6 +28,7 @@ NUM_CHECKS = {
     "pretrain.run": 3,
     "quant.probe": None,
     "quant.quantize": None,
+    "quant.survey": None,
 }
 """Calls of `check_sizes` before a command starts to work, if not one. None runs it to the end."""
 BOUNDED_BY_INPUT = {
@@ -48,6 +49,7 @@ INPUTS = {
     "rl.eval": {"run": "unread"},
     "quant.probe": {"ckpt": "{language_model}", "text": "{corpus}"},
     "quant.quantize": {"ckpt": "{language_model}", "text": "{corpus}"},
+    "quant.survey": {"ckpts": ["{language_model}"], "text": "{corpus}"},
     "tokenize.eval": {"tokenizers": ["{language_model}"], "gold": ["{gold}"], "flota": None},
     "tokenize.compare": {"gold": ["{gold}"], "corpus": ["{corpus}"]},
     "tokenize.encode": {"tokenizer": "{language_model}", "corpus": ["{corpus}"]},

@@ -141,6 +141,12 @@ LANGUAGE_CASES = (
         has_run_dir=False,
         dtype=None,
     ),
+    Case(
+        "quant-survey",
+        f"quant survey {CALIBRATION.replace('--ckpt', '--ckpts')}",
+        has_checkpoint=False,
+        interrupt=None,
+    ),
     Case("quant-probe", f"{PROBE} --full --sweep", has_checkpoint=False),
     Case(
         "quant-probe-streamed",

@@ -226,6 +226,16 @@ class Prober:
             return_freed_memory()
             self._on_progress(f"end-to-end error: {name}")
 
+    def compare_outputs(self, calibration: CalibrationStats, scheme: str) -> OutputComparison:
+        """Measure the end-to-end error of one scheme, without the per-layer SQNR of `measure`."""
+        comparison = make_output_comparison(self.kind)
+        handler = self.make_quantizing_handler(calibration, scheme)
+        for batch in self._batches():
+            comparison.add(batch, self._run(batch, None), self._run(batch, handler))
+            return_freed_memory()
+            self._on_progress(f"end-to-end error: {scheme}")
+        return comparison
+
     def quantization_error(
         self,
         calibration: CalibrationStats,

@@ -70,6 +70,23 @@ def run(config: ProbeConfig, run: Run) -> Result:
 
 
 def _probe_checkpoint(config: ProbeConfig, run: Run, placement: Placement) -> Result:
+    checkpoint, examples = load_model_and_data(config, run, placement)
+    if examples is None:
+        run.note(f"weights only: {checkpoint.why_no_model}")
+        return probe_weights(checkpoint, run, placement.device)
+    track_digest("the probe data", examples.source.sha256)
+    run.reporter.note(describe_compute_setup(config.dtype, run.device))
+    return probe_model(config, run, checkpoint, examples)
+
+
+def load_model_and_data(
+    config: ProbeConfig, run: Run, placement: Placement
+) -> tuple[Checkpoint, CalibrationData | None]:
+    """Load a checkpoint onto its device, with its calibration data unless it has no model.
+
+    Raises:
+        UserError: The checkpoint or the calibration data is invalid.
+    """
     examples: CalibrationData | None = None
     if config.model_factory:
         checkpoint, examples = load_custom_model(config, run)
@@ -78,16 +95,13 @@ def _probe_checkpoint(config: ProbeConfig, run: Run, placement: Placement) -> Re
             config, run, weights_only=config.weights_only, max_eager_bytes=placement.max_eager_bytes
         )
     if checkpoint.model is None:
-        run.note(f"weights only: {checkpoint.why_no_model}")
-        return probe_weights(checkpoint, run, placement.device)
+        return checkpoint, None
     placement.load_if_fits(checkpoint.model, _describe_workload(config, checkpoint, examples))
     examples = examples or load_calibration_data(config, checkpoint, run.reporter)
-    track_digest("the probe data", examples.source.sha256)
     for note in (*examples.notes, examples.source.format_summary()):
         run.note(note)
     placement.move_to_device(checkpoint.model, _describe_workload(config, checkpoint, examples))
-    run.reporter.note(describe_compute_setup(config.dtype, run.device))
-    return probe_model(config, run, checkpoint, examples)
+    return checkpoint, examples
 
 
 def _describe_workload(

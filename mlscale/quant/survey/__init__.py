@@ -1,0 +1,1 @@
+"""`mlscale quant survey`: outliers and int8 error against model size."""

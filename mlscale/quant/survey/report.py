@@ -1,0 +1,138 @@
+"""The HTML report and the terminal summary of `mlscale quant survey`."""
+
+from __future__ import annotations
+
+from pathlib import PurePath
+from typing import TYPE_CHECKING
+
+from mlscale.core.figures import add_legend, get_series_style, render_figure, truncate_label
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
+from mlscale.core.report.numbers import format_compact, format_interval, format_magnitude
+from mlscale.core.summary import short_table
+from mlscale.quant.survey.results import METRIC_LABELS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+    from mlscale.core.results import Result
+    from mlscale.core.runs import Run
+    from mlscale.core.summary import Document, SummaryBlock
+    from mlscale.quant.survey.results import ModelRow, SurveyMetric
+
+LOG_SCALE_METRICS = ("max_activation", "kl")
+MAX_DECADES_WITH_MINOR_LABELS = 2
+
+
+def summarize_survey(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize a survey: each model's metrics, and their correlations with size."""
+    tables = document["tables"]
+    if not tables.get("models"):
+        return
+    yield short_table(build_models_table(tables["models"]))
+    yield "outliers: outlier features; max |x|: largest input of a linear layer"
+    yield "KL, ppl %: KL divergence and perplexity increase under W8A8"
+    yield ""
+    yield from (f"{metric}: {finding}" for metric, finding in tables["findings"].items())
+
+
+def write_report(run: Run, result: Result) -> None:
+    """Plot the metrics against model size and write `report.html` to the run directory."""
+    from mlscale.core.report.build import build_report, write_html_report  # imports the templates
+
+    rows, findings = result.tables["models"], result.tables["findings"]
+    figure = FigureBlock(
+        svg=render_figure(run, "size", lambda fig: plot_against_size(fig, rows), height_in=3.0),
+        caption="Each marker is one model. Lines connect the models of one architecture.",
+        alt="Outlier features, largest activation and W8A8 KL divergence against parameter count",
+    )
+    sections = (
+        Section("Outliers and int8 error by model size", (figure,)),
+        *([Section("Findings", (KeyValueList(findings),))] if findings else []),
+        Section("Models", (build_models_table(rows),)),
+        Section("Protocol", (KeyValueList.from_values(result.protocol),)),
+    )
+    title = "Effect of model size on outliers and int8 error"
+    write_html_report(run, build_report(run, result, title=title, sections=sections))
+
+
+def build_models_table(rows: Sequence[ModelRow]) -> SortableTable:
+    """Build the table with one row per model."""
+    short_names = [PurePath(row["model"]).name for row in rows]
+    is_unique = len(set(short_names)) == len(rows)
+    return SortableTable(
+        caption="Models in order of size. Intervals are over the calibration sequences.",
+        columns=(
+            Column("model", short="model"),
+            Column("architecture"),
+            Column("parameters (millions)", "magnitude", 3, short="M params"),
+            Column("outlier features", "number", 0, short="outliers"),
+            Column("largest activation", "magnitude", 3, short="max |x|"),
+            Column("W8A8 KL divergence (nats)", "magnitude", 2, short="KL"),
+            Column("95% CI"),
+            Column("W8A8 perplexity increase (%)", "percent", 1, short="ppl %"),
+        ),
+        rows=tuple(
+            (
+                short_name if is_unique else row["model"],
+                row["family"],
+                row["parameters"] / 1e6,
+                row["outlier_features"],
+                row["max_activation"],
+                row["kl"],
+                format_interval(_get_kl_interval(row), lambda kl: format_magnitude(kl, 2)),
+                row["perplexity_change"],
+            )
+            for short_name, row in zip(short_names, rows, strict=True)
+        ),
+    )
+
+
+def _get_kl_interval(row: ModelRow) -> tuple[float, float] | None:
+    low, high = row["kl_low"], row["kl_high"]
+    return None if low is None or high is None else (low, high)
+
+
+def plot_against_size(figure: Figure, rows: Sequence[ModelRow]) -> None:
+    """Plot each metric against the parameter count, with one series per architecture."""
+    panels = figure.subplots(1, len(METRIC_LABELS), sharex=True)
+    for axes, (metric, label) in zip(panels, METRIC_LABELS.items(), strict=True):
+        _plot_metric(axes, rows, metric)
+        axes.set(xlabel="parameters", ylabel=label)
+    add_legend(figure, list(panels[0].lines))
+
+
+def _plot_metric(axes: Axes, rows: Sequence[ModelRow], metric: SurveyMetric) -> None:
+    from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
+
+    for series, family in enumerate(dict.fromkeys(row["family"] for row in rows)):
+        points = [
+            (row["parameters"], value)
+            for row in rows
+            if row["family"] == family and (value := row[metric]) is not None
+        ]
+        style = get_series_style(series)
+        axes.plot(
+            [size for size, _ in points],
+            [value for _, value in points],
+            color=style.color,
+            marker=style.marker,
+            linewidth=1.0,
+            label=truncate_label(family),
+        )
+    sizes = [row["parameters"] for row in rows]
+    axes.set_xscale("log")
+    axes.set_xlim(min(sizes) / 1.8, max(sizes) * 1.8)  # wide enough for a tick at 1 or 3
+    is_narrow = max(sizes) < 10**MAX_DECADES_WITH_MINOR_LABELS * min(sizes)
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 3) if is_narrow else (1,), numticks=5))
+    axes.xaxis.set_major_formatter(lambda value, _: format_compact(value))
+    axes.xaxis.set_minor_formatter(NullFormatter())
+    values = [value for row in rows if (value := row[metric]) is not None]
+    if metric not in LOG_SCALE_METRICS:
+        axes.yaxis.set_major_locator(MaxNLocator(integer=True))
+    elif values and 0 < 10 * min(values) < max(values):
+        axes.set_yscale("log")
+        axes.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
+        axes.yaxis.set_minor_formatter(NullFormatter())

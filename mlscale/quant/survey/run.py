@@ -1,0 +1,125 @@
+"""`mlscale quant survey`: measure the outliers and the W8A8 error of several models.
+
+Each model is measured as in `quant probe`, without the per-layer analysis, and logged as one
+record. A resumed run skips the models that it has measured.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.allocator import return_freed_memory
+from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_digest, track_inputs
+from mlscale.core.runs import Run
+from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober
+from mlscale.quant.loading.contents import locate_checkpoint
+from mlscale.quant.probe.run import load_model_and_data
+from mlscale.quant.streaming.placement import Placement
+from mlscale.quant.survey.results import build_survey_result
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from mlscale.core.reporter import Reporter
+    from mlscale.core.results import Result
+    from mlscale.quant.probe.config import ProbeConfig
+    from mlscale.quant.survey.config import SurveyConfig
+    from mlscale.quant.survey.results import ModelRow
+
+OUTLIER_RULE = "6.0"
+WARNING_PREFIX = "WARNING: "
+PASSES_PER_BATCH = 2
+"""Progress steps per batch: the input statistics, and the end-to-end error."""
+
+
+def run(config: SurveyConfig, run: Run) -> Result:
+    """Measure the models that have no record yet, and relate the metrics to model size.
+
+    Raises:
+        UserError: A checkpoint or the text is invalid, or a model cannot be run.
+        WorkFailed: An unquantized model produces non-finite values.
+    """
+    track_inputs([config.text])
+    measured = {record.get("model") for record in run.records}
+    pending = [ckpt for ckpt in config.ckpts if str(ckpt) not in measured]
+    for index, ckpt in enumerate(pending):  # find or download all models before measuring any
+        run.reporter.progress(index, len(pending), f"locating {ckpt}")
+        locate_checkpoint(ckpt, run)
+    for index, ckpt in enumerate(pending):
+        probe_config = config.make_probe_config(ckpt)
+        reporter = _ModelReporter(run.reporter, str(ckpt), index, len(pending))
+        model_run = Run("quant.probe", probe_config, reporter=reporter)
+        try:
+            row = _measure_model(probe_config, model_run, run.path)
+        except UserError as error:
+            raise UserError(f"{ckpt}: {error.message}", error.hint) from error
+        run.device = model_run.device
+        run.log(row)
+        return_freed_memory()
+    result = build_survey_result(config, run)
+    if config.report and run.path is not None:
+        from mlscale.quant.survey.report import write_report
+
+        write_report(run, result)
+    return result
+
+
+def _measure_model(config: ProbeConfig, run: Run, scratch_dir: Path | None) -> ModelRow:
+    with Placement(config, run) as placement:
+        checkpoint, examples = load_model_and_data(config, run, placement)
+        if checkpoint.model is None or examples is None:
+            raise UserError(
+                f"the model cannot be run: {checkpoint.why_no_model}",
+                "remove it from --ckpts, or analyze it with `mlscale quant probe`",
+            )
+        track_digest(f"the calibration data of {config.ckpt}", examples.source.sha256)
+        num_steps = 0
+
+        def report_step(description: str) -> None:
+            nonlocal num_steps
+            num_steps += 1
+            run.reporter.progress(num_steps, PASSES_PER_BATCH * prober.num_batches(), description)
+
+        prober = Prober(
+            checkpoint.model,
+            examples,
+            batch_tokens=config.batch_tokens,
+            on_progress=report_step,
+            dtype=config.dtype,
+            scratch_dir=scratch_dir,
+        )
+        calibration = prober.calibrate()
+        error = prober.compare_outputs(calibration, PRIMARY_SCHEME).row()
+    inputs, change = calibration.inputs, error["perplexity_change"]
+    kl_low, kl_high = error["kl_ci95"] or (None, None)
+    warnings = [note for note in run.notes if note.startswith(WARNING_PREFIX)]
+    return {
+        "model": str(config.ckpt),
+        "family": checkpoint.family or type(checkpoint.model).__name__,
+        "parameters": sum(param.numel() for param in checkpoint.model.parameters()),
+        "data": examples.source.name,
+        "outlier_features": len(inputs.outliers[OUTLIER_RULE].pooled()) if inputs.sites else None,
+        "max_activation": max(float(stats.maxima_I.max()) for stats in inputs.by_name.values()),
+        "kl": error["kl"],
+        "kl_low": kl_low,
+        "kl_high": kl_high,
+        "perplexity_change": change["value"] if change else None,
+        "warning": "; ".join(note.removeprefix(WARNING_PREFIX) for note in warnings),
+    }
+
+
+class _ModelReporter:
+    """Reports one model's progress as a part of the survey's, and discards its notes."""
+
+    def __init__(self, reporter: Reporter, name: str, index: int, num_models: int) -> None:
+        self._reporter, self._name = reporter, name
+        self._index, self._num_models = index, num_models
+
+    def note(self, text: str) -> None:
+        """Discard a note. Warnings are stored in the model's record."""
+
+    def progress(self, done: float, total: float | None, text: str) -> None:
+        """Forward the progress, in units of models."""
+        fraction = min(1.0, done / total) if total else 0.0
+        self._reporter.progress(self._index + fraction, self._num_models, f"{self._name}: {text}")
