@@ -230,7 +230,18 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
         help="Comma-separated peak learning rates to try for each fixed batch size and controller.",
         metavar="X,X",
         gt=0,
+        may_change=True,
         section="Optimization",
+    )
+    tuning_seeds: int | None = opt(
+        None,
+        help=(
+            "Number of seeds that try every learning rate. The other seeds use each method's best "
+            "rate. Default: all seeds."
+        ),
+        ge=1,
+        may_change=True,
+        flag=False,
     )
     seeds: int = opt(
         5, help="Number of seeds per configuration, counting up from --seed.", ge=1, may_change=True

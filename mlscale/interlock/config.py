@@ -306,7 +306,18 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
         help="Comma-separated peak learning rates to try for each strategy.",
         metavar="X,X",
         gt=0,
+        may_change=True,
         section="Optimization",
+    )
+    tuning_seeds: int | None = opt(
+        None,
+        help=(
+            "Number of seeds that try every learning rate. The other seeds use each method's best "
+            "rate. Default: all seeds."
+        ),
+        ge=1,
+        may_change=True,
+        flag=False,
     )
     seeds: int = opt(
         5,
@@ -375,7 +386,40 @@ def make_tiny_bench_config() -> BenchConfig:
     )
 
 
-BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {"tiny": make_tiny_bench_config}
+FINDINGS_STRATEGIES = ("local", "pairwise", "pairwise@1", "end-to-end")
+
+
+def make_image_findings_config() -> BenchConfig:
+    """Return the preset of the published findings for a ResNet-8 on Fashion-MNIST."""
+    return BenchConfig(
+        task="fashion_mnist-resnet8",
+        strategies=FINDINGS_STRATEGIES,
+        max_train=40_000,
+        epochs=1,
+        batch=32,
+        lrs=(0.02, 0.06, 0.2),
+        tuning_seeds=1,
+    )
+
+
+def make_text_findings_config() -> BenchConfig:
+    """Return the preset of the published findings for a byte-level GPT."""
+    return BenchConfig(
+        task="text-gpt",
+        strategies=FINDINGS_STRATEGIES,
+        epochs=1,
+        batch=8,
+        optimizer="adamw",
+        lrs=(0.0015, 0.004, 0.01),
+        tuning_seeds=1,
+    )
+
+
+BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {
+    "tiny": make_tiny_bench_config,
+    "findings_image": make_image_findings_config,
+    "findings_text": make_text_findings_config,
+}
 
 
 def make_tiny_config() -> TrainConfig:

@@ -123,6 +123,7 @@ SIZES = {
         "batch_tokens": (10**7, {"sequences": 10**4}),
         "sweep_sequences": (10**4, {"sequences": 10**4, "sweep": True}),
     },
+    "quant.survey": {"length": 10**7, "batch_tokens": (10**7, {"sequences": 10**4})},
     "quant.quantize": {
         "length": 10**7,
         "batch_tokens": (10**7, {"sequences": 10**4}),
@@ -170,7 +171,7 @@ OTHER_SETTINGS = {
     "a maximum that selects from the input, or that splits it": """
         max_train train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
         passage_chars validation_chars validation_sequences measured_sequences micro_batches
-        quant.probe:sequences quant.quantize:sequences
+        quant.probe:sequences quant.quantize:sequences quant.survey:sequences tuning_seeds
         learn.minibatches cut heads shard_gb target_mb eval_chunk_size emitter_batch_size
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
     """,

@@ -15,10 +15,10 @@ from mlscale.core.comparison import (
     format_verdict,
     summarize_values,
 )
+from mlscale.core.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
 from mlscale.core.report.numbers import format_fixed
 from mlscale.core.results import Result
 from mlscale.core.sweep import (
-    LR_SELECTION_METHOD,
     LearningRateRow,
     SeedSweep,
     SeedValues,
@@ -111,6 +111,7 @@ def compare_methods(
                 f"{method}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
                 "excluding diverged seeds biases its mean"
             )
+    warn_if_lr_at_edge(run, {row["contender"]: row["lr"] for row in rows}, config.lrs)
     fixed_rows = [row for row in rows if row["contender"].startswith(FIXED_BATCH_NAME_PREFIX)]
     findings: dict[str, str] = {}
     if fixed_rows:
@@ -128,7 +129,7 @@ def compare_methods(
             "epochs": config.epochs,
             "learning_rates": list(config.lrs),
             "seeds": config.seeds,
-            "chosen": LR_SELECTION_METHOD,
+            "chosen": describe_lr_selection(config.seeds, config.tuning_seeds),
             "quality": f"final loss of the best fixed batch size plus {config.tolerance:.0%}",
             "interval": INTERVAL_METHOD,
         },

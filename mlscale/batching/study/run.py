@@ -28,14 +28,17 @@ from mlscale.batching.training.trainer import (
     AdaptiveBatchTrainer,
     resolve_controller,
 )
+from mlscale.core.baselines import compare_with_baseline
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import DivergenceError
+from mlscale.core.lr_tuning import run_tuned_sweep
 from mlscale.core.size_checks import fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.tasks.baselines import compute_trivial_baseline
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import serialize_model
 
@@ -72,15 +75,21 @@ def run(config: StudyConfig, run: Run) -> Result:
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
     methods = {name: _configure_method(config, name, task, run) for name in sweep.axes["contender"]}
     num_samples = count_training_samples(config, task)
+    baseline = compute_trivial_baseline(task)
     del task  # each job loads its own
     grid = sweep.make_grid(TRAINING_JOB_FUNCTION, sweep.make_jobs(partial(_make_payload, methods)))
     models = ModelSelection(config.save_models, method_fields=("contender",))
-    outcome = run_sweep(run, grid, engine, unit="samples", job_size=num_samples, models=models)
+    run_jobs = partial(
+        run_sweep, run, engine=engine, unit="samples", job_size=num_samples, models=models
+    )
+    outcome = run_tuned_sweep(run, sweep, grid, run_jobs, num_tuning_seeds=config.tuning_seeds)
     result = compare_methods(config, run, metrics, status=outcome.status)
-    if run.path is not None and result.tables["contenders"]:
+    rows = {row["contender"]: row for row in result.tables["contenders"]}
+    result = compare_with_baseline(run, result, baseline, rows)
+    if run.path is not None and rows:
         write_report(run, result, metrics.loss_unit)
     result = outcome.raise_on_failure(result)
-    if not result.tables["contenders"]:
+    if not rows:
         error = DivergenceError("every training run diverged", "try lower --lrs")
         error.partial = replace(result, status="failed")
         raise error

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.baselines import compare_with_baseline
 from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
@@ -22,6 +23,7 @@ from mlscale.core.seeding import derive_seed
 from mlscale.core.size_checks import fit_sweep, override
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.tasks.baselines import compute_trivial_baseline
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.report import write_report
@@ -74,6 +76,7 @@ def run(config: BenchConfig, run: Run) -> Result:
     model = task.make_model(config.seed)
     cells = build_bench_cells(config, task, model, run)
     engine = make_bench_engine(config, task, len(cells), run)
+    baseline = compute_trivial_baseline(task)
     del task, model  # each job loads its own
     if config.judged < max(config.n):
         run.note(
@@ -102,6 +105,8 @@ def run(config: BenchConfig, run: Run) -> Result:
     result = build_bench_result(
         run.study, training_runs, config, scales=list(scales.values()), status=ended.status
     )
+    rows = {_format_cell_name(row): row for row in result.tables["cells"]}
+    result = compare_with_baseline(run, result, baseline, rows)
     if config.report and run.path is not None:
         plotted_configs = config.drawn(scales[min(config.n)].epochs)
         write_report(run, result, plotted_configs, title=f"DBench on {config.task_label}")
@@ -173,6 +178,11 @@ def make_jobs(
 def _format_job_key(names: Mapping[str, Any]) -> str:
     graph = f" on {names['graph']}" if names["graph"] else ""
     return f"{names['algorithm']}{graph}, n = {names['n']}, seed {names['seed']}"
+
+
+def _format_cell_name(row: Mapping[str, Any]) -> str:
+    algorithm = f"{row['algorithm']} on " if row["graph"] else ""
+    return f"{algorithm}{row['label']} at n = {row['n']}"
 
 
 def _make_directory_name(key: str) -> str:

@@ -11,6 +11,7 @@ from mlscale.core.comparison import (
     assess_noninferiority,
     summarize_values,
 )
+from mlscale.core.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
 from mlscale.core.report.numbers import (
     format_fixed,
     format_magnitude,
@@ -19,7 +20,6 @@ from mlscale.core.report.numbers import (
 )
 from mlscale.core.results import Metric, Result
 from mlscale.core.sweep import (
-    LR_SELECTION_METHOD,
     LearningRateRow,
     SeedSweep,
     SeedValues,
@@ -121,6 +121,7 @@ def compare_strategies_with_1f1b(
         num_completed = len(best["seeds"]) if best else 0
         if num_completed < config.seeds:
             run.note(f"{name}: only {num_completed} of {config.seeds} seeds completed")
+    warn_if_lr_at_edge(run, {name: row["lr"] for name, row in rows.items()}, config.lrs)
     margin = config.accuracy_margin if has_accuracy else config.loss_margin
     findings: dict[str, str] = {}
     recommendation = "unknown: end-to-end training did not complete"
@@ -154,7 +155,7 @@ def compare_strategies_with_1f1b(
             "stages": config.stages,
             "epochs": config.epochs,
             "learning_rates": list(config.lrs),
-            "chosen": LR_SELECTION_METHOD,
+            "chosen": describe_lr_selection(config.seeds, config.tuning_seeds),
             "speed-up": f"predicted relative to 1F1B with {config.micro_batches} micro-batches and "
             f"one worker per stage; an auxiliary head costs {config.head:g} of a forward pass",
             "interval": INTERVAL_METHOD,

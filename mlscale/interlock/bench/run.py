@@ -6,20 +6,24 @@ interrupted job restarts from scratch and reproduces the same numbers.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from mlscale.core.baselines import compare_with_baseline
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.distributed.local import call_with_heartbeats
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import DivergenceError
+from mlscale.core.lr_tuning import run_tuned_sweep
 from mlscale.core.seeding import derive_seed
 from mlscale.core.size_checks import check_sizes, fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.tasks.baselines import compute_trivial_baseline
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.core.tasks.saving import serialize_model
 from mlscale.core.training.precision import check_dtype_supported
@@ -70,6 +74,7 @@ def run(config: BenchConfig, run: Run) -> Result:
         config.training("end-to-end", config.lrs[0], config.seed), task=task
     )
     _check_strategies(config, pipeline, run)
+    baseline = compute_trivial_baseline(task)
 
     def make_payload(strategy: str, lr: float, seed: int) -> dict[str, Any]:
         settings = to_dict(config.training(strategy, lr, seed))
@@ -78,7 +83,10 @@ def run(config: BenchConfig, run: Run) -> Result:
     sweep = make_sweep(config)
     grid = sweep.make_grid(WORKER_ENTRY_POINT, sweep.make_jobs(make_payload))
     models = ModelSelection(config.save_models, method_fields=("strategy",))
-    outcome = run_sweep(run, grid, engine, unit="epochs", job_size=config.epochs, models=models)
+    run_jobs = partial(
+        run_sweep, run, engine=engine, unit="epochs", job_size=config.epochs, models=models
+    )
+    outcome = run_tuned_sweep(run, sweep, grid, run_jobs, num_tuning_seeds=config.tuning_seeds)
     result = compare_strategies_with_1f1b(
         config,
         run,
@@ -88,7 +96,9 @@ def run(config: BenchConfig, run: Run) -> Result:
         metric_names=[name for name in task.metrics if name != "accuracy"],
         loss_unit=task.loss_unit,
     )
-    if run.path is not None and result.tables["strategies"]:
+    rows = {row["strategy"]: row for row in result.tables["strategies"]}
+    result = compare_with_baseline(run, result, baseline, rows)
+    if run.path is not None and rows:
         write_report(run, result)
     return outcome.raise_on_failure(result)
 

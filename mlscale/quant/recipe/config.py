@@ -206,6 +206,23 @@ def make_small_config() -> RecipeConfig:
     return RecipeConfig()
 
 
+def make_findings_config() -> RecipeConfig:
+    """Return the "findings" preset: weight decay and clipping crossed, at a high learning rate.
+
+    The default learning rate produces no outliers. At twice this one, models without clipping are
+    no better than a bigram table.
+    """
+    return RecipeConfig(
+        weight_decays=(0.1, 0.001),
+        dropouts=(0.0,),
+        formats=("float32",),
+        grid="full",
+        seeds=6,
+        steps=2400,
+        lr=0.015,
+    )
+
+
 def make_410m_config() -> RecipeConfig:
     """Return the "410m" preset, a sweep over a 410M-parameter model that needs GPUs.
 
@@ -232,5 +249,6 @@ def make_410m_config() -> RecipeConfig:
 PRESETS: dict[str, Callable[[], RecipeConfig]] = {
     "tiny": make_tiny_config,
     "small": make_small_config,
+    "findings": make_findings_config,
     "410m": make_410m_config,
 }

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.baselines import warn_if_not_better
 from mlscale.core.comparison import (
     INTERVAL_METHOD,
-    compute_paired_difference,
-    index_by_seed,
-    spearman_correlation,
     summarize_seeds,
 )
 from mlscale.core.environment import get_package_version
 from mlscale.core.results import Metric, Result
 from mlscale.quant.recipe.conditions import (
-    RECIPE_FACTORS,
     RecipeCondition,
     get_control_condition,
     label_relative_to_control,
@@ -27,15 +23,17 @@ from mlscale.quant.recipe.conditions import (
     make_conditions,
     parse_condition,
 )
+from mlscale.quant.recipe.effects import (
+    COMPARED_METRICS,
+    compute_condition_difference,
+    compute_error_correlations,
+    compute_factor_effects,
+)
 from mlscale.quant.recipe.plan import count_parameters, sum_learning_rates
 from mlscale.quant.recipe.quantities import (
     ACTIVATION_SITES,
-    DISTRIBUTION_METRICS,
     METRIC_SPECS,
-    OUTLIER_METRICS,
-    PAPER_METRICS,
     PER_SITE_METRICS,
-    QUANTIZATION_ERROR_METRICS,
     TRAINING_METRICS,
 )
 from mlscale.quant.recipe.verdict import summarize_findings
@@ -43,12 +41,12 @@ from mlscale.quant.recipe.verdict import summarize_findings
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.core.comparison import MeanDifference
+    from mlscale.core.baselines import TrivialBaseline
     from mlscale.core.data.source import DataSource
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
     from mlscale.quant.recipe.config import RecipeConfig
-    from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
+    from mlscale.quant.recipe.rows import ConditionRow
 
 
 HEADLINE_METRICS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
@@ -73,6 +71,7 @@ METRIC_DEFINITIONS = {
     "massive": "block outputs with |x| > 100 and more than 1,000 times the median magnitude",
     "difference": "paired by seed, so both runs have the same initial weights and batches",
     "effects": "mean over all pairs of recipes that differ in only one factor, then over seeds",
+    "ratio": "geometric mean of the paired ratios, with a t-interval of their logarithms",
     "correlation": "Spearman correlation across recipes for each seed, then the mean over seeds",
     "interval": f"{INTERVAL_METHOD}; not corrected for multiple comparisons",
 }
@@ -85,6 +84,7 @@ def build_result(
     *,
     source: DataSource,
     epochs: float,
+    baseline: TrivialBaseline | None = None,
     status: RunStatus,
 ) -> Result:
     """Build the result of a recipe sweep and write its report.
@@ -94,6 +94,7 @@ def build_result(
         config: Sweep config.
         source: Provenance of the training text.
         epochs: Number of epochs per training run.
+        baseline: The validation loss of a bigram table.
         status: "failed" if some training runs are missing.
     """
     rows = build_condition_rows(collect_training_runs(run.records, config), config)
@@ -111,6 +112,15 @@ def build_result(
         "data": source.to_json(),
         **METRIC_DEFINITIONS,
     }
+    if baseline is not None and baseline.test_loss is not None:
+        protocol["trivial_baseline"] = baseline.describe()
+        warn_if_not_better(
+            run,
+            {row["beside"]: row["loss"]["mean"] for row in rows if row["loss"]},
+            metric="validation loss",
+            baseline=(baseline.name, baseline.test_loss),
+            higher_is_better=False,
+        )
     metrics = {
         f"{row['label']}/{name}": Metric(
             row[name]["mean"], METRIC_SPECS[name].unit, len(row["seeds"]), row[name]["ci95"]
@@ -211,19 +221,6 @@ def collect_training_runs(
 
 
 CONDITION_METRICS = tuple(dict.fromkeys((*METRIC_SPECS, *FINAL_RECORD_METRICS)))
-COMPARED_METRICS = (
-    "loss",
-    *QUANTIZATION_ERROR_METRICS,
-    *PAPER_METRICS,
-    *DISTRIBUTION_METRICS,
-    *OUTLIER_METRICS,
-)
-"""Metrics that are compared with the control, and between the levels of each factor."""
-PREDICTOR_METRICS = ("loss", *PAPER_METRICS, *DISTRIBUTION_METRICS)
-"""Metrics whose rank correlation with quantization error is computed."""
-KL_METRICS = ("w8a8_kl", "w4_kl")
-MIN_CONDITIONS_FOR_CORRELATION = 4
-"""With fewer conditions, rank correlations are mostly chance."""
 
 
 def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> list[ConditionRow]:
@@ -260,134 +257,14 @@ def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> l
     control_row = next((row for row in rows if row["is_control"]), None)
     for row in rows:
         row["difference"] = (
-            {name: _compute_paired_difference(row, control_row, name) for name in COMPARED_METRICS}
+            {
+                name: compute_condition_difference(row, control_row, name)
+                for name in COMPARED_METRICS
+            }
             if control_row is not None and row is not control_row
             else {}
         )
     return rows
-
-
-def _compute_paired_difference(
-    row: ConditionRow, base: ConditionRow, metric: str
-) -> MeanDifference | None:
-    """Return a metric's difference between two conditions, paired by seed."""
-    return compute_paired_difference(
-        _get_values_by_seed(row, metric), _get_values_by_seed(base, metric)
-    )
-
-
-def _get_values_by_seed(row: ConditionRow, metric: str) -> dict[int, float]:
-    return index_by_seed(row["seeds"], row[metric])
-
-
-def compute_factor_effects(rows: Sequence[ConditionRow]) -> list[EffectRow]:
-    """Compute the effect of each factor level relative to the control's level.
-
-    For each seed, the difference is averaged over all pairs of conditions that differ only in that
-    factor. The result is the mean over seeds.
-
-    Returns:
-        Rows with `factor`, `level`, `reference` (the control's level), `pairs`, and a paired
-        difference for each metric.
-    """
-    base = next((parse_condition(row) for row in rows if row["is_control"]), None)
-    if base is None:
-        return []
-    effect_rows = []
-    for factor in RECIPE_FACTORS:
-        reference = getattr(base, factor)
-        for value in dict.fromkeys(row[factor] for row in rows):
-            pairs = _find_matched_pairs(rows, factor, value, reference)
-            if value != reference and pairs:
-                effect_rows.append(
-                    {
-                        "factor": factor,
-                        "level": value,
-                        "reference": reference,
-                        "pairs": len(pairs),
-                        **{
-                            name: _average_paired_differences(pairs, name)
-                            for name in COMPARED_METRICS
-                        },
-                    }
-                )
-    return effect_rows
-
-
-def _find_matched_pairs(
-    rows: Sequence[ConditionRow], factor: str, value: Any, reference: Any
-) -> list[tuple[ConditionRow, ConditionRow]]:
-    """Pair each trained condition at a factor level with its counterpart at the reference level."""
-    trained: Mapping[RecipeCondition, ConditionRow] = {
-        parse_condition(row): row for row in rows if row["seeds"]
-    }
-    pairs = []
-    for condition, row in trained.items():
-        reference_row = trained.get(dataclasses.replace(condition, **{factor: reference}))
-        if getattr(condition, factor) == value and reference_row is not None:
-            pairs.append((row, reference_row))
-    return pairs
-
-
-def _average_paired_differences(
-    pairs: Sequence[tuple[ConditionRow, ConditionRow]], metric: str
-) -> MeanDifference | None:
-    differences = [
-        _compute_paired_difference(row, reference_row, metric) for row, reference_row in pairs
-    ]
-    per_pair = [index_by_seed(diff["seeds"], diff) for diff in differences if diff]
-    if len(per_pair) < len(pairs):
-        return None
-    seeds = [seed for seed in per_pair[0] if all(seed in values for values in per_pair)]
-    summary = summarize_seeds(
-        [float(np.mean([values[seed] for values in per_pair])) for seed in seeds]
-    )
-    return None if summary is None else {"seeds": seeds, **summary}
-
-
-def compute_error_correlations(rows: Sequence[ConditionRow]) -> list[CorrelationRow]:
-    """Correlate each metric with KL divergence across conditions (Spearman), averaged over seeds.
-
-    Only seeds that completed in every trained condition are used.
-    """
-    trained = [row for row in rows if row["seeds"]]
-    if len(trained) < MIN_CONDITIONS_FOR_CORRELATION:
-        return []
-    common_seeds = [
-        seed for seed in trained[0]["seeds"] if all(seed in row["seeds"] for row in trained)
-    ]
-    correlation_rows: list[CorrelationRow] = []
-    for kl_metric in KL_METRICS:
-        for name in PREDICTOR_METRICS:
-            if any(row[name] is None or row[kl_metric] is None for row in trained):
-                continue
-            rho_by_seed = {
-                seed: spearman_correlation(
-                    [_get_values_by_seed(row, name)[seed] for row in trained],
-                    [_get_values_by_seed(row, kl_metric)[seed] for row in trained],
-                )
-                for seed in common_seeds
-            }
-            defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
-            rho = summarize_seeds(list(defined.values()))
-            if rho is not None:
-                correlation_rows.append(
-                    {
-                        "measure": name,
-                        "damage": kl_metric,
-                        "conditions": len(trained),
-                        "seeds": list(defined),
-                        "values": rho["values"],
-                        "mean": rho["mean"],
-                        "ci95": _clip_correlation_interval(rho["ci95"]),
-                    }
-                )
-    return correlation_rows
-
-
-def _clip_correlation_interval(ci95: tuple[float, float] | None) -> tuple[float, float] | None:
-    """Clip a confidence interval to [-1, 1]."""
-    return None if ci95 is None else (max(ci95[0], -1.0), min(ci95[1], 1.0))
 
 
 def _average_loss_curves(runs: Sequence[TrainingRun]) -> dict[str, list[float]] | None:

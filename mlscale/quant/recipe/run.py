@@ -23,7 +23,7 @@ from mlscale.quant.recipe.conditions import make_conditions, parse_condition
 from mlscale.quant.recipe.memory import estimate_training
 from mlscale.quant.recipe.plan import count_parameters, estimate_training_flops
 from mlscale.quant.recipe.results import build_result
-from mlscale.quant.recipe.text import load_tokens, write_tokens
+from mlscale.quant.recipe.text import load_tokens, score_bigram_baseline, write_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -82,7 +82,14 @@ def run(config: RecipeConfig, run: Run) -> Result:
     if work_dir is not None and not grid_outcome.failures:
         shutil.rmtree(work_dir, ignore_errors=True)
 
-    result = build_result(run, config, source=source, epochs=epochs, status=grid_outcome.status)
+    result = build_result(
+        run,
+        config,
+        source=source,
+        epochs=epochs,
+        baseline=score_bigram_baseline(tokens, config, vocab_size),
+        status=grid_outcome.status,
+    )
     return grid_outcome.raise_on_failure(result)
 
 

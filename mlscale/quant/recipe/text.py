@@ -1,6 +1,7 @@
 """Load and tokenize the training and validation text of a recipe sweep.
 
-Shape letters: P tokens in a split; B batch size; W validation sequences; T sequence length.
+Shape letters: P tokens in a split; B batch size; W validation sequences; T sequence length;
+N bigrams.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mlscale.core.baselines import TrivialBaseline, score_bigram_table
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.data.texts import load_text_dataset
 from mlscale.core.errors import UserError
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.config import RecipeConfig
 
 DATA_SPLITS = ("train", "validation")
+MAX_BIGRAM_TOKENS = 4_000_000
+"""Maximum number of training tokens that the bigram baseline is fitted to."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -57,6 +61,18 @@ class TokenizedCorpus:
         )
         index_WT = chosen_W[:, None] * length + np.arange(length + 1)
         return np.asarray(self.validation[index_WT], np.int64)
+
+
+def score_bigram_baseline(
+    tokens: TokenizedCorpus, config: RecipeConfig, vocab_size: int
+) -> TrivialBaseline:
+    """Score a bigram table on the validation sequences that the models are evaluated on."""
+    num_pairs = len(tokens.train) - 1
+    starts_N = np.linspace(0, num_pairs - 1, min(num_pairs, MAX_BIGRAM_TOKENS)).astype(np.intp)
+    train_N2 = np.asarray(tokens.train[starts_N[:, None] + np.arange(2)], np.int64)
+    windows_WT = tokens.get_validation_windows(config.validation_sequences, config.length)
+    validation_N2 = np.stack([windows_WT[:, :-1], windows_WT[:, 1:]], -1).reshape(-1, 2)
+    return score_bigram_table(train_N2, validation_N2, vocab_size)
 
 
 def load_tokens(config: RecipeConfig) -> tuple[TokenizedCorpus, int, DataSource]:

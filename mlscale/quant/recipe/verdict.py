@@ -22,6 +22,12 @@ DEGRADATION_THRESHOLD = 0.01
 """Relative increase in validation loss that counts as degradation."""
 SCHEME_LABELS = {"w8a8": "W8A8", "w4": "W4 by column"}
 """Name of each scheme in the summary, and its key in the stored "verdict" table."""
+DIRECTION_BY_SIGN = {
+    1: "higher",
+    -1: "lower",
+    0: "no significant difference",
+    None: "too few seeds for a confidence interval",
+}
 
 
 def summarize_findings(
@@ -39,6 +45,7 @@ def summarize_findings(
             findings[title] = " ".join(
                 _describe_effect(row) for row in effect_rows if row["factor"] == factor
             )
+        findings["largest activation"] = _describe_outlier_effects(effect_rows)
         findings["outliers"] = _describe_outliers(trained)
         findings["predictors"] = _describe_best_predictors(correlation_rows)
         findings["loss"] = _describe_loss_confound(correlation_rows)
@@ -92,25 +99,35 @@ def _describe_effect(row: EffectRow) -> str:
         metric = f"{scheme}_kl"
         effect = row[metric]
         if effect is not None:
-            direction = {
-                1: "higher",
-                -1: "lower",
-                0: "no significant difference",
-                None: "too few seeds for a confidence interval",
-            }[get_interval_sign(effect["ci95"])]
+            direction = DIRECTION_BY_SIGN[get_interval_sign(effect["ci95"])]
             parts.append(f"{name} {direction}, {format_estimate(effect, metric)}")
     if not parts:
         return ""
     pairs = format_count(row["pairs"], "pair")
-    comparison = (
-        f"{format_factor_level(row['factor'], row['level'])} vs. "
-        f"{format_factor_level(row['factor'], row['reference'])}"
-    )
+    comparison = _format_comparison(row)
     loss = (
         f"change in validation loss {format_estimate(row['loss'], 'loss')}; " if row["loss"] else ""
     )
     text = f"{comparison} ({pairs}): {loss}change in KL divergence (1e-3 nats): {'; '.join(parts)}."
     return text[:1].upper() + text[1:] if text.split(" ", 1)[0].isalpha() else text
+
+
+def _format_comparison(row: EffectRow) -> str:
+    return (
+        f"{format_factor_level(row['factor'], row['level'])} vs. "
+        f"{format_factor_level(row['factor'], row['reference'])}"
+    )
+
+
+def _describe_outlier_effects(effect_rows: Sequence[EffectRow]) -> str:
+    """Describe how each factor level changes the largest activation, whatever the int8 error."""
+    parts = []
+    for row in effect_rows:
+        if (ratio := row.get("max_abs_ratio")) is not None:
+            ci95 = ratio["ci95"] and [bound - 1 for bound in ratio["ci95"]]
+            direction = DIRECTION_BY_SIGN[get_interval_sign(ci95)]
+            parts.append(f"{_format_comparison(row)}: {direction}, {format_mean_with_ci(ratio)}")
+    return f"Ratio of the largest activations for {'; '.join(parts)}." if parts else ""
 
 
 def _describe_outliers(rows: Sequence[ConditionRow]) -> str:

@@ -19,6 +19,7 @@ from mlscale.core.user_code import isolate_user_output
 from mlscale.rl.dqn.config import AgentConfig
 from mlscale.rl.dqn.envs.inspection import inspect_environment
 from mlscale.rl.dqn.memory import estimate_training
+from mlscale.rl.dqn.study.baseline import compare_with_random_policy
 from mlscale.rl.dqn.study.report import write_report
 from mlscale.rl.dqn.study.results import compare_agents, make_sweep
 from mlscale.rl.dqn.training.components import make_vector_obs_components
@@ -64,6 +65,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     outcome = run_sweep(run, grid, engine, unit="step", job_size=config.steps)
     result = compare_agents(config, run, info.success, status=outcome.status)
+    result = compare_with_random_policy(config, run, result)
     if config.report and run.path is not None and result.tables["agents"]:
         write_report(run, result)
     return outcome.raise_on_failure(result)

@@ -6,9 +6,11 @@ between updates. Each training run is a job that is deterministic given its seed
 
 from __future__ import annotations
 
+import math
 import time
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.baselines import warn_if_not_better
 from mlscale.core.config import apply_legacy_values, from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_engine
@@ -18,6 +20,7 @@ from mlscale.core.sweep import run_sweep
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import LocomotionConfig
 from mlscale.rl.walk.memory import estimate_training
+from mlscale.rl.walk.rewards import TRACKING_SIGMA
 from mlscale.rl.walk.rollouts import VelocityCommand, evaluate_tracking, spawn_robots
 from mlscale.rl.walk.study.report import write_report
 from mlscale.rl.walk.study.results import compare_env_counts, make_sweep
@@ -34,6 +37,8 @@ if TYPE_CHECKING:
 JOB_FUNCTION_PATH = "mlscale.rl.walk.study.run:train_job"
 NUM_EVAL_ENVS = 256
 EVAL_VELOCITY_COMMAND = VelocityCommand(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
+STANDING_TRACKING = math.exp(-(EVAL_VELOCITY_COMMAND.velocity_3[0] ** 2) / TRACKING_SIGMA)
+"""The tracking reward of a robot that ignores the evaluation command and stands still."""
 
 
 def run(config: StudyConfig, run: Run) -> Result:
@@ -50,7 +55,14 @@ def run(config: StudyConfig, run: Run) -> Result:
     grid = make_sweep(config).make_grid(JOB_FUNCTION_PATH, make_jobs(config))
     outcome = run_sweep(run, grid, engine, unit="steps", job_size=config.samples)
     result = compare_env_counts(config, run, status=outcome.status)
-    if run.path is not None and result.tables["splits"]:
+    rows = result.tables["splits"]
+    warn_if_not_better(
+        run,
+        {f"{row['robots']} environments": row["final_tracking"]["mean"] for row in rows},
+        metric="deterministic tracking",
+        baseline=("standing still", STANDING_TRACKING),
+    )
+    if run.path is not None and rows:
         write_report(run, result)
     return outcome.raise_on_failure(result)
 

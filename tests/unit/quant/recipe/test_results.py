@@ -8,13 +8,12 @@ import pytest
 
 from mlscale.quant.recipe.conditions import RecipeCondition, make_conditions
 from mlscale.quant.recipe.config import RecipeConfig
+from mlscale.quant.recipe.effects import compute_error_correlations, compute_factor_effects
 from mlscale.quant.recipe.results import (
     FINAL_RECORD_METRICS,
     TrainingRun,
     build_condition_rows,
     collect_training_runs,
-    compute_error_correlations,
-    compute_factor_effects,
 )
 from mlscale.quant.recipe.verdict import summarize_findings
 
@@ -222,3 +221,29 @@ def test_unfinished_training_run_has_no_loss() -> None:
         condition=A, seed=0, outcome="unfinished", divergence_reason="", curve=[], final_record={}
     )
     assert run.get_metrics()["loss"] is None
+
+
+def test_outlier_verdict_uses_geometric_mean_of_ratios_for_each_factor() -> None:
+    # Low weight decay multiplies the largest activation by 4, 8 and 16. Clipping has no net effect.
+    records = [
+        record
+        for condition in (A, B, C, D)
+        for seed in range(3)
+        for record in make_records(
+            condition,
+            seed,
+            max_abs=(2.0 ** (seed + 2) if condition in (C, D) else 1.0)
+            * (1.0 if condition.clip else 2.0 ** (seed - 1)),
+        )
+    ]
+    rows = build_condition_rows(collect_training_runs(records, GRID), GRID)
+    decay, clipping = effects = compute_factor_effects(rows)
+    half_width = 4.302653 / 3**0.5  # of the base-2 logarithms, whose standard deviation is 1
+    assert decay["max_abs_ratio"]["mean"] == pytest.approx(8)
+    assert decay["max_abs_ratio"]["ci95"] == pytest.approx(
+        (2 ** (3 - half_width), 2 ** (3 + half_width))
+    )
+    assert clipping["max_abs_ratio"]["mean"] == pytest.approx(1)
+    verdict = summarize_findings(rows, effects, [])["largest activation"]
+    assert "weight decay 0.001 vs. weight decay 0.1: higher, 8.00 [1.43, 44.76]" in verdict
+    assert "no clipping vs. clipping at 1: no significant difference" in verdict

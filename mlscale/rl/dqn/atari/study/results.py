@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any, TypedDict
 
+from mlscale.core.baselines import warn_if_not_better
 from mlscale.core.comparison import (
     INTERVAL_METHOD,
     MeanDifference,
@@ -13,6 +14,7 @@ from mlscale.core.comparison import (
 )
 from mlscale.core.results import Result
 from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
+from mlscale.rl.atari.games import find_game
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.atari.study.job import compute_curve_steps
 from mlscale.rl.dqn.training.episodes import EPISODE_METRIC_UNITS
@@ -96,6 +98,17 @@ def compare_agents(
         for game, agent in itertools.product(games, config.agents)
         if (runs := _collect_runs(sweep, config, agent, game, run))
     ]
+    for game in map(find_game, games):
+        warn_if_not_better(
+            run,
+            {
+                row["agent"]: row["final_return"]["mean"]
+                for row in rows
+                if row["game"] == game.rom_id
+            },
+            metric=f"final return on {game.display_name}",
+            baseline=("a random policy", game.random),
+        )
     has_several_agents = len(config.agents) > 1
     return Result(
         study=run.study,

@@ -21,6 +21,7 @@ from mlscale.rl.dqn.config import (
 )
 from mlscale.rl.dqn.explore import StateCoverage
 from mlscale.rl.dqn.study import run as study
+from mlscale.rl.dqn.study.baseline import compare_with_random_policy
 from mlscale.rl.dqn.study.report import (
     build_agents_table,
     build_differences_table,
@@ -306,3 +307,18 @@ def test_eval_rejects_non_training_run_and_missing_checkpoint(
         directory.rmdir()
     with pytest.raises(UserError, match="no checkpoint"):
         evaluate.run(EvalConfig(run=trained_run_dir), Run("rl.eval", config))
+
+
+def test_compare_with_random_policy_warns_about_agent_that_never_reaches_goal() -> None:
+    config = StudyConfig(agents=("dqn", "dqn_mbe"), seeds=1, steps=1000)
+    run = Run("rl.study", config)
+    run.records += make_records("dqn", 0, None) + make_records("dqn_mbe", 0, 1)
+    result = compare_with_random_policy(
+        config, run, compare_agents(config, run, GOAL, status="complete")
+    )
+    assert (
+        result.protocol["trivial_baseline"]
+        == "a random policy: return \N{MINUS SIGN}200 over 5 episodes"
+    )
+    (warning,) = run.notes
+    assert warning.endswith("a random policy (\N{MINUS SIGN}200) for dqn (\N{MINUS SIGN}200)")
