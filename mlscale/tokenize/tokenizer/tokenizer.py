@@ -112,7 +112,14 @@ class Tokenizer:
     @cached_property
     def vocabulary(self) -> dict[str, int]:
         """Mapping from token to ID, including special tokens, in ID order."""
-        vocab: dict[str, int] = self.backend.get_vocab(with_added_tokens=True)
+        # Looking up consecutive IDs takes half the time of sorting the backend's vocabulary.
+        ids = range(self.backend.get_vocab_size(with_added_tokens=True))
+        vocab: dict[Any, int] = dict(zip(map(self.backend.id_to_token, ids), ids, strict=True))
+        added = self.backend.get_added_tokens_decoder().items()
+        is_contiguous = len(vocab) == len(ids) and None not in vocab
+        if is_contiguous and all(vocab.get(token.content) == token_id for token_id, token in added):
+            return vocab
+        vocab = self.backend.get_vocab(with_added_tokens=True)
         return {token: vocab[token] for token in sorted(vocab, key=vocab.__getitem__)}
 
     @cached_property

@@ -72,3 +72,22 @@ def test_load_tokenizer_never_runs_custom_code(tmp_path: Path) -> None:
     write_files(directory, BERT)
     assert load_tokenizer(directory).encode("The").ids_T.tolist() == [5]
     assert not ran.exists()
+
+
+@pytest.mark.parametrize(
+    "vocab",
+    [{"b": 1, "a": 0, "c": 2}, {"a": 0, "c": 7, "b": 3}, {"a": 0, "b": 0, "c": 2}],
+    ids=["contiguous", "gaps", "shared ID"],
+)
+@pytest.mark.parametrize("added", [[], ["b"], ["NEW"]])
+def test_vocabulary_matches_backend_in_id_order(vocab, added, tmp_path: Path) -> None:
+    from tokenizers import Tokenizer, models, normalizers
+
+    backend = Tokenizer(models.WordLevel(vocab, unk_token="c"))
+    backend.normalizer = normalizers.Lowercase()
+    backend.add_tokens(added)
+    settings = json.loads(backend.to_str())
+    settings["model"]["vocab"] = vocab  # serialization keeps only one token per ID
+    tokenizer = load_tokenizer(write_files(tmp_path, {"tokenizer.json": json.dumps(settings)}))
+    assert tokenizer.vocabulary == tokenizer.backend.get_vocab()
+    assert list(tokenizer.vocabulary.values()) == sorted(tokenizer.vocabulary.values())
