@@ -72,11 +72,17 @@ def make_fashion_mnist_task(
     Raises:
         UserError: The dataset is unavailable.
     """
-    resnet = name.endswith("resnet8")
-    build: Build = partial(make_cifar_resnet, 1, 1, 10) if resnet else partial(make_cnn, 1, 28, 10)
-    keep = max_train, seed
+    networks: dict[str, Build] = {
+        "fashion_mnist": partial(make_cnn, 1, 28, 10),
+        "fashion_mnist-mlp": partial(make_mlp, 28 * 28, 32, 10),
+        "fashion_mnist-resnet8": partial(make_cifar_resnet, 1, 1, 10),
+    }
     return _make_image_task(
-        name, load_fashion_mnist(data_dir), build, keep=keep, vmap_safe=not resnet
+        name,
+        load_fashion_mnist(data_dir),
+        networks[name],
+        keep=(max_train, seed),
+        vmap_safe=name != "fashion_mnist-resnet8",
     )
 
 

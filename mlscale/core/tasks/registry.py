@@ -61,6 +61,7 @@ TASKS = {
     "digits-cnn": TaskEntry(*_DIGITS, "8x8 scikit-learn digits, two-layer CNN"),
     "digits-resnet8": TaskEntry(*_DIGITS, "8x8 scikit-learn digits, ResNet-8 with batch norm"),
     "fashion_mnist": TaskEntry(*_FASHION_MNIST, "28x28 Fashion-MNIST, two-layer CNN"),
+    "fashion_mnist-mlp": TaskEntry(*_FASHION_MNIST, "28x28 Fashion-MNIST, MLP 784-32-10"),
     "fashion_mnist-resnet8": TaskEntry(
         *_FASHION_MNIST, "28x28 Fashion-MNIST, ResNet-8 with batch norm"
     ),

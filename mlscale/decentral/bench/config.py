@@ -168,7 +168,25 @@ def make_tiny_bench_config() -> BenchConfig:
     )
 
 
-BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {"tiny": make_tiny_bench_config}
+def make_findings_bench_config() -> BenchConfig:
+    """Return the preset of the published findings, with up to the paper's 1,008 replicas."""
+    return BenchConfig(
+        task="fashion_mnist-mlp",
+        graphs=("exp", "ring", ADA_GRAPH_NAME),
+        n=(8, 64, 1008),
+        epochs=20,
+        batch=8,
+        lr=0.004,
+        lr_scaling="sqrt",
+        warmup_epochs=2.0,
+        judged=8,
+    )
+
+
+BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {
+    "tiny": make_tiny_bench_config,
+    "findings": make_findings_bench_config,
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

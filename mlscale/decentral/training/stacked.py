@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     Loss = Callable[[Tensor, Tensor], Tensor]
 
 CONVOLUTION_TYPES = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+MAX_CPU_CHUNK_PARAMETERS = 1 << 21
+"""Parameters of all replicas in one vmap call, so that their gradients fit in the CPU cache."""
 
 
 class StackedReplicas:
@@ -99,12 +101,19 @@ class StackedReplicas:
         return self._forward_backward(x_NB, y_NB)
 
     def _forward_backward_vmap(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
-        parameters = self.layout.named_views(self.x.detach())
-        gradients, loss_N = self._vmapped_grad(parameters, x_NB, y_NB)
-        for name, view in self.layout.named_views(self.g).items():
-            view.copy_(gradients[name])
-        losses_N: Tensor = loss_N.detach()
-        return losses_N
+        num_replicas, num_parameters = self.x.shape
+        chunk_size = num_replicas
+        if self.x.device.type == "cpu":
+            chunk_size = max(1, MAX_CPU_CHUNK_PARAMETERS // num_parameters)
+        losses = []
+        for start in range(0, num_replicas, chunk_size):
+            rows = slice(start, start + chunk_size)
+            parameters = self.layout.named_views(self.x[rows].detach())
+            gradients, chunk_losses = self._vmapped_grad(parameters, x_NB[rows], y_NB[rows])
+            for name, view in self.layout.named_views(self.g[rows]).items():
+                view.copy_(gradients[name])
+            losses.append(chunk_losses.detach())
+        return torch.cat(losses)
 
     def _forward_backward_loop(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
         losses = []

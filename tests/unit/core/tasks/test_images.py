@@ -193,14 +193,14 @@ def assert_step_lowers_loss(task: TrainingTask) -> None:
         assert task.loss(model(x), y) < before
 
 
-@pytest.mark.parametrize("name", ["fashion_mnist", "fashion_mnist-resnet8"])
+@pytest.mark.parametrize("name", ["fashion_mnist", "fashion_mnist-mlp", "fashion_mnist-resnet8"])
 def test_fashion_mnist_task_is_normalized_and_trainable(fashion_mnist_dir: Path, name: str) -> None:
     task = make_task(name, data_dir=fashion_mnist_dir)
     x, y = task.train.take(np.arange(12).reshape(3, 4))
     assert (x.shape, y.shape) == ((3, 4, 1, 28, 28), (3, 4))
     assert abs(float(x.mean())) < 1e-5
     assert task.source.origin == f"folder {fashion_mnist_dir}"
-    assert task.vmap_safe == (name == "fashion_mnist")
+    assert task.vmap_safe == (name != "fashion_mnist-resnet8")
     assert_step_lowers_loss(task)
 
 

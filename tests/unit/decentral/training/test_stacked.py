@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from mlscale.core.tasks.batch import Batch
+from mlscale.decentral.training import stacked
 from mlscale.decentral.training.stacked import StackedReplicas
 
 NUM_REPLICAS = 3
@@ -62,7 +63,10 @@ def make_stack_and_reference_models(
         (make_cnn_with_batch_norm, False),
     ],
 )
-def test_stacked_replicas_match_separate_models_in_training(build: object, vmap_safe: bool) -> None:
+def test_stacked_replicas_match_separate_models_in_training(
+    build: object, vmap_safe: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stacked, "MAX_CPU_CHUNK_PARAMETERS", 700)  # two MLPs per vmap call
     stack, models = make_stack_and_reference_models(build, vmap_safe=vmap_safe)
     for _ in range(2):  # running statistics accumulate
         x_NB = torch.randn(NUM_REPLICAS, 5, 1, 6, 6, dtype=torch.float64)
