@@ -304,6 +304,35 @@ def make_tiny_study_config() -> StudyConfig:
     )
 
 
+def make_image_findings_config() -> StudyConfig:
+    """Return the preset that tests the controllers with a CNN on Fashion-MNIST."""
+    return StudyConfig(
+        task="fashion_mnist",
+        epochs=2,
+        micro_batch=16,
+        evaluations=5,
+        fixed=(32, 128, 256),
+        controllers=("noise-scale", "simigrad"),
+        lrs=(0.01, 0.03, 0.1),
+        tuning_seeds=1,
+    )
+
+
+def make_text_findings_config() -> StudyConfig:
+    """Return the preset that tests the controllers with a byte-level GPT."""
+    return StudyConfig(
+        task="text-gpt",
+        epochs=1,
+        micro_batch=4,
+        optimizer="adamw",
+        evaluations=5,
+        fixed=(8, 32),
+        controllers=("noise-scale", "simigrad"),
+        lrs=(0.0015, 0.004, 0.01),
+        tuning_seeds=1,
+    )
+
+
 FINETUNE_RECIPE = {
     "optimizer": "adamw",
     "weight_decay": 0.01,
@@ -327,4 +356,8 @@ STUDY_FINETUNE_DEFAULTS = {
 
 TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": make_tiny_train_config}
 PROBE_PRESETS: dict[str, Callable[[], ProbeConfig]] = {"tiny": make_tiny_probe_config}
-STUDY_PRESETS: dict[str, Callable[[], StudyConfig]] = {"tiny": make_tiny_study_config}
+STUDY_PRESETS: dict[str, Callable[[], StudyConfig]] = {
+    "tiny": make_tiny_study_config,
+    "findings_image": make_image_findings_config,
+    "findings_text": make_text_findings_config,
+}

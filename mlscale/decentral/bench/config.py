@@ -169,7 +169,7 @@ def make_tiny_bench_config() -> BenchConfig:
 
 
 def make_findings_bench_config() -> BenchConfig:
-    """Return the preset of the published findings, with up to the paper's 1,008 replicas."""
+    """Return the preset that compares topologies with up to the paper's 1,008 replicas."""
     return BenchConfig(
         task="fashion_mnist-mlp",
         graphs=("exp", "ring", ADA_GRAPH_NAME),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -221,4 +221,20 @@ def make_laptop_config() -> StudyConfig:
     )
 
 
-STUDY_PRESETS = {"tiny": make_tiny_config, "laptop": make_laptop_config}
+def make_findings_config() -> StudyConfig:
+    """Return the `findings` study preset, for a 48 MB corpus. Its tasks need their data paths."""
+    return replace(
+        make_laptop_config(),
+        tasks=("brown-names", "brown-tags"),
+        tokenizers=("wordpiece",),
+        boundaries=("none", "marker", "binary"),
+        seeds=5,
+        epochs=0.12,
+    )
+
+
+STUDY_PRESETS = {
+    "tiny": make_tiny_config,
+    "laptop": make_laptop_config,
+    "findings": make_findings_config,
+}

@@ -6,6 +6,7 @@ record. A resumed run skips the models that it has measured.
 
 from __future__ import annotations
 
+import gc
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import return_freed_memory
@@ -56,6 +57,7 @@ def run(config: SurveyConfig, run: Run) -> Result:
             raise UserError(f"{ckpt}: {error.message}", error.hint) from error
         run.device = model_run.device
         run.log(row)
+        gc.collect()  # models have reference cycles; hold only one at a time
         return_freed_memory()
     result = build_survey_result(config, run)
     if config.report and run.path is not None:
