@@ -143,9 +143,9 @@ LANGUAGE_CASES = (
     ),
     Case(
         "quant-survey",
-        f"quant survey {CALIBRATION.replace('--ckpt', '--ckpts')}",
+        "quant survey --ckpts mixtral,mixtral/model.safetensors --text ids.npy --num-sequences 2"
+        " --seq-len 16",
         has_checkpoint=False,
-        interrupt=None,
     ),
     Case("quant-probe", f"{PROBE} --full --sweep", has_checkpoint=False),
     Case(

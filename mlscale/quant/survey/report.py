@@ -134,5 +134,6 @@ def _plot_metric(axes: Axes, rows: Sequence[ModelRow], metric: SurveyMetric) -> 
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     elif values and 0 < 10 * min(values) < max(values):
         axes.set_yscale("log")
+        axes.yaxis.set_major_locator(LogLocator(subs=(1, 3), numticks=12))
         axes.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
         axes.yaxis.set_minor_formatter(NullFormatter())

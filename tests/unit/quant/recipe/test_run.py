@@ -106,8 +106,9 @@ def test_recipe_sweep_resumes_with_only_missing_seeds(
     second = recipe.run(two_seeds, run)
     assert len(engine.done) == 4
     assert all(key.endswith("seed 1") for key in engine.done)
-    (note,) = run.notes
+    note, warning = run.notes
     assert "4 of 8 training runs" in note
+    assert "not clearly better than that of a bigram table" in warning
     for before, after in zip(first.tables["conditions"], second.tables["conditions"], strict=True):
         assert after["loss"]["values"][0] == before["loss"]["values"][0]
 
@@ -150,7 +151,7 @@ def test_recipe_sweep_notes_high_epoch_count(
     )
     run = Run("quant.recipe", one_seed)
     recipe.run(one_seed, run)
-    (note,) = run.notes
+    note = run.notes[0]
     assert "12 epochs" in note
     assert "216 tokens" in note
 
