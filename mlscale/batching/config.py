@@ -308,7 +308,7 @@ def make_image_findings_config() -> StudyConfig:
     """Return the preset that tests the controllers with a CNN on Fashion-MNIST."""
     return StudyConfig(
         task="fashion_mnist",
-        epochs=2,
+        epochs=1,
         micro_batch=16,
         evaluations=5,
         fixed=(32, 128, 256),

@@ -394,7 +394,7 @@ def make_image_findings_config() -> BenchConfig:
     return BenchConfig(
         task="fashion_mnist-resnet8",
         strategies=FINDINGS_STRATEGIES,
-        max_train=40_000,
+        max_train=20_000,
         epochs=1,
         batch=32,
         lrs=(0.02, 0.06, 0.2),

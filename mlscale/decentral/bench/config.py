@@ -174,7 +174,7 @@ def make_findings_bench_config() -> BenchConfig:
         task="fashion_mnist-mlp",
         graphs=("exp", "ring", ADA_GRAPH_NAME),
         n=(8, 64, 1008),
-        epochs=20,
+        epochs=12,
         batch=8,
         lr=0.004,
         lr_scaling="sqrt",
