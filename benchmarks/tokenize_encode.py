@@ -9,7 +9,7 @@ would favor the encoders that cache words. The benchmark needs `pip install tikt
 Each peer script reads the file in blocks, splits it into the same documents as mlscale, encodes
 them with the library's fastest call and writes the token IDs. mlscale also hashes the text, writes
 document offsets and, by default, word boundaries, and saves its progress. Every command gets
-`--workers` processes or threads. Times include start-up, and CPU time covers all processes. The
+`--workers` processes or threads. Times include startup, and CPU time covers all processes. The
 `IDs` column compares each output file with that of the first peer.
 
 `--memory` instead encodes ten copies of FILE with mlscale and reports the peak memory. Each copy
@@ -178,8 +178,8 @@ def compare_speed(
         for method, runs in results.items():
             is_same = {result.digest for result in runs} == {reference}
             print(
-                f"| {name} | {method} | {format_median_and_range(wall_s[method], '.1f')} | "
-                f"{format_median_and_range(cpu_s[method], '.1f')} | "
+                f"| {name} | {method} | {format_median_and_range(wall_s[method], '.2f')} | "
+                f"{format_median_and_range(cpu_s[method], '.2f')} | "
                 f"{max(result.usage.peak_bytes for result in runs) / 1e6:.0f} | "
                 f"{'identical' if is_same else 'different'} |",
                 flush=True,

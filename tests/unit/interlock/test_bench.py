@@ -1,12 +1,14 @@
 """Tests for `interlock bench` results: learning rate selection, differences and speedups."""
 
 import pytest
+from inline_engine import InlineEngine
 
 from mlscale.commands.base import Invocation
 from mlscale.commands.interlock import INTERLOCK_BENCH_COMMAND
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
+from mlscale.interlock.bench import run as bench
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
 from mlscale.interlock.config import BenchConfig
 
@@ -175,3 +177,14 @@ def test_default_command_resumes_a_run_with_the_released_default_strategies(tmp_
 
     assert resolve("old") == released
     assert resolve("new") == resolve("old", overwrite=True) == BenchConfig()
+
+
+def test_bench_warns_about_trivial_baseline_and_edge_of_learning_rate_grid(monkeypatch) -> None:
+    monkeypatch.setattr(bench, "make_job_engine", lambda *args, **kwargs: InlineEngine())
+    config = BenchConfig(
+        strategies=("local", "end-to-end"), lrs=(1e-7, 1e-6), seeds=1, epochs=1, max_train=64
+    )
+    run = Run("interlock.bench", config)
+    bench.run(config, run)
+    assert sum("a constant prediction" in note for note in run.notes) == 1
+    assert sum("--lrs" in note for note in run.notes) == 1

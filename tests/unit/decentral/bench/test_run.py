@@ -296,3 +296,12 @@ def test_bench_compares_regression_by_test_loss_and_saves_best_models(
     assert evaluate(task, [model])[0]["test_loss"] == pytest.approx(
         min(ring["test_loss"]["values"])
     )
+
+
+def test_bench_warns_about_models_that_do_not_beat_a_constant_prediction(monkeypatch) -> None:
+    monkeypatch.setattr(bench, "make_job_engine", lambda *args, **kwargs: InlineEngine())
+    config = dataclasses.replace(SMALL_CONFIG, graphs=("ring",), seeds=1, epochs=1, lr=1e-9)
+    run = Run("decentral.bench", config)
+    run_bench(config, run)
+    (warning,) = (note for note in run.notes if "a constant prediction" in note)
+    assert "ring" in warning

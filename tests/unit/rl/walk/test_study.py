@@ -1,5 +1,8 @@
+from inline_engine import InlineEngine
+
 from mlscale.core.runs import Run
 from mlscale.rl.walk.config import PpoConfig, StudyConfig
+from mlscale.rl.walk.study import run as study
 from mlscale.rl.walk.study.results import compare_env_counts
 from mlscale.rl.walk.study.run import make_jobs, train_job
 
@@ -44,3 +47,15 @@ def test_walk_train_job_yields_only_missing_records_on_resume(monkeypatch):
         del record["cpu_s"]
     assert len(uninterrupted) == 3
     assert resumed == uninterrupted[1:]
+
+
+def test_study_warns_about_policies_that_track_no_better_than_standing_still(monkeypatch):
+    monkeypatch.setattr(study, "make_engine", lambda *args, **kwargs: InlineEngine())
+    config = StudyConfig(batch=100, split=(10, 50), samples=200, seeds=1)
+    run = Run("walk.study", config)
+    for record in [*make_records(10, 0, 0.9), *make_records(50, 0, 0.3)]:
+        run.log(record)
+    study.run(config, run)
+    (warning,) = (note for note in run.notes if "standing still" in note)
+    assert "50 environments" in warning
+    assert "10 environments" not in warning

@@ -162,3 +162,11 @@ def test_reference_curves_keep_all_points_within_budget(tmp_path):
 def test_reference_curves_without_usable_points_are_rejected(written, cause, tmp_path):
     with pytest.raises(UserError, match=cause):
         compute_result([], beside=write_curves(tmp_path / "curves.csv", **written))
+
+
+def test_compare_agents_warns_per_game_about_agents_that_do_not_beat_random_play() -> None:
+    # The random policy scores -20.7 on Pong and 1.7 on Breakout.
+    records = [*make_records("pong", 0, -15.0), *make_records("breakout", 0, 1.0)]
+    _, run = compute_result(records, agents=("dqn",))
+    (warning,) = (note for note in run.notes if "a random policy" in note)
+    assert "Breakout" in warning
