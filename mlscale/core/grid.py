@@ -60,6 +60,7 @@ class JobGrid:
         is_done: Returns whether a job with the given records is finished.
         cleanup: Removes a job's temporary files once it has finished.
         job_label: Plural noun for the jobs in messages.
+        reports_finished_jobs: Whether to note that some jobs are finished, as on resume.
     """
 
     work: str
@@ -68,6 +69,7 @@ class JobGrid:
     is_done: Callable[[Job, Sequence[Record]], bool] = has_outcome_record
     cleanup: Callable[[Job], None] = remove_checkpoints
     job_label: str = "training runs"
+    reports_finished_jobs: bool = True
 
     def group_records(self, run: Run) -> dict[str, list[Record]]:
         """Group a run's records by job key, ignoring records of jobs outside the grid.
@@ -159,7 +161,7 @@ def run_grid(
     records_by_key = grid.group_records(run)
     run.get_series = grid.get_job_key
     pending = [job for job in grid.jobs if not grid.is_done(job, records_by_key[job.key])]
-    if len(pending) < len(grid.jobs):
+    if grid.reports_finished_jobs and len(pending) < len(grid.jobs):
         num_done = len(grid.jobs) - len(pending)
         run.note(f"{num_done} of {len(grid.jobs)} {grid.job_label} are finished already")
     failures: list[JobFailed] = []

@@ -51,6 +51,7 @@ def run_tuned_sweep(
         outcome = run_jobs(_select_jobs(run, grid, keys))
         if outcome.failures:
             return outcome
+        grid = replace(grid, reports_finished_jobs=False)
     for method in methods:
         if (lr := _find_best_lr(run, tuning, {method_axis: method})) is not None:
             keys |= get_keys(method, lr, sweep.seeds)

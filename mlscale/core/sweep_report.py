@@ -43,6 +43,8 @@ def plot_mean_curve(
     if band:
         low, high = zip(*band, strict=True)
         axes.fill_between(x, low, high, color=style.color, alpha=0.2, linewidth=0)
+    if len(x) == 1:  # a line through one point is invisible
+        line_options.setdefault("marker", style.marker)
     (line,) = axes.plot(
         x,
         mean,

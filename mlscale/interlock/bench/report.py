@@ -114,7 +114,7 @@ def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
         xlabel="predicted speedup over 1F1B", ylabel="accuracy (%)" if has_accuracy else "test loss"
     )
     right.set(xlabel="epoch", ylabel="test loss")
-    right.xaxis.set_major_locator(MaxNLocator(5, integer=True))
+    right.xaxis.set_major_locator(MaxNLocator(5, integer=True, min_n_ticks=1))
     losses = [loss for row in rows for loss in row["curve"]]
     if min(losses) > 0:  # a custom loss may be negative
         right.set_yscale("log")

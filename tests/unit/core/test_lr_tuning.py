@@ -109,7 +109,9 @@ def test_batch_study_warns_until_lr_grid_is_extended(tmp_path, monkeypatch):
     _, warnings = run_study((1e-6, 1e-5), "resumed")
     assert "largest of the grid (1e-05) for fixed 32" in warnings[0]
     assert "not clearly better than that of a constant prediction" in warnings[1]
-    assert "largest of the grid" in (tmp_path / "resumed" / "report.html").read_text()
+    report = (tmp_path / "resumed" / "report.html").read_text()
+    assert "largest of the grid" in report
+    assert "finished already" not in report
     extended = (1e-6, 1e-5, 0.2, 50.0)
     row, warnings = run_study(extended, "resumed")
     assert (row["lr"], row["seeds"], warnings) == (0.2, [0, 1], [])

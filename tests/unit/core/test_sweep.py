@@ -137,6 +137,12 @@ def test_make_metric_matches_scipy_t_interval() -> None:
     assert metric.ci95 == pytest.approx(stats.ttest_1samp([1, 2, 6], 0).confidence_interval())
 
 
+def test_plot_mean_curve_marks_a_single_point() -> None:
+    axes = Figure().subplots()
+    assert plot_mean_curve(axes, 0, "a", [1], [3]).get_marker() == "o"
+    assert plot_mean_curve(axes, 0, "a", [1, 2], [3, 4]).get_marker() == "None"
+
+
 def test_plot_mean_curve_shades_band_only_if_given() -> None:
     axes = Figure().add_subplot()
     plot_mean_curve(axes, 0, "a", [1, 2], [3, 4])
