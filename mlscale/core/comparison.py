@@ -183,6 +183,15 @@ def assess_noninferiority(
     return "inconclusive"
 
 
+def summarize_correlations(values: Sequence[float]) -> SeedSummary | None:
+    """Summarize one correlation coefficient per seed, with the interval clipped to [-1, 1]."""
+    summary = summarize_seeds(values)
+    if summary is None or summary["ci95"] is None:
+        return summary
+    low, high = summary["ci95"]
+    return {**summary, "ci95": (max(low, -1.0), min(high, 1.0))}
+
+
 def spearman_correlation(first_N: ArrayLike, second_N: ArrayLike) -> float | None:
     """Return Spearman's rank correlation of two (N,) arrays, with average ranks for ties.
 

@@ -81,6 +81,8 @@ def plot_quality_vs_metric(
         if metric == "neighbours":
             axes.set_xscale("log", base=2)
             axes.xaxis.set_major_formatter(lambda value, _: f"{value:g}")
+        else:
+            axes.locator_params(axis="x", nbins=4)
         baseline = find_baseline_row(variant, n, rows)
         if baseline is not None and (summary := baseline[quality.key]) is not None:
             line = axes.axhline(

@@ -113,8 +113,8 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
             "accuracy_gini",
             plot_quality_vs_metric,
             "gini",
-            "Gini coefficient of tensor norms across replicas",
-            f"{label} versus parameter dispersion. {legend_note}",
+            "Gini coefficient of tensor norms",
+            f"{label} versus parameter dispersion across replicas. {legend_note}",
         ),
         (
             "accuracy_connections",

@@ -13,6 +13,7 @@ from mlscale.core.comparison import (
     compute_paired_difference,
     index_by_seed,
     spearman_correlation,
+    summarize_correlations,
     summarize_seed_curves,
     summarize_seeds,
 )
@@ -128,7 +129,7 @@ def compute_correlations(rows: Sequence[BenchCellRow]) -> list[CorrelationRow]:
                 if all(seed in entry for entry in metric)
             }
             defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
-            rho = summarize_seeds(list(defined.values()))
+            rho = summarize_correlations(list(defined.values()))
             if rho is not None:
                 names = {"variant": variant, "n": n, "algorithm": algorithm, "measure": name}
                 tied = [seed for seed, entry in rho_by_seed.items() if entry is None]

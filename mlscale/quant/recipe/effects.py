@@ -12,6 +12,7 @@ from mlscale.core.comparison import (
     compute_paired_difference,
     index_by_seed,
     spearman_correlation,
+    summarize_correlations,
     summarize_seeds,
 )
 from mlscale.quant.recipe.conditions import (
@@ -173,7 +174,7 @@ def compute_error_correlations(rows: Sequence[ConditionRow]) -> list[Correlation
                 for seed in common_seeds
             }
             defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
-            rho = summarize_seeds(list(defined.values()))
+            rho = summarize_correlations(list(defined.values()))
             if rho is not None:
                 correlation_rows.append(
                     {
@@ -183,12 +184,7 @@ def compute_error_correlations(rows: Sequence[ConditionRow]) -> list[Correlation
                         "seeds": list(defined),
                         "values": rho["values"],
                         "mean": rho["mean"],
-                        "ci95": _clip_correlation_interval(rho["ci95"]),
+                        "ci95": rho["ci95"],
                     }
                 )
     return correlation_rows
-
-
-def _clip_correlation_interval(ci95: tuple[float, float] | None) -> tuple[float, float] | None:
-    """Clip a confidence interval to [-1, 1]."""
-    return None if ci95 is None else (max(ci95[0], -1.0), min(ci95[1], 1.0))

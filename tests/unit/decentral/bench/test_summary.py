@@ -168,6 +168,8 @@ def test_rank_correlations_match_manual_computation() -> None:
         for row in compute_correlations(build_bench_cell_rows(make_training_runs(changed)))
     }
     assert rhos["neighbours"]["values"] == pytest.approx([1, 1, 0.5])
+    # The t-interval is 5/6 +- 4.303 / 6, but a correlation cannot exceed 1.
+    assert rhos["neighbours"]["ci95"] == pytest.approx((0.1162, 1.0), abs=1e-4)
     two_graphs = {graph: ACCURACIES_BY_GRAPH[graph] for graph in (None, "complete", "ring")}
     assert compute_correlations(build_bench_cell_rows(make_training_runs(two_graphs))) == []
 
