@@ -397,7 +397,7 @@ def make_image_findings_config() -> BenchConfig:
         max_train=20_000,
         epochs=1,
         batch=32,
-        lrs=(0.02, 0.06, 0.2),
+        lrs=(0.02, 0.06, 0.2, 0.6),
         tuning_seeds=1,
     )
 
