@@ -313,7 +313,7 @@ def make_image_findings_config() -> StudyConfig:
         evaluations=5,
         fixed=(32, 128, 256),
         controllers=("noise-scale", "simigrad"),
-        lrs=(0.01, 0.03, 0.1),
+        lrs=(0.01, 0.03, 0.1, 0.3),
         tuning_seeds=1,
     )
 
