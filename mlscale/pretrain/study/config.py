@@ -228,7 +228,7 @@ def make_findings_config() -> StudyConfig:
         tasks=("brown-names", "brown-tags"),
         tokenizers=("wordpiece",),
         boundaries=("none", "marker", "binary"),
-        seeds=5,
+        seeds=4,
         epochs=0.12,
     )
 
