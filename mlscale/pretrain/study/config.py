@@ -227,7 +227,7 @@ def make_findings_config() -> StudyConfig:
         make_laptop_config(),
         tasks=("brown-names", "brown-tags"),
         tokenizers=("wordpiece",),
-        boundaries=("none", "marker", "binary"),
+        boundaries=("none", "marker"),
         seeds=4,
         epochs=0.12,
     )
