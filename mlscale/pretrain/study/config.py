@@ -227,8 +227,8 @@ def make_findings_config() -> StudyConfig:
         make_laptop_config(),
         tasks=("brown-names", "brown-tags"),
         tokenizers=("wordpiece",),
-        boundaries=("none", "marker"),
-        seeds=4,
+        boundaries=("none", "marker", "binary"),
+        seeds=5,
         epochs=0.12,
     )
 
