@@ -202,17 +202,27 @@ def _note_event(run: Run, event: JobEvent, failures: list[JobFailed]) -> None:
 
 
 class GridProgress:
-    """Reports the combined progress and throughput of a grid's jobs.
+    """Reports the combined progress and throughput of a grid's unfinished jobs.
 
     Args:
         run: The run whose reporter receives the progress.
+        grid: The jobs, including finished ones.
         unit: Name of the counter in the jobs' progress events, e.g. "step".
-        sizes: Final value of that counter, by job key.
+        job_size: Final value of that counter, for all jobs or by job key.
     """
 
-    def __init__(self, run: Run, unit: str, sizes: Mapping[str, int]) -> None:
+    def __init__(
+        self, run: Run, grid: JobGrid, unit: str, job_size: int | Mapping[str, int]
+    ) -> None:
+        records = grid.group_records(run)
+        pending = [job for job in grid.jobs if not grid.is_done(job, records[job.key])]
         self._reporter = run.reporter
-        self._unit, self._sizes = unit, sizes
+        self._unit = unit
+        self._sizes = {
+            job.key: job_size if isinstance(job_size, int) else job_size[job.key] for job in pending
+        }
+        self._resumed_keys = {job.key for job in pending if records[job.key] or _has_output(job)}
+        self._initial_done = 0.0
         self._done: dict[str, float] = {}
         self._start_s = time.monotonic()
 
@@ -224,7 +234,16 @@ class GridProgress:
             self._done[event.job.key] = self._sizes[event.job.key]
         else:
             return
+        # The first count of a resumed job includes earlier work, which is not throughput.
+        if event.job.key in self._resumed_keys:
+            self._resumed_keys.remove(event.job.key)
+            self._initial_done += self._done[event.job.key]
         done, total = sum(self._done.values()), sum(self._sizes.values())
-        rate = done / max(time.monotonic() - self._start_s, 1e-3)
+        rate = (done - self._initial_done) / max(time.monotonic() - self._start_s, 1e-3)
         speed = f", {rate:,.0f} {self._unit.removesuffix('s')}s/s" if rate >= 1 else ""
         self._reporter.progress(done, total, f"{event.job.key}{speed}")
+
+
+def _has_output(job: Job) -> bool:
+    """Return whether an earlier attempt of a job has created its output directory."""
+    return job.workspace is not None and (job.workspace.run_dir / job.workspace.output).exists()

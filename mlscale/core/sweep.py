@@ -147,13 +147,7 @@ def run_sweep(
             the job yields `JobFiles` for that directory before its outcome record.
         progress_type: Class that handles the engine's events.
     """
-    records = grid.group_records(run)
-    sizes = {
-        job.key: job_size if isinstance(job_size, int) else job_size[job.key]
-        for job in grid.jobs
-        if not grid.is_done(job, records[job.key])
-    }
-    progress = progress_type(run, unit, sizes)
+    progress = progress_type(run, grid, unit, job_size)
     if models is None:
         return run_grid(run, grid, engine, take=progress.take)
     saved = SweepModels(run, grid, models)

@@ -103,7 +103,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
         run,
         grid,
         engine,
-        take=GridProgress(run, "step", {job.key: steps for job in jobs}).take,
+        take=GridProgress(run, grid, "step", steps).take,
         begin=begin,
     )
     if checkpoint_dir is not None and not grid_result.failures:

@@ -97,11 +97,12 @@ def run(config: StudyConfig, run: Run) -> Result:
         tasks.values(),
     )
     # Run the unfinished jobs and compare the results.
+    job_chars = {job.key: count_job_chars(job) for job in jobs}
     ended = run_grid(
         run,
         grid,
         engine,
-        take=GridProgress(run, "chars", {job.key: count_job_chars(job) for job in jobs}).take,
+        take=GridProgress(run, grid, "chars", job_chars).take,
         begin=lambda: record_dtype(number_format, run),
     )
     return ended.raise_on_failure(build_study_result(run, setup, status=ended.status))

@@ -76,8 +76,8 @@ def run(config: RecipeConfig, run: Run) -> Result:
     jobs = make_jobs(
         config, directory=work_dir, save_models=models_dir is not None, vocab_size=vocab_size
     )
-    progress = GridProgress(run, "step", {job.key: config.steps for job in jobs})
     grid = JobGrid(work=TRAIN_JOB_PATH, jobs=jobs, get_job_key=get_job_key)
+    progress = GridProgress(run, grid, "step", config.steps)
     grid_outcome = run_grid(run, grid, engine, take=progress.take)
     if work_dir is not None and not grid_outcome.failures:
         shutil.rmtree(work_dir, ignore_errors=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -13,6 +14,7 @@ from mlscale.core.engine.jobs import (
     JobFinished,
     JobProgressed,
     JobRecorded,
+    JobWorkspace,
     WorkerLost,
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
@@ -144,7 +146,31 @@ def test_grid_progress_sums_over_all_jobs() -> None:
     run = make_run()
     updates: list[tuple[float, float | None]] = []
     run.reporter.progress = lambda done, total, _: updates.append((done, total))  # type: ignore[method-assign]
-    progress = GridProgress(run, "step", {"a": 10, "b": 20})
+    progress = GridProgress(run, make_grid(A, B), "step", {"a": 10, "b": 20})
     for event in (JobProgressed(A, {"step": 3}), JobFinished(A), JobProgressed(B, {"step": 4})):
         progress.take(event)
     assert updates == [(3, 30), (10, 30), (14, 30)]
+
+
+def test_grid_progress_on_resume_excludes_earlier_work(tmp_path, monkeypatch) -> None:
+    # Job a is finished, b has a record, c has only checkpoints, and d is new.
+    (tmp_path / "c").mkdir()
+    job_c, job_d = (Job(key, {}, JobWorkspace(run_dir=tmp_path, output=key)) for key in "cd")
+    run = make_run({"name": "a", "outcome": "trained"}, {"name": "b", "step": 50})
+    updates = []
+    run.reporter.progress = lambda *update: updates.append(update)
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("mlscale.core.grid.time", clock)
+    progress = GridProgress(run, make_grid(A, B, job_c, job_d), "step", 100)
+    clock.monotonic = lambda: 10.0
+    for job, step in ((B, 50), (job_c, 70), (job_d, 20), (B, 80)):
+        progress.take(JobProgressed(job, {"step": step}))
+    for job in (B, job_c, job_d):
+        progress.take(JobFinished(job))
+    assert updates[:4] == [
+        (50, 300, "b"),
+        (120, 300, "c"),
+        (140, 300, "d, 2 steps/s"),
+        (170, 300, "b, 5 steps/s"),
+    ]
+    assert updates[-1] == (300, 300, "d, 18 steps/s")

@@ -14,7 +14,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, JobProgressed, JobWorkspace
 from mlscale.core.errors import UserError
-from mlscale.core.grid import GridProgress
+from mlscale.core.grid import GridProgress, JobGrid
 from mlscale.core.size_checks import fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.rl.atari.games import parse_games
@@ -78,8 +78,10 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
 class StudyProgress(GridProgress):
     """Reports the combined progress of all training runs and forwards each distinct note once."""
 
-    def __init__(self, run: Run, unit: str, sizes: Mapping[str, int]) -> None:
-        super().__init__(run, unit, sizes)
+    def __init__(
+        self, run: Run, grid: JobGrid, unit: str, job_size: int | Mapping[str, int]
+    ) -> None:
+        super().__init__(run, grid, unit, job_size)
         self._run = run
         self._noted: set[object] = set()
 

@@ -10,6 +10,7 @@ import pytest
 from mlscale.core.config import from_dict
 from mlscale.core.engine.jobs import JobProgressed
 from mlscale.core.errors import UserError
+from mlscale.core.grid import JobGrid
 from mlscale.core.metrics_log import read_records
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
@@ -64,7 +65,8 @@ def test_train_job_matches_atari_train_command(tmp_path: Path) -> None:
 def test_study_progress_forwards_each_note_once(tmp_path: Path) -> None:
     jobs = make_jobs(make_config(), ["breakout"], tmp_path)
     run = Run("atari.study", make_config())
-    progress = StudyProgress(run, "frames", {job.key: 2_048 for job in jobs})
+    grid = JobGrid(work="m:f", jobs=jobs, get_job_key=lambda record: record["name"])
+    progress = StudyProgress(run, grid, "frames", 2_048)
     reporter = BufferedReporter(2_048)
     reporter.note("trains for 2,048 frames, not 2,000")
     reporter.progress(3, 7, "loading")
