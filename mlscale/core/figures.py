@@ -129,9 +129,12 @@ def render_figure(
     """
     from matplotlib.figure import Figure
 
+    from mlscale.core.log_ticks import replace_mathtext_formatters
+
     with use_figure_style():
         figure = Figure(figsize=(width_in, height_in), layout="constrained")
         paint(figure)
+        replace_mathtext_formatters(figure)
         _freeze_layout(figure)
         svg = _encode_figure(
             figure, format="svg", metadata={"Date": None, "Creator": None}

@@ -55,7 +55,10 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         lambda figure: plot_training_curves(figure, rows, loss_label),
         height_in=3.4,
     )
-    caption = "Means over seeds, with each method at its best learning rate."
+    caption = (
+        "Means over seeds, with each method at its best learning rate. "
+        "The last batch contains only the remaining samples."
+    )
     block = FigureBlock(svg=svg, caption=caption, alt="Test loss and batch size during training")
     cards = tuple(
         MetricCard(

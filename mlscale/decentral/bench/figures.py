@@ -129,13 +129,11 @@ def plot_metric_curves(
         )
         return handle
 
-    from matplotlib.ticker import LogFormatter, MaxNLocator
+    from matplotlib.ticker import MaxNLocator
 
     handles = _plot_panels(figure, rows, plot_row, required_metrics=("curves",))
     for axes, _, _ in _iter_panels(figure, rows):
         axes.set_yscale("log")
-        axes.yaxis.set_major_formatter(LogFormatter())  # the default formatter uses mathtext
-        axes.yaxis.set_minor_formatter(LogFormatter(minor_thresholds=(1, 0.4)))
         axes.set_xlabel("Epoch")
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
         axes.set_ylabel(title)

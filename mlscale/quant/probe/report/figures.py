@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from matplotlib.axes import Axes
-    from matplotlib.axis import Axis
     from matplotlib.figure import Figure
 
 
@@ -177,7 +176,7 @@ def plot_end_to_end_error(figure: Figure, rows: Sequence[SchemeErrorRow]) -> Non
                 color=TEXT_COLOR,
             )
         if is_log:
-            _set_log_scale(axes, "x")
+            axes.set_xscale("log")
         else:
             axes.xaxis.set_major_locator(MaxNLocator(4))
             axes.xaxis.set_major_formatter(panel.format_tick)
@@ -231,8 +230,8 @@ def plot_predicted_vs_measured(figure: Figure, rows: Sequence[LayerRow], *, titl
     )
     low, high = min(*predicted, *measured), max(*predicted, *measured)
     axes.plot([low, high], [low, high], color=MUTED_COLOR, linewidth=0.9, linestyle=":")
-    _set_log_scale(axes, "x")
-    _set_log_scale(axes, "y")
+    axes.set_xscale("log")
+    axes.set_yscale("log")
     axes.set_xlabel(f"predicted error ({title})")
     axes.set_ylabel("measured error (one layer quantized)")
 
@@ -252,7 +251,7 @@ def plot_residual_maxima(figure: Figure, rows: Sequence[ResidualMaximumRow]) -> 
     )
     largest = [row["max_abs"] for row in rows]
     if _spans_wide_range(largest):
-        _set_log_scale(axes, "y")
+        axes.set_yscale("log")
     else:
         axes.set_ylim(bottom=0)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
@@ -268,11 +267,6 @@ def _label_scheme_axis(axes: Axes, schemes: Sequence[str]) -> None:
 def _spans_wide_range(values: Sequence[float]) -> bool:
     positive = [value for value in values if value > 0]
     return bool(positive) and max(positive) > LOG_AXIS_MIN_RATIO * min(positive)
-
-
-def _set_log_scale(axes: Axes, name: Literal["x", "y"]) -> None:
-    (axes.set_xscale if name == "x" else axes.set_yscale)("log")
-    format_log_axis(axes.xaxis if name == "x" else axes.yaxis)
 
 
 HEATMAP_PANEL_HEIGHT_IN = 2.5
@@ -317,23 +311,4 @@ def _plot_activation_heatmap(figure: Figure, axes: Axes, site: ActivationHeatmap
         axis.set_major_locator(MaxNLocator(integer=True))
     hide_axes_frame(axes)
     bar = figure.colorbar(image, ax=axes, pad=0.01)
-    format_log_axis(bar.ax.yaxis)
     bar.set_label("|x|")
-
-
-def format_log_axis(axis: Axis) -> None:
-    """Label the decades of a log axis, and the minor ticks too if there are few decades."""
-    axis.set_major_formatter(_make_log_formatter())
-    axis.set_minor_formatter(_make_log_formatter(minor_thresholds=(1, 0.4)))
-
-
-def _make_log_formatter(**options: Any) -> Any:
-    from matplotlib.ticker import LogFormatter
-
-    class CompactLogFormatter(LogFormatter):
-        """Log-axis formatter that labels the same ticks as `LogFormatter` with compact numbers."""
-
-        def __call__(self, x: float, pos: int | None = None) -> str:
-            return format_magnitude(x, 1) if super().__call__(x, pos) else ""
-
-    return CompactLogFormatter(**options)
