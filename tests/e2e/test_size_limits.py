@@ -1,7 +1,9 @@
 """Every size setting of every command is rejected under a real memory cap, and no preset is."""
 
 import json
+import math
 import re
+import struct
 import sys
 from pathlib import Path
 
@@ -74,6 +76,15 @@ def solve(genomes):
 """
 
 
+def write_blank_fashion_mnist(directory):
+    """Write IDX files with the sizes of Fashion-MNIST, which need not be installed."""
+    directory.mkdir()
+    for split, count in (("train", 60_000), ("t10k", 10_000)):
+        for name, shape in (("images-idx3", (count, 28, 28)), ("labels-idx1", (count,))):
+            header = struct.pack(f">HBB{len(shape)}I", 0, 0x08, len(shape), *shape)
+            (directory / f"{split}-{name}-ubyte").write_bytes(header + bytes(math.prod(shape)))
+
+
 def write_inputs(directory):
     """Write a task with 1 MB of activations per example, texts and two small random models."""
     import transformers
@@ -86,6 +97,7 @@ def write_inputs(directory):
     rows = [f"{line},{'ab'[index % 2]}" for index, line in enumerate(lines)]
     (directory / "labeled.csv").write_text("\n".join(["text,label", *rows]))
     (directory / "gold.tsv").write_text("a\taly\tJ\tR\tly\tsuffix\n")
+    write_blank_fashion_mnist(directory / "fashion_mnist")
     (directory / "sized.py").write_text(TASK_SOURCE)
     specials = {
         f"{name}_token": f"[{name.upper()}]" for name in ("pad", "unk", "cls", "sep", "mask")
@@ -163,12 +175,15 @@ def iter_oversized_cases(name):
 
 def iter_preset_cases(name):
     if NUM_CHECKS.get(name, 1) is not None:
-        for preset in (None, *get_command(name).presets):
+        presets = get_command(name).presets
+        for preset in (None, *presets):
             if preset == "tuned_lunar":  # needs an extra
                 continue
             is_large = (name, preset) in LARGE_PRESETS | GPU_PRESETS
+            task = getattr(presets[preset](), "task", "") if preset else ""
+            options = {"data_dir": "fashion_mnist"} if str(task).startswith("fashion_mnist") else {}
             # A CI runner with 7 GB has about 5 GB available.
-            yield make_case(name, preset, {}, ram_bytes=(80 if is_large else 5) * 10**9)
+            yield make_case(name, preset, options, ram_bytes=(80 if is_large else 5) * 10**9)
 
 
 @pytest.fixture(scope="module")
