@@ -62,7 +62,8 @@ def test_workflow_passes_and_fails_its_gates(tmp_path, monkeypatch, capsys):
     )
 
     assert run_command(probe) == 0
-    assert run_command([word.replace("kl<=0.05", "kl<=0") for word in probe]) == 3
+    # The tiny model's KL divergence may round to zero, but it is never negative.
+    assert run_command([word.replace("kl<=0.05", "kl<0") for word in probe]) == 3
     capsys.readouterr()
     assert run_command(show) == 0
     assert "| **FAIL** | kl |" in capsys.readouterr().out

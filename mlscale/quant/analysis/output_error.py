@@ -93,7 +93,8 @@ class KLDivergenceAccumulator:
     @property
     def quantization_error(self) -> float:
         """Mean KL divergence in nats per position."""
-        return float(torch.cat(self._kl).double().mean())
+        # Rounding can make a tiny mean negative. Clamping each position would bias it upward.
+        return float(torch.cat(self._kl).double().mean().clamp_min(0.0))
 
 
 class LogitsComparison(KLDivergenceAccumulator):
