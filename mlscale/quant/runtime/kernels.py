@@ -157,7 +157,7 @@ def _split_row_chunks(x_TI: Tensor) -> list[slice]:
 def _can_use_int_mm(codes_TI: Tensor, codes_OI: Tensor) -> bool:
     """Return whether `torch._int_mm` is usable for this device and these shapes."""
     # With one input feature, torch 2.13 infers the wrong layout from the strides: wrong sums.
-    device = codes_TI.device.type
+    device = str(codes_TI.device)
     if codes_OI.shape[1] < 2 or not is_int_mm_correct(device) or not is_int_mm_fast(device):
         return False
     return not codes_TI.is_cuda or not any(size % CUDA_SIZE_MULTIPLE for size in codes_OI.shape)
@@ -165,12 +165,12 @@ def _can_use_int_mm(codes_TI: Tensor, codes_OI: Tensor) -> bool:
 
 @functools.cache
 def is_int_mm_correct(device: str) -> bool:
-    """Test whether `torch._int_mm` exists and gives exact results on a device type."""
+    """Test whether `torch._int_mm` exists and gives exact results on a device, e.g. "cuda:1"."""
     rng = torch.Generator().manual_seed(0)
     largest_TI = torch.full((32, 64), 127, dtype=torch.int8)  # overflows int16 intermediates
     mixed_TI = torch.randint(-128, 128, (32, 64), generator=rng).to(torch.int8)
     pairs = ((largest_TI, largest_TI), (mixed_TI, mixed_TI), (-largest_TI, mixed_TI))
-    rows = (32,) if device == "cuda" else (32, 1)
+    rows = (32,) if device.startswith("cuda") else (32, 1)
     try:
         return all(
             torch.equal(
@@ -186,7 +186,7 @@ def is_int_mm_correct(device: str) -> bool:
 
 @functools.cache
 def is_int_mm_fast(device: str) -> bool:
-    """Return whether `torch._int_mm` is competitive with float32 on a device type."""
+    """Return whether `torch._int_mm` is competitive with float32 on a device."""
     return device != "cpu" or is_kernel_fast(_int_mm)
 
 
