@@ -3,10 +3,16 @@
 import gc
 import os
 import signal
+from pathlib import Path
 
 import pytest
 import runner
+import shortcuts
 from hypothesis import HealthCheck, settings
+
+from mlscale.core.interrupts import TERMINATION_SIGNALS
+
+STARTUP_ENVIRONMENT = pytest.StashKey[dict[str, str]]()
 
 # Tests never download. pytest-xdist already runs one worker per core, so more threads would only
 # compete for them; where a command asks for several, idle ones must sleep instead of spinning.
@@ -15,18 +21,16 @@ for name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ.setdefault(name, "1")
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
-# A shell that starts pytest in the background ignores SIGINT. Child processes would inherit that,
-# and the Ctrl-C tests would hang.
-signal.signal(signal.SIGINT, signal.default_int_handler)
-
 # Disable deadlines, which depend on machine load, and use the same examples in every run.
 settings.register_profile(
     "steady",
     settings(),
     deadline=None,
     derandomize=True,
+    max_examples=40,
     suppress_health_check=[HealthCheck.too_slow],
 )
+settings.register_profile("thorough", settings.get_profile("steady"), max_examples=200)
 settings.load_profile("steady")
 
 
@@ -47,8 +51,18 @@ def pytest_configure(config: pytest.Config) -> None:
     # By default pytest-xdist starts with the files that have the most tests, which leaves the
     # long end-to-end files for last and one worker idle. Collection order runs them early.
     config.option.loadscopereorder = False
-    if runner.HAS_FORK_SERVER and not config.getoption("--no-fork-server"):
-        client = runner.fork_server.Client(dict(os.environ))
+    shortcuts.cache_command_setup()
+    os.fsync = lambda fd: None  # No test can cut the power, and a flush takes milliseconds.
+    config.stash[STARTUP_ENVIRONMENT] = dict(os.environ)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Use the fork server for slow tests. The others start too few processes to repay its start."""
+    config = session.config
+    markers = {marker.name for item in session.items for marker in item.iter_markers()}
+    is_wanted = markers & {"slow", "nightly"} and not config.getoption("--no-fork-server")
+    if runner.HAS_FORK_SERVER and is_wanted:
+        client = runner.fork_server.Client(config.stash[STARTUP_ENVIRONMENT])
         runner.fork_server.install(client)
         config.add_cleanup(client.close)
 
@@ -61,14 +75,41 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)  # The default of 700 allocations makes imports much slower.
         gc.enable()
 
 
-@pytest.fixture
-def blank_figures(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Write empty figure files, both in this process and in commands started by `runner`."""
-    import blank_figures
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """With `-m slow`, do not import the several hundred test files that never use that marker."""
+    if config.option.markexpr == "slow" and collection_path.match("test_*.py"):
+        return "mark.slow" not in collection_path.read_text(encoding="utf-8") or None
+    return None
 
-    for name, replacement in blank_figures.REPLACEMENTS.items():
-        monkeypatch.setattr(blank_figures.figures, name, replacement)
-    monkeypatch.setattr(runner, "MLSCALE", (blank_figures.__file__,))
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the nightly tests unless `-m` names them, so that `-m slow` is what CI runs."""
+    if "nightly" not in config.option.markexpr:
+        nightly = [item for item in items if item.get_closest_marker("nightly")]
+        items[:] = [item for item in items if not item.get_closest_marker("nightly")]
+        config.hook.pytest_deselected(items=nightly)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Render figures only for tests that ask for it. As a hook, this precedes all fixtures."""
+    renders_figures = item.get_closest_marker("renders_figures") is not None
+    shortcuts.set_figure_rendering(renders_figures)
+    runner.MLSCALE = runner.UNMODIFIED_MLSCALE if renders_figures else (shortcuts.__file__,)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def stop_ignoring_signals() -> None:
+    """Handle the signals that `nohup` or a script's background job starts out ignoring.
+
+    Child processes inherit an ignored signal, and mlscale leaves it ignored, so signal tests would
+    fail or hang. A handler is not inherited, and an empty one still lets pytest survive a hangup.
+    """
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for signum in TERMINATION_SIGNALS:
+        if signal.getsignal(signum) == signal.SIG_IGN:
+            signal.signal(signum, lambda *_: None)

@@ -65,7 +65,7 @@ def list_files(directory):
         ),
     ],
 )
-def test_run_writes_same_files_and_result_as_cli(name, flags, options, blank_figures, capsys):
+def test_run_writes_same_files_and_result_as_cli(name, flags, options, capsys):
     assert run_command([*name.split("."), *flags.split(), "--out", "cli", "-q"]) == 0
     capsys.readouterr()
     result = mlscale.run(name, out="api", quiet=True, **options)

@@ -349,6 +349,7 @@ def test_eval_tiny_preset_runs_two_games(run: Callable[..., dict[str, Any]], wor
     ]
 
 
+@pytest.mark.slow
 def test_eval_with_invalid_agent_file_leaves_no_run_directory(
     capsys: Capture, workdir: Path
 ) -> None:

@@ -12,6 +12,8 @@ import pytest
 
 from mlscale.cli import main
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 

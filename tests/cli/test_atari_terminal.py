@@ -8,13 +8,14 @@ import pty
 import re
 import struct
 import subprocess
-import sys
 import termios
 from pathlib import Path
 
 import pytest
+from matrix import nightly
+from runner import run_mlscale, start_mlscale
 
-MLSCALE = [sys.executable, "-m", "mlscale"]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -30,10 +31,9 @@ def run_in_terminal(*arguments: str, columns: int = 80) -> str:
     """Run an `atari` command in a pseudo-terminal and return its standard output."""
     leader, follower = pty.openpty()
     fcntl.ioctl(follower, termios.TIOCSWINSZ, struct.pack("HHHH", 40, columns, 0, 0))
-    env = {**os.environ, "COLUMNS": str(columns), "TERM": "xterm-256color"}
-    env.pop("NO_COLOR", None)
-    with subprocess.Popen(
-        [*MLSCALE, "atari", *arguments], stdout=follower, stderr=subprocess.DEVNULL, env=env
+    env = {"COLUMNS": str(columns), "TERM": "xterm-256color", "NO_COLOR": ""}
+    with start_mlscale(
+        "atari", *arguments, stdout=follower, stderr=subprocess.DEVNULL, env=env
     ) as process:
         os.close(follower)
         parts = []
@@ -63,13 +63,13 @@ MULTI_SEED_CSV = "agent,game,seed,score\n" + "".join(
     [
         "games",
         "agents",
-        "compare agent57 --metric all --no-report",
-        "compare agent57 muzero --metric all --no-report",
+        nightly("compare agent57 --metric all --no-report"),
+        nightly("compare agent57 muzero --metric all --no-report"),
         "compare agent57 muzero r2d2 ngu dreamerv2 --metric all --no-report",
         "compare agent57 muzero r2d2 ngu dreamerv2 go_explore gdi_h3 gdi_i3 laser_no_sweep"
         " muzero_res2 rainbow --metric all --no-report",
         "score s.csv --no-report --metric all --resamples 100",
-        "eval --agent agent57 --metric all --no-report",
+        nightly("eval --agent agent57 --metric all --no-report"),
         "eval --agent random --games montezuma_revenge,video_pinball --episodes 1 --seeds 3 "
         "--max-frames 40 --resamples 100 --no-report",
     ],
@@ -98,14 +98,9 @@ def test_atari_tables_fit_80_column_terminal(workdir: Path, arguments: str) -> N
 def test_piped_atari_output_has_no_control_codes_or_wrapped_rows(workdir: Path) -> None:
     (workdir / "s.csv").write_text(MULTI_SEED_CSV)
     for arguments in ("games", "agents", "score s.csv --no-report --resamples 100 --metric all"):
-        env = {**os.environ, "COLUMNS": "40", "TERM": "xterm-256color"}
-        completed = subprocess.run(
-            [*MLSCALE, "atari", *arguments.split()],
-            capture_output=True,
-            text=True,
-            env=env,
-            check=True,
-        )
+        env = {"COLUMNS": "40", "TERM": "xterm-256color"}
+        completed = run_mlscale("atari", *arguments.split(), env=env)
+        assert completed.returncode == 0, completed.stderr
         assert "\x1b" not in completed.stdout + completed.stderr
         assert "\r" not in completed.stdout + completed.stderr
         first = completed.stdout.splitlines()[0]

@@ -124,6 +124,7 @@ def test_decentral_plan_out_flag_writes_report_and_csv(run_decentral: Callable[.
     assert first.startswith("onepeer,1.0,102.228128,57.1428")
 
 
+@pytest.mark.renders_figures
 def test_decentral_graphs_writes_plots_with_out_or_plot_flag(
     run_decentral: Callable[..., str], work_dir: Path
 ) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from matrix import nightly
 
 from mlscale.cli import main
 from mlscale.core.stored_runs import read_run
@@ -196,7 +197,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     ("number", "code", "status"),
     [
-        (signal.SIGINT, 130, "interrupted"),
+        nightly(signal.SIGINT, 130, "interrupted"),
         (signal.SIGTERM, 130, "interrupted"),
         (signal.SIGKILL, -signal.SIGKILL, "unfinished"),
     ],

@@ -178,7 +178,6 @@ def test_json_prints_result_that_cannot_be_written(monkeypatch, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("blank_figures")
 def test_custom_task_has_own_metrics_and_data_digest(capsys):
     def train(name, value, *flags):
         Path(f"{name}.py").write_text(TASK_FILE.format(value=value))

@@ -23,8 +23,10 @@ sys.stderr.write(",".join(sorted(set(sys.argv[1].split(",")) & sys.modules.keys(
 sys.exit(code)
 """
 HELP_CODE = """
-import contextlib, io, json, sys
+import contextlib, functools, io, json, sys
+from mlscale.cli import groups
 from mlscale.cli.main import run_command
+groups._build_group = functools.cache(groups._build_group)
 heavy, paths = json.loads(sys.argv[1])
 results = []
 for path in paths:
@@ -59,17 +61,16 @@ def test_command_groups_are_imported_lazily() -> None:
 
 
 @functools.cache
-def run_group_help(group: tuple[str, ...]) -> dict[tuple[str, ...], list[Any]]:
-    """Run `--help` for every command of a group, in one fresh interpreter."""
-    paths = [path for path in COMMAND_PATHS if path[:1] == group]
-    command = [sys.executable, "-c", HELP_CODE, json.dumps([HEAVY_MODULES, paths])]
+def run_all_help() -> dict[tuple[str, ...], list[Any]]:
+    """Run `--help` for every command, in one fresh interpreter."""
+    command = [sys.executable, "-c", HELP_CODE, json.dumps([HEAVY_MODULES, COMMAND_PATHS])]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    return dict(zip(paths, json.loads(done.stdout), strict=True))
+    return dict(zip(COMMAND_PATHS, json.loads(done.stdout), strict=True))
 
 
 @pytest.mark.parametrize("path", COMMAND_PATHS, ids=" ".join)
 def test_help_imports_nothing_heavy(path: tuple[str, ...]) -> None:
-    code, stdout, stderr, heavy_modules = run_group_help(path[:1])[path]
+    code, stdout, stderr, heavy_modules = run_all_help()[path]
     assert (code, stderr, heavy_modules) == (0, "", [])
     assert stdout.startswith(f"Usage: {' '.join(('mlscale', *path))} ")

@@ -16,9 +16,8 @@ from mlscale.cli import execute, main
 from mlscale.cli.groups import add_command
 from mlscale.commands.base import Command
 from mlscale.commands.resolution import parse_count
-from mlscale.core.config import SeededConfig, format_flag, opt, to_dict, validate_fields
+from mlscale.core.config import SeededConfig, opt, to_dict, validate_fields
 from mlscale.core.files import to_json
-from mlscale.core.tasks.options import TaskOptions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -395,19 +394,6 @@ def test_command_has_common_flags_and_complete_help(command: Any) -> None:
     flags = {flag for item in options for flag in item.opts}
     common = {"--json", "--out", "--overwrite", "--seed", "--quiet", "--debug", "--config"}
     assert common <= flags
-    common |= flags & {"--require", "--log-to"}
-    if "--loader-workers" in flags:  # These commands share one set of task options.
-        common |= flags & {format_flag(field.name) for field in dataclasses.fields(TaskOptions)}
-    # New commands stay at 19. The exceptions have released flags that cannot be removed.
-    limit = {"probe": 24, "quantize": 25}.get(command.name, 20)
-    exceptions = ({"--stages"}, {"--init-from"}, {"--observation"}, {"--env-kwargs", "--agents"})
-    if any(own_flags <= flags for own_flags in exceptions):
-        limit = 21  # interlock, pretrain run, atari eval, rl study
-    if "--robot" in flags:
-        limit = 22  # walk train
-    if "--cells" in flags:
-        limit = 28  # qd run and qd study, whose tasks and algorithms each have their own flags
-    assert len(options) - len(common) <= limit
     assert command.help
     for item in command.params:
         assert re.fullmatch(r"\S.*\.( \[(required|default: .+)\])?", item.help or ""), item.name

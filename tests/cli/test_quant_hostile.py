@@ -125,6 +125,7 @@ def test_probe_rejects_shard_outside_checkpoint_directory(capsys: Capture) -> No
     assert "outside" in probe_error(capsys, "--ckpt", "shards")
 
 
+@pytest.mark.nightly
 def test_probe_handles_ten_thousand_keys(capsys: Capture) -> None:
     torch.save({f"key{n}": n for n in range(10_000)}, "numbers.pt")
     assert "no tensors" in probe_error(capsys, "--ckpt", "numbers.pt")

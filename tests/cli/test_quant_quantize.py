@@ -17,6 +17,8 @@ from mlscale.cli import main
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 QUANTIZE_ARGS = (
     "quantize",

@@ -158,7 +158,6 @@ def test_junit_has_one_case_per_gate_and_keeps_user_text():
     assert (failed.find("failure") is None, passed.find("failure") is None) == (False, True)
 
 
-@pytest.mark.usefixtures("blank_figures")
 @pytest.mark.parametrize("arguments", ["show run", "check run --baseline base", "compare run base"])
 def test_markdown_keeps_user_text(capsys, arguments):
     notes = (USER_TEXT, "- a", "1. b", "---")

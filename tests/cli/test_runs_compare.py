@@ -22,6 +22,7 @@ def create_training_run(path: Path, seed: int, *returns: float) -> Run:
     return run
 
 
+@pytest.mark.renders_figures
 def test_runs_compare_tabulates_settings_metrics_and_curves(
     tmp_path: Path, capsys: Capture
 ) -> None:

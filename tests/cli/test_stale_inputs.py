@@ -35,7 +35,7 @@ WRITERS = {
 
 
 @pytest.fixture
-def mlscale(tmp_path, monkeypatch, capsys, blank_figures):
+def mlscale(tmp_path, monkeypatch, capsys):
     """Return a function that runs a command and returns its exit code, result and stderr."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])

@@ -87,7 +87,6 @@ def make_task():
 """
 
 
-@pytest.mark.usefixtures("blank_figures")
 def test_model_output_does_not_corrupt_json(tmp_path, capsys):
     (tmp_path / "noisy.py").write_text(PRINTING_TASK)
     task = f"{tmp_path / 'noisy.py'}:make_task"

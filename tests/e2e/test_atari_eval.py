@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from matrix import nightly
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.metrics_log import read_records
@@ -19,7 +20,7 @@ QUICK_EVAL_ARGS = [
     "--episodes",
     "4",
     "--max-frames",
-    "3000",
+    "1200",
     "--no-report",
 ]
 
@@ -60,12 +61,8 @@ def uninterrupted_run(tmp_path_factory) -> Path:
     return workdir / "run"
 
 
-def test_eval_scores_depend_on_seed_but_not_on_num_envs(uninterrupted_run, tmp_path):
-    again = run_eval(
-        "--agent", "random", *QUICK_EVAL_ARGS, "--num-envs", "2", "--out", "again", cwd=tmp_path
-    )
-    assert again.returncode == 0
-    assert read_episodes(tmp_path / "again") == read_episodes(uninterrupted_run)
+@pytest.mark.nightly
+def test_eval_scores_depend_on_seed(uninterrupted_run, tmp_path):
     other = run_eval(
         "--agent", "random", *QUICK_EVAL_ARGS, "--seed", "9", "--out", "other", cwd=tmp_path
     )
@@ -74,7 +71,7 @@ def test_eval_scores_depend_on_seed_but_not_on_num_envs(uninterrupted_run, tmp_p
     assert scores != [episode[3:5] for episode in read_episodes(uninterrupted_run)]
 
 
-@pytest.mark.parametrize("kill", [signal.SIGKILL, signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("kill", [nightly(signal.SIGKILL), signal.SIGINT, nightly(signal.SIGTERM)])
 def test_eval_resumes_after_signal_to_identical_result(kill, uninterrupted_run, tmp_path):
     path = tmp_path / "run"
     process = start_and_wait_for_episodes(path, tmp_path, count=2)
@@ -121,13 +118,14 @@ def test_eval_resume_rejects_corrupt_log_without_modifying_it(uninterrupted_run,
     assert (path / "metrics.jsonl").read_bytes() == corrupt
 
 
-def test_eval_with_more_episodes_extends_existing_run(uninterrupted_run, tmp_path):
-    first = run_eval(
-        "--agent", "random", *QUICK_EVAL_ARGS, "--episodes", "2", "--out", "run", cwd=tmp_path
-    )
+def test_eval_with_more_episodes_extends_existing_run_regardless_of_num_envs(
+    uninterrupted_run, tmp_path
+):
+    arguments = ["--agent", "random", *QUICK_EVAL_ARGS, "--num-envs", "2", "--out", "run"]
+    first = run_eval(*arguments, "--episodes", "2", cwd=tmp_path)
     assert first.returncode == 0
     assert len(read_episodes(tmp_path / "run")) == 4
-    more = run_eval("--agent", "random", *QUICK_EVAL_ARGS, "--out", "run", cwd=tmp_path)
+    more = run_eval(*arguments, cwd=tmp_path)
     assert more.returncode == 0, more.stderr
     assert read_episodes(tmp_path / "run") == read_episodes(uninterrupted_run)
 
@@ -169,8 +167,8 @@ class OutOfRangeAgent(NoopAgent):
     ("agent", "message"),
     [
         ("RaisingAgent", "breakout/0: agent 'bad:RaisingAgent' raised KeyError: 'left'"),
-        ("HangingAgent", "5 s"),
-        ("ExitingAgent", "breakout/0"),
+        nightly("HangingAgent", "5 s"),
+        nightly("ExitingAgent", "breakout/0"),
         ("OutOfRangeAgent", "agent 'bad:OutOfRangeAgent' returned action 18; expected 0 to 17"),
     ],
 )
@@ -201,8 +199,9 @@ def test_eval_completes_other_games_when_agent_fails_on_one(agent, message, tmp_
 
 def test_eval_debug_flag_prints_agent_traceback(tmp_path):
     (tmp_path / "bad.py").write_text(FAILING_AGENTS_SOURCE)
+    one_episode = ["--games", "breakout", "--episodes", "1"]
     completed = run_eval(
-        "--agent", "bad:RaisingAgent", *SHORT_EVAL_ARGS, "--debug", "--out", "run", cwd=tmp_path
+        "--agent", "bad:RaisingAgent", *SHORT_EVAL_ARGS, *one_episode, "--debug", cwd=tmp_path
     )
     assert completed.returncode == 1
     assert "bad.py" in completed.stderr
@@ -268,6 +267,7 @@ def test_eval_suggests_training_command_for_game_without_weights(tmp_path):
     assert not (tmp_path / "runs").exists() or not list((tmp_path / "runs").glob("*/*"))
 
 
+@pytest.mark.nightly
 def test_eval_on_ray_matches_local_scores(uninterrupted_run, tmp_path):
     pytest.importorskip("ray")
     log = tmp_path / "guard.jsonl"

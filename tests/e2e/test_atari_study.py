@@ -11,7 +11,7 @@ from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.metrics_log import read_records
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.nightly
 
 STUDY_ARGS = [
     "atari",
@@ -27,6 +27,8 @@ STUDY_ARGS = [
     "--network",
     "compact",
     "--workers",
+    "1",
+    "--num-envs",
     "1",
 ]
 
@@ -74,10 +76,10 @@ def test_study_resumes_to_uninterrupted_result(
 
 def test_study_can_be_extended_and_evaluated(tmp_path: Path) -> None:
     arguments = [*STUDY_ARGS, "--seeds", "1", "--games", "breakout,berzerk", "--out", "study"]
-    for frames in ("2k", "4k"):
+    for frames in ("1k", "2k"):
         completed = run_mlscale(*arguments, "--frames", frames, cwd=tmp_path)
         assert completed.returncode == 0, completed.stderr
-    assert read_result(tmp_path / "study")["protocol"]["frames"] == 4_000
+    assert read_result(tmp_path / "study")["protocol"]["frames"] == 2_000
     play = ["--ckpt", "study", "--episodes", "1", "--max-frames", "200", "--no-report"]
     played = run_mlscale("atari", "eval", *play, "--json", cwd=tmp_path)
     assert played.returncode == 0, played.stderr

@@ -10,9 +10,10 @@ from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.metrics_log import read_records
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
-TRAIN_ARGS = ["atari", "train", "--preset", "tiny", "--game", "breakout", "--agent", "dqn_mbe"]
+TRAIN_ARGS = ["atari", "train", "--preset", "tiny", "--game", "ALE/Breakout-v5"]
+TRAIN_ARGS += ["--agent", "dqn_mbe", "--network", "compact"]
 
 
 def assert_equal_runs(first: Path, second: Path, step: int) -> None:
@@ -31,14 +32,13 @@ def assert_equal_runs(first: Path, second: Path, step: int) -> None:
 def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
     directory = tmp_path_factory.mktemp("train")
-    completed = run_mlscale(
-        *TRAIN_ARGS, "--out", "uninterrupted", "--json", cwd=directory, fresh=True
-    )
+    completed = run_mlscale(*TRAIN_ARGS, "--out", "uninterrupted", "--json", cwd=directory)
     assert completed.returncode == 0, completed.stderr
     assert json.loads(completed.stdout)["status"] == "complete"
     return directory / "uninterrupted"
 
 
+@pytest.mark.nightly
 def test_killed_run_resumes_to_same_weights(uninterrupted_dir: Path, tmp_path: Path) -> None:
     process = start_mlscale(*TRAIN_ARGS, "--out", "killed", cwd=tmp_path)
     wait_until(lambda: list_checkpoint_steps(tmp_path / "killed" / "checkpoints"), process)
@@ -50,6 +50,7 @@ def test_killed_run_resumes_to_same_weights(uninterrupted_dir: Path, tmp_path: P
     assert_equal_runs(tmp_path / "killed", uninterrupted_dir, 1_000)
 
 
+@pytest.mark.nightly
 def test_extended_run_equals_uninterrupted_run(uninterrupted_dir: Path, tmp_path: Path) -> None:
     for frames in ("2k", "4k"):
         completed = run_mlscale(*TRAIN_ARGS, "--frames", frames, "--out", "longer", cwd=tmp_path)
@@ -64,6 +65,7 @@ def test_atari_train_unknown_game_exits_with_suggestion(tmp_path: Path) -> None:
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.nightly
 def test_atari_train_accepts_gymnasium_id_and_many_envs(tmp_path: Path) -> None:
     arguments = ["--game", "ALE/Breakout-v5", "--num-envs", "48", "--frames", "2k"]
     completed = run_mlscale("atari", "train", *arguments, "--out", "run", "--json", cwd=tmp_path)

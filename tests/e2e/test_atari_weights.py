@@ -6,18 +6,20 @@ from pathlib import Path
 from subprocess import CompletedProcess
 
 import pytest
-from runner import run_python
+from runner import run_mlscale, run_python
 
 from mlscale.core.metrics_log import read_records
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.jobs import make_eval_jobs, run_eval_job
 from mlscale.rl.dqn.atari import shipped
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 
-def run_module(*arguments: str, cwd: Path) -> CompletedProcess[str]:
-    return run_python("-m", *arguments, cwd=cwd)
+def run_module(module: str, *arguments: str, cwd: Path) -> CompletedProcess[str]:
+    if module == "mlscale":
+        return run_mlscale(*arguments, cwd=cwd)
+    return run_python("-m", module, *arguments, cwd=cwd)
 
 
 def run_atari_eval(*arguments: str, cwd: Path) -> CompletedProcess[str]:
@@ -29,7 +31,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a directory with a training run T and its evaluation E."""
     directory = tmp_path_factory.mktemp("weights")
     train = ("mlscale", "atari", "train", "--preset", "tiny", "--agent", "dqn", "--out", "T")
-    completed = run_module(*train, cwd=directory)
+    completed = run_module(*train, "--network", "compact", cwd=directory)
     assert completed.returncode == 0, completed.stderr
     completed = run_atari_eval("--ckpt", "T", "--episodes", "2", "--out", "E", cwd=directory)
     assert completed.returncode == 0, completed.stderr
@@ -60,10 +62,11 @@ def test_bundled_weights_reproduce_their_evaluation_episodes(
     )
 
 
+@pytest.mark.nightly
 def test_eval_resume_is_rejected_after_further_training(workspace: Path, tmp_path: Path) -> None:
     for name in "TE":
         shutil.copytree(workspace / name, tmp_path / name)
-    more = ("mlscale", "atari", "train", "--config", "T/config.json", "--frames", "5k")
+    more = ("mlscale", "atari", "train", "--config", "T/config.json", "--frames", "4.2k")
     assert run_module(*more, "--out", "T", cwd=tmp_path).returncode == 0
     before = (tmp_path / "E" / "metrics.jsonl").read_text()
     again = ("--ckpt", "T", "--episodes", "3", "--out", "E")

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from custom_tasks import task_reference
+from matrix import nightly
 from runner import run_mlscale, run_python, start_mlscale, wait_until
 
 from mlscale.core.checkpoints import list_checkpoint_steps
@@ -40,10 +41,9 @@ def run_batch_command(*arguments: str, **options) -> dict:
     return json.loads(process.stdout)
 
 
+@pytest.mark.nightly
 def test_batch_commands_run_tiny_presets_and_write_reports(tmp_path: Path) -> None:
-    trained = run_batch_command(
-        "train", "--preset", "tiny", "--out", "train", cwd=tmp_path, fresh=True
-    )
+    trained = run_batch_command("train", "--preset", "tiny", "--out", "train", cwd=tmp_path)
     assert trained["protocol"]["samples"] == 800
     assert trained["metrics"]["mean_batch"]["value"] > 16
     probed = run_batch_command(
@@ -61,19 +61,19 @@ def test_batch_commands_run_tiny_presets_and_write_reports(tmp_path: Path) -> No
         assert word in (tmp_path / name / "report.html").read_text("utf-8")
 
 
-def test_batch_train_resumes_exactly_after_kill(tmp_path: Path) -> None:
+@pytest.mark.parametrize("workers", [nightly("0"), "1"])
+def test_batch_train_resumes_exactly_after_kill(workers: str, tmp_path: Path) -> None:
     """The task has dropout, random transforms and its own optimizer."""
     (tmp_path / "often.json").write_text('{"checkpoint_every_s": 0.05, "evaluations": 3}')
     arguments = ["train", "--task", task_reference("classification"), "--config", "often.json"]
-    arguments += ["--epochs", "40", "--device", "cpu"]
+    arguments += ["--epochs", "20", "--device", "cpu"]
     run_batch_command(*arguments, "--out", "expected", cwd=tmp_path)
-    for workers in ("0", "2"):
-        options, out = ["--loader-workers", workers, "--out", workers], tmp_path / workers
-        with start_mlscale("batch", *arguments, *options, cwd=tmp_path) as process:
-            wait_until(lambda out=out: list_checkpoint_steps(out / "checkpoints"), process)
-            process.kill()
-        assert not (out / "model.safetensors").exists()
-        resumed = run_batch_command(*arguments, *options, cwd=tmp_path)
-        assert any("resuming" in note for note in resumed["notes"])
-        for name in ("model.safetensors", "metrics.jsonl"):
-            assert (out / name).read_bytes() == (tmp_path / "expected" / name).read_bytes()
+    options, out = ["--loader-workers", workers, "--out", workers], tmp_path / workers
+    with start_mlscale("batch", *arguments, *options, cwd=tmp_path) as process:
+        wait_until(lambda: list_checkpoint_steps(out / "checkpoints"), process)
+        process.kill()
+    assert not (out / "model.safetensors").exists()
+    resumed = run_batch_command(*arguments, *options, cwd=tmp_path)
+    assert any("resuming" in note for note in resumed["notes"])
+    for name in ("model.safetensors", "metrics.jsonl"):
+        assert (out / name).read_bytes() == (tmp_path / "expected" / name).read_bytes()

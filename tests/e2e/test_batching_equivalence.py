@@ -4,6 +4,7 @@ import copy
 from pathlib import Path
 
 import pytest
+from matrix import nightly
 
 pytest.importorskip("accelerate")
 import torch
@@ -22,7 +23,7 @@ CLASS_WEIGHTS = torch.linspace(0.1, 3, VOCAB)
 SIZES = {"vocab_size": VOCAB, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
 
 
-@pytest.mark.parametrize(("entry", "world_size"), [("loop", 2), ("loop", 3), ("trainer", 2)])
+@pytest.mark.parametrize(("entry", "world_size"), [("loop", 2), nightly("loop", 3), ("trainer", 2)])
 def test_distributed_batching_matches_plain_training_loop(entry: str, world_size: int) -> None:
     process = run_python(SCRIPT, entry, world_size)
     assert process.returncode == 0, process.stderr

@@ -20,7 +20,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 from mlscale.cli.main import run_command
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).parents[2] / "docs" / "ci.md").read_text(encoding="utf-8")
 TINY_FLAGS = {
@@ -93,6 +93,7 @@ def write_slurm_stand_ins(directory):
         (directory / name).chmod(0o755)
 
 
+@pytest.mark.nightly
 def test_slurm_script_requeues_and_resumes_exactly(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_slurm_stand_ins(tmp_path / "bin")

@@ -20,6 +20,7 @@ import numpy as np
 import pytest
 import torch
 from decentral_cases import train_plain_loop
+from matrix import nightly, pairwise
 from runner import TIMEOUT_S, child_pids, run_mlscale, start_mlscale, wait_until
 from safetensors.torch import load_file
 
@@ -37,7 +38,7 @@ from mlscale.decentral.training.engines import processes
 if TYPE_CHECKING:
     import subprocess
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 TIMING_KEYS = ("seconds", "waited_s")
@@ -90,6 +91,7 @@ def test_process_and_simulation_engines_give_same_parameters(
         "gpus": 4,
         "epochs": 1,
         "batch": 32,
+        "max_train": 640,
         "algorithm": algorithm,
         "codec": "quantise",
     }
@@ -119,8 +121,8 @@ def test_gossip_on_complete_graph_equals_large_batch_training(engine: str, tmp_p
     assert torch.allclose(mixed_NP, single_P.expand_as(mixed_NP), atol=1e-5)
 
 
-EPOCHS = 24  # enough that a signal sent after epoch 2 arrives before the end
-SHORT_RUN_ARGS = ["--gpus", "2", "--epochs", str(EPOCHS), "--batch", "32"]
+EPOCHS = 16  # enough that a signal sent after epoch 2 arrives before the end
+SHORT_RUN_ARGS = ["--gpus", "2", "--epochs", str(EPOCHS), "--batch", "32", "--max-train", "512"]
 
 
 @pytest.fixture(scope="module")
@@ -134,16 +136,17 @@ def reference_runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.parametrize("engine", ["processes", "simulate"])
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
+@pytest.mark.parametrize(
+    ("engine", "number"), pairwise(["processes", "simulate"], [signal.SIGKILL, signal.SIGINT])
+)
 def test_killed_or_interrupted_training_resumes_exactly(
-    engine: str, number: int, code: int, reference_runs: Path, tmp_path: Path, run_cli
+    engine: str, number: int, reference_runs: Path, tmp_path: Path, run_cli
 ) -> None:
     stopped = tmp_path / "stopped"
     process = start_training(*SHORT_RUN_ARGS, "--engine", engine, "--out", "stopped", cwd=tmp_path)
     wait_for_records(2, process, stopped)
     process.send_signal(number)
-    stderr = wait_for_stderr(process, code)
+    stderr = wait_for_stderr(process, 130 if number == signal.SIGINT else -number)
     if number == signal.SIGINT:
         assert "hint: resume with: mlscale runs resume stopped" in stderr
         assert json.loads((stopped / "result.json").read_text())["status"] == "interrupted"
@@ -189,7 +192,9 @@ def test_train_writes_result_metrics_model_and_last_two_checkpoints(reference_ru
     ("signal_number", "cause"),
     [
         (signal.SIGKILL, ".*SIGKILL.*"),
-        (signal.SIGSTOP, ".* 12 s.*"),  # the stalled rank is named, not those that wait for it
+        nightly(
+            signal.SIGSTOP, ".* 12 s.*"
+        ),  # the stalled rank is named, not those that wait for it
     ],
 )
 def test_lost_rank_stops_training_with_one_error_line(
@@ -225,6 +230,7 @@ def test_lost_rank_stops_training_with_one_error_line(
         )
 
 
+@pytest.mark.nightly
 def test_surviving_replicas_reach_consensus_after_rank_is_killed(tmp_path: Path) -> None:
     process = start_training(
         "--gpus",
@@ -251,21 +257,24 @@ def test_surviving_replicas_reach_consensus_after_rank_is_killed(tmp_path: Path)
 
 
 def test_lost_rank_rejoins_when_run_is_resumed(tmp_path: Path, run_cli) -> None:
-    arguments = ["--gpus", "3", "--epochs", "60", "--batch", "32", "--on-failure", "continue"]
+    arguments = ["--gpus", "3", "--epochs", "20", "--batch", "32", "--on-failure", "continue"]
+    arguments += ["--max-train", "512"]
     process = start_training(*arguments, "--out", "run", cwd=tmp_path)
     wait_for_records(2, process, tmp_path / "run")
     os.kill(rank_pids(process)[1], signal.SIGKILL)
     wait_for_records(8, process, tmp_path / "run")
     process.kill()
     process.communicate()
+    assert read_records(tmp_path / "run" / "metrics.jsonl")[-1]["replicas"] == 2
     resumed = run_cli("runs", "resume", "run")
     assert resumed.returncode == 0, resumed.stderr
     assert "note: rank 1 was lost and resumes as a copy of rank 0" in resumed.stderr
     records = read_records(tmp_path / "run" / "metrics.jsonl")
-    assert len(records) == 60
+    assert len(records) == 20
     assert records[-1]["replicas"] == 3
 
 
+@pytest.mark.nightly
 def test_briefly_stalled_rank_does_not_change_result(tmp_path: Path, reference_runs: Path) -> None:
     process = start_training(*SHORT_RUN_ARGS, "--out", "run", cwd=tmp_path)
     wait_for_records(1, process, tmp_path / "run")

@@ -39,7 +39,7 @@ def get_accuracies(document: dict[str, Any]) -> dict[str, list[float]]:
 def test_tiny_bench_completes_and_report_reproduces_it(
     tmp_path: Path, run_json_command: Run
 ) -> None:
-    document = run_json_command(*BENCH_ARGS, "--out", "run")
+    document = run_json_command(*BENCH_ARGS, "--seeds", "2", "--epochs", "2", "--out", "run")
     assert document["status"] == "complete"
     assert list(get_accuracies(document)) == ["all-reduce", "complete", "ring", "ada"]
     # Averaging exactly after a local step equals one step with the mean gradient.
@@ -60,7 +60,7 @@ def test_tiny_bench_completes_and_report_reproduces_it(
     assert (tmp_path / "again" / "report.html").exists()
 
 
-@pytest.mark.usefixtures("blank_figures")
+@pytest.mark.nightly
 def test_killed_bench_resumes_to_same_result(tmp_path: Path, run_json_command: Run) -> None:
     arguments = [*BENCH_ARGS, "--seeds", "1", "--epochs", "12", "--workers", "2"]
     process = start_mlscale(*arguments, "--out", "killed", cwd=tmp_path)
@@ -73,9 +73,9 @@ def test_killed_bench_resumes_to_same_result(tmp_path: Path, run_json_command: R
     assert not (tmp_path / "killed" / "unfinished").exists()
 
 
-@pytest.mark.usefixtures("blank_figures")
+@pytest.mark.nightly
 def test_bench_replica_engines_give_same_accuracy(run_json_command: Run) -> None:
-    arguments = [*BENCH_ARGS, "--graphs", "ring", "--n", "2", "--seeds", "1", "--epochs", "2"]
+    arguments = [*BENCH_ARGS, "--graphs", "ring", "--n", "2", "--seeds", "1", "--epochs", "1"]
     actual = [
         get_accuracies(
             run_json_command(*arguments, "--replica-engine", replicas, "--out", replicas)

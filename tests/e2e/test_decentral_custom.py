@@ -27,7 +27,7 @@ from mlscale.decentral.training.config import TrainConfig
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 
 def test_all_reduce_in_processes_matches_plain_loop(tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_torchrun_failure_keeps_a_checkpoint_within_the_epoch(tmp_path: Path) ->
     launch = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     launch += ["--nproc-per-node", "2", "-m", "mlscale", "decentral", "train", "--lr", "0.01"]
     launch += ["--task", config.task, "--config", "often.json", "--out", "run"]
-    failed = run_python(*launch, cwd=tmp_path, fresh=True)
+    failed = run_python(*launch, cwd=tmp_path)
     assert "the checkpoint of step 11 in epoch 2 is kept" in failed.stderr, failed.stderr
     records, weights = train(config, tmp_path / "run")
     simulated = train(replace(config, engine="simulate"), tmp_path / "simulate")

@@ -6,6 +6,7 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from matrix import nightly
 
 from mlscale.core.engine.jobs import Job, JobFailed, JobRecorded
 from mlscale.core.engine.local import LocalEngine
@@ -122,7 +123,7 @@ def test_gloo_exchanges_match_simulation(tmp_path: Path) -> None:
         } == {}
 
 
-@pytest.mark.parametrize("graph", ["ring", "exp"])
+@pytest.mark.parametrize("graph", [nightly("ring"), "exp"])
 def test_gloo_gossip_reaches_consensus_after_rank_is_killed(graph: str, tmp_path: Path) -> None:
     records, failures = run_ranks("lose", tmp_path, graph=graph, tolerate_failures=True)
     assert [reason.partition(":")[0] for reason in failures] == ["3"]

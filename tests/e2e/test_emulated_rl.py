@@ -2,11 +2,13 @@
 
 import pytest
 from emulated_cases import RL_CASES, write_inputs
-from emulated_runs import Step, list_checks, run_cases, run_steps
+from emulated_runs import Step, list_checks, run_cases, run_steps, select_pairwise
 
 from mlscale.rl.qd.tasks.quadruped import EPISODE_STEPS
 
 pytestmark = pytest.mark.slow
+
+CI_CASES = select_pairwise(RL_CASES)
 
 
 @pytest.fixture(scope="module")
@@ -15,26 +17,46 @@ def folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def outcomes(folder):
+def outcomes(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("pairwise")
+    write_inputs(folder)
+    return run_cases(CI_CASES, folder)
+
+
+@pytest.fixture(scope="module")
+def all_outcomes(folder):
     write_inputs(folder)
     return run_cases(RL_CASES, folder)
 
 
-@pytest.mark.parametrize(("check", "case", "device"), list_checks(RL_CASES))
-def test_command_runs_and_resumes_on_device(check, case, device, outcomes):
+@pytest.mark.parametrize(("check", "case", "device"), list_checks(CI_CASES))
+def test_command_runs_on_both_devices_and_resumes_on_one(check, case, device, outcomes):
     check(case, device, outcomes)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("check", "case", "device"), list_checks(RL_CASES))
+def test_command_runs_and_resumes_on_device(check, case, device, all_outcomes):
+    check(case, device, all_outcomes)
 
 
 def test_quadruped_episodes_stay_on_the_gpu(outcomes):
     outcome = outcomes["qd-quadruped", "cuda", "finished"]
     assert outcome.document["protocol"]["physics"] == "MuJoCo Warp"
-    assert outcomes["qd-quadruped", "mps", "finished"].document["protocol"]["physics"] == "MuJoCo"
     assert outcome.usage.matmuls["float32"] >= 3 * EPISODE_STEPS
     transfers = outcome.usage.syncs + outcome.usage.blocking_copies
     assert max(transfers.values()) < EPISODE_STEPS // 2, transfers
 
 
-def test_quadruped_resume_rejects_other_physics(outcomes, folder):
+@pytest.mark.nightly
+def test_quadruped_uses_cpu_physics_on_mps(all_outcomes):
+    outcome = all_outcomes["qd-quadruped", "mps", "finished"]
+    assert outcome.document["protocol"]["physics"] == "MuJoCo"
+
+
+@pytest.mark.nightly
+@pytest.mark.usefixtures("all_outcomes")
+def test_quadruped_resume_rejects_other_physics(folder):
     steps = {
         case.name: Step(case.make_arguments("cpu", out), out)
         for case in RL_CASES

@@ -26,11 +26,13 @@ def test_emulation_enforces_nccl_rules(tmp_path):
     assert "found no partner" in stderr
 
 
+@pytest.mark.nightly
 def test_emulation_rejects_two_ranks_on_one_gpu(tmp_path):
     stderr = run_nccl_ranks(tmp_path, CUDA_VISIBLE_DEVICES="1,1", STRICT_NCCL_TIMEOUT="0.2")
     assert "Duplicate GPU detected: two ranks use cuda:1" in stderr
 
 
+@pytest.mark.nightly
 def test_fresh_interpreter_logs_its_usage(tmp_path):
     code = "import torch; (torch.eye(2, device=1) @ torch.eye(2, device=1)).cpu()"
     env = strict_device.make_env("cuda:2", tmp_path / "usage.jsonl")

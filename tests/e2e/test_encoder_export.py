@@ -2,9 +2,6 @@
 
 import itertools
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import encoder_exports
@@ -16,6 +13,8 @@ from encoder_exports import (
     is_supported,
     load_source_tokenizer,
 )
+from matrix import nightly
+from runner import run_python
 
 from mlscale.core.runs import Run
 from mlscale.pretrain import load_trained, load_tuned
@@ -37,15 +36,27 @@ CASES = [
 ]
 
 
-@pytest.fixture(scope="module")
-def results(tmp_path_factory):
+def pick_case(kind):
+    """Return one case of a tokenizer kind. Successive kinds get different boundary methods."""
+    cases = [case for case in CASES if case[0] == kind]
+    return cases[TOKENIZER_KINDS.index(kind) % len(cases)]
+
+
+CI_CASES = [
+    (kind, boundary)
+    for kind, boundary in CASES
+    if (kind == "bpe" and boundary in DISTINCT_EXPORTS) or (kind, boundary) == pick_case(kind)
+]
+
+
+def export_and_use(cases, tmp_path_factory):
     """Return the request and the results of every case, all from one subprocess."""
     pytest.importorskip("accelerate")  # for Trainer
     root, models = tmp_path_factory.mktemp("exports"), []
     with pytest.MonkeyPatch.context() as patch:
         scale = ModelScale(layers=1, width=16, heads=2, inner=32, lr=0.1, batch_chars=4_096)
         patch.setitem(MODEL_SCALES, "very-low", scale)
-        for index, (kind, boundary) in enumerate(CASES):
+        for index, (kind, boundary) in enumerate(cases):
             source = load_source_tokenizer(kind, boundary, root / "sources")
             architecture = ("modernbert", "roberta")[index % 2]
             path = export_random_encoder(source, boundary, architecture, root / str(index))
@@ -54,15 +65,20 @@ def results(tmp_path_factory):
             models.append({"path": str(path), "trust": trust, "heads": heads})
     (root / "request.json").write_text(json.dumps({"texts": TEXTS, "models": models}))
     script = Path(encoder_exports.__file__).with_name("standalone_encoder.py")
-    process = subprocess.run(
-        [sys.executable, script, root / "request.json", root / "results.pt"],
-        env=os.environ | {"HF_MODULES_CACHE": str(root / "modules"), "HF_HUB_OFFLINE": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    env = {"HF_MODULES_CACHE": str(root / "modules")}
+    process = run_python(script, root / "request.json", root / "results.pt", env=env)
     assert process.returncode == 0, process.stderr[-3000:]
-    return dict(zip(CASES, zip(models, torch.load(root / "results.pt"), strict=True), strict=True))
+    return dict(zip(cases, zip(models, torch.load(root / "results.pt"), strict=True), strict=True))
+
+
+@pytest.fixture(scope="module")
+def ci_results(tmp_path_factory):
+    return export_and_use(CI_CASES, tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def nightly_results(tmp_path_factory):
+    return export_and_use([case for case in CASES if case not in CI_CASES], tmp_path_factory)
 
 
 @torch.no_grad()
@@ -77,18 +93,21 @@ def assert_same_outputs(encoder, outputs, hidden_states=None):
             torch.testing.assert_close(hidden_states[index][1], output.hidden_states[-1])
 
 
-@pytest.mark.parametrize(("kind", "boundary"), CASES)
-def test_export_reproduces_mlscale_without_it(kind, boundary, results):
-    request, result = results[kind, boundary]
-    path = Path(request["path"])
-    assert ("trust_remote_code=True" in (path / "README.md").read_text()) is request["trust"]
+@pytest.mark.parametrize(
+    ("kind", "boundary"), [case if case in CI_CASES else nightly(*case) for case in CASES]
+)
+def test_export_reproduces_mlscale_without_it(kind, boundary, request):
+    fixture = "ci_results" if (kind, boundary) in CI_CASES else "nightly_results"
+    model, result = request.getfixturevalue(fixture)[kind, boundary]
+    path = Path(model["path"])
+    assert ("trust_remote_code=True" in (path / "README.md").read_text()) is model["trust"]
     assert_same_outputs(load_trained(path), result["outputs"], result["hidden_states"])
     config = FillConfig(texts=("the  un[MASK]able river",), ckpt=path, top=3)
     rows = fill.run(config, Run("pretrain.fill", config)).tables["fillings"]
     assert [row["probability"] for row in rows] == pytest.approx(
         [prediction["score"] for prediction in result["fill_mask"]], rel=1e-4
     )
-    for head in request["heads"]:
+    for head in model["heads"]:
         before, after = result[head]["losses"]
         assert after < before
         load = load_trained if head == "ForMaskedLM" else load_tuned

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 import strict_device
+from matrix import nightly
 
 import mlscale
 from mlscale.core.engine.factory import make_engine
@@ -312,6 +313,7 @@ class TestSharedCluster:
         ]
         assert get_record_indices(events, "job1") == [0, 1]
 
+    @pytest.mark.nightly
     def test_ray_engine_fails_job_after_max_attempts(self, tmp_path):
         payload = {"num": 9, "lives": 9, "received": str(tmp_path)}
         events = acknowledge(run_jobs("count", payload, {"num": 1}, max_attempts=2), tmp_path)
@@ -331,7 +333,7 @@ class TestSharedCluster:
         }
         wait_until(lambda: not any(is_running(int(file.name)) for file in tmp_path.glob("*")))
 
-    @pytest.mark.parametrize("where", ["sleep", "c"])
+    @pytest.mark.parametrize("where", [nightly("sleep"), "c"])
     def test_closing_ray_event_stream_kills_all_jobs(self, where, tmp_path):
         payload = {"where": where, "pids": str(tmp_path)}
         events = run_jobs("hang", payload, payload, payload)
@@ -343,6 +345,7 @@ class TestSharedCluster:
         wait_until(lambda: not any(map(is_running, pids)))
         assert len(list(tmp_path.glob("*"))) == 2  # the third never started
 
+    @pytest.mark.nightly
     def test_pending_ray_job_does_not_hit_heartbeat_timeout(self):
         payloads = {"seconds": SILENCE_LIMIT_S + 1}, {"seconds": 0}
         events = list(
@@ -405,6 +408,7 @@ class TestSharedCluster:
         with pytest.raises(UserError, match="each job needs 99 CPU"):
             list(run_jobs("count", {"num": 1}, threads_per_worker=99))
 
+    @pytest.mark.nightly
     def test_ray_jobs_reserve_gpus_of_worker_node(self, cluster, tmp_path, monkeypatch):
         with monkeypatch.context() as patch:  # The driver has no GPU.
             for name, value in strict_device.make_env("cuda:2").items():
@@ -591,6 +595,7 @@ def test_network_guard_blocks_calls_in_test_process(event, args):
         sys.audit(event, *args)
 
 
+@pytest.mark.nightly
 def test_ray_engine_writes_nothing_to_stdout(tmp_path):
     with start_driver(
         "count", {"num": 3, "lives": 1, "received": str(tmp_path)}, tmp_path
@@ -602,6 +607,7 @@ def test_ray_engine_writes_nothing_to_stdout(tmp_path):
     assert "Traceback" not in errors
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
 def test_ray_jobs_exit_when_driver_is_killed(tmp_path, how):
     pids = tmp_path / "pids"

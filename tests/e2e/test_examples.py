@@ -7,40 +7,72 @@ import shlex
 from pathlib import Path
 
 import pytest
-from runner import run_python
+from matrix import nightly
+from runner import run_mlscale, run_python
 
 pytestmark = pytest.mark.slow
 
 EXAMPLES_DIR = Path(__file__).parents[2] / "examples"
 LAUNCHERS = {
     "python": [],
-    "mlscale": ["-m", "mlscale"],
     "torchrun": ["-m", "torch.distributed.run", "--standalone"],
+}
+SCRIPTS = sorted(EXAMPLES_DIR.rglob("*.py"))
+LONG_EXAMPLES = ("four_rooms.py", "run_policy.py")
+"""CI runs the first with a small budget, and the second in test_run_policy.py."""
+SMALL_BUDGETS = {
+    "explore": "--episodes 1 --seeds 1",
+    "train": "--steps 200 --explore.only-steps 100",
+    "eval": "--episodes 1",
 }
 
 
 def read_commands(script):
     docstring = ast.get_docstring(ast.parse(script.read_text("utf-8")))
-    pattern = rf"^\s*((?:{'|'.join(LAUNCHERS)}) .*(?:examples|runs)/.*)$"
+    pattern = rf"^\s*((?:mlscale|{'|'.join(LAUNCHERS)}) .*(?:examples|runs)/.*)$"
     return re.findall(pattern, docstring, re.MULTILINE)
 
 
-@pytest.mark.parametrize("script", sorted(EXAMPLES_DIR.rglob("*.py")), ids=lambda path: path.name)
-def test_example_commands_succeed(script, tmp_path):
+def run_example_command(command, directory, extra_flags=""):
+    """Run a command, and return its result if it is an mlscale command."""
+    program, *arguments = shlex.split(command)
+    if program == "mlscale":
+        completed = run_mlscale(*arguments, *extra_flags.split(), "--json", cwd=directory)
+    else:
+        completed = run_python(*LAUNCHERS[program], *arguments, cwd=directory)
+    assert completed.returncode == 0, completed.stderr
+    assert completed.stdout
+    assert "nan" not in completed.stdout.lower().split()
+    return json.loads(completed.stdout) if program == "mlscale" else None
+
+
+@pytest.fixture(autouse=True)
+def link_examples(tmp_path):
     (tmp_path / "examples").symlink_to(EXAMPLES_DIR)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [nightly(path) if path.name in LONG_EXAMPLES else path for path in SCRIPTS],
+    ids=lambda path: path.name,
+)
+def test_example_commands_succeed(script, tmp_path):
     commands = read_commands(script)
     assert commands
     for command in commands:
-        program, *arguments = shlex.split(command)
-        json_flag = ["--json"] if program == "mlscale" else []
-        completed = run_python(*LAUNCHERS[program], *arguments, *json_flag, cwd=tmp_path)
-        assert completed.returncode == 0, completed.stderr
-        assert completed.stdout
-        assert "nan" not in completed.stdout.lower().split()
-        if arguments[0] == "rl":  # Each command reaches the goal, which an untrained agent cannot.
-            metrics = json.loads(completed.stdout)["metrics"]
+        result = run_example_command(command, tmp_path)
+        if result is None:
+            continue
+        metrics = result["metrics"]
+        if result["study"].startswith("rl."):  # An untrained agent cannot reach the goal.
             assert (metrics.get("successes") or metrics["mbe/goals"])["value"] > 0, command
-        elif arguments[0] == "walk":  # tests/unit/rl/walk/test_run_policy.py checks the results.
-            assert json.loads(completed.stdout)["status"] == "complete", command
-        elif json_flag:  # An untrained model's loss is about 1.4 on regression and 0.7 on tagging.
-            assert json.loads(completed.stdout)["metrics"]["test_loss"]["value"] < 0.4, command
+        elif result["study"].startswith("walk."):  # test_run_policy.py checks the results.
+            assert result["status"] == "complete", command
+        else:  # An untrained model's loss is about 1.4 on regression and 0.7 on tagging.
+            assert metrics["test_loss"]["value"] < 0.4, command
+
+
+def test_four_rooms_commands_succeed_with_small_budget(tmp_path):
+    for command in read_commands(EXAMPLES_DIR / "rl" / "four_rooms.py"):
+        result = run_example_command(command, tmp_path, SMALL_BUDGETS[command.split()[2]])
+        assert result["status"] == "complete"

@@ -11,7 +11,9 @@ from transformers import GPT2LMHeadModel
 pytestmark = pytest.mark.slow
 
 DOCS_PAGE = Path(__file__).parents[2] / "docs" / "decentral.md"
-EXAMPLES = re.findall(r"```python\n(.*?)```", DOCS_PAGE.read_text(encoding="utf-8"), re.DOTALL)
+CUSTOM_LOOP_EXAMPLE, TRANSFORMERS_EXAMPLE = re.findall(
+    r"```python\n(.*?)```", DOCS_PAGE.read_text(encoding="utf-8"), re.DOTALL
+)
 
 
 def run_example(example: str, directory: Path) -> str:
@@ -27,13 +29,9 @@ def run_example(example: str, directory: Path) -> str:
     )
 
 
-def test_decentral_docs_have_two_python_examples() -> None:
-    assert len(EXAMPLES) == 2
-
-
 def test_docs_custom_loop_example_trains(tmp_path: Path) -> None:
     match = re.fullmatch(
-        r"loss (\S+), consensus distance (\S+)\n", run_example(EXAMPLES[0], tmp_path)
+        r"loss (\S+), consensus distance (\S+)\n", run_example(CUSTOM_LOOP_EXAMPLE, tmp_path)
     )
     assert match is not None
     assert float(match[1]) < 1.0  # from ln 10 = 2.3
@@ -41,7 +39,7 @@ def test_docs_custom_loop_example_trains(tmp_path: Path) -> None:
 
 
 def test_docs_transformers_example_trains(tmp_path: Path) -> None:
-    match = re.fullmatch(r"loss (\S+)\n", run_example(EXAMPLES[1], tmp_path))
+    match = re.fullmatch(r"loss (\S+)\n", run_example(TRANSFORMERS_EXAMPLE, tmp_path))
     assert match is not None
     assert float(match[1]) < 5.4  # from ln 256 = 5.5
     model = GPT2LMHeadModel.from_pretrained(tmp_path / "counting-gpt2")

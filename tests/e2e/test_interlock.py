@@ -9,13 +9,14 @@ import time
 from pathlib import Path
 
 import pytest
+from matrix import nightly
 from runner import TIMEOUT_S, child_pids, run_mlscale, start_mlscale, wait_until
 from safetensors.numpy import load_file
 
 from mlscale.interlock.training.observer import PipelineEvaluator
 
 pytestmark = pytest.mark.slow
-TINY_TRAIN_ARGS = ("train", "--preset", "tiny")
+TINY_TRAIN_ARGS = ("train", "--preset", "tiny", "--max-train", "128")
 
 
 def run_interlock(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
@@ -35,7 +36,7 @@ def assert_same_weights(first_run: Path, second_run: Path) -> None:
     "settings",
     [
         ("--strategy", "local", "--final-strategy", "end-to-end"),
-        ("--strategy", "3-wise", "--micro-batches", "4"),
+        nightly(("--strategy", "3-wise", "--micro-batches", "4")),
     ],
 )
 def test_multi_process_pipeline_matches_single_process(
@@ -64,13 +65,11 @@ def backpropagation(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "--out",
         "plain",
         cwd=directory,
-        fresh=True,
     )
     return directory / "plain"
 
 
-@pytest.mark.parametrize("strategy", ["gpipe", "1f1b"])
-@pytest.mark.usefixtures("blank_figures")
+@pytest.mark.parametrize("strategy", ["gpipe", nightly("1f1b")])
 def test_pipeline_schedule_matches_backpropagation(
     backpropagation: Path, tmp_path: Path, strategy: str
 ) -> None:
@@ -87,7 +86,6 @@ def test_pipeline_schedule_matches_backpropagation(
     assert_same_weights(backpropagation, tmp_path / strategy)
 
 
-@pytest.mark.usefixtures("blank_figures")
 def test_pipeline_stages_wait_for_slow_evaluation(
     tmp_path: Path, run_cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,7 +133,6 @@ def stage_pids(pid: int) -> list[int]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.usefixtures("blank_figures")
 def test_pipeline_reports_killed_stage_and_resumes(reference_run: Path, tmp_path: Path) -> None:
     running = start_training(tmp_path, "killed")
     os.kill(stage_pids(running.pid)[-1], signal.SIGKILL)
@@ -150,7 +147,7 @@ def test_pipeline_reports_killed_stage_and_resumes(reference_run: Path, tmp_path
     assert_same_weights(reference_run, tmp_path / "killed")
 
 
-@pytest.mark.usefixtures("blank_figures")
+@pytest.mark.nightly
 def test_killed_interlock_command_resumes(reference_run: Path, tmp_path: Path) -> None:
     running = start_training(tmp_path, "killed")
     running.kill()
@@ -172,8 +169,11 @@ def test_interlock_plan_reports_time_per_batch(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.nightly
 def test_interlock_bench_writes_report_with_1f1b_comparison(tmp_path: Path) -> None:
-    completed = run_interlock("bench", "--preset", "tiny", "--json", "--out", "bench", cwd=tmp_path)
+    completed = run_interlock(
+        "bench", "--preset", "tiny", "--max-train", "64", "--json", "--out", "bench", cwd=tmp_path
+    )
     rows = json.loads(completed.stdout)["tables"]["strategies"]
     assert [row["strategy"] for row in rows] == ["local", "end-to-end"]
     assert "1F1B" in (tmp_path / "bench" / "report.html").read_text("utf-8")

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import strict_device
+from matrix import nightly
 from runner import run_python
 
 pytestmark = pytest.mark.slow
@@ -20,7 +21,7 @@ DOCS_PAGE = Path(__file__).parents[2] / "docs" / "interlock_api.md"
         ("gloo", 3, "gpt2 warnings misuse stalled_rank"),
         ("gloo", 4, "runtime resume overlap mismatched_calls"),
         ("nccl", 3, "plain_loop overlap no_sync"),
-        ("cpu:gloo,cuda:nccl", 4, "runtime"),
+        nightly("cpu:gloo,cuda:nccl", 4, "runtime"),
     ],
 )
 def test_pipeline_checks_pass_on_all_ranks(backend: str, num_ranks: int, checks: str) -> None:

@@ -14,7 +14,7 @@ from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.config import from_dict
 from mlscale.interlock.config import TrainConfig
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 
 def make_arguments(task, *options):

@@ -6,12 +6,13 @@ import signal
 from pathlib import Path
 
 import pytest
+from matrix import nightly
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.metrics_log import read_records
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 TRAIN = ["rl", "train", "--preset", "tiny"]
 NO_PERIODIC_CHECKPOINTS = ["--checkpoint-every-steps", "1000000"]
@@ -36,7 +37,9 @@ def uninterrupted_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "whole"
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1])
+@pytest.mark.parametrize(
+    "number", [nightly(signal.SIGINT), signal.SIGTERM, nightly(signal.SIGUSR1)]
+)
 def test_training_resumes_at_interrupted_step(
     number: int, uninterrupted_run: Path, tmp_path: Path
 ) -> None:

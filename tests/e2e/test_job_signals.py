@@ -14,7 +14,6 @@ from mlscale.core.metrics_log import read_records
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.usefixtures("blank_figures"),
     pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
 ]
 
@@ -75,7 +74,7 @@ def test_signals_to_all_ranks_and_loaders_checkpoint_and_resume_exactly(tmp_path
         "--epochs",
         "8",
     ]
-    train += ["--loader-workers", "1"]
+    train += ["--loader-workers", "1", "--max-train", "512"]
     run = tmp_path / "run"
     for signum in (signal.SIGUSR1, signal.SIGTERM):
         num_records = len(read_records(run / "metrics.jsonl"))

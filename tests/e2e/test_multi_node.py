@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 import torch.distributed as dist
+from matrix import nightly
 from runner import TIMEOUT_S, start_mlscale, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 DECENTRAL_ARGS = ("decentral", "train", "--preset", "tiny", "--max-train", "256")
 INTERLOCK_ARGS = ("interlock", "train", "--preset", "tiny", "--max-train", "128")
@@ -124,7 +125,7 @@ def test_unknown_network_interface_error_suggests_gloo_socket_ifname(launch):
 
 
 @pytest.mark.parametrize(
-    "command", [DECENTRAL_ARGS, INTERLOCK_ARGS], ids=["decentral", "interlock"]
+    "command", [DECENTRAL_ARGS, nightly(INTERLOCK_ARGS)], ids=["decentral", "interlock"]
 )
 def test_multi_node_restarts_with_reused_store_match_uninterrupted_run(launch, command):
     command = (*command, "--epochs", "12")

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from matrix import nightly
 from runner import TIMEOUT_S, run_python, start_python, wait_until
 from safetensors.torch import load_file
 
@@ -47,9 +48,10 @@ def load_weights(directory: Path) -> dict[str, torch.Tensor]:
     return load_file(directory / "model" / "model.safetensors")
 
 
+@pytest.mark.nightly
 def test_pretrain_resumes_exactly_after_sigkill_and_sigint(tmp_path: Path) -> None:
     command = [*PRETRAIN_ARGS, "--checkpoint-every-s", "0"]
-    uninterrupted = run_python(*command, "--out", str(tmp_path / "whole"), "--json", fresh=True)
+    uninterrupted = run_python(*command, "--out", str(tmp_path / "whole"), "--json")
     assert uninterrupted.returncode == 0, uninterrupted.stderr
     document = json.loads(uninterrupted.stdout)
     assert document["status"] == "complete"
@@ -70,7 +72,7 @@ def test_pretrain_resumes_exactly_after_sigkill_and_sigint(tmp_path: Path) -> No
     assert all(torch.equal(actual[name], expected[name]) for name in expected)
 
 
-DISTRIBUTED_TEST_ARGS = [*PRETRAIN_ARGS, "--boundary", "binary", "--epochs", "2", "--corpus"]
+DISTRIBUTED_TEST_ARGS = [*PRETRAIN_ARGS, "--boundary", "binary", "--epochs", "1", "--corpus"]
 
 
 def write_corpus(path: Path) -> str:
@@ -92,7 +94,7 @@ def single_process_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory / "one"
 
 
-@pytest.mark.parametrize("division", ["--no-sharded", "--sharded"])
+@pytest.mark.parametrize("division", ["--no-sharded", nightly("--sharded")])
 def test_pretrain_with_two_ranks_matches_single_process_after_resume(
     division: str, single_process_run: Path, tmp_path: Path
 ) -> None:

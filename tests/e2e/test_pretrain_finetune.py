@@ -9,7 +9,6 @@ from runner import run_mlscale
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.usefixtures("blank_figures")
 def test_finetune_command_evaluates_pretrained_encoder_and_baseline(tmp_path: Path) -> None:
     model, table, out = tmp_path / "model", tmp_path / "words.csv", tmp_path / "tuned"
     text = "".join(f"to {verb} is to {verb} again\n" for verb in ("read", "write", "count")) * 400

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from matrix import nightly
 from transformers import AutoConfig, AutoModel, AutoTokenizer, pipeline
 
 from mlscale.core.tokenizer_files import load_transformers_tokenizer
@@ -19,7 +20,11 @@ PAIRS = [("A man.", "He left."), ("word " * 99, "He left."), ("it's   fine", "mo
 
 @pytest.mark.parametrize(
     "name",
-    ["google-bert/bert-base-uncased", "FacebookAI/roberta-base", "FacebookAI/xlm-roberta-base"],
+    [
+        "google-bert/bert-base-uncased",
+        "FacebookAI/roberta-base",
+        nightly("FacebookAI/xlm-roberta-base"),
+    ],
 )
 def test_text_pair_encoding_matches_transformers_tokenizer(
     name: str, pretrained: Callable[[str], Path]
@@ -53,6 +58,7 @@ def test_predict_reranker_score_matches_transformers_pipeline(
     assert prediction["predicted"] == pytest.approx(classifier(pair)["score"], abs=1e-5)
 
 
+@pytest.mark.nightly
 def test_finetuned_hub_model_predictions_match_transformers_pipeline(
     pretrained: Callable[[str], Path], run_cli: Callable[..., Any], tmp_path: Path
 ) -> None:

@@ -17,6 +17,7 @@ def run_study(*arguments: object) -> dict[str, object]:
     return document
 
 
+@pytest.mark.nightly
 def test_study_command_extends_grid_and_writes_report(tmp_path: Path) -> None:
     words, table, settings = (tmp_path / name for name in ("text.txt", "task.csv", "c.json"))
     rng, verbs = random.Random(0), ("to read", "to write", "to count", "is", "again")

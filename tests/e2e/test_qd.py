@@ -11,6 +11,7 @@ import subprocess
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from matrix import nightly
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.checkpoints import list_checkpoint_steps
@@ -199,12 +200,12 @@ def uninterrupted_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
     directory = tmp_path_factory.mktemp("qd")
     (directory / "often.json").write_text(FREQUENT_CHECKPOINTS)
-    completed = run_qd("run", *RESUMABLE, "--out", "uninterrupted", cwd=directory, fresh=True)
+    completed = run_qd("run", *RESUMABLE, "--out", "uninterrupted", cwd=directory)
     assert completed.returncode == 0, completed.stderr
     return directory / "uninterrupted"
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), nightly(signal.SIGINT, 130)])
 def test_stopped_qd_run_resumes_to_uninterrupted_archive(
     number: int, code: int, uninterrupted_run: Path, tmp_path: Path
 ) -> None:

@@ -11,11 +11,13 @@ import time
 from pathlib import Path
 
 import pytest
-from runner import MLSCALE, TIMEOUT_S, run_mlscale, run_python, start_mlscale, wait_until
+import runner
+from matrix import nightly
+from runner import TIMEOUT_S, run_mlscale, run_python, start_mlscale, wait_until
 
 import mlscale
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 # From its tenth call, it waits for a simulator that never ends if $STALL is set.
 OBJECTIVE_SOURCE = """
@@ -68,7 +70,7 @@ def is_running(pid):
     ("target", "signum", "exit_code"),
     [
         ("group", signal.SIGINT, 130),
-        ("group", signal.SIGTERM, 130),
+        nightly("group", signal.SIGTERM, 130),
         ("main", signal.SIGKILL, -signal.SIGKILL),
         ("worker", signal.SIGKILL, 1),
     ],
@@ -136,7 +138,7 @@ def test_ray_workers_receive_the_task_files(tmp_path, expected_archive):
     (disk / "late.txt").touch()
     # Only the driver has this host name and sees the files at the mount point.
     setup = f'hostname driver; mount --bind {disk} {mount_point}; cd {mount_point}; exec "$@"'
-    driver = ["unshare", "-rmu", "sh", "-ec", setup, "sh", sys.executable, *MLSCALE, *ARGS]
+    driver = ["unshare", "-rmu", "sh", "-ec", setup, "sh", sys.executable, *runner.MLSCALE, *ARGS]
     driver += ["--engine=ray"]
     commands = [
         [*driver, *TASK, "--out=run", "--eval-workers=3"],  # The third does not fit on the cluster.

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 import transformers as hf
+from matrix import nightly
 
 from mlscale.cli.main import run_command
 from mlscale.quant.runtime.restore import load_quantized
@@ -59,6 +60,17 @@ IRREPLACEABLE = {
 }
 MAX_ERRORS = {"w8a8": 0.05, "llm-int8": 0.05, "smoothquant": 0.05, "w4-group": 0.35, "gptq": 0.35}
 """Bounds on the median relative logit error of a token; a tie in a router can change a few more."""
+CI_SCHEMES = {
+    "llama": ("w8a8", "gptq"),
+    "llama4_text": ("smoothquant", "w4-group"),
+    "gemma3_text": ("smoothquant", "gptq"),
+    "qwen3": ("llm-int8", "w4-group"),
+    "qwen3_next": ("smoothquant", "w4-group"),
+    "mamba": ("w8a8", "gptq"),
+    "modernbert": ("llm-int8", "w4-group"),
+    "t5": ("w8a8", "gptq"),
+}
+"""CI runs each architecture with one 8-bit and one 4-bit scheme."""
 IDS = torch.randint(3, 96, (2, 24), generator=torch.Generator().manual_seed(0))
 
 
@@ -69,7 +81,7 @@ def compute_logits(model: Any) -> torch.Tensor:
     return logits
 
 
-@pytest.fixture(scope="module", params=CONFIGS)
+@pytest.fixture(scope="module")
 def checkpoint(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
     """Save a tiny model with perturbed norm weights; return its type, directory and logits."""
     auto_class, settings = CONFIGS[request.param]
@@ -85,7 +97,15 @@ def checkpoint(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPath
     return request.param, directory, compute_logits(model)
 
 
-@pytest.mark.parametrize("scheme", MAX_ERRORS)
+@pytest.mark.parametrize(
+    ("checkpoint", "scheme"),
+    [
+        (pytest.param if scheme in CI_SCHEMES[model_type] else nightly)(model_type, scheme)
+        for model_type in CONFIGS
+        for scheme in MAX_ERRORS
+    ],
+    indirect=["checkpoint"],
+)
 def test_quantize_export_reloads_and_matches_the_original(
     checkpoint: Any, scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

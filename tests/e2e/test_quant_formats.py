@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 import transformers
+from matrix import pairwise
 from tokenizers import ByteLevelBPETokenizer
 
 from mlscale.cli import main
@@ -68,8 +69,9 @@ def save_checkpoint(tmp_path: Path) -> Callable[[str], Path]:
     return write
 
 
-@pytest.mark.parametrize("scheme", ["w8a8", "w4-group"])
-@pytest.mark.parametrize("name", ["llama", "qwen2", "qwen3", "gpt2"])
+@pytest.mark.parametrize(
+    ("name", "scheme"), pairwise(["llama", "qwen2", "qwen3", "gpt2"], ["w8a8", "w4-group"])
+)
 def test_gguf_export_reloads_close_to_original_model(
     name: str, scheme: str, save_checkpoint: Callable[[str], Path], tmp_path: Path
 ) -> None:
@@ -94,6 +96,7 @@ def test_gguf_export_reloads_close_to_original_model(
     assert 0 < change < (0.02 if scheme == "w8a8" else 0.3)
 
 
+@pytest.mark.nightly
 def test_gptq_t5_translates_correctly_in_both_loaders(
     pretrained: Callable[[str], Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

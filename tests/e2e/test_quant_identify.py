@@ -7,6 +7,7 @@ import huggingface_hub
 import pytest
 import torch
 import transformers
+from matrix import nightly
 
 from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
@@ -52,7 +53,10 @@ def read_with_options(ckpt, **options):
 
 @pytest.mark.parametrize(
     ("repo", "auto_class", "confirmed_by"),
-    [(MINILM, "AutoModel", "embeddings"), ("google-t5/t5-small", "AutoModelForSeq2SeqLM", "loss")],
+    [
+        (MINILM, "AutoModel", "embeddings"),
+        nightly("google-t5/t5-small", "AutoModelForSeq2SeqLM", "loss"),
+    ],
 )
 def test_probe_of_state_dict_equals_probe_of_hub_id(repo, auto_class, confirmed_by, capsys):
     save_state_dict(repo, auto_class)
@@ -68,7 +72,7 @@ def test_probe_of_state_dict_equals_probe_of_hub_id(repo, auto_class, confirmed_
 @pytest.mark.parametrize(
     ("repo", "auto_class", "base_model"),
     [
-        (DISTILGPT2, "AutoModelForCausalLM", DISTILGPT2),
+        nightly(DISTILGPT2, "AutoModelForCausalLM", DISTILGPT2),
         ("cross-encoder/ms-marco-MiniLM-L6-v2", "AutoModelForSequenceClassification", MINILM),
     ],
 )
@@ -93,6 +97,7 @@ def test_read_checkpoint_rejects_tokenizer_of_another_vocabulary():
         read_with_options("model.pt", like=MINILM)
 
 
+@pytest.mark.nightly
 def test_probe_infers_head_count_offline_without_base_model(capsys, monkeypatch, tmp_path):
     save_state_dict(DISTILGPT2, "AutoModelForCausalLM")
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "empty"))

@@ -126,6 +126,7 @@ def test_monitor_does_not_recompile(in_place):
     assert len(graphs) == num_graphs > 0
 
 
+@pytest.mark.nightly
 def test_monitor_and_probe_under_ddp_and_fsdp(tmp_path):
     script = Path(__file__).with_name("quant_monitor_ranks.py")
     ranks = [

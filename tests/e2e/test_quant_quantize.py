@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import torch
+from matrix import nightly
 from transformers import AutoModel, AutoTokenizer
 
 from mlscale.cli import main
@@ -50,7 +51,12 @@ def compute_float_embeddings(directory: Path) -> torch.Tensor:
 
 @pytest.mark.parametrize(
     ("scheme", "cosine"),
-    [("w8a8", 0.99), ("llm-int8", 0.995), ("smoothquant", 0.995), ("w4-group", 0.9)],
+    [
+        nightly("w8a8", 0.99),
+        nightly("llm-int8", 0.995),
+        ("smoothquant", 0.995),
+        nightly("w4-group", 0.9),
+    ],
 )
 def test_quantized_minilm_preserves_sentence_embeddings(
     scheme: str, cosine: float, minilm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -47,7 +47,7 @@ def test_recipe_tiny_preset_trains_quantizes_and_reports(tmp_path: Path) -> None
     }
 
 
-@pytest.mark.usefixtures("blank_figures")
+@pytest.mark.nightly
 def test_killed_recipe_sweep_resumes_to_same_result(tmp_path: Path) -> None:
     arguments = [
         *RECIPE_ARGS,
@@ -81,7 +81,6 @@ def test_killed_recipe_sweep_resumes_to_same_result(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.usefixtures("blank_figures")
 def test_recipe_keep_models_saves_transformers_directories(tmp_path: Path) -> None:
     arguments = [
         *RECIPE_ARGS,
@@ -95,6 +94,8 @@ def test_recipe_keep_models_saves_transformers_directories(tmp_path: Path) -> No
         "1",
         "--seeds",
         "1",
+        "--steps",
+        "4",
         "--keep-models",
     ]
     run_json(*arguments, "--out", "run", cwd=tmp_path)

@@ -5,6 +5,7 @@ import signal
 from pathlib import Path
 
 import pytest
+from matrix import nightly
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.checkpoints import list_checkpoint_steps
@@ -18,9 +19,9 @@ TRAIN_ARGS = ["rl", "train", "--preset", "tiny", "--checkpoint-every-steps", "50
 @pytest.mark.parametrize(
     ("arguments", "files"),
     [
-        (["train"], {"config.json", "metrics.jsonl", "result.json", "checkpoints"}),
+        nightly(["train"], {"config.json", "metrics.jsonl", "result.json", "checkpoints"}),
         (["explore"], {"config.json", "metrics.jsonl", "result.json"}),
-        (["study", "--seeds", "1"], {"report.html", "figures"}),
+        nightly(["study", "--seeds", "1"], {"report.html", "figures"}),
     ],
 )
 def test_rl_tiny_preset_completes_and_writes_files(
@@ -39,13 +40,13 @@ def test_rl_tiny_preset_completes_and_writes_files(
 def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
     directory = tmp_path_factory.mktemp("train")
-    completed = run_mlscale(*TRAIN_ARGS, "--out", "uninterrupted", cwd=directory, fresh=True)
+    completed = run_mlscale(*TRAIN_ARGS, "--out", "uninterrupted", cwd=directory)
     assert completed.returncode == 0, completed.stderr
     return directory / "uninterrupted"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("signal_number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
-@pytest.mark.usefixtures("blank_figures")
 def test_stopped_training_resumes_to_uninterrupted_result(
     signal_number: int, code: int, uninterrupted_dir: Path, tmp_path: Path
 ) -> None:

@@ -1,5 +1,6 @@
 """Every size setting of every command is rejected under a real memory cap, and no preset is."""
 
+import itertools
 import json
 import math
 import re
@@ -10,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import runner
+from matrix import nightly
 from size_settings import SIZES, iter_fields
 
 from mlscale.commands.registry import get_command
@@ -186,10 +188,22 @@ def iter_preset_cases(name):
             yield make_case(name, preset, options, ram_bytes=(80 if is_large else 5) * 10**9)
 
 
-@pytest.fixture(scope="module")
-def outcomes(tmp_path_factory):
+def select_pairwise(cases):
+    """Return one case per setting, alternating between its oversized and its absurd value."""
+    groups = itertools.groupby(cases, key=lambda case: case["label"])
+    variants = [list(group) for _, group in groups]
+    return [group[index % len(group)] for index, group in enumerate(variants)]
+
+
+@pytest.fixture(scope="module", params=["pairwise", nightly("all")])
+def outcomes(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("sizes")
-    cases = [c for name in SIZES for c in (*iter_oversized_cases(name), *iter_preset_cases(name))]
+    select = select_pairwise if request.param == "pairwise" else list
+    cases = [
+        case
+        for name in SIZES
+        for case in (*select(iter_oversized_cases(name)), *iter_preset_cases(name))
+    ]
     text = json.dumps(cases)
     for placeholder, path in write_inputs(directory).items():
         text = text.replace(placeholder, path)

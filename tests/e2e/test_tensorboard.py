@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from matrix import nightly
 from runner import run_mlscale, run_python
 
 from mlscale.core.metrics_log import read_records
@@ -17,12 +18,13 @@ def run_cli_with_setup(*arguments: str, cwd: Path, before: str) -> subprocess.Co
     return run_python("-c", code, *arguments, cwd=cwd)
 
 
-@pytest.mark.usefixtures("blank_figures")
 @pytest.mark.parametrize(
     ("train", "short", "long"),
     [
-        (["rl", "train"], ["--steps", "1000"], ["--steps", "2000"]),
-        (["atari", "train", "--game", "breakout"], ["--frames", "2000"], ["--frames", "4000"]),
+        (["rl", "train"], ["--steps", "600"], ["--steps", "1200"]),
+        nightly(
+            ["atari", "train", "--game", "breakout"], ["--frames", "2000"], ["--frames", "4000"]
+        ),
     ],
 )
 def test_tensorboard_scalars_match_records_after_resume(

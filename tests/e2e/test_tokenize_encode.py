@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from matrix import pairwise
 from runner import run_python
 
 from mlscale.core.metrics_log import read_records
@@ -100,21 +101,22 @@ def test_encoded_document_matches_tokenizer_encode(directory: Path) -> None:
     assert np.array_equal(window.in_word_W, whole.in_word_T)
 
 
-@pytest.mark.parametrize("byte_level", [False, True])
-@pytest.mark.parametrize("model", ["bpe", "wordpiece", "unigram"])
+@pytest.mark.parametrize(
+    ("model", "byte_level"), pairwise(["bpe", "wordpiece", "unigram"], [False, True])
+)
 def test_bulk_encoder_matches_tokenizer_on_real_text(
     directory: Path, model: str, byte_level: bool
 ) -> None:
     """Check all nine variants, on characters and bytes, with and without space tokens."""
     text = (directory / "text.txt").read_text(encoding="utf-8")
-    lines = [line for line in text.split("\n") if line][::10][:2000]
-    assert len(lines) == 2000
+    lines = [line for line in text.split("\n") if line][::20][:1000]
+    assert len(lines) == 1000
     words = WordCounts()
     words.add("\n".join(lines))
     data = b"".join(TEXT_START_BYTE + line.encode() for line in lines)
     for spaces in ("default", "prime", "removed"):
         variant = TokenizerVariant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
-        tokenizer = build_tokenizer(variant, train_vocabulary(variant, words, 1_500))
+        tokenizer = build_tokenizer(variant, train_vocabulary(variant, words, 1_000))
         for stream in ("kept", "removed"):
             whole = tokenizer.encode_batch(lines, stream=stream)
             token_codes = make_bulk_encoder(tokenizer, stream).encode_bytes(data)

@@ -24,6 +24,7 @@ pytestmark = [
 TEXT = "docstrings:python"
 
 
+@pytest.mark.nightly
 def test_removing_markers_improves_prefix_f1_and_removes_redundancy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from matrix import nightly
 
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
@@ -37,7 +38,7 @@ def encode_lines(reference: Any) -> list[list[int]]:
     return [reference.encode(line, add_special_tokens=False) for line in LINES]
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [nightly(name) if "xlm" in name else name for name in NAMES])
 def test_pretrained_tokenizer_ids_match_transformers(
     name: str, pretrained: Callable[[str], Path], tmp_path: Path
 ) -> None:

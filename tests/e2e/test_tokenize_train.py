@@ -46,9 +46,7 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_train_single_variant_saves_tokenizer_in_run_directory(text: Path, tmp_path: Path) -> None:
     arguments = ["tokenize", "train", str(text), "--vocab-size", "2k", "--byte-level"]
-    document = parse_result(
-        run_cli(*arguments, "--out", "one", "--json", cwd=tmp_path, fresh=True)[0]
-    )
+    document = parse_result(run_cli(*arguments, "--out", "one", "--json", cwd=tmp_path)[0])
     (row,) = document["tables"]["vocabularies"]
     tokenizer = load_tokenizer(tmp_path / "one")
     assert (row["name"], row["pieces"], row["folder"]) == ("bpe-prime", 2000, ".")
@@ -75,9 +73,7 @@ def test_killed_training_resumes_with_missing_variants(text: Path, tmp_path: Pat
     document = parse_result(run_cli("runs", "resume", "killed", "--json", cwd=tmp_path)[0])
     assert read_records(metrics)[: len(before)] == before
     whole = parse_result(
-        run_cli(
-            "tokenize", "train", str(text), *ALL_VARIANTS_FLAGS, "--json", cwd=tmp_path, fresh=True
-        )[0]
+        run_cli("tokenize", "train", str(text), *ALL_VARIANTS_FLAGS, "--json", cwd=tmp_path)[0]
     )
     names = [row["name"] for row in whole["tables"]["vocabularies"]]
     assert len(names) == 9

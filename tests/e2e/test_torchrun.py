@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 
 from mlscale.core.checkpoints import list_checkpoint_steps
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 TRAIN_ARGS = ["decentral", "train", "--max-train", "256", "--batch", "16"]
 MODULE_ARGS = ["-m", "mlscale", *TRAIN_ARGS]
@@ -44,7 +44,6 @@ def test_torchrun_training_matches_local_processes(tmp_path: Path, run_cli) -> N
     launched = run_python(
         *make_torchrun_args(*MODULE_ARGS, "--epochs", "2", "--out", "launched", "--json"),
         cwd=tmp_path,
-        fresh=True,
     )
     assert launched.returncode == 0, launched.stderr
     assert json.loads(launched.stdout)["config"]["gpus"] == 2  # only rank 0 prints JSON
@@ -65,6 +64,7 @@ def find_free_port() -> int:
         return port
 
 
+@pytest.mark.nightly
 def test_two_torchrun_nodes_write_one_run_directory(tmp_path: Path) -> None:
     rendezvous = [
         "--nnodes",
@@ -112,9 +112,10 @@ def test_torchrun_divergence_is_printed_and_recorded(tmp_path: Path) -> None:
     assert read_result(tmp_path / "wild")["status"] == "failed"
 
 
+@pytest.mark.nightly
 def test_torchrun_run_resumes_locally_after_rank_is_killed(tmp_path: Path, run_cli) -> None:
     directory = tmp_path / "killed"
-    training = [*MODULE_ARGS, "--epochs", "40", "--out", str(directory)]
+    training = [*MODULE_ARGS, "--epochs", "16", "--out", str(directory)]
     launch = start_python(*make_torchrun_args(*training, processes=3), cwd=tmp_path)
     wait_until(
         lambda: (
@@ -139,6 +140,6 @@ def test_torchrun_run_resumes_locally_after_rank_is_killed(tmp_path: Path, run_c
     resumed = run_cli("runs", "resume", str(directory))
     assert resumed.returncode == 0, resumed.stderr
     assert "note: resuming from the checkpoint of epoch" in resumed.stderr
-    uninterrupted = run_cli(*TRAIN_ARGS, "--epochs", "40", "--gpus", "3", "--out", "w")
+    uninterrupted = run_cli(*TRAIN_ARGS, "--epochs", "16", "--gpus", "3", "--out", "w")
     assert uninterrupted.returncode == 0, uninterrupted.stderr
     assert read_records_without_timing(directory) == read_records_without_timing(tmp_path / "w")

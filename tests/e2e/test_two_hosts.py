@@ -8,7 +8,7 @@ import runner
 from runner import TIMEOUT_S, run_mlscale, wait_until
 from two_hosts import two_hosts
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+pytestmark = pytest.mark.slow
 
 TRAIN_ARGS = ("decentral", "train", "--max-train", "256", "--out", "run")
 
@@ -53,6 +53,7 @@ def test_two_host_training_matches_single_host_and_preserves_existing_run(hosts)
     assert not list(alpha.disk.rglob(".shared-*"))
 
 
+@pytest.mark.nightly
 def test_two_host_training_times_out_on_both_ranks_after_network_failure(hosts, tmp_path):
     alpha, beta = hosts
     (tmp_path / "timeout.json").write_text('{"silence_limit_s": 15}')

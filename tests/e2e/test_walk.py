@@ -19,7 +19,17 @@ def run_walk(*arguments, **options):
 def tiny_run(tmp_path_factory):
     directory = tmp_path_factory.mktemp("walk")
     completed = run_walk(
-        "train", "--preset", "tiny", "--out", "run", "--json", cwd=directory, fresh=True
+        "train",
+        "--preset",
+        "tiny",
+        "--num-envs",
+        8,
+        "--samples",
+        384,
+        "--out",
+        "run",
+        "--json",
+        cwd=directory,
     )
     assert completed.returncode == 0, completed.stderr
     return directory / "run", json.loads(completed.stdout)
@@ -45,7 +55,6 @@ def test_walk_eval_and_export_accept_only_training_runs(tiny_run):
     assert "expected a walk.train run" in rejected.stderr
 
 
-@pytest.mark.usefixtures("blank_figures")
 def test_walk_warm_starts_on_terrain_and_evaluates_by_step_height(tiny_run, tmp_path):
     source, _ = tiny_run
     train = ("train", "--terrain", "obstacles", "--num-envs", 8, "--samples", 192, "--out", "run")
@@ -74,7 +83,7 @@ def test_walk_watch_without_opengl_fails_with_hint(tiny_run, gl_backend):
     assert "report.html" in completed.stderr or "mlscale[video]" in completed.stderr
 
 
-@pytest.mark.usefixtures("blank_figures")
+@pytest.mark.nightly
 def test_killed_walk_run_resumes_to_uninterrupted_policy(tmp_path):
     samples = 40 * 8 * 24  # 40 updates of 8 robots and 24 steps
     settings = (

@@ -22,11 +22,14 @@ def parse_result(completed: subprocess.CompletedProcess[str]) -> dict[str, Any]:
 @pytest.fixture(scope="module")
 def training_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     workdir = tmp_path_factory.mktemp("trained")
-    completed = run_mlscale("rl", "train", "--preset", "tiny", "--out", "run", "-q", cwd=workdir)
+    completed = run_mlscale(
+        "rl", "train", "--preset", "tiny", "--steps", "200", "--out", "run", "-q", cwd=workdir
+    )
     assert completed.returncode == 0, completed.stderr
     return workdir / "run"
 
 
+@pytest.mark.nightly
 def test_rl_watch_mp4_matches_evaluation_episode(training_run: Path, tmp_path: Path) -> None:
     imageio_ffmpeg = pytest.importorskip("imageio_ffmpeg")
     pytest.importorskip("pygame")
@@ -78,7 +81,7 @@ def test_rl_watch_gif_stops_at_max_steps(training_run: Path, tmp_path: Path) -> 
 
 def test_atari_watch_mp4_shows_first_evaluation_episode(tmp_path: Path) -> None:
     imageio_ffmpeg = pytest.importorskip("imageio_ffmpeg")
-    common = ["--agent", "random", "--protocol", "nature", "--max-frames", "3000", "--seed", "3"]
+    common = ["--agent", "random", "--protocol", "nature", "--max-frames", "800", "--seed", "3"]
     watched = parse_result(
         run_mlscale(
             "atari", "watch", "--game", "breakout", *common, "--json", "--out", "w", cwd=tmp_path

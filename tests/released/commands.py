@@ -1,4 +1,4 @@
-"""The smallest run of every released command, with its inputs. Only released flags are used."""
+"""The smallest run of every released command. Only released flags are used."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import io
 import itertools
 import json
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from command_inputs import write_inputs, write_models
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -179,8 +181,54 @@ ADDED_IN_9C5F501 = (
     ),
 )
 
-COMMANDS = {"9b14b53": COMMANDS_9B14B53, "9c5f501": COMMANDS_9B14B53 + ADDED_IN_9C5F501}
-"""The commands of each released commit, oldest first."""
+CUSTOM_TASK = "--task task.py:make_task --epochs 4 --device cpu --require mae<=10"
+QUANTIZE_EXPERTS = "quant quantize --preset tiny --ckpt mixtral"
+ADDED_IN_6B53BF4D = (
+    Command(
+        f"decentral train {CUSTOM_TASK} --gpus 2 --batch-size 8 --engine simulate",
+        "custom-decentral",
+    ),
+    Command(f"batch train {CUSTOM_TASK} --batch-size 16 --micro-batch-size 4", "custom-batch"),
+    Command(
+        f"interlock train {CUSTOM_TASK} --stages 2 --batch-size 16 --micro-batches 2 --engine one",
+        "custom-interlock",
+    ),
+    Command(
+        "decentral train --model ./language-model --data texts/all.txt --seq-len 16 --epochs 2"
+        " --max-train-samples 32 --batch-size 8 --gpus 2 --engine simulate --device cpu",
+        "language-model-tuned",
+    ),
+    Command(
+        "runs check custom-batch --baseline custom-batch/result.json --only mae:lower"
+        " --tolerance 2% --require mae<=10",
+        "runs-checked",
+        ("custom-batch",),
+        has_run_dir=False,
+    ),
+    Command(
+        "walk train --robots 8 --steps 4 --samples 128 --learn.hidden 16,8 --terrain mixed"
+        " --device cpu --threads 1",
+        "terrain-train",
+    ),
+    Command("walk export terrain-train", "terrain-export", ("terrain-train",)),
+    Command(
+        "qd run --search cma-mae --evaluations 512 --batch 64 --cells 8,8 --device cpu",
+        "qd-cma-mae",
+    ),
+    Command(f"{QUANTIZE_EXPERTS} --format compressed-tensors", "ct-experts-int8"),
+    Command(f"{QUANTIZE_EXPERTS} --format compressed-tensors --scheme gptq", "ct-experts-gptq"),
+    Command(f"{QUANTIZE_EXPERTS} --format mlscale", "mlscale-experts"),
+    Command(
+        "quant survey --ckpts language-model,language-model/model.safetensors --text texts/all.txt"
+        " --num-sequences 2 --seq-len 16 --device cpu",
+        "survey",
+    ),
+)
+
+ADDED = {"9b14b53": COMMANDS_9B14B53, "9c5f501": ADDED_IN_9C5F501, "6b53bf4d": ADDED_IN_6B53BF4D}
+"""The commands that each released commit introduced, oldest first."""
+COMMANDS = dict(zip(ADDED, itertools.accumulate(ADDED.values()), strict=True))
+"""All commands of each released commit."""
 
 INTERRUPTED = {
     "9b14b53": (
@@ -210,54 +258,19 @@ INTERRUPTED = {
     ),
 }
 """Runs that are also stored under stopped/, in the state left by an interrupt halfway through."""
+INTERRUPTED["6b53bf4d"] = (
+    *INTERRUPTED["9b14b53"],
+    *INTERRUPTED["9c5f501"],
+    "custom-decentral",
+    "custom-batch",
+    "custom-interlock",
+    "language-model-tuned",
+    "terrain-train",
+    "qd-cma-mae",
+)
 
 ONLY_RESUMED = ("atari-replay", "walk-study")
 """Slow commands whose result keys are checked after resuming, not in a run of their own."""
-
-SUBJECTS = ("the reader", "a painter", "the teacher", "a worker", "our singer", "the builder")
-VERBS = ("read", "paint", "teach", "work", "sing", "build", "play", "farm", "hunt", "bake")
-ENDS = ("again", "unhappily", "quickly", "rereading", "unreadable notes", "without workable plans")
-
-
-def write_inputs(folder: Path) -> None:
-    """Write all inputs except the decoder: corpus, labels, segmentations, scores and configs."""
-    lines = [" ".join(words) + ".\n" for words in itertools.product(SUBJECTS, VERBS, ENDS)]
-    text = "".join(lines[number * 7 % len(lines)] for number in range(len(lines)))
-    (folder / "text.txt").write_text(text * 8, encoding="utf-8")
-    (folder / "texts").mkdir()
-    (folder / "texts" / "all.txt").write_text(text, encoding="utf-8")
-    (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
-    parts = [(verb, f"{verb}er", "N", f"{verb}|er") for verb in VERBS if not verb.endswith("e")]
-    (folder / "parts.tsv").write_text("".join("\t".join(row) + "\n" for row in parts))
-    rows = [
-        f"{agent},{game},{seed},{seed * 9 + 3}"
-        for agent in "ab"
-        for game in ("pong", "alien")
-        for seed in range(3)
-    ]
-    (folder / "scores.csv").write_text("agent,game,seed,score\n" + "\n".join(rows) + "\n")
-    settings = {"vocab_size": 200, "batch_chars": 16_000, "num_validations": 2}
-    (folder / "encoder.json").write_text(json.dumps(settings))
-    (folder / "every_step.json").write_text('{"checkpoint_every_frames": 1200}')
-    (folder / "rollout.json").write_text('{"rollout": {"steps": 16, "batch": 16, "epochs": 1}}')
-    replay = {
-        "learn": {"start_steps": 64, "batch": 8},
-        "explore": {"only_steps": 64},
-        "mbe": {"hidden": 16, "window": 16, "fit_from_steps": 32, "batch": 8},
-    }
-    (folder / "replay.json").write_text(json.dumps(replay))
-    (folder / "one_process.json").write_text('{"engine": "one"}')
-
-
-def write_decoder(folder: Path) -> None:
-    """Write a two-layer Llama model with deterministic weights."""
-    import torch
-    from transformers import LlamaConfig, LlamaForCausalLM
-
-    torch.manual_seed(0)
-    shape = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
-    config = LlamaConfig(vocab_size=128, num_hidden_layers=2, max_position_embeddings=64, **shape)
-    LlamaForCausalLM(config).save_pretrained(folder)
 
 
 def get_arguments(command: Command) -> list[str]:
@@ -281,8 +294,9 @@ def resume(path: Path) -> dict[str, Any]:
     """Resume an interrupted run; return its result."""
     from mlscale.cli.main import run_command
 
+    flags = ["--trust"] if path.name.startswith("custom-") else []
     with contextlib.redirect_stdout(io.StringIO()) as stdout:
-        code = run_command(["runs", "resume", str(path), "--json", "--quiet"])
+        code = run_command(["runs", "resume", str(path), "--json", "--quiet", *flags])
     assert code == 0, f"mlscale runs resume {path}: exit code {code}"
     document: dict[str, Any] = json.loads(stdout.getvalue())
     return document
@@ -299,7 +313,7 @@ def run_all(commit: str, folder: Path) -> dict[str, dict[str, Any]]:
     if not (folder / "decoder").exists():
         folder.mkdir(exist_ok=True)
         write_inputs(folder)
-        write_decoder(folder / "decoder")
+        write_models(folder)
     results = {}
     for command in COMMANDS[commit]:
         result = folder / command.out / "result.json"

@@ -10,6 +10,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 QUANTIZED = ("ct-int8", "ct-gptq", "mlscale-int8")
+QUANTIZED_EXPERTS = ("ct-experts-int8", "ct-experts-gptq", "mlscale-experts")
+QD_ALGORITHMS = ("map-elites", "cma-me", "cma-mae", "sep-cma-mae")
 
 
 def call_documented(folder: Path) -> dict[str, Any]:
@@ -37,21 +39,29 @@ def call_documented(folder: Path) -> dict[str, Any]:
     }
 
 
-def compute_quantized_logits(folder: Path) -> dict[str, Any]:
+def compute_quantized_logits(folder: Path, names: tuple[str, ...] = QUANTIZED) -> dict[str, Any]:
     """Return the logits of each quantized decoder, loaded by mlscale."""
     from mlscale.quant.int8.restore import load_quantized
 
-    return {name: compute_logits(load_quantized(folder / name)) for name in QUANTIZED}
+    return {name: compute_logits(load_quantized(folder / name)) for name in names}
 
 
-def compute_transformers_logits(folder: Path) -> dict[str, Any]:
+def compute_transformers_logits(folder: Path, names: tuple[str, ...] = QUANTIZED) -> dict[str, Any]:
     """Return the logits of each compressed-tensors decoder, loaded by Transformers."""
     from transformers import AutoModelForCausalLM
 
     return {
         name: compute_logits(AutoModelForCausalLM.from_pretrained(folder / name / "model"))
-        for name in QUANTIZED
+        for name in names
         if name.startswith("ct-")
+    }
+
+
+def compute_expert_logits(folder: Path) -> dict[str, Any]:
+    """Return the logits of each quantized mixture of experts, with both loaders."""
+    return {
+        "mlscale": compute_quantized_logits(folder, QUANTIZED_EXPERTS),
+        "transformers": compute_transformers_logits(folder, QUANTIZED_EXPERTS),
     }
 
 
@@ -90,12 +100,80 @@ def compute_onnx_actions(folder: Path, export: str = "walk-export") -> dict[str,
 
     session = onnxruntime.InferenceSession(str(folder / export / "policy.onnx"))
     (declared,) = session.get_inputs()
-    observation = np.linspace(-1, 1, 48, dtype=np.float32).reshape(1, 48)
+    observation = np.linspace(-1, 1, declared.shape[1], dtype=np.float32)[None]
     return {
         "input": declared.name,
         "metadata": session.get_modelmeta().custom_metadata_map,
         "action": session.run(["action"], {declared.name: observation})[0],
     }
+
+
+def compute_terrain_actions(folder: Path) -> dict[str, Any]:
+    """Return the interface and actions of an exported policy that has a height scan."""
+    return compute_onnx_actions(folder, "terrain-export")
+
+
+def compute_custom_task_outputs(folder: Path) -> dict[str, Any]:
+    """Return the outputs of the models that were trained on a custom task or with --model."""
+    import runpy
+
+    import torch
+    from safetensors.torch import load_file
+    from transformers import AutoModelForCausalLM
+
+    model = runpy.run_path(str(folder / "task.py"))["build_model"]()
+    tuned = AutoModelForCausalLM.from_pretrained(folder / "language-model-tuned" / "model")
+    outputs = {"language-model-tuned": compute_logits(tuned)}
+    for name in ("custom-decentral", "custom-batch", "custom-interlock"):
+        model.load_state_dict(load_file(folder / name / "model.safetensors"))
+        outputs[name] = model(torch.eye(4)).detach()
+    return outputs
+
+
+def make_qd_search(algorithm: str) -> Any:
+    from mlscale.rl.qd import QdProblem, QdSearch
+
+    problem = QdProblem(
+        num_genes=4, descriptor_bounds=[(-1, 1), (-1, 1)], gene_bounds=(-1, 1), offset=-4
+    )
+    return QdSearch(problem, algorithm=algorithm, cells=(4, 4), batch_size=36, seed=0)
+
+
+def run_qd_generation(search: Any) -> Any:
+    """Evaluate the next batch of a search on the sphere function, and return its genomes."""
+    genomes = search.ask()
+    search.tell(-(genomes**2).sum(axis=1), descriptors=genomes[:, :2])
+    return genomes
+
+
+def write_qd_states(folder: Path) -> None:
+    """Save a `QdSearch` of each algorithm while a batch awaits `tell`."""
+    from safetensors.torch import save_file
+
+    for algorithm in QD_ALGORITHMS:
+        search = make_qd_search(algorithm)
+        for _ in range(3):
+            run_qd_generation(search)
+        search.ask()
+        save_file(search.state_dict(), folder / f"search-{algorithm}.safetensors")
+
+
+def continue_qd_searches(folder: Path) -> dict[str, Any]:
+    """Restore each stored `QdSearch`, and return its pending batch and its archive after `tell`."""
+    from safetensors.torch import load_file
+
+    outputs = {}
+    for algorithm in QD_ALGORITHMS:
+        search = make_qd_search(algorithm)
+        search.load_state_dict(load_file(folder / f"search-{algorithm}.safetensors"))
+        outputs[algorithm] = {
+            "pending": run_qd_generation(search)[:4],
+            "metrics": search.get_metrics(),
+            "fitness": search.elites().fitness,
+        }
+        if algorithm == "map-elites":  # The CMA samples depend on the CPU's linear algebra kernels.
+            outputs[algorithm]["next"] = search.ask()[:4]
+    return outputs
 
 
 LOADERS = {
@@ -109,6 +187,13 @@ LOADERS = {
     ),
 }
 """For each released commit, the functions whose results are stored in expected.json."""
+LOADERS["6b53bf4d"] = (
+    *LOADERS["9c5f501"],
+    compute_expert_logits,
+    compute_terrain_actions,
+    compute_custom_task_outputs,
+    continue_qd_searches,
+)
 
 
 def to_lists(value: Any) -> Any:

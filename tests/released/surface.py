@@ -90,10 +90,10 @@ def find_documented_names(root: Path) -> tuple[list[str], list[str]]:
 def describe_signatures(name: str) -> dict[str, list[str]]:
     """Return the parameter names of a function, or of a class and each of its public methods.
 
-    Keyword-only parameters end in "=". A module has no signatures.
+    Keyword-only parameters end in "=". A module or a constant has no signatures.
     """
     target = pkgutil.resolve_name(name)
-    if inspect.ismodule(target):
+    if not callable(target):
         return {}
     callables = {"": target}
     if inspect.isclass(target):

@@ -2,6 +2,9 @@
 
 COMMIT/runs.tar.xz holds a run of every command and some interrupted runs. COMMIT/expected.json
 holds what the released code computed from them. write_stored.py writes both.
+
+CI opens every stored run and model. It resumes a run, or gives it to another command, for the
+release that introduced the command, and the nightly tests do so for the later releases.
 """
 
 import functools
@@ -15,10 +18,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from commands import COMMANDS, INTERRUPTED, Command, read_records, resume, run
+from commands import ADDED, COMMANDS, INTERRUPTED, Command, read_records, resume, run
 from declared_metrics import find_undeclared_metrics
 from stored_models import (
     LOADERS,
+    compute_expert_logits,
     compute_onnx_actions,
     compute_quantized_logits,
     compute_transformers_logits,
@@ -41,28 +45,43 @@ FINISHED = {
 }
 STOPPED = {commit: [f"stopped/{name}" for name in names] for commit, names in INTERRUPTED.items()}
 
-FAST_READERS = ("vocabulary-eval", "encoded")
 SKIPPED_READERS = {
     ("9c5f501", "game-film"): "its checkpoint is not stored; atari-parallel-eval reads another",
-    ("9c5f501", "predicted"): "it has no run directory; compute_classifier_outputs runs it",
+    ("6b53bf4d", "game-film"): "its checkpoint is not stored; atari-parallel-eval reads another",
 }
+ALWAYS_IN_CI = ("played", "agent", "encoder", "vocabulary-eval", "encoded")
+"""Runs of the oldest commands whose files CI uses for every release."""
+
+
+def get_mark(commit: str, name: str) -> pytest.MarkDecorator:
+    """Return the marker of a test that runs a command on a run that a release stored."""
+    is_new = name in (command.out for command in ADDED[commit])
+    return pytest.mark.slow if is_new or name in ALWAYS_IN_CI else pytest.mark.nightly
+
+
 READERS = [
-    pytest.param(
-        commit,
-        command,
-        marks=() if command.out in FAST_READERS else pytest.mark.slow,
-        id=f"{commit}-{command.out}",
-    )
+    pytest.param(commit, command, marks=get_mark(commit, command.out), id=f"{commit}-{command.out}")
     for commit, commands in COMMANDS.items()
     for command in commands
-    if command.after and (commit, command.out) not in SKIPPED_READERS
+    if command.after and command.has_run_dir and (commit, command.out) not in SKIPPED_READERS
 ]
+RESUMED = [
+    pytest.param(commit, name, marks=get_mark(commit, name))
+    for commit, names in INTERRUPTED.items()
+    for name in names
+]
+WITHOUT_MANIFESTS = ("9b14b53", "9c5f501")
 NOT_COMPARED = {
     ("9b14b53", "tuned"): "the classification head has since become that of Transformers",
     ("9b14b53", "encoder"): "most of its stored weights were zeroed to keep the archive small",
     ("9b14b53", "encoders-study"): "most of its stored weights were zeroed",
     ("9c5f501", "atari-replay"): "its greedy actions can break near-ties differently elsewhere",
     ("9c5f501", "qd-cma-me"): "its samples depend on the CPU's linear algebra kernels",
+    ("6b53bf4d", "encoder"): "most of its stored weights were zeroed",
+    ("6b53bf4d", "encoders-study"): "most of its stored weights were zeroed",
+    ("6b53bf4d", "atari-replay"): "its greedy actions can break near-ties differently elsewhere",
+    ("6b53bf4d", "qd-cma-me"): "its samples depend on the CPU's linear algebra kernels",
+    ("6b53bf4d", "qd-cma-mae"): "its samples depend on the CPU's linear algebra kernels",
 }
 """Runs whose numbers are not compared, with the reason."""
 
@@ -167,8 +186,12 @@ def test_stored_result_is_a_valid_baseline(name: str, stored: Path) -> None:
     result = read_result(stored / name)
     command = get_command(result["study"])
     assert not find_undeclared_metrics(command, result)
-    directions = {command.metrics.get_direction(metric) for metric in result["metrics"]}
-    expected_code = 0 if directions - {"neither"} else 2
+    values = [
+        metric["value"]
+        for key, metric in result["metrics"].items()
+        if command.metrics.get_direction(key) != "neither"
+    ]
+    expected_code = 2 if not values else 3 if None in values else 0  # A gate needs a value.
     assert run_command(["runs", "check", name, "--baseline", name, "--json"]) == expected_code
 
 
@@ -221,12 +244,13 @@ def test_stored_model_reproduces_outputs(
     expected = EXPECTED[commit]["outputs"][compute.__name__]
     assert flatten_numbers(expected)
     # On another CPU, an activation may round to the next int8 value. The logits are about 0.1.
-    abs_tol = 2e-3 if compute in (compute_quantized_logits, compute_transformers_logits) else 1e-4
+    quantized = (compute_quantized_logits, compute_transformers_logits, compute_expert_logits)
+    abs_tol = 2e-3 if compute in quantized else 1e-4
     assert not differences(expected, to_lists(compute(stored)), abs_tol)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["9c5f501"])
+@pytest.mark.parametrize("commit", ["9c5f501", "6b53bf4d"])
 def test_walk_export_keeps_onnx_interface(commit: str, stored: Path) -> None:
     run(Command("walk export walk-train", "exported-today"), stored)
     today = to_lists(compute_onnx_actions(stored, "exported-today"))
@@ -236,15 +260,15 @@ def test_walk_export_keeps_onnx_interface(commit: str, stored: Path) -> None:
     assert not differences(expected["action"], today["action"])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("commit", "name"), get_cases(INTERRUPTED))
+@pytest.mark.parametrize(("commit", "name"), RESUMED)
 def test_runs_resume_completes_stored_run(
     commit: str, name: str, stored: Path, tmp_path: Path
 ) -> None:
     shutil.copytree(stored / "stopped" / name, tmp_path / name)
     result = resume(tmp_path / name)
     assert result["status"] == "complete"
-    assert any("no input fingerprints" in note for note in result["notes"])
+    is_unchecked = any("no input fingerprints" in note for note in result["notes"])
+    assert is_unchecked == (commit in WITHOUT_MANIFESTS)
     surface = json.loads((HERE / commit / "surface.json").read_bytes())
     assert not find_missing_keys(surface["results"][name], result_keys(result))
     kept, records = read_records(stored / "stopped" / name), read_records(tmp_path / name)
@@ -257,3 +281,38 @@ def test_runs_resume_completes_stored_run(
     expected = EXPECTED[commit]["resumed"].get(name, uninterrupted)
     assert len(records) == len(expected.get("records", records))
     assert not differences(expected, {"metrics": result["metrics"], "records": records})
+
+
+@pytest.mark.parametrize("commit", ["6b53bf4d"])
+def test_stored_manifest_detects_changed_input(
+    stored: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    shutil.copytree(stored / "stopped" / "custom-batch", tmp_path / "run")
+    (tmp_path / "task.py").write_text((stored / "task.py").read_text().replace("0.01", "0.02"))
+    monkeypatch.chdir(tmp_path)
+    assert run_command(["runs", "resume", "run", "--trust"]) == 2
+    assert "task.py has changed" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("commit", ["6b53bf4d"])
+def test_runs_check_evaluates_stored_gate(stored: Path, tmp_path: Path) -> None:
+    assert run_command(["runs", "check", "custom-batch"]) == 0
+    result = read_result(stored / "custom-batch")
+    result["metrics"]["mae"]["value"] = 11  # The run was started with --require 'mae<=10'.
+    (tmp_path / "worse.json").write_text(json.dumps(result))
+    assert run_command(["runs", "check", str(tmp_path / "worse.json")]) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["6b53bf4d"])
+@pytest.mark.parametrize(("flags", "exit_code"), [("", 0), ("--epochs 1", 3)])
+def test_runs_check_compares_new_run_with_stored_baseline(
+    commit: str, flags: str, exit_code: int, stored: Path, tmp_path: Path
+) -> None:
+    (command,) = (command for command in COMMANDS[commit] if command.out == "custom-batch")
+    run(Command(f"{command.arguments} {flags}", str(tmp_path / "run")), stored)
+    check = ["runs", "check", str(tmp_path / "run"), "--baseline", "custom-batch/result.json"]
+    assert run_command([*check, "--only", "mae:lower", "--tolerance", "1%"]) == exit_code

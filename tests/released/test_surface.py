@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from commands import COMMANDS, ONLY_RESUMED, Command, run, write_decoder, write_inputs
+from command_inputs import write_inputs, write_models
+from commands import COMMANDS, ONLY_RESUMED, Command, run
 from declared_metrics import find_undeclared_metrics
 from names import ROOT, name_exists
 from surface import (
@@ -25,6 +26,8 @@ from mlscale.core.config import fill_missing_defaults
 from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.run_files import find_run_files
 from mlscale.core.run_manifest import read_manifest
+
+pytestmark = pytest.mark.renders_figures
 
 RELEASED = {
     commit: json.loads((Path(__file__).parent / commit / "surface.json").read_bytes())
@@ -99,8 +102,8 @@ def result_of(folder: Path) -> Callable[[str], dict[str, Any]]:
         command: Command = BY_OUT[name]
         for other in command.after:
             result(other)
-        if "decoder" in command.arguments and not (folder / "decoder").exists():
-            write_decoder(folder / "decoder")
+        if not command.is_quick and not (folder / "decoder").exists():
+            write_models(folder)
         return run(command, folder)
 
     return result
@@ -114,6 +117,22 @@ each_command = pytest.mark.parametrize(
         if name not in ONLY_RESUMED
     ],
 )
+
+
+def test_every_command_runs_end_to_end() -> None:
+    """A new command needs an entry in `commands`, or a test elsewhere that is named here."""
+    tested_elsewhere = {
+        "runs show": "test_stored.py",
+        "runs resume": "test_stored.py",
+        "walk watch": "tests/e2e/test_walk.py",
+    }
+    lines = [f"{command.arguments} " for command in BY_OUT.values()]
+    missing = {
+        path
+        for path in get_current_commands()
+        if not any(line.startswith(f"{path} ") for line in lines)
+    }
+    assert missing == tested_elsewhere.keys()
 
 
 @each_command
@@ -139,16 +158,18 @@ def test_command_declares_the_metrics_of_its_result(name, result_of):
 
 @each_command
 def test_result_is_comparable_with_released_result(name, result_of):
-    commit = next(commit for commit in reversed(COMMANDS) if BY_OUT[name] in COMMANDS[commit])
-    result, released = result_of(name), read_released_results(commit).get(name)
+    result = result_of(name)
     command = get_command(result["study"])
-    if released and command.metrics:
+    for commit in ("9c5f501", "6b53bf4d"):
+        released = read_released_results(commit).get(name)
+        if not (released and command.metrics):
+            continue
         config = fill_missing_defaults(command.config_type, released["config"])
         mismatches = find_mismatches(command.metrics, result, released | {"config": config})
         # A decoder without a tokenizer is evaluated on its own samples, not on random tokens.
         assert set(mismatches) <= {
             "data: 'sampled tokens' in the run, 'random tokens' in the baseline"
-        }
+        }, commit
 
 
 @functools.cache
@@ -162,15 +183,16 @@ def read_released_results(commit: str) -> dict[str, Any]:
 
 
 @functools.cache
-def list_released_files() -> list[str]:
-    with tarfile.open(Path(__file__).parent / "9c5f501" / "runs.tar.xz") as archive:
+def list_released_files(commit: str) -> list[str]:
+    with tarfile.open(Path(__file__).parent / commit / "runs.tar.xz") as archive:
         return archive.getnames()
 
 
 @each_command
 def test_run_keeps_released_table_file_names(name, result_of, folder):
     result_of(name)
-    tables = [path for path in list_released_files() if path.startswith(f"{name}/tables/")]
+    files = [*list_released_files("9c5f501"), *list_released_files("6b53bf4d")]
+    tables = [path for path in files if path.startswith(f"{name}/tables/")]
     assert not [path for path in tables if not (folder / path).is_file()]
 
 

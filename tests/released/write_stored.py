@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from commands import COMMANDS, INTERRUPTED, Command, get_arguments, read_records, resume, run_all
-from stored_models import LOADERS, to_lists
+from stored_models import LOADERS, continue_qd_searches, to_lists, write_qd_states
 from write_surface import format_json
 
 import mlscale
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 HERE = Path(__file__).parent
-EXCLUDED_PATTERNS = ("report.html", "figures", "advice", "*.gif", "*.svg", "*.png")
+EXCLUDED_PATTERNS = ("report.html", "figures", "advice", "*.gif", "*.svg", "*.png", "__pycache__")
 UNUSED = {
     "9b14b53": ("encoder/checkpoints", "encoders-study/models", "player/checkpoints/300"),
     "9c5f501": (
@@ -39,6 +39,7 @@ UNUSED = {
         "player/checkpoints",
         "atari-study/breakout-s0/checkpoints",
     ),
+    "6b53bf4d": ("encoders-study/models", "player/checkpoints"),
 }
 """Large directories that no test reads."""
 LARGE_BYTES = 100_000
@@ -128,6 +129,8 @@ def write(commit: str, runs: Path) -> None:
     for command in COMMANDS[commit]:
         if command.out in INTERRUPTED[commit]:
             stop_halfway(command, len(read_records(folder / command.out)), folder)
+    if continue_qd_searches in LOADERS[commit]:
+        write_qd_states(folder)
     finish(commit, folder)
     write_expected(commit, folder)
 

@@ -42,6 +42,32 @@ NAMES_IN_PROSE = (
 )
 """Public since 9c5f501, but not spelled out as import paths in the documentation."""
 
+NAMES_IN_PROSE_6B53BF4D = (
+    "mlscale.batching.controllers.noise_scale.NoiseScale",
+    "mlscale.cli.main.run_command",
+    "mlscale.cli.reference",
+    "mlscale.core.engine.ray_isolation.isolate_ray",
+    "mlscale.core.errors.GateFailed",
+    "mlscale.core.runs.open_run",
+    "mlscale.core.size_checks",
+    "mlscale.pretrain.finetune.predictions.unpack",
+    "mlscale.rl.atari.agents.number_format.acting_network",
+    "mlscale.rl.dqn.atari.ship",
+)
+
+
+def get_exported_names(root: Path) -> set[str]:
+    """Return the dotted names in the `__all__` of every module of a checkout."""
+    files = [
+        file.relative_to(root)
+        for file in (root / "mlscale").rglob("*.py")
+        if "__all__" in file.read_text(encoding="utf-8")
+    ]
+    modules = [".".join(file.with_suffix("").parts).removesuffix(".__init__") for file in files]
+    return {
+        f"{module}.{name}" for module in modules for name in importlib.import_module(module).__all__
+    }
+
 
 def get_command_names() -> set[str]:
     """Return the dotted names of the config class and run function of every command."""
@@ -60,6 +86,8 @@ def write(commit: str, root: Path, runs: Path) -> None:
     names, files = find_documented_names(root)
     if commit != "9b14b53":
         names = sorted({*names, *NAMES_IN_PROSE, *get_command_names()})
+    if commit not in ("9b14b53", "9c5f501"):
+        names = sorted({*names, *NAMES_IN_PROSE_6B53BF4D, *get_exported_names(root)})
     surface = {
         "commands": describe_commands(),
         **describe_project(root),

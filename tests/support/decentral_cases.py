@@ -118,7 +118,7 @@ def crashing():
 
 def long_epoch():
     """Dropout, random transforms and enough examples to interrupt the first epoch."""
-    return dataclasses.replace(custom_tasks.classification(), train=custom_tasks.NoisyPoints(1_200))
+    return dataclasses.replace(custom_tasks.classification(), train=custom_tasks.NoisyPoints(600))
 
 
 def drifting():

@@ -12,6 +12,7 @@ from emulated_runs import Case
 if TYPE_CHECKING:
     from pathlib import Path
 
+ALL_DEVICES = ("mps", "cuda")
 QD = "qd run --evaluations 256 --batch 64"
 ATARI = "--network compact --number-format float32 --lanes 2"
 ATARI_REPLAY = f"atari train --preset tiny --game breakout --frames 512 {ATARI}"
@@ -41,17 +42,20 @@ RL_CASES = (
         " --bounds 0,1,0,1 --trust",
         devices=("mps",),
         dtype=None,
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "qd-quadruped",
         "qd run --task quadruped --evaluations 7 --batch 2",
         dtype=None,
+        nightly_on=("mps",),
     ),
     Case(
         "qd-study-quadruped",
         "qd study --task quadruped --batches 2,4 --seeds 1 --evaluations 4 --workers 1",
         has_checkpoint=False,
         devices=("cuda",),
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "qd-study",
@@ -66,6 +70,7 @@ RL_CASES = (
         moves=True,
         has_generator=True,
         uses_cpu_on=("mps",),
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "walk-terrain",
@@ -81,7 +86,8 @@ RL_CASES = (
         " --config rollout.json",
         interrupt="checkpoint",
         moves=True,
-        matches_cpu=False,  # The CPU's shortcut rounds differently at the kink of the first ReLU.
+        matches_cpu=False,
+        nightly_on=("mps",),  # The CPU's shortcut rounds differently at the kink of the first ReLU.
     ),
     Case(
         "atari-mbe",
@@ -95,6 +101,7 @@ RL_CASES = (
         interrupt="checkpoint",
         devices=("cuda",),
         moves=True,
+        nightly_on=ALL_DEVICES,
     ),
     Case("atari-eval", f"{ATARI_EVAL} --ckpt cpu/atari-parallel --seeds 2", has_checkpoint=False),
     Case(
@@ -121,6 +128,7 @@ LANGUAGE_CASES = (
         f"{PRETRAIN} --config recompute.json",
         devices=("mps",),
         interrupt=None,
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "finetune",
@@ -154,6 +162,7 @@ LANGUAGE_CASES = (
         interrupt=None,
         devices=("cuda",),
         dtype="bfloat16",
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "quant-gptq",
@@ -161,7 +170,9 @@ LANGUAGE_CASES = (
         interrupt="checkpoint",
         moves=True,
     ),
-    Case("quant-smoothquant", f"{QUANTIZE} --scheme smoothquant", interrupt=None),
+    Case(
+        "quant-smoothquant", f"{QUANTIZE} --scheme smoothquant", interrupt=None, nightly_on=("mps",)
+    ),
     Case(
         "recipe",
         f"{RECIPE} --formats float16",
@@ -191,6 +202,7 @@ STUDY_CASES = (
         f"{DECENTRAL} {DROPOUT} --dtype float16 --loader-workers 1",
         matches_cpu=False,
         dtype="float16",
+        nightly_on=ALL_DEVICES,
         **ON_TWO_GPUS,
     ),
     Case(
@@ -199,6 +211,7 @@ STUDY_CASES = (
         interrupt=None,
         devices=("mps",),
         uses_cpu_on=("mps",),
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "decentral-simulate",
@@ -222,12 +235,19 @@ STUDY_CASES = (
         matches_cpu=False,
         dtype="float16",
     ),
-    Case("batch-dropout-mps", f"{BATCH} {DROPOUT}", devices=("mps",), matches_cpu=False),
+    Case(
+        "batch-dropout-mps",
+        f"{BATCH} {DROPOUT}",
+        devices=("mps",),
+        matches_cpu=False,
+        nightly_on=ALL_DEVICES,
+    ),
     Case(
         "batch-gpt2",
         f"{BATCH} {GPT2} --dtype bfloat16 --epochs 1",
         interrupt=None,
         devices=("mps",),
+        nightly_on=ALL_DEVICES,
         **BFLOAT16,
     ),
     Case(
@@ -246,6 +266,7 @@ STUDY_CASES = (
         "interlock-gpt2",
         f"{INTERLOCK} {GPT2} --strategy end-to-end --dtype bfloat16 --epochs 1",
         interrupt=None,
+        nightly_on=ALL_DEVICES,
         **ON_TWO_GPUS,
         **BFLOAT16,
     ),
@@ -257,6 +278,7 @@ STUDY_CASES = (
         moves=True,
         matches_cpu=False,
         dtype="float16",
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "interlock-mps",
@@ -269,6 +291,7 @@ STUDY_CASES = (
         f"{INTERLOCK} {TAGGING} --epochs 1",
         interrupt=None,
         devices=("cuda",),
+        nightly_on=ALL_DEVICES,
     ),
     Case(
         "interlock-bench",

@@ -20,9 +20,9 @@ import time
 from pathlib import Path
 from unittest import mock
 
-import blank_figures
 import numpy as np
 import safetensors
+import shortcuts
 import strict_device
 from emulated_runs import Outcome, Step
 
@@ -60,7 +60,7 @@ def load_checkpoint_and_mark(*args, **kwargs):
 
 checkpoints.save_checkpoint = save_checkpoint_and_interrupt
 checkpoints.load_checkpoint = load_checkpoint_and_mark
-vars(blank_figures.figures).update(blank_figures.REPLACEMENTS)
+shortcuts.set_figure_rendering(False)
 if os.environ.get(PHYSICS_VARIABLE):  # in a worker process
     importlib.import_module("emulated_physics").install()
 
@@ -141,6 +141,7 @@ def run_step(step: Step, scratch: Path) -> Outcome:
 def main(exchange: Path) -> None:
     from mlscale.core.engine.process import prepare_fork_server
 
+    shortcuts.cache_command_setup()
     steps, outcomes = pickle.loads(exchange.read_bytes()), {}
     groups = {step.arguments[0] for step in steps.values()}
     if "quant" in groups:

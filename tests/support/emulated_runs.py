@@ -5,6 +5,8 @@
 1. On the CPU, each command runs to completion as the reference.
 2. On MPS and on CUDA, it is interrupted halfway and then resumed.
 3. Copies of the interrupted runs are resumed on another device: MPS on CUDA, and CUDA on the CPU.
+
+The nightly tests run all of this. CI runs the cases that `select_pairwise` returns.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import json
 import math
 import pickle
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import pytest
@@ -54,6 +56,8 @@ class Case:
         matches_cpu: If false, the device samples other random numbers than the CPU, and the
             reference is an uninterrupted run on the same device.
         has_run_dir: Whether the command takes --out.
+        uninterrupted_on: The devices on which the command runs to completion at once.
+        nightly_on: The devices that CI skips, because another case runs the command on them.
     """
 
     name: str
@@ -69,16 +73,35 @@ class Case:
     tolerance: float = 1e-4
     matches_cpu: bool = True
     has_run_dir: bool = True
+    uninterrupted_on: tuple[str, ...] = ()
+    nightly_on: tuple[str, ...] = ()
 
     @property
     def command(self) -> str:
         """The name in the command registry, e.g. "qd.run"."""
         return ".".join(self.arguments.split()[:2])
 
+    def is_interrupted_on(self, device: str) -> bool:
+        return self.interrupt is not None and device not in self.uninterrupted_on
+
     def make_arguments(self, device: str, out: str) -> list[str]:
         flag = {"cpu": "cpu", "mps": "auto", "cuda": self.gpu}[device]
         out_arguments = ["--out", out] if self.has_run_dir else []
         return [*self.arguments.split(), "--device", flag, *out_arguments]
+
+
+def select_pairwise(cases: Sequence[Case]) -> list[Case]:
+    """Return the cases for CI, each of which is interrupted on only one of its devices.
+
+    The interrupted device alternates, so every pair of command, device and interruption still runs.
+    """
+    selected = []
+    for case in cases:
+        devices = tuple(device for device in case.devices if device not in case.nightly_on)
+        uninterrupted_on = (devices[len(selected) % 2],) if len(devices) == 2 else ()
+        if devices:
+            selected.append(replace(case, devices=devices, uninterrupted_on=uninterrupted_on))
+    return selected
 
 
 class Step(NamedTuple):
@@ -133,7 +156,7 @@ def _list_device_steps(case: Case, device: str, reference: Outcome) -> dict[Any,
         whole = f"{out}-uninterrupted"
         steps[case.name, device, "reference"] = Step(case.make_arguments(device, whole), whole)
     arguments = case.make_arguments(device, out)
-    if case.interrupt is not None:
+    if case.is_interrupted_on(device):
         half = max(1, len(reference.records) // 2)
         interrupt = half if case.interrupt == "records" else case.interrupt
         steps[case.name, device, "interrupted"] = Step(arguments, out, interrupt, f"{out}-moved")
@@ -151,7 +174,8 @@ def _list_moved_steps(cases: Sequence[Case], source: str) -> dict[Any, Step]:
 
 def can_move(case: Case, source: str) -> bool:
     """Return whether a case has a checkpoint to resume on `OTHER_DEVICE[source]`."""
-    return case.moves and {source, OTHER_DEVICE[source]} <= {*case.devices, "cpu"}
+    has_devices = {source, OTHER_DEVICE[source]} <= {*case.devices, "cpu"}
+    return case.moves and has_devices and case.is_interrupted_on(source)
 
 
 def list_checks(cases: Sequence[Case]) -> list[Any]:
@@ -225,11 +249,12 @@ def _check_device_was_used(case: Case, device: str, outcome: Outcome) -> None:
 def check_case(case: Case, device: str, outcomes: dict[Any, Outcome]) -> None:
     """Check that a command computed on a device, resumed there, and matched the reference."""
     stages = [outcomes[case.name, device, "finished"]]
-    if case.interrupt is not None:
+    if case.is_interrupted_on(device):
         stages.insert(0, outcomes[case.name, device, "interrupted"])
         assert stages[0].exit_code == 130, stages[0].stderr
     assert stages[-1].exit_code == 0, stages[-1].stderr
-    assert stages[-1].loaded_checkpoint or not (case.interrupt and case.has_checkpoint)
+    if case.is_interrupted_on(device) and case.has_checkpoint:
+        assert stages[-1].loaded_checkpoint
     if device in case.uses_cpu_on:
         assert not stages[-1].usage.ops
         assert "CPU" in stages[-1].stderr

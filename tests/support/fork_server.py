@@ -3,7 +3,7 @@
 `Popen` sends the server a command line, an environment, a working directory and file descriptors.
 The server forks twice while the caller is a child subreaper (see prctl(2)), so the new process
 becomes a child of the caller: `waitpid`, signals and exit codes work as for any subprocess.
-The server never imports mlscale. Tests use this module through `runner`.
+Tests use this module through `runner`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,24 @@ PRELOADED_MODULES = (
     "jinja2",
     "rich.progress",
     "typer",
+    "pydantic.main",  # Typer imports it to parse the first option.
+    "pydantic.type_adapter",
 )
+PRELOADED_MLSCALE_MODULES = (
+    "mlscale.cli.main",
+    "mlscale.cli.execute",
+    "mlscale.cli.render",
+    "mlscale.core.report.training",
+    "mlscale.batching.training.run",
+    "mlscale.decentral.training.run",
+    "mlscale.interlock.training.run",
+    "mlscale.pretrain.training.run",
+    "mlscale.rl.atari.evaluate",
+    "mlscale.rl.dqn.atari.train",
+    "mlscale.rl.dqn.train",
+    "mlscale.rl.qd.run",
+)
+"""Kept only for the programs of `_keeps_mlscale`. Any other one imports mlscale by itself."""
 # Prefixes of the environment variables that Python or a preloaded module reads at startup. A
 # command that changes one of them gets a fresh interpreter.
 STARTUP_VARIABLES = (
@@ -58,6 +75,7 @@ STARTUP_VARIABLES = (
 )  # fmt: skip
 EMULATED_VARIABLES = ("PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED")
 DEVICE_EMULATION_HOOK = Path(__file__).resolve().parent / "strict_startup"
+MLSCALE_SCRIPT = Path(__file__).resolve().with_name("shortcuts.py")
 SERVER_NAME = "fork-server"
 PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36  # linux/prctl.h
 
@@ -265,6 +283,8 @@ def serve(channel: socket.socket) -> Request:
                 _send(child_end, os.getpid())
                 child_end.recv(1)  # EOF once this process has been reparented
             _move_fds(fds, request.target_fds)
+            if not _keeps_mlscale(request):
+                _unload_mlscale()
             return _start_nested_server(request) if request.serves_children else request
         child_end.close()
         for fd in fds:
@@ -272,6 +292,21 @@ def serve(channel: socket.socket) -> Request:
         os.waitpid(intermediate_pid, 0)  # its child now belongs to the client
         with server_end, contextlib.suppress(ConnectionError):
             _send(channel, _receive(server_end))
+
+
+def _keeps_mlscale(request: Request) -> bool:
+    """Return whether the program cannot patch anything that mlscale reads when it is imported."""
+    _, program = _split_args(request.args)
+    return not request.env.get("STRICT_DEVICE") and (
+        program[:2] in (["-m", "mlscale"], ["-m", "torch.distributed.run"])
+        or Path(program[0]).resolve() == MLSCALE_SCRIPT
+        or _is_multiprocessing_server(request.args)
+    )
+
+
+def _unload_mlscale() -> None:
+    for name in [name for name in sys.modules if name.partition(".")[0] == "mlscale"]:
+        del sys.modules[name]
 
 
 def _move_fds(fds: list[int], target_fds: list[int]) -> None:
@@ -373,9 +408,11 @@ def main() -> NoReturn:
     if not sys.flags.safe_path:
         del sys.path[0]  # the directory of this script
     gc.disable()
-    for name in PRELOADED_MODULES:
+    for name in (*PRELOADED_MODULES, *PRELOADED_MLSCALE_MODULES):
         importlib.import_module(name)
+    del sys.modules["mlscale.core.engine.preload"]  # It does its work when it is imported.
     gc.freeze()  # a collection in a forked process would copy every page
+    gc.set_threshold(20_000)  # as in tests/conftest.py
     gc.enable()
     _send(channel, "ready")
     request = serve(channel)

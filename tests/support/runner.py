@@ -5,6 +5,7 @@ child process with its own arguments, working directory, environment, streams an
 differs from a fresh interpreter in these ways; pass `fresh=True` if a test depends on one:
 
 - The modules in `fork_server.PRELOADED_MODULES` are already imported, with one thread each.
+- For mlscale's own commands and workers, so are those in `fork_server.PRELOADED_MLSCALE_MODULES`.
 - All forked processes of a pytest worker have the same hash seed.
 - At exit, threads are joined and `atexit` handlers run, but objects are not finalized.
 - `/proc/PID/cmdline` and `/proc/PID/environ` are those of the server.
@@ -27,7 +28,9 @@ if TYPE_CHECKING:
 TIMEOUT_S = 900
 POLL_INTERVAL_S = 0.01
 HAS_FORK_SERVER = sys.platform == "linux"
-MLSCALE = ("-m", "mlscale")
+UNMODIFIED_MLSCALE = ("-m", "mlscale")
+MLSCALE: tuple[str, ...] = UNMODIFIED_MLSCALE
+"""The interpreter arguments that run mlscale. tests/conftest.py sets them for each test."""
 
 if HAS_FORK_SERVER:
     import fork_server
@@ -61,12 +64,17 @@ def run_python(*args: object, **options: Any) -> subprocess.CompletedProcess[str
 
 def start_mlscale(*args: object, **options: Any) -> subprocess.Popen[str]:
     """Start `mlscale ARGS`. Takes the options of `start_python`."""
-    return start_python(*MLSCALE, *args, **options)
+    return start_python(*_get_program(options), *args, **options)
 
 
 def run_mlscale(*args: object, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run `mlscale ARGS` to completion. Takes the options of `start_python`."""
-    return run_python(*MLSCALE, *args, **options)
+    return run_python(*_get_program(options), *args, **options)
+
+
+def _get_program(options: Mapping[str, Any]) -> tuple[str, ...]:
+    """A fresh interpreter runs the command exactly as a user would, including its figures."""
+    return UNMODIFIED_MLSCALE if options.get("fresh") else MLSCALE
 
 
 def wait_until(condition: Callable[[], object], process: subprocess.Popen[str]) -> None:

@@ -75,6 +75,11 @@ def test_run_python_forks_unless_startup_would_differ(tmp_path: Path) -> None:
     assert run_python("-c", IS_FORKED, env={"PYTHONPATH": str(tmp_path)}).stdout == "False\n"
 
 
+def test_run_python_imports_mlscale_again_for_other_programs() -> None:
+    code = "import sys; print([name for name in sys.modules if name.startswith('mlscale')])"
+    assert run_python("-c", code).stdout == "[]\n"
+
+
 def test_run_python_reseeds_global_generators() -> None:
     samples = "random.random(), numpy.random.rand(), torch.rand(1).item()"
     code = f"import random, numpy, torch; print({samples})"

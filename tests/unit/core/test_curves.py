@@ -12,6 +12,8 @@ from mlscale.core.report.curves import (
 )
 from mlscale.core.report.panels import Panel, format_metric_title
 
+pytestmark = pytest.mark.renders_figures
+
 
 def test_choose_x_axis_prefers_steps_over_epochs() -> None:
     assert choose_x_axis([{"outcome": "trained"}, {"epoch": 1, "step": 5}]) == "step"

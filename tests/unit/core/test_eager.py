@@ -36,6 +36,7 @@ def test_eager_optimizers_match_torch_steps_state_and_hooks(name, settings):
     assert run_optimizer_steps(getattr(eager, name), settings) == expected
 
 
+@pytest.mark.slow
 def test_eager_optimizers_do_not_import_dynamo():
     code = """
 import sys, torch

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
+pytestmark = pytest.mark.renders_figures
+
 SVG = "{http://www.w3.org/2000/svg}"
 
 

@@ -9,6 +9,8 @@ from mlscale.core.figures import render_figure
 from mlscale.core.runs import Run
 from mlscale.core.sweep_report import use_compact_ticks
 
+pytestmark = pytest.mark.renders_figures
+
 
 def render_labels(limits, *, base=10, compact=False):
     def paint(figure):

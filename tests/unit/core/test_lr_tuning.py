@@ -93,7 +93,6 @@ def test_warn_if_lr_at_edge_names_methods(best_lrs, lrs, expected):
     assert all(text in note for text, note in zip(expected, run.notes, strict=True))
 
 
-@pytest.mark.usefixtures("blank_figures")
 def test_batch_study_warns_until_lr_grid_is_extended(tmp_path, monkeypatch):
     monkeypatch.setattr(batch_study, "make_job_engine", lambda *_, **__: InlineEngine())
     monkeypatch.setattr(batch_study, "fit_sweep", lambda config, run, engine, *_, **__: engine)

@@ -84,6 +84,7 @@ def test_gif_durations_do_not_drift(fps: float) -> None:
     assert max(durations) - min(durations) <= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("height", "width"), [(20, 30), (21, 30), (20, 31), (21, 31)])
 def test_mp4_contains_every_frame(height: int, width: int, tmp_path: Path) -> None:
     pytest.importorskip("imageio_ffmpeg")
@@ -129,6 +130,7 @@ def test_mp4_requires_video_extra_but_gif_does_not(
     assert "--format gif" in caught.value.hint
 
 
+@pytest.mark.slow
 def test_write_video_fails_if_ffmpeg_exits_early(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +145,7 @@ def test_write_video_fails_if_ffmpeg_exits_early(
         write_video(tmp_path / "video.mp4", make_frames(3), "mp4", 15)
 
 
+@pytest.mark.slow
 def test_write_video_fails_if_frames_are_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

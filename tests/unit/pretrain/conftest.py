@@ -96,6 +96,12 @@ def config(write_tokenizer_dir: Callable[[str], Path], tmp_path: Path, text: str
     )
 
 
+@pytest.fixture(autouse=True)
+def skip_peak_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Training measures the peak FLOP/s, which takes seconds in bfloat16 on some CPUs."""
+    monkeypatch.setattr("mlscale.pretrain.training.run.measure_peak_flops", lambda *_: 1e11)
+
+
 @pytest.fixture
 def tiny_model_scale(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrink the `very-low` model size to one layer with hidden size 16."""

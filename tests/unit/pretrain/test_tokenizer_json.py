@@ -17,6 +17,8 @@ from mlscale.pretrain.trained import load_trained, load_tuned
 from mlscale.pretrain.training import run as pretrain
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
+pytestmark = pytest.mark.slow
+
 TEXT = "in 12 days"
 
 

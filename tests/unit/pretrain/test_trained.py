@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from matrix import nightly
 from transformers import BertConfig, BertForMaskedLM
 
 from mlscale.core.errors import UserError
@@ -24,7 +25,7 @@ from mlscale.pretrain.training.run import run
 TEXTS = ["a  longer text,\nwith words", "one"]
 
 
-@pytest.mark.parametrize("boundary", ["none", "subword-index", "space-token"])
+@pytest.mark.parametrize("boundary", [nightly("none"), "subword-index", "space-token"])
 def test_loaded_encoder_hidden_states_match_packed_training_inputs(
     boundary: str, config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from mlscale.quant import load_quantized
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 VISION_PREFIXES = ("model.vision_tower.", "model.multi_modal_projector.")
 
 
@@ -67,7 +69,6 @@ def test_probe_with_images_ranks_the_vision_tower(tmp_path: Path) -> None:
     assert not result.protocol["tokens"]["masked"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("with_images", [False, True])
 @pytest.mark.parametrize("name", ["gemma3", "llava"])
 def test_export_reloads_and_generates_from_an_image(
@@ -101,7 +102,6 @@ def test_export_reloads_and_generates_from_an_image(
             assert (model(**inputs).logits - expected).norm() < 0.05 * expected.norm()
 
 
-@pytest.mark.slow
 def test_gptq_calibrates_llava_on_the_features_that_it_uses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

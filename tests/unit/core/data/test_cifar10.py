@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
 
@@ -175,7 +175,6 @@ def test_read_plain_pickle_does_not_allocate_declared_sizes() -> None:
 
 
 @given(st.binary(max_size=60), st.integers(0, 200), st.integers(0, 255))
-@settings(max_examples=200, deadline=None)
 def test_read_plain_pickle_raises_only_value_error_on_corrupt_input(
     junk: bytes, offset: int, byte: int
 ) -> None:

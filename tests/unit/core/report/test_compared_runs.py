@@ -3,11 +3,15 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 from mlscale.core.config import SeededConfig, opt
 from mlscale.core.report.compared_runs import compare_runs
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
 from mlscale.rl.dqn.config import TrainConfig
+
+pytestmark = pytest.mark.renders_figures
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

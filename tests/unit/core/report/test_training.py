@@ -3,12 +3,16 @@
 from html import unescape
 from pathlib import Path
 
+import pytest
+
 from mlscale.core.config import SeededConfig
 from mlscale.core.report.blocks import Section
 from mlscale.core.report.panels import Panel
 from mlscale.core.report.training import write_training_report
 from mlscale.core.results import Metric, Result
 from mlscale.core.runs import open_run
+
+pytestmark = pytest.mark.renders_figures
 
 
 def test_training_report_orders_panels_and_suggests_runnable_commands(tmp_path: Path) -> None:

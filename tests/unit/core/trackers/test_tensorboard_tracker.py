@@ -46,6 +46,7 @@ def require_tensorboard() -> None:
     pytest.importorskip("tensorboard")
 
 
+@pytest.mark.slow
 def test_tensorboard_logs_every_numeric_key_by_step(tmp_path: Path) -> None:
     run = open_run_with_tensorboard(tmp_path / "run")
     run.log(record(10, -200.0, success=False, loss=None, agent="dqn", length=200))
@@ -59,6 +60,7 @@ def test_tensorboard_logs_every_numeric_key_by_step(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.slow
 def test_tensorboard_uses_record_index_without_step(tmp_path: Path) -> None:
     run = open_run_with_tensorboard(tmp_path / "run")
     for value in (3.0, 1.0, 2.0):
@@ -67,6 +69,7 @@ def test_tensorboard_uses_record_index_without_step(tmp_path: Path) -> None:
     assert read_scalars(tmp_path / "run") == {"score": [(0, 3.0), (1, 1.0), (2, 2.0)]}
 
 
+@pytest.mark.slow
 def test_tensorboard_flushes_every_record(tmp_path: Path) -> None:
     run = open_run_with_tensorboard(tmp_path / "run")
     run.log(record(10, 1.0))
@@ -74,6 +77,7 @@ def test_tensorboard_flushes_every_record(tmp_path: Path) -> None:
     finish(run, Result(study="test"))
 
 
+@pytest.mark.slow
 def test_tensorboard_purges_records_after_rewind(tmp_path: Path) -> None:
     path = tmp_path / "run"
     killed = open_run_with_tensorboard(path)
@@ -90,6 +94,7 @@ def test_tensorboard_purges_records_after_rewind(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.slow
 def test_tensorboard_purges_all_records_on_restart(tmp_path: Path) -> None:
     path = tmp_path / "run"
     run = open_run_with_tensorboard(path)
@@ -100,6 +105,7 @@ def test_tensorboard_purges_all_records_on_restart(tmp_path: Path) -> None:
     assert read_scalars(path) == {"return": [(12, 2.0)]}
 
 
+@pytest.mark.slow
 def test_tensorboard_enabled_on_resume_includes_earlier_records(tmp_path: Path) -> None:
     path = tmp_path / "run"
     plain = open_run("test", SeededConfig(), out=path)
@@ -114,6 +120,7 @@ def test_tensorboard_enabled_on_resume_includes_earlier_records(tmp_path: Path) 
     assert read_scalars(path) == {"return": [(10, 1.0), (20, 2.0), (30, 3.0)]}
 
 
+@pytest.mark.slow
 def test_tensorboard_backfills_records_logged_while_disabled(tmp_path: Path) -> None:
     path = tmp_path / "run"
     for step, is_enabled in ((10, True), (20, False), (30, True)):
@@ -127,6 +134,7 @@ def test_tensorboard_backfills_records_logged_while_disabled(tmp_path: Path) -> 
     assert read_scalars(path) == {"return": [(10, 10.0), (20, 20.0), (30, 30.0)]}
 
 
+@pytest.mark.slow
 def test_tensorboard_creates_no_directory_without_records(tmp_path: Path) -> None:
     open_run_with_tensorboard(tmp_path / "run").finish(Result(study="test"))
     assert not (tmp_path / "run" / TENSORBOARD_DIR).exists()

@@ -273,7 +273,6 @@ def test_tiny_bench_preset_has_twelve_runs() -> None:
     assert len(build_cells(config)) * config.seeds == 12
 
 
-@pytest.mark.usefixtures("blank_figures")
 def test_bench_compares_regression_by_test_loss_and_saves_best_models(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -283,7 +283,6 @@ def test_parse_edges_round_trips_formatted_edges(edges: list[Edge], comment: str
     assert parse_edges(text.replace("\n", f"  # {comment}\n\n"), 12, "g.txt") == edges
 
 
-@settings(max_examples=150, deadline=None)
 @given(text=st.text(st.sampled_from("0123 >#.e-\n\tx"), max_size=60))
 def test_parse_edges_parses_or_raises_user_error_on_any_text(text: str) -> None:
     try:

@@ -33,7 +33,6 @@ def get_in_neighbors(name: str, num_ranks: int, rank: int) -> list[int]:
     return [source for source, _ in make_graph(name, num_ranks).at(0).get_in_neighbors(rank)]
 
 
-@settings(max_examples=100, deadline=None)
 @given(
     name=st.sampled_from(GRAPH_NAMES),
     num_ranks=st.integers(1, 40),

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
@@ -26,7 +26,6 @@ def make_periodic_graph(num_ranks: int, *rounds: list[tuple[int, int]]) -> Perio
     return PeriodicGraph("mine", tuple(map(apply_uniform_weights, links)))
 
 
-@settings(max_examples=100, deadline=None)
 @given(
     pairs=st.lists(st.tuples(st.integers(0, 7), st.integers(0, 7)), max_size=20),
     extra=st.lists(st.tuples(st.integers(0, 7), st.integers(0, 7)), max_size=4),

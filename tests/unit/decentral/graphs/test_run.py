@@ -19,6 +19,8 @@ from mlscale.decentral.graphs.plotting import (
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.run import run
 
+pytestmark = pytest.mark.renders_figures
+
 
 def run_graphs_command(**settings: Any) -> dict[str, dict[str, Any]]:
     config = GraphsConfig(**settings)

@@ -36,7 +36,6 @@ def test_iid_partition_covers_each_example_once(examples: int, ranks: int, seed:
     st.floats(1e-4, 1e4),
     st.integers(0, 9),
 )
-@settings(max_examples=100, deadline=None)
 def test_dirichlet_partition_covers_each_example_once(
     labels: list[int], ranks: int, alpha: float, seed: int
 ) -> None:

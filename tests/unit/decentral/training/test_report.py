@@ -11,6 +11,8 @@ from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.report import build_graph_sections, format_schedule_titles
 from mlscale.decentral.training.setup import build_topology_schedule
 
+pytestmark = pytest.mark.renders_figures
+
 
 def build_graph_block(
     config: TrainConfig, directory: Path, status: RunStatus = "complete"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 from custom_tasks import task_reference
+from matrix import nightly
 from torch import nn
 from torch.nn import functional as F
 
@@ -68,7 +69,9 @@ def test_trainer_step_with_zero_lr_only_applies_mixing_matrix(algorithm: str) ->
 @pytest.mark.parametrize(
     ("algorithm", "optimizer"),
     [
-        (name, optimizer)
+        (pytest.param if optimizer == "adamw" or kind.has_builtin_momentum else nightly)(
+            name, optimizer
+        )
         for name, kind in ALGORITHMS.items()
         for optimizer in ("sgd", "adamw")
         if optimizer == "sgd" or not kind.has_builtin_momentum

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from mlscale.core.data.labeled.base import Example, make_labeled_dataset
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
@@ -14,6 +16,8 @@ from mlscale.pretrain.finetune.results import (
     compare_with_baselines,
 )
 from mlscale.pretrain.finetune.scores import compute_metrics
+
+pytestmark = pytest.mark.renders_figures
 
 
 def test_finetune_report_shows_verdict_and_escaped_confusion_matrix(tmp_path: Path) -> None:

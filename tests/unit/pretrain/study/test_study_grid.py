@@ -26,6 +26,8 @@ from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.study.jobs import run_cell_job
 from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale
 
+pytestmark = pytest.mark.slow
+
 FINISHED_RUNS: list[Any] = []
 BOUNDARIES = ("none", "marker")
 
@@ -87,6 +89,8 @@ def run_study(config: StudyConfig, out: Path) -> Result:
     return result
 
 
+@pytest.mark.nightly
+@pytest.mark.usefixtures("tiny_model_scale")
 def test_study_resumes_exactly_after_crash(
     config: StudyConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +201,7 @@ def test_study_job_payloads_use_absolute_paths(
             assert tokenizer.is_relative_to(tmp_path / "study")
 
 
+@pytest.mark.usefixtures("tiny_model_scale")
 def test_study_rejects_different_dataset_with_same_task_name(
     config: StudyConfig, tmp_path: Path
 ) -> None:

@@ -11,6 +11,8 @@ from mlscale.pretrain.study import report
 from mlscale.pretrain.study.config import make_tiny_config
 from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
+pytestmark = pytest.mark.renders_figures
+
 FINDING = "this task cannot discriminate: the trained model does not clearly beat bag-of-words"
 
 

@@ -31,6 +31,8 @@ from mlscale.pretrain.training.run import _check_sizes, build_pretraining_result
 from mlscale.pretrain.training.trainer import MaskedLMTrainer, StepStats
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
+pytestmark = pytest.mark.slow
+
 TIMING_KEYS = ("tokens_per_s", "flops_utilisation")
 
 
@@ -68,6 +70,7 @@ def raise_at_step(monkeypatch: pytest.MonkeyPatch, step: int, error: BaseExcepti
     monkeypatch.setattr(MaskedLMTrainer, "advance", stopping)
 
 
+@pytest.mark.usefixtures("tiny_model_scale")
 def test_pretraining_resumes_exactly_from_checkpoint(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +96,7 @@ def test_pretraining_resumes_exactly_from_checkpoint(
     assert all(torch.equal(expected[name], actual[name]) for name in expected)
 
 
+@pytest.mark.usefixtures("tiny_model_scale")
 @pytest.mark.parametrize("architecture", ["roberta", "modernbert"])
 def test_pretraining_with_activation_checkpointing_gives_same_weights(
     architecture: str, config: RunConfig, tmp_path: Path
@@ -113,6 +117,7 @@ def test_pretraining_with_activation_checkpointing_gives_same_weights(
     assert all(torch.equal(weight, twice[name]) for name, weight in once.items())
 
 
+@pytest.mark.usefixtures("tiny_model_scale")
 def test_resumed_pretraining_keeps_original_dtype(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +148,7 @@ def test_pretraining_rejects_finished_run_without_checkpoints(
     assert {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.usefixtures("tiny_model_scale")
 @pytest.mark.parametrize("boundary", BOUNDARY_METHODS)
 def test_every_boundary_method_trains_and_loads_with_transformers(
     boundary: str,
@@ -184,6 +190,7 @@ def test_modernbert_with_boundary_embedding_loads_with_transformers(
         AutoModelForMaskedLM.from_pretrained(directory, trust_remote_code=False)
 
 
+@pytest.mark.usefixtures("tiny_model_scale")
 def test_all_tokenizers_train_on_same_characters_per_step(
     config: RunConfig, write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:

@@ -109,6 +109,7 @@ def test_dequantize_rejects_unsupported_compressed_tensors_schemes() -> None:
         dequantize_state_dict({**three, "a.weight_global_scale": torch.ones(1)}, PATH)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 8])
 def test_unpack_int32_words_matches_compressed_tensors_packing(bits: int) -> None:
     packer = pytest.importorskip("compressed_tensors.compressors.pack_quantized.helpers")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 import torch
+from matrix import pairwise
 from safetensors.torch import load_file
 from transformers import (
     Dinov2Config,
@@ -47,8 +48,10 @@ def compute_logits(model: Any, ids: Path, num_sequences: int = 4) -> torch.Tenso
     return logits
 
 
-@pytest.mark.parametrize("name", ["llama", "gpt2"])
-@pytest.mark.parametrize("scheme", ["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"])
+@pytest.mark.parametrize(
+    ("scheme", "name"),
+    pairwise(["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"], ["llama", "gpt2"]),
+)
 def test_exported_model_reproduces_reported_kl(
     make_model: MakeModel,
     name: str,

@@ -130,6 +130,7 @@ def inject_after_saving(monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:
     monkeypatch.setattr(export, "save_quantized", save_and_corrupt)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", FAULTS)
 def test_verify_export_detects_corrupted_export(
     case: str, run_quantize: RunQuantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import torch
+from matrix import pairwise
 from quantized_models import quantize_model
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
@@ -53,8 +54,10 @@ def compute_outputs(model: Any, ids: torch.Tensor) -> torch.Tensor:
     return output
 
 
-@pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
-@pytest.mark.parametrize("name", ["llama", "gpt2", "bert", "bert without a pooler", "albert"])
+@pytest.mark.parametrize(
+    ("name", "scheme"),
+    pairwise(["llama", "gpt2", "bert", "bert without a pooler", "albert"], RUNTIME_SCHEMES),
+)
 def test_save_and_load_quantized_round_trip(
     make_model: MakeModel, name: str, scheme: str, tmp_path: Path, ids: torch.Tensor
 ) -> None:

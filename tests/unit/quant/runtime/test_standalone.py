@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 import transformers
+from matrix import pairwise
 from quantized_models import quantize_model
 
 from mlscale.quant.diff.checkpoints import read_checkpoint_pair
@@ -56,8 +57,10 @@ def load_standalone(directory: Path) -> Any:
     return module.QuantisedModel.from_pretrained(str(directory))
 
 
-@pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
-@pytest.mark.parametrize("name", ["llama", "gpt2", "bert without a pooler", "albert", "resnet"])
+@pytest.mark.parametrize(
+    ("name", "scheme"),
+    pairwise(["llama", "gpt2", "bert without a pooler", "albert", "resnet"], RUNTIME_SCHEMES),
+)
 def test_standalone_loader_matches_load_quantized(
     make_model: Callable[[str], Any], name: str, scheme: str, tmp_path: Path, ids: torch.Tensor
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 import runner
 import torch
 import transformers
+from matrix import nightly
 
 from mlscale.commands.registry import get_command
 from mlscale.core.errors import UserError, WorkFailed
@@ -24,6 +25,8 @@ from mlscale.quant.quantize import blocks, layers
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.streaming import placement
+
+pytestmark = pytest.mark.slow
 
 SIZES = {
     "vocab_size": 40,
@@ -102,9 +105,7 @@ def read_export(directory):
     return {path.name: path.read_bytes() for path in (directory / "model").iterdir()}
 
 
-@pytest.mark.parametrize(
-    "name", ["llama", *(pytest.param(name, marks=pytest.mark.slow) for name in list(MODELS)[1:])]
-)
+@pytest.mark.parametrize("name", MODELS)
 def test_streamed_probe_equals_probe_in_memory(name, tmp_path, monkeypatch):
     monkeypatch.setattr("mlscale.quant.analysis.sensitivity.MIN_OFFLOADED_NUMEL", 1)
     save_model(name)
@@ -122,17 +123,12 @@ def test_streamed_probe_equals_probe_in_memory(name, tmp_path, monkeypatch):
     ("name", "options"),
     [
         ("llama", {"scheme": "smoothquant"}),
-        *(
-            pytest.param(*case, marks=pytest.mark.slow)
-            for case in (
-                ("llama", {"target_mb": 0.04}),
-                ("bert", {"scheme": "llm-int8"}),
-                ("gpt2", {"scheme": "w4-group"}),
-                ("t5", {"scheme": "w8a8", "shard_gb": 1e-5}),
-                ("mixtral", {"scheme": "gptq"}),
-                ("mixtral", {"scheme": "w8a8"}),
-            )
-        ),
+        ("llama", {"target_mb": 0.04}),
+        nightly("bert", {"scheme": "llm-int8"}),
+        ("gpt2", {"scheme": "w4-group"}),
+        ("t5", {"scheme": "w8a8", "shard_gb": 1e-5}),
+        ("mixtral", {"scheme": "gptq"}),
+        nightly("mixtral", {"scheme": "w8a8"}),
     ],
 )
 def test_streamed_export_is_identical_to_export_from_memory(name, options, tmp_path):
@@ -246,7 +242,7 @@ def test_parse_memory_size():
             parse_memory_size(text)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_peak_memory_stays_within_a_budget_smaller_than_the_model(tmp_path):
     config = transformers.MixtralConfig(

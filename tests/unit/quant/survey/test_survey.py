@@ -14,6 +14,8 @@ from mlscale.core.errors import UserError
 from mlscale.quant.survey import run as survey
 from mlscale.quant.survey.results import compute_spearman_interval, correlate_size
 
+pytestmark = pytest.mark.slow
+
 CALIBRATION = {"text": "ids.npy", "num_sequences": 3, "seq_len": 16, "quiet": True}
 
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from matrix import nightly
 from PIL import Image
 
 from mlscale.core.errors import WorkFailed
@@ -16,6 +17,8 @@ from mlscale.rl.atari.play.async_env import AsyncAtariEnv, Episode, EpisodeSeeds
 from mlscale.rl.atari.play.episodes import play_episodes
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 from mlscale.rl.atari.watch import VideoFrame, record_episode
+
+pytestmark = pytest.mark.slow
 
 BOX = Image.Resampling.BOX
 START = EpisodeSeeds(episode=0, emulator_seed=1_000, agent_seed=2_000)
@@ -54,10 +57,10 @@ def record_frames(game: str, protocol: EvalProtocol, agent: Any) -> list[VideoFr
 @pytest.mark.parametrize(
     ("game", "protocol"),
     [
-        ("pong", make_capped_protocol("saber", 1_200)),
-        ("breakout", make_capped_protocol("nature", 1_200)),  # no-op starts, minimal action set
+        nightly("pong", make_capped_protocol("saber", 400)),
+        ("breakout", make_capped_protocol("nature", 400)),  # no-op starts, minimal action set
         ("boxing", make_capped_protocol("v5", 402)),  # a cap within a step
-        ("breakout", dataclasses.replace(EVAL_PROTOCOLS["saber"], stuck_frames=200)),
+        nightly("breakout", dataclasses.replace(EVAL_PROTOCOLS["saber"], stuck_frames=200)),
     ],
 )
 def test_recorded_episode_matches_evaluated_episode(game: str, protocol: EvalProtocol) -> None:
@@ -80,7 +83,7 @@ def test_recorded_episode_matches_evaluated_episode(game: str, protocol: EvalPro
     assert all(video_frame.screen_HWC.shape == (210, 160, 3) for video_frame in video_frames)
 
 
-@pytest.mark.parametrize("game", ["pong", "ms_pacman"])
+@pytest.mark.parametrize("game", [nightly("pong"), "ms_pacman"])
 def test_video_frames_match_agent_observations(game: str) -> None:
     protocol = make_capped_protocol("saber", 800)
     agent = ObservationRecordingAgent(make_task(game, protocol))

@@ -8,6 +8,7 @@ from typing import Any
 import gymnasium
 import numpy as np
 import pytest
+from matrix import nightly, pairwise
 
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.config import from_dict
@@ -52,19 +53,19 @@ def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
     return read_records(path / "metrics.jsonl"), weights, state
 
 
-@pytest.mark.parametrize("agent", AGENTS)
-@pytest.mark.parametrize(
-    ("lanes", "n_step", "head", "replay"),
-    [
-        (1, 1, "plain", "uniform"),
-        (3, 2, "duelling", "uniform"),
-        (1, 1, "duelling", "prioritised"),
-        (3, 2, "plain", "prioritised"),
-    ],
-)
+LEARNER_SETTINGS = [
+    (1, 1, "plain", "uniform"),
+    (3, 2, "duelling", "uniform"),
+    (1, 1, "duelling", "prioritised"),
+    (3, 2, "plain", "prioritised"),
+]
+
+
+@pytest.mark.parametrize(("agent", "settings"), pairwise(AGENTS, LEARNER_SETTINGS))
 def test_train_extended_run_equals_uninterrupted_run(
-    agent: str, lanes: int, n_step: int, head: Any, replay: Any, tmp_path: Path
+    agent: str, settings: tuple[Any, ...], tmp_path: Path
 ) -> None:
+    lanes, n_step, head, replay = settings
     resumed, uninterrupted = tmp_path / "part", tmp_path / "uninterrupted"
     learn = LearnConfig(
         hidden=(8,), batch=16, replay_steps=90, n_step=n_step, head=head, replay=replay
@@ -159,7 +160,7 @@ def train_and_get_episodes(configuration: TrainConfig) -> list[dict]:
     return run.records
 
 
-@pytest.mark.parametrize("agent", AGENTS)
+@pytest.mark.parametrize("agent", ["dqn", nightly("dqn_mbe"), nightly("dqn_rnd")])
 def test_train_is_deterministic_given_seed(agent: str) -> None:
     first, again = (
         train_and_get_episodes(make_config(agent)),

@@ -66,6 +66,7 @@ def run_watch(run_dir: Path, **settings: Any) -> tuple[Run, Result]:
     return run, watch.run(config, run)
 
 
+@pytest.mark.slow
 def test_watch_records_same_episodes_as_eval(
     trained_run_dir: Path, video_frames: list[np.ndarray]
 ) -> None:
@@ -84,6 +85,7 @@ def test_watch_records_same_episodes_as_eval(
     assert run.notes == []
 
 
+@pytest.mark.slow
 def test_watch_records_one_frame_per_step_and_holds_last_frame(
     trained_run_dir: Path, video_frames: list[np.ndarray]
 ) -> None:
@@ -104,6 +106,7 @@ def test_watch_records_one_frame_per_step_and_holds_last_frame(
     assert video_frames[0].shape[1] == 600
 
 
+@pytest.mark.slow
 def test_watch_truncates_video_at_max_steps_with_note(
     trained_run_dir: Path, video_frames: list[np.ndarray]
 ) -> None:

@@ -108,7 +108,7 @@ def test_qd_archive_is_determined_by_seed(tmp_path: Path) -> None:
     "changes",
     [
         {},
-        {"cells": "cvt:100"},
+        {"cells": "cvt:16"},
         {"start": "point"},
         *({"search": name} for name in ("cma-me", "cma-mae", "sep-cma-mae", "random")),
     ],

@@ -202,7 +202,6 @@ def test_load_state_dict_rejects_state_of_different_archive():
         make_search().load_state_dict(make_search(cells=(2, 8)).state_dict())
 
 
-@pytest.mark.usefixtures("blank_figures")
 def test_report_and_csv_contain_the_elites(tmp_path):
     problem = QdProblem(4, [(0, 1), (0, 1)], descriptor_names=["x", "y"], name="<b>mine</b>")
     search = QdSearch(problem, batch_size=20)

@@ -7,6 +7,7 @@ from statistics import mean
 import numpy as np
 import pytest
 import torch
+from matrix import nightly
 
 from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.config import to_dict
@@ -63,10 +64,10 @@ def test_ppo_trainer_increases_reward(robot):
 @pytest.mark.parametrize(
     "changes",
     [
-        {},
+        nightly({}),
         {"slopes": True, "randomise": ALL_RANDOMIZATIONS},
         {"terrain": "mixed", "asymmetric": True, "randomise": ALL_RANDOMIZATIONS},
-        {"terrain": "mixed", "curriculum": False},
+        nightly({"terrain": "mixed", "curriculum": False}),
     ],
 )
 def test_resumed_ppo_training_matches_uninterrupted_bitwise(robot, changes, tmp_path):

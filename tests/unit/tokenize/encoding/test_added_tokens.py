@@ -2,13 +2,13 @@
 
 import json
 import random
-from itertools import product
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pyarrow.parquet as pq
 import pytest
+from matrix import pairwise
 from tokenizers import AddedToken, Regex, normalizers, pre_tokenizers
 from tokenizers import Tokenizer as Backend
 from transformers import AutoTokenizer
@@ -57,7 +57,7 @@ def join_texts(texts: list[str]) -> bytes:
 
 @pytest.mark.parametrize(
     ("model", "spaces", "byte_level"),
-    list(product(["bpe", "wordpiece", "unigram"], ["default", "prime", "removed"], [False, True])),
+    pairwise(["bpe", "wordpiece", "unigram"], ["default", "prime", "removed"], [False, True]),
 )
 def test_added_tokens_match_auto_tokenizer(model, spaces, byte_level, tmp_path):
     normalise = "nfkc" if byte_level == (model == "bpe") else "none"

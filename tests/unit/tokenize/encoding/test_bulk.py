@@ -1,12 +1,12 @@
 """Tests that bulk encoding gives the same IDs and word flags as encoding each text whole."""
 
 from functools import cache
-from itertools import product
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from matrix import nightly, pairwise
 
 from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
@@ -74,8 +74,7 @@ def assert_matches_whole_text_encoding(tokenizer: Tokenizer, texts: list[str]) -
             assert token_codes.ids().tolist() == [token for text in encodings for token in text.ids]
 
 
-@pytest.mark.parametrize("byte_level", [False, True])
-@pytest.mark.parametrize(("model", "spaces"), list(product(MODELS, SPACES)))
+@pytest.mark.parametrize(("model", "spaces", "byte_level"), pairwise(MODELS, SPACES, [False, True]))
 @given(texts=TEXTS)
 def test_bulk_encoder_matches_whole_text_encoding(
     model: str, spaces: str, byte_level: bool, texts: list[str]
@@ -83,8 +82,7 @@ def test_bulk_encoder_matches_whole_text_encoding(
     assert_matches_whole_text_encoding(train_tokenizer(model, spaces, byte_level=byte_level), texts)
 
 
-@pytest.mark.parametrize("normalise", ["nfc", "nfkc"])
-@pytest.mark.parametrize("spaces", SPACES)
+@pytest.mark.parametrize(("spaces", "normalise"), pairwise(SPACES, ["nfc", "nfkc"]))
 @given(texts=TEXTS)
 def test_bulk_encoder_matches_tokenizer_with_unicode_normalization(
     spaces: str, normalise: UnicodeNormalization, texts: list[str]
@@ -100,7 +98,7 @@ def test_bulk_encoder_handles_table_growth_and_long_units() -> None:
     assert token_codes.ids().tolist() == tokenizer.backend.encode(text).ids
 
 
-@pytest.mark.parametrize("spaces", SPACES)
+@pytest.mark.parametrize("spaces", ["default", "prime", nightly("removed")])
 def test_bulk_encoder_matches_tokenizer_with_vectorized_viterbi(spaces: str) -> None:
     rng, letters = np.random.default_rng(0), [*LETTERS * 6, *"z_.,", "the"]
     words = ["".join(rng.choice(letters, rng.integers(1, 30))) for _ in range(4_000)]

@@ -89,6 +89,7 @@ def test_system_hunspell_dictionary_takes_precedence_over_package(
     assert find_installed_dictionary() == tmp_path / "en_US.dic"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(find_installed_dictionary() is None, reason="no dictionary is installed")
 def test_english_hunspell_dictionary_derives_thousands_of_words() -> None:
     counts = Counter(word.affix for word in read_hunspell(None).words)

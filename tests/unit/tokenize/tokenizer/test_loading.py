@@ -190,6 +190,7 @@ def test_load_tokenizer_rejects_invalid_tokenizer_json(
     assert "\n" not in caught.value.message
 
 
+@pytest.mark.slow
 def test_tokenizer_is_named_after_file_or_directory(tmp_path: Path) -> None:
     pytest.importorskip("sentencepiece")
     pytest.importorskip("google.protobuf")

@@ -3,6 +3,7 @@
 import pytest
 import torch
 import transformers
+from matrix import nightly
 
 from mlscale.quant.loading.identify.catalog import (
     find_base_models_by_shapes,
@@ -16,8 +17,16 @@ from mlscale.quant.loading.model_classes import (
 )
 
 
+def iter_catalog_params():
+    """Yield every catalog entry. CI checks the first one of each model type."""
+    model_types = set()
+    for base in load_base_model_catalog():
+        yield nightly(base) if base.config["model_type"] in model_types else base
+        model_types.add(base.config["model_type"])
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("base", load_base_model_catalog(), ids=lambda base: base.repo)
+@pytest.mark.parametrize("base", list(iter_catalog_params()), ids=lambda base: base.repo)
 def test_find_base_models_by_shapes_matches_every_entry(base):
     config = make_config(base.config)
     state = build_meta_state_dict(list_candidate_classes(config)[0], config)

@@ -12,6 +12,8 @@ from mlscale.core.errors import UserError
 from mlscale.quant.loading.identify import resolve
 from mlscale.quant.loading.identify.attention_heads import HeadCountScores
 
+pytestmark = pytest.mark.slow
+
 BERT = {
     "model_type": "bert",
     "vocab_size": 70,

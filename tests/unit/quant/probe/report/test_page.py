@@ -17,6 +17,8 @@ from mlscale.quant.probe.report import maps
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.renders_figures
+
 SECTIONS = (
     "Layer sensitivity",
     "Model identification",

@@ -2,10 +2,12 @@
 
 import logging
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
+from matrix import pairwise
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
@@ -63,8 +65,10 @@ def make_frames(*pixels: int) -> np.ndarray:
     return frames_NFHW
 
 
-@pytest.mark.parametrize("dynamic", [True, False])
-@pytest.mark.parametrize("pixels", [(4,), (5, 0), (3, 1, 2), (0, 1, 2, 3, 4), (5,) * 6])
+@pytest.mark.parametrize(
+    ("pixels", "dynamic"),
+    pairwise([(4,), (5, 0), (3, 1, 2), (0, 1, 2, 3, 4), (5,) * 6], [True, False]),
+)
 def test_exported_agent_accepts_any_batch_size(
     tmp_path: Path, dynamic: bool, pixels: tuple[int, ...]
 ) -> None:
@@ -205,14 +209,14 @@ def test_load_exported_agent_rejects_policy_for_other_game(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("content", [b"", b"not a program", b"PK\x03\x04 truncated"])
 def test_load_exported_agent_rejects_invalid_file_without_logging(
-    tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, content: bytes
 ) -> None:
     (tmp_path / "p.pt2").write_bytes(content)
-    with caplog.at_level(logging.WARNING):
+    with mock.patch.object(logging.Logger, "handle") as log_record:
         message, hint = get_load_error(tmp_path / "p.pt2")
     assert message.startswith("p.pt2 is not a torch.export program: ")
     assert "torch.export.save" in str(hint)
-    assert not caplog.records  # torch would log a warning with a traceback
+    log_record.assert_not_called()  # torch would log a warning with a traceback
 
 
 def test_load_exported_agent_rejects_truncated_file(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from matrix import nightly
 
 from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.play.episode_score import (
@@ -296,13 +297,24 @@ EARLY_REWARD_SEEDS = {
 }
 
 
-@pytest.mark.parametrize(("game", "modulus"), SCORE_COUNTER_MODULUS.items())
+GAME_PER_MODULUS = {modulus: game for game, modulus in SCORE_COUNTER_MODULUS.items()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("game", "modulus"),
+    [
+        (pytest.param if game == GAME_PER_MODULUS[modulus] else nightly)(game, modulus)
+        for game, modulus in SCORE_COUNTER_MODULUS.items()
+    ],
+)
 def test_rollover_correction_recovers_true_reward_on_emulator(game, modulus):
     crossing = cross_counter_limit(game, modulus, EARLY_REWARD_SEEDS[game])
     assert -modulus < crossing.raw_reward < -0.9 * modulus
     assert correct_counter_rollover(crossing.raw_reward, modulus) == crossing.true_reward
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("game", "seed", "raw_reward", "game_over"),
     [

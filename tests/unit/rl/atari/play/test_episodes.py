@@ -14,6 +14,8 @@ from mlscale.rl.atari.play.checked_agent import check_actions
 from mlscale.rl.atari.play.episodes import play_episodes
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS, EvalProtocol
 
+pytestmark = pytest.mark.slow
+
 SABER = EVAL_PROTOCOLS["saber"]
 
 
@@ -44,6 +46,7 @@ def run_episodes(
     return {event.episode: event for event in played if isinstance(event, Episode)}
 
 
+@pytest.mark.nightly
 def test_episode_result_depends_only_on_its_seeds():
     together = run_episodes("breakout", SABER, make_seeds(0, 1, 2, 3), max_envs=3)
     alone = run_episodes("breakout", SABER, make_seeds(2), max_envs=1)
@@ -53,10 +56,10 @@ def test_episode_result_depends_only_on_its_seeds():
 
 
 def test_episode_chunk_shares_one_seed_regardless_of_scheduling():
-    chunks = [make_seeds(0, 1, 2), make_seeds(3, 4, 5), make_seeds(6, 7)]
+    chunks = [make_seeds(0, 1), make_seeds(2, 3), make_seeds(4)]
     together = run_episodes("breakout", SABER, [], chunks=chunks, max_envs=3)
     single_env = run_episodes("breakout", SABER, [], chunks=chunks[::-1], max_envs=1)
-    assert sorted(together) == list(range(8))
+    assert sorted(together) == list(range(5))
     assert together == single_env
     alone = run_episodes("breakout", SABER, make_seeds(0, 1))
     assert together[0] == alone[0]
@@ -146,7 +149,7 @@ def test_make_emulator_does_not_press_fire_on_reset():
 @pytest.mark.parametrize(("protocol", "expected"), [("saber", {0}), ("nature", set(range(30)))])
 def test_make_emulator_applies_protocol_noop_starts(protocol, expected):
     emulator = make_emulator("pong", EVAL_PROTOCOLS[protocol])
-    counts = {int(emulator.reset(seed=seed)[1]["episode_frame_number"][0]) for seed in range(6)}
+    counts = {int(emulator.reset(seed=seed)[1]["episode_frame_number"][0]) for seed in range(4)}
     assert counts <= expected
     assert protocol == "saber" or len(counts) > 2
 

@@ -66,6 +66,7 @@ def test_resumed_job_matches_uninterrupted_job() -> None:
     assert sorted(rest, key=lambda r: r["episode"]) == [complete[1], complete[3]]
 
 
+@pytest.mark.nightly
 def test_resumed_job_with_episode_chunks_matches_uninterrupted_job() -> None:
     payload = make_payload(agent="random", episodes=32, lanes=3)
     complete = collect_records(payload)

@@ -112,6 +112,7 @@ def plot_figure(paint: Any, *arguments: Any) -> Figure:
     return figure
 
 
+@pytest.mark.renders_figures
 def test_report_writes_all_figures_and_exports(run: Run) -> None:
     stems = (
         "aggregates",
@@ -177,6 +178,7 @@ def test_report_states_scoring_options_and_omitted_data(run: Run) -> None:
         assert text in page
 
 
+@pytest.mark.renders_figures
 @pytest.mark.parametrize(
     ("metric", "title", "other"), [("hns", "HNS", "HWRNS"), ("saber", "SABER", "HWRNS")]
 )

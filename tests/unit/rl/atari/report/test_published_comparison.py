@@ -22,6 +22,8 @@ from mlscale.rl.atari.records import load_builtin_reference
 from mlscale.rl.atari.report import published_comparison
 from mlscale.rl.atari.report.published_comparison import PROTOCOL_CAVEAT
 
+pytestmark = pytest.mark.renders_figures
+
 CONFIG = EvalConfig(agent="noop", resamples=100)
 REFERENCE = load_builtin_reference()
 

@@ -43,6 +43,7 @@ def write_events(
     return file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log_format", ["csv", "json", "tensorboard"])
 def test_read_scores_reads_sb3_logger(tmp_path: Path, log_format: str) -> None:
     pytest.importorskip("tensorboard")
@@ -66,6 +67,7 @@ def test_read_scores_reads_sb3_logger(tmp_path: Path, log_format: str) -> None:
     assert any("reward clipping" in note for note in table.notes)
 
 
+@pytest.mark.slow
 def test_read_scores_deduplicates_run_logged_in_several_formats(write: Write) -> None:
     root = write(
         {
@@ -112,6 +114,7 @@ def test_read_scores_skips_exports_of_other_tags(write: Write) -> None:
         read_scores(root / "run-ppo_pong-tag-charts_episodic_length.csv")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_style", [False, True])
 def test_read_scores_reads_cleanrl_events(tmp_path: Path, new_style: bool) -> None:
     for algo, seed, score in [("dqn", 1, -20), ("ppo", 1, 19), ("ppo", 2, 20)]:
@@ -125,6 +128,7 @@ def test_read_scores_reads_cleanrl_events(tmp_path: Path, new_style: bool) -> No
         read_scores(tmp_path)
 
 
+@pytest.mark.slow
 def test_read_scores_joins_events_of_resumed_run(tmp_path: Path) -> None:
     run = tmp_path / "ppo_pong"
     write_events(run, [(10, 1), (20, 2), (30, 3), (40, 4)]).rename(run / "events.out.tfevents.1")
@@ -137,6 +141,7 @@ def test_read_scores_joins_events_of_resumed_run(tmp_path: Path) -> None:
         read_scores(run)
 
 
+@pytest.mark.slow
 def test_read_scores_requires_score_column_if_tags_are_ambiguous(tmp_path: Path) -> None:
     write_events(tmp_path / "ppo_pong", [(1, 3)], tags=("a/return", "b/return"))
     with pytest.raises(UserError, match="several metrics could be the score"):
@@ -146,6 +151,7 @@ def test_read_scores_requires_score_column_if_tags_are_ambiguous(tmp_path: Path)
         read_scores(tmp_path, score_column="c")
 
 
+@pytest.mark.slow
 def test_read_scores_detects_truncated_and_corrupt_events(tmp_path: Path) -> None:
     file = write_events(tmp_path / "ppo_pong", [(1, 3), (2, 4)])
     data = file.read_bytes()

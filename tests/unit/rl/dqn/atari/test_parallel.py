@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from matrix import nightly
 
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError
@@ -52,7 +53,8 @@ def assert_runs_equal(
         assert np.array_equal(tensor.numpy(), second[0][name].numpy()), name
 
 
-@pytest.mark.parametrize("agent", [pytest.param("dqn", marks=pytest.mark.slow), "dqn_mbe"])
+@pytest.mark.slow
+@pytest.mark.parametrize("agent", [nightly("dqn"), "dqn_mbe"])
 def test_pqn_resumed_run_equals_uninterrupted_run(agent: str, tmp_path: Path) -> None:
     unbroken = train_and_load_checkpoint(tmp_path / "unbroken", make_config(agent))
     assert list_checkpoint_steps(tmp_path / "unbroken" / "checkpoints") == [512, 1_024]
@@ -62,6 +64,7 @@ def test_pqn_resumed_run_equals_uninterrupted_run(agent: str, tmp_path: Path) ->
     assert len(unbroken[2]) > 2  # episodes
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_pqn_training_is_deterministic_given_seed(tmp_path: Path) -> None:
     first, again, other = (

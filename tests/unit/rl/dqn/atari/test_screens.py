@@ -4,11 +4,14 @@ import dataclasses
 
 import numpy as np
 import pytest
+from matrix import nightly
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.atari.play.async_env import make_emulator
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
+
+pytestmark = pytest.mark.slow
 
 SABER = EVAL_PROTOCOLS["saber"]
 NO_STICKY_PROTOCOL = dataclasses.replace(SABER, sticky_prob=0.0)
@@ -57,7 +60,7 @@ def test_sync_env_continues_identically_after_load_state_dict() -> None:
     assert any(ended for _, _, ended in seen)  # the comparison covers episode resets
 
 
-@pytest.mark.parametrize("steps_before", [0, 1, 100])
+@pytest.mark.parametrize("steps_before", [0, nightly(1), 100])
 def test_sync_env_restores_qbert_which_starts_mid_frame(steps_before: int) -> None:
     first, second = (
         SyncAtariVectorEnv("qbert", SABER, 1, 0),

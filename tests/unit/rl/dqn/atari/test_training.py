@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from matrix import nightly
 
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError, WorkFailed
@@ -61,9 +62,9 @@ def assert_runs_equal(
 @pytest.mark.parametrize(
     ("agent", "learn_overrides"),
     [
-        ("dqn", {}),
-        ("dqn_mbe", {}),
-        ("dqn_rnd", {}),
+        nightly("dqn", {}),
+        nightly("dqn_mbe", {}),
+        nightly("dqn_rnd", {}),
         ("dqn_rnd", {"head": "duelling", "replay": "prioritised", "n_step": 3}),
     ],
 )
@@ -83,6 +84,7 @@ def test_atari_resumed_run_equals_uninterrupted_run(
     assert_runs_equal(train_and_load_checkpoint(tmp_path / "halves", config), uninterrupted)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_atari_training_is_deterministic_given_seed(tmp_path: Path) -> None:
     first, again, other = (

@@ -13,6 +13,8 @@ from mlscale.core.video import VideoInfo
 from mlscale.rl.atari import watch
 from mlscale.rl.atari.config import WatchConfig
 
+pytestmark = pytest.mark.slow
+
 MakeRun = Callable[..., Path]
 
 

@@ -2,12 +2,12 @@
 
 import json
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from runner import run_mlscale
 
 import mlscale
 from mlscale.commands import rl
@@ -81,6 +81,7 @@ def test_eval_caps_endless_episode(monkeypatch: pytest.MonkeyPatch) -> None:
     assert evaluate(max_episode_steps=7).metrics["mean_return"].value == 7
 
 
+@pytest.mark.slow
 def test_watch_records_the_capped_episodes_of_eval() -> None:
     pytest.importorskip("imageio_ffmpeg")
     train(env_kwargs={"step": "s, random.random(), False, False, {'is_success': t == 3}"})
@@ -163,13 +164,7 @@ def test_environment_output_never_reaches_stdout() -> None:
         ("explore --episodes 5 --seeds 1", "random/goals"),
         ("study --steps 5 --seeds 1 --agents dqn --no-report", "dqn/successes"),
     ):
-        command = [sys.executable, "-m", "mlscale", "rl", *arguments.split(), *env]
-        done = subprocess.run(
-            [*command, "--success-return", "1", "--json"],
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        done = run_mlscale("rl", *arguments.split(), *env, "--success-return", "1", "--json")
         assert done.returncode == 0, done.stderr
         assert json.loads(done.stdout)["metrics"][metric]["value"] == 5
         assert all(word in done.stderr for word in ("python", "original", "descriptor", "native"))

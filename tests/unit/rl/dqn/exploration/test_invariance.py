@@ -8,6 +8,7 @@ import gymnasium
 import numpy as np
 import pytest
 import torch
+from matrix import nightly
 from scipy import stats
 
 from mlscale.rl.dqn.config import AgentConfig, MbeConfig, RndConfig
@@ -225,8 +226,8 @@ def test_mbe_takes_same_actions_on_mountain_car_in_any_encoding(density: str) ->
     "encode",
     [
         add_redundant_values,
-        lambda s: (s + 100) * [1e-12, -3e15],
-        lambda s: np.column_stack([s.sum(axis=1), s]),
+        nightly(lambda s: (s + 100) * [1e-12, -3e15]),
+        nightly(lambda s: np.column_stack([s.sum(axis=1), s])),
     ],
 )
 def test_mbe_reaches_mountain_car_goal_in_any_encoding(encode: Encoding) -> None:

@@ -2,13 +2,13 @@
 
 import pytest
 import torch
+from matrix import pairwise
 
 from mlscale.rl.dqn.atari.networks import ENCODER_SPECS, make_atari_q_network
 from mlscale.rl.dqn.learning.gradients import FusedAdam
 
 
-@pytest.mark.parametrize("bfloat16", [False, True])
-@pytest.mark.parametrize("kind", ENCODER_SPECS)
+@pytest.mark.parametrize(("kind", "bfloat16"), pairwise(ENCODER_SPECS, [False, True]))
 def test_fused_adam_matches_torch_adam_on_atari_networks(kind: str, bfloat16: bool) -> None:
     network, reference = (make_atari_q_network(kind, 6, bfloat16=bfloat16) for _ in range(2))
     fused = FusedAdam(network, lr=1e-3)

@@ -265,10 +265,13 @@ def test_explore_mbe_policy_reaches_goal() -> None:
     assert min(mbe["goals"]) >= 7
 
 
-def test_explore_is_deterministic_given_seed() -> None:
+def test_explore_resumes_with_missing_seed_to_same_result() -> None:
     config = ExplorationConfig(policies=("mbe",), episodes=1, seeds=2, mbe=MbeConfig(batch=16))
-    first, second = (explore.run(config, Run("rl.explore", config)).tables for _ in range(2))
-    assert first == second
+    whole, resumed = Run("rl.explore", config), Run("rl.explore", config)
+    expected = explore.run(config, whole)
+    resumed.log(whole.records[0])
+    assert explore.run(config, resumed).tables == expected.tables
+    assert resumed.records == whole.records
 
 
 @pytest.fixture(params=["plain", "duelling"])

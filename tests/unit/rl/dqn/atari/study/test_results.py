@@ -17,6 +17,8 @@ from mlscale.rl.dqn.atari.study.report import write_report
 from mlscale.rl.dqn.atari.study.results import compare_agents
 from mlscale.rl.dqn.terminal import summarize_atari_study
 
+pytestmark = pytest.mark.renders_figures
+
 FRAMES = 8
 STEPS = [1, 2]
 

@@ -1,0 +1,110 @@
+"""The files and models that the commands in `commands` read."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+SUBJECTS = ("the reader", "a painter", "the teacher", "a worker", "our singer", "the builder")
+VERBS = ("read", "paint", "teach", "work", "sing", "build", "play", "farm", "hunt", "bake")
+ENDS = ("again", "unhappily", "quickly", "rereading", "unreadable notes", "without workable plans")
+
+CUSTOM_TASK_METRICS = ("mae",)
+# A resumed run compares a hash of the examples, so they must be the same on every CPU.
+TASK_SOURCE = """\
+import torch
+from torch import nn
+
+import mlscale
+
+
+def build_model():
+    return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 1))
+
+
+def make_split(start, stop):
+    x = (torch.arange(4 * start, 4 * stop).reshape(-1, 4) ** 2 % 17 - 8) / 8
+    return torch.utils.data.TensorDataset(x, x[:, :1] - 2 * x[:, 1:2])
+
+
+def make_task():
+    return mlscale.Task(
+        model=build_model,
+        train=make_split(0, 64),
+        test=make_split(64, 80),
+        loss=nn.functional.mse_loss,
+        metrics={"mae": nn.functional.l1_loss},
+        optimizer=lambda params: torch.optim.AdamW(params, lr=0.01),
+    )
+"""
+
+
+def write_inputs(folder: Path) -> None:
+    """Write all inputs except the models: corpus, labels, segmentations, scores, task, configs."""
+    lines = [" ".join(words) + ".\n" for words in itertools.product(SUBJECTS, VERBS, ENDS)]
+    text = "".join(lines[number * 7 % len(lines)] for number in range(len(lines)))
+    (folder / "text.txt").write_text(text * 8, encoding="utf-8")
+    (folder / "texts").mkdir()
+    (folder / "texts" / "all.txt").write_text(text, encoding="utf-8")
+    (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
+    parts = [(verb, f"{verb}er", "N", f"{verb}|er") for verb in VERBS if not verb.endswith("e")]
+    (folder / "parts.tsv").write_text("".join("\t".join(row) + "\n" for row in parts))
+    rows = [
+        f"{agent},{game},{seed},{seed * 9 + 3}"
+        for agent in "ab"
+        for game in ("pong", "alien")
+        for seed in range(3)
+    ]
+    (folder / "scores.csv").write_text("agent,game,seed,score\n" + "\n".join(rows) + "\n")
+    settings = {"vocab_size": 200, "batch_chars": 16_000, "num_validations": 2}
+    (folder / "encoder.json").write_text(json.dumps(settings))
+    (folder / "every_step.json").write_text('{"checkpoint_every_frames": 1200}')
+    (folder / "rollout.json").write_text('{"rollout": {"steps": 16, "batch": 16, "epochs": 1}}')
+    replay = {
+        "learn": {"start_steps": 64, "batch": 8},
+        "explore": {"only_steps": 64},
+        "mbe": {"hidden": 16, "window": 16, "fit_from_steps": 32, "batch": 8},
+    }
+    (folder / "replay.json").write_text(json.dumps(replay))
+    (folder / "one_process.json").write_text('{"engine": "one"}')
+    (folder / "task.py").write_text(TASK_SOURCE)
+
+
+def write_models(folder: Path) -> None:
+    """Write a Llama, a Mixtral and a Llama with a tokenizer, with deterministic weights."""
+    import torch
+    import transformers
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    sizes = {
+        "vocab_size": 128,
+        "hidden_size": 32,
+        "intermediate_size": 64,
+        "num_hidden_layers": 2,
+        "num_attention_heads": 2,
+        "max_position_embeddings": 64,
+    }
+    configs = {
+        "decoder": transformers.LlamaConfig(**sizes),
+        "mixtral": transformers.MixtralConfig(
+            **sizes | {"num_hidden_layers": 1}, num_key_value_heads=2, num_local_experts=3
+        ),
+        "language-model": transformers.LlamaConfig(
+            **sizes | {"hidden_size": 16, "intermediate_size": 16, "vocab_size": 48}
+        ),
+    }
+    for name, config in configs.items():
+        torch.manual_seed(0)
+        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder / name)
+
+    special_tokens = {"unk_token": "<unk>", "bos_token": "<s>", "eos_token": "</s>"}
+    words = sorted(set(" ".join((*SUBJECTS, *VERBS, *ENDS, ".")).split()))
+    vocab = {token: index for index, token in enumerate([*special_tokens.values(), *words])}
+    backend = Tokenizer(models.WordLevel(vocab, unk_token="<unk>"))
+    backend.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, **special_tokens)
+    tokenizer.save_pretrained(folder / "language-model")
