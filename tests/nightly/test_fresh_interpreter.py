@@ -29,4 +29,4 @@ def test_tiny_preset_completes_in_fresh_interpreter(command, tmp_path):
     completed = run_mlscale(*arguments, cwd=tmp_path, fresh=True)
     assert completed.returncode == 0, completed.stderr
     assert json.loads(completed.stdout)["status"] == "complete"
-    assert "<svg" in (tmp_path / "run" / "report.html").read_text(encoding="utf-8")
+    assert "image/svg+xml" in (tmp_path / "run" / "report.html").read_text(encoding="utf-8")

@@ -85,7 +85,7 @@ NOT_COMPARED = {
 }
 """Runs whose numbers are not compared, with the reason."""
 
-TIMING = re.compile(r"(seconds|cpu_s|per_s|time_\d+)(/|$)")
+TIMING = re.compile(r"(seconds|cpu_s|training_s|per_s|time_\d+)(/|$)")
 """Matches the paths of numbers that depend on the speed of the machine."""
 
 
