@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -53,6 +54,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.option.loadscopereorder = False
     shortcuts.cache_command_setup()
     os.fsync = lambda fd: None  # No test can cut the power, and a flush takes milliseconds.
+    # Ray's default directory is shared with other users and with the user's own clusters. This
+    # one is not under pytest's, whose paths are too long for Unix sockets.
+    ray_dir = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+    os.environ["RAY_TMPDIR"] = ray_dir.name
+    config.add_cleanup(ray_dir.cleanup)
     config.stash[STARTUP_ENVIRONMENT] = dict(os.environ)
 
 

@@ -25,6 +25,10 @@ log, count = Run.log, itertools.count(1)
 def log_then_die(self, record):
     log(self, record)
     if next(count) == 3:
+        # A client can take longer to start than it may outlive the training process.
+        for name in ("wandb", "mlflow"):
+            while not os.path.exists(f"run/.trackers/{name}.json"):
+                time.sleep(0.1)
         time.sleep(0.2)
         os.kill(os.getpid(), signal.SIGKILL)
 Run.log = log_then_die

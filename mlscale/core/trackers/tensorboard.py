@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 
     from mlscale.core.trackers.base import Point, RunInfo
 
+POLL_INTERVAL_S = 0.05
+
 
 class TensorBoardTracker:
     """Starts a new event file for each attempt, which purges the events of the earlier files."""
@@ -22,7 +25,12 @@ class TensorBoardTracker:
     def __init__(self, info: RunInfo) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self._writer = SummaryWriter(str(Path(info.path, TENSORBOARD_DIR)), purge_step=0)
+        directory = Path(info.path, TENSORBOARD_DIR)
+        # TensorBoard reads event files in the order of their names, which begin with the second
+        # of their creation. An earlier file of the same second could purge this one's events.
+        while any(directory.glob(f"events.out.tfevents.{int(time.time()):010d}.*")):
+            time.sleep(POLL_INTERVAL_S)
+        self._writer = SummaryWriter(str(directory), purge_step=0)
         self._writer.add_text("config", textwrap.indent(to_json(info.config), "    "), 0)
         self._last_step = 0
 

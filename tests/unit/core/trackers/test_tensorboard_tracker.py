@@ -1,6 +1,7 @@
 """TensorBoard event files match the run's records, including after a rollback."""
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -120,8 +121,12 @@ def test_tensorboard_enabled_on_resume_includes_earlier_records(tmp_path: Path) 
     assert read_scalars(path) == {"return": [(10, 1.0), (20, 2.0), (30, 3.0)]}
 
 
-@pytest.mark.nightly  # It has failed on a single core, for a reason that is not yet known.
-def test_tensorboard_backfills_records_logged_while_disabled(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_tensorboard_backfills_records_logged_while_disabled(tmp_path, monkeypatch) -> None:
+    # The host name follows the time in the file names, so the second file would sort first.
+    hosts = iter(["b", "a"])
+    writer = "tensorboard.summary.writer.event_file_writer"
+    monkeypatch.setattr(f"{writer}.socket", SimpleNamespace(gethostname=lambda: next(hosts)))
     path = tmp_path / "run"
     for step, is_enabled in ((10, True), (20, False), (30, True)):
         run = (

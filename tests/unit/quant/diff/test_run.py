@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 from quantized_models import quantize_model
+from torch_features import requires_file_offsets
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from mlscale.core.errors import UserError
@@ -106,6 +107,7 @@ def test_diff_from_zero_tensor_has_infinite_relative_change(tmp_path: Path) -> N
     assert row["sqnr_db"] == -math.inf
 
 
+@requires_file_offsets
 def test_diff_reads_tensors_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     generator = torch.Generator().manual_seed(0)
     before, change = torch.randn(2, 3, 10, 8, generator=generator)

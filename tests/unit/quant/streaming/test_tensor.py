@@ -6,6 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from torch.nn import functional as F
+from torch_features import requires_file_offsets
 
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.loading.pickled import read_pickled_weights
@@ -139,7 +140,7 @@ def test_write_safetensors_round_trips_through_the_library(store, tmp_path):
     assert all(torch.equal(materialize(reread[name]), tensors[name]) for name in tensors)
 
 
-@pytest.mark.parametrize("is_zip", [True, False])
+@pytest.mark.parametrize("is_zip", [pytest.param(True, marks=requires_file_offsets), False])
 def test_torch_file_is_read_lazily_with_views_and_tied_weights(tmp_path, read_sizes, is_zip):
     flat = torch.randn(100).bfloat16()
     state = {"a": flat[10:30].view(4, 5), "b": flat[40:].view(6, 10).T, "c": torch.randn(3, 3)}
