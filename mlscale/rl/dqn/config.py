@@ -131,6 +131,16 @@ class RolloutConfig:
     trace: float = opt(
         0.8, help="Lambda of the Q(lambda) returns; 0 gives one-step targets.", ge=0, le=1
     )
+    head: Literal["plain", "linear_dueling", "categorical"] = opt(
+        "plain",
+        help=(
+            "Q-network head: a linear layer, linear dueling streams, or dueling streams over value "
+            "bins. `learn.head` overrides it if that is not plain."
+        ),
+    )
+    eval_epsilon: float = opt(
+        0.01, help="Probability of a random action when the trained agent is evaluated.", ge=0, le=1
+    )
 
     def __post_init__(self) -> None:
         """Validate the config fields."""

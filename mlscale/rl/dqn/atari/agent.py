@@ -9,7 +9,7 @@ Shape suffixes: N environments; F stacked frames; H height; W width; A actions.
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -29,7 +29,15 @@ if TYPE_CHECKING:
     Weights = Mapping[str, NDArray[np.float32]]
 
 EVALUATION_EPSILON = 0.01
-"""Probability of a random action. A deterministic policy can wait forever, e.g. without FIRE."""
+"""Probability of a random action, unless the agent's training run sets another. A deterministic
+policy can wait forever, e.g. without FIRE."""
+
+
+def get_evaluation_epsilon(config: Mapping[str, Any]) -> float:
+    """Return the evaluation epsilon of an agent, given the stored config of its training run."""
+    if config.get("learner") != "parallel":
+        return EVALUATION_EPSILON
+    return float(config.get("rollout", {}).get("eval_epsilon", EVALUATION_EPSILON))
 
 
 def make_epsilon_greedy_agent(
@@ -75,7 +83,12 @@ def check_action_set(trained_ids: Sequence[int], task: Task) -> None:
 
 
 def make_agent_from_weights(
-    weights: Mapping[str, NDArray[np.float32]], kind: str, trained_ids: Sequence[int], task: Task
+    weights: Mapping[str, NDArray[np.float32]],
+    kind: str,
+    trained_ids: Sequence[int],
+    task: Task,
+    *,
+    epsilon: float = EVALUATION_EPSILON,
 ) -> SamplingAgent:
     """Create an epsilon-greedy evaluation agent from trained Q-network weights.
 
@@ -84,17 +97,17 @@ def make_agent_from_weights(
         kind: Architecture name, as accepted by `make_atari_q_network`.
         trained_ids: The ALE action ID of each network output.
         task: The game and protocol to evaluate on.
+        epsilon: Probability of a random action.
 
     Raises:
         UserError: The weights do not match the architecture, or the action sets differ.
     """
     import torch
 
-    from mlscale.rl.dqn.atari.networks import make_atari_q_network
+    from mlscale.rl.dqn.atari.networks import infer_head, make_atari_q_network
 
     check_action_set(trained_ids, task)
-    head = "duelling" if any(name.startswith("head.value.") for name in weights) else "plain"
-    network = make_atari_q_network(kind, len(trained_ids), head=head)
+    network = make_atari_q_network(kind, len(trained_ids), head=infer_head(weights))
     try:
         network.load_state_dict({name: torch.from_numpy(weights[name]) for name in weights})
     except RuntimeError:
@@ -102,7 +115,9 @@ def make_agent_from_weights(
             f"the weights for {task.game} do not match a {kind!r} network with {len(trained_ids)} "
             "actions"
         ) from None
-    return make_epsilon_greedy_agent(network.eval().to(task.device), trained_ids, task)
+    return make_epsilon_greedy_agent(
+        network.eval().to(task.device), trained_ids, task, epsilon=epsilon
+    )
 
 
 def serialize_weights(weights: Mapping[str, NDArray[np.generic]], source: str) -> bytes:

@@ -17,7 +17,6 @@ from mlscale.rl.dqn.atari.emulators import AtariVectorEnv, FrameCollector
 from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
 from mlscale.rl.dqn.atari.mbe import IdentityEncoder, LatentDynamics, LatentExplorer
 from mlscale.rl.dqn.atari.networks import (
-    COMPACT_FRAME_SIZE,
     ENCODER_SPECS,
     CompactNetwork,
     FeatureExtractor,
@@ -38,12 +37,14 @@ if TYPE_CHECKING:
 
     import numpy as np
     from numpy.typing import NDArray
+    from torch import Tensor
 
     from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
     from mlscale.rl.dqn.atari.density import NoveltyEstimator
     from mlscale.rl.dqn.atari.mbe import LatentEncoder
     from mlscale.rl.dqn.atari.networks import AtariQNetwork
     from mlscale.rl.dqn.exploration.base import ExplorationStrategy
+    from mlscale.rl.dqn.learning.rollouts import BatchQFunction
 
 LATENT_COVARIANCE_RIDGE = 0.1
 NUM_NOVELTY_NEIGHBORS = 10
@@ -106,14 +107,15 @@ def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
             "--agent dqn_rnd needs a replay buffer, which --learner parallel does not have",
             "add --learner replay",
         )
-    size = COMPACT_FRAME_SIZE if config.network == "compact" else 2 * COMPACT_FRAME_SIZE
+    size = ENCODER_SPECS[config.network].frame_size
     screens = SyncAtariVectorEnv(
         config.game, EVAL_PROTOCOLS[config.protocol], config.lanes, config.seed, size
     )
     num_actions = len(screens.action_ids)
     network = _make_network(config, num_actions, device)
     rng = make_rng(config.seed, "shuffle")
-    make_q_function = None
+    make_q_function: Callable[[Tensor], BatchQFunction]
+    make_q_function = functools.partial(_make_q_function, network, device)
     in_float32 = resolve_dtype(config.number_format, device) == "float32"
     if isinstance(network, CompactNetwork) and device == "cpu" and in_float32:
         make_q_function = functools.partial(DeduplicatedQFunction, network)
@@ -127,12 +129,17 @@ def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
     )
 
 
+def _make_q_function(network: AtariQNetwork, device: str, frames_NFHW: Tensor) -> BatchQFunction:
+    return lambda index_B: network.training_head(network.features(frames_NFHW[index_B].to(device)))
+
+
 def _make_network(config: AtariTrainConfig, num_actions: int, device: str) -> AtariQNetwork:
+    uses_rollout_head = config.learner == "parallel" and config.learn.head == "plain"
     return make_atari_q_network(
         config.network,
         num_actions,
         derive_seed(config.seed, "network"),
-        head=config.learn.head,
+        head=config.rollout.head if uses_rollout_head else config.learn.head,
         bfloat16=resolve_dtype(config.number_format, device) == "bfloat16",
     )
 

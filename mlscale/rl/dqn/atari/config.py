@@ -92,7 +92,7 @@ class AtariAgentConfig(SeededConfig):
             "parallel environments (parallel)."
         ),
     )
-    network: Literal["compact", "small", "nature", "impala"] = opt(
+    network: Literal["compact", "compact_wide", "small", "nature", "impala"] = opt(
         "small", help="Convolutional encoder architecture of the Q-network."
     )
     number_format: Literal["auto", "float32", "bfloat16"] = opt(

@@ -14,7 +14,7 @@ from mlscale.core.allocations import (
 from mlscale.core.devices import resolve_dtype
 from mlscale.rl.dqn.atari.frame_buffer import FRAME_BYTES, FRAME_SHAPE, FRAME_STACK_SIZE
 from mlscale.rl.dqn.atari.mbe import CANDIDATES_PER_SAMPLE
-from mlscale.rl.dqn.atari.networks import COMPACT_FRAME_SIZE, ENCODER_SPECS
+from mlscale.rl.dqn.atari.networks import ENCODER_SPECS
 from mlscale.rl.dqn.memory import estimate_replay, estimate_rnd
 from mlscale.rl.dqn.replay.buffer import get_transition_bytes
 from mlscale.rl.dqn.replay.step_ring import StepRingBuffer
@@ -26,7 +26,13 @@ if TYPE_CHECKING:
 
 STACK_BYTES = FRAME_STACK_SIZE * FRAME_BYTES
 EMULATOR_BYTES = 500_000
-NUM_ACTIVATIONS = {"compact": 2_000, "small": 38_000, "nature": 49_000, "impala": 280_000}
+NUM_ACTIVATIONS = {
+    "compact": 2_000,
+    "compact_wide": 3_000,
+    "small": 38_000,
+    "nature": 49_000,
+    "impala": 280_000,
+}
 """Values per frame stack that each network keeps for the backward pass, at least. The compact
 network may compute its first layer only once for identical patches."""
 HELD_STEP_BYTES = 16
@@ -59,8 +65,7 @@ def estimate_training(
 
 
 def _estimate_rollout(config: AtariAgentConfig) -> Iterator[Allocation]:
-    is_compact = config.network == "compact"
-    stack_bytes = FRAME_STACK_SIZE * COMPACT_FRAME_SIZE**2 if is_compact else STACK_BYTES
+    stack_bytes = FRAME_STACK_SIZE * ENCODER_SPECS[config.network].frame_size ** 2
     feature_bytes = get_transition_bytes(ENCODER_SPECS[config.network].num_features)
     num_bytes = config.steps_at_once * (stack_bytes + feature_bytes)
     held_bytes = (config.explore.hold_steps - 1) * config.lanes * feature_bytes

@@ -19,10 +19,11 @@ from torch import Tensor, nn
 from mlscale.rl.atari.agents.architectures import ScaledInputNetwork
 from mlscale.rl.atari.agents.incremental import LayerNormWeights, SplitNetwork, wrap_torch_head
 from mlscale.rl.atari.agents.split_network import read_conv_block, split_network
-from mlscale.rl.dqn.learning.dueling import DuelingHead
+from mlscale.rl.dqn.learning.categorical import CategoricalHead
+from mlscale.rl.dqn.learning.dueling import DuelingHead, LinearDuelingHead
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from numpy.typing import NDArray
 
@@ -30,6 +31,7 @@ FRAME_STACK_SIZE = 4
 COMPACT_FRAME_SIZE = 42
 """Side length, in pixels, of the compact network's input frames."""
 COMPACT_CHANNELS = (32, 32)
+COMPACT_WIDE_CHANNELS = (48, 48)
 SMALL_CHANNELS = (16, 32, 32)
 NATURE_CHANNELS = (32, 64, 64)
 IMPALA_CHANNELS = (16, 32, 32)
@@ -56,6 +58,11 @@ class AtariQNetwork(nn.Module):
         super().__init__()
         self.encoder, self.head = encoder, head
         self._bfloat16, self._channels_last = bfloat16, channels_last
+
+    @property
+    def training_head(self) -> nn.Module:
+        """The part of the head whose outputs the loss needs: Q-values, or categorical logits."""
+        return self.head.logits if isinstance(self.head, CategoricalHead) else self.head
 
     def preprocess(self, frames_NFHW: Tensor, dtype: torch.dtype) -> Tensor:
         """Scale uint8 frames to [0, 1] and convert them to the encoder's fastest memory format."""
@@ -255,9 +262,22 @@ class EncoderSpec(NamedTuple):
     num_features: int
     channels_last: bool = False
 
+    @property
+    def is_compact(self) -> bool:
+        """Whether the encoder belongs to a `CompactNetwork`."""
+        return self.encoder is make_compact_encoder
+
+    @property
+    def frame_size(self) -> int:
+        """Side length, in pixels, of the encoder's input frames."""
+        return COMPACT_FRAME_SIZE if self.is_compact else 2 * COMPACT_FRAME_SIZE
+
 
 ENCODER_SPECS = {
     "compact": EncoderSpec(make_compact_encoder, COMPACT_CHANNELS, 256, channels_last=True),
+    "compact_wide": EncoderSpec(
+        make_compact_encoder, COMPACT_WIDE_CHANNELS, 256, channels_last=True
+    ),
     "small": EncoderSpec(make_nature_encoder, SMALL_CHANNELS, 256),
     "nature": EncoderSpec(make_nature_encoder, NATURE_CHANNELS, 512),
     "impala": EncoderSpec(make_impala_encoder, IMPALA_CHANNELS, 256, channels_last=True),
@@ -275,11 +295,12 @@ def make_atari_q_network(
     """Create a randomly initialized Atari Q-network.
 
     Args:
-        kind: Encoder name: compact, small, nature or impala.
+        kind: Encoder name, a key of `ENCODER_SPECS`.
         num_actions: Number of discrete actions A.
         seed: Seed of the initial weights.
-        head: "plain" or "duelling". The dueling streams start after the encoder's last layer, not
-            before it as in Wang et al. 2016, to keep the feature vector small.
+        head: "plain", "linear_dueling", "categorical" or "duelling" (streams with a hidden
+            layer). The streams start after the encoder's last layer, not before it as in Wang et
+            al. 2016, to keep the feature vector small.
         bfloat16: Whether to run the encoder in bfloat16.
     """
     spec = ENCODER_SPECS[kind]
@@ -289,10 +310,27 @@ def make_atari_q_network(
         head_module: nn.Module = nn.Linear(spec.num_features, num_actions)
         if head == "duelling":
             head_module = DuelingHead(spec.num_features, spec.num_features, num_actions)
-        if kind == "compact":
+        elif head == "linear_dueling":
+            head_module = LinearDuelingHead(spec.num_features, num_actions)
+        elif head == "categorical":
+            head_module = CategoricalHead(spec.num_features, num_actions)
+        if spec.is_compact:
             _init_kaiming(encoder, head_module)
             return CompactNetwork(encoder, head_module, bfloat16=bfloat16)
     return AtariQNetwork(encoder, head_module, bfloat16=bfloat16, channels_last=spec.channels_last)
+
+
+def infer_head(parameter_names: Iterable[str]) -> str:
+    """Return the `head` argument of `make_atari_q_network` for a network's parameter names."""
+    heads = {
+        "head.value.": "duelling",
+        "head.streams.": "linear_dueling",
+        "head.logits.": "categorical",
+    }
+    matches = (
+        head for name in parameter_names for key, head in heads.items() if name.startswith(key)
+    )
+    return next(matches, "plain")
 
 
 def _init_kaiming(encoder: nn.Module, head: nn.Module) -> None:

@@ -108,7 +108,7 @@ class DeduplicatedQFunction:
             (layers[0], layers[1]),
             (layers[3], layers[4]),
         )  # (conv, norm) pairs
-        self._rest = [*layers[6:], network.head]
+        self._rest = [*layers[6:], network.training_head]
         first, second = ((conv.kernel_size[0], conv.stride[0]) for conv in (layers[0], layers[3]))
 
         # Pack a pixel's four frames into one integer; patch IDs play that role for the next layer.
@@ -121,7 +121,7 @@ class DeduplicatedQFunction:
         self._background_PK = background.repeat(frames_NHWF.shape[-1], axis=1)
 
     def __call__(self, index_B: Tensor) -> Tensor:
-        """Compute the Q-values (B, A) of the rollout states at the given indices (B,)."""
+        """Compute the training outputs (B, A, ...) of the rollout states at the indices (B,)."""
         # Work backward from the second convolution to find the patches that this batch needs.
         pixels, features = self._pixels, self._features
         needed_U, rows_BHW = _unique_with_inverse(

@@ -15,7 +15,13 @@ from mlscale.rl.atari.agents.registry import CHECKPOINTS_DIR, find_checkpoint
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
-from mlscale.rl.dqn.atari.agent import compute_sha256, deserialize_weights, serialize_weights
+from mlscale.rl.dqn.atari.agent import (
+    EVALUATION_EPSILON,
+    compute_sha256,
+    deserialize_weights,
+    get_evaluation_epsilon,
+    serialize_weights,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,6 +47,7 @@ class TrainedCheckpoint:
         protocol: Name of the training protocol.
         network: Encoder name.
         data: The online network's weights, as a float16 safetensors file.
+        epsilon: Probability of a random action in evaluation.
     """
 
     run: Path
@@ -52,6 +59,7 @@ class TrainedCheckpoint:
     protocol: str
     network: str
     data: bytes
+    epsilon: float = EVALUATION_EPSILON
 
     @property
     def trained_frames(self) -> int:
@@ -84,6 +92,7 @@ def read_trained_checkpoint(path: Path) -> TrainedCheckpoint:
     except KeyError as error:
         raise UserError(f"{run / 'config.json'} is missing the key {error}") from None
     settings["game"] = find_game(settings["game"]).rom_id
+    settings["epsilon"] = get_evaluation_epsilon(stored.config)
     arrays = load_checkpoint_arrays(run / CHECKPOINTS_DIR, step, ONLINE_NETWORK_PREFIX)
     return TrainedCheckpoint(
         run=run, step=step, data=serialize_weights(arrays, str(path)), **settings
@@ -155,4 +164,6 @@ def _make_agent(by_game: dict[str, TrainedCheckpoint], task: Task) -> Agent:
     trained = by_game[task.game]
     trained_ids = get_protocol_actions(trained.game, EVAL_PROTOCOLS[trained.protocol])
     weights = deserialize_weights(trained.data, str(trained.checkpoint))
-    return make_agent_from_weights(weights, trained.network, trained_ids, task)
+    return make_agent_from_weights(
+        weights, trained.network, trained_ids, task, epsilon=trained.epsilon
+    )

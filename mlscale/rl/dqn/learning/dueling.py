@@ -5,6 +5,7 @@ Shape suffixes: B batch size; I input features; A actions.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 from torch import nn
@@ -37,3 +38,29 @@ class DuelingHead(nn.Module):
         value_B1: Tensor = self.value(features_BI)
         advantage_BA: Tensor = self.advantage(features_BI)
         return value_B1 + advantage_BA - advantage_BA.mean(dim=1, keepdim=True)
+
+
+class LinearDuelingHead(nn.Module):
+    """A dueling head whose two streams are linear layers.
+
+    It represents the same functions as one linear layer, but an update for one action also moves
+    the values of the others, which matters when most of the 18 Atari actions are rarely taken.
+
+    Args:
+        num_features: Number of input features I.
+        num_actions: Number of actions A.
+        value_shape: Shape of each action's output, e.g. the bins of a categorical head.
+    """
+
+    def __init__(
+        self, num_features: int, num_actions: int, value_shape: tuple[int, ...] = ()
+    ) -> None:
+        super().__init__()
+        self._output_shape = (1 + num_actions, *value_shape)
+        self.streams = nn.Linear(num_features, math.prod(self._output_shape))
+
+    def forward(self, features_BI: Tensor) -> Tensor:
+        """Compute outputs (B, A, ...) as the state value plus the mean-centered advantages."""
+        outputs: Tensor = self.streams(features_BI).unflatten(1, self._output_shape)
+        value, advantages = outputs[:, :1], outputs[:, 1:]
+        return advantages + (value - advantages.mean(dim=1, keepdim=True))

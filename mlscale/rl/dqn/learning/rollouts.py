@@ -3,8 +3,8 @@
 Many parallel environments replace the diversity of a replay buffer, and layer normalization
 replaces the stabilizing effect of a target network.
 
-Shape suffixes: T rollout steps; L environments; N = T x L samples; B batch size; A actions; S state
-dimensions.
+Shape suffixes: T rollout steps; L environments; N = T x L samples; B batch size; A actions; K value
+bins; S state dimensions.
 
 Source: Gallici et al. 2024, algorithm 1 and appendix B (lambda returns).
 """
@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.config import RolloutConfig
 
     BatchQFunction = Callable[[Tensor], Tensor]
-    """Maps indices (B,) of a rollout's states to differentiable Q-values (B, A)."""
+    """Maps indices (B,) of a rollout's states to differentiable Q-values (B, A), or to the logits
+    (B, A, K) of a categorical head."""
 
 
 def compute_lambda_returns(
@@ -78,6 +79,28 @@ def compute_radam_rectification(step: int) -> float:
     return math.sqrt((rho - 4) * (rho - 2) * rho_inf / ((rho_inf - 4) * (rho_inf - 2) * rho))
 
 
+def _compute_squared_error(q_BA: Tensor, a_B1: Tensor, target_B: Tensor) -> tuple[Tensor, Tensor]:
+    """Return half the mean squared TD error and its gradient (B, A)."""
+    error_B = q_BA.gather(1, a_B1).squeeze(1) - target_B
+    gradient_BA = q_BA.new_zeros(q_BA.shape)
+    gradient_BA.scatter_(1, a_B1, error_B.unsqueeze(1) / len(error_B))
+    return 0.5 * error_B.square().mean(), gradient_BA
+
+
+def _compute_cross_entropy(
+    logits_BAK: Tensor, a_B1: Tensor, target_B: Tensor
+) -> tuple[Tensor, Tensor]:
+    """Return the mean cross-entropy with the binned targets and its gradient (B, A, K)."""
+    from mlscale.rl.dqn.learning.categorical import compute_target_probabilities
+
+    index_B1K = a_B1.unsqueeze(2).expand(-1, 1, logits_BAK.shape[2])
+    log_probs_B1K = logits_BAK.gather(1, index_B1K).log_softmax(dim=2)
+    target_B1K = compute_target_probabilities(target_B).unsqueeze(1)
+    gradient_BAK = logits_BAK.new_zeros(logits_BAK.shape)
+    gradient_BAK.scatter_(1, index_B1K, (log_probs_B1K.exp() - target_B1K) / len(target_B))
+    return -(target_B1K * log_probs_B1K).sum() / len(target_B), gradient_BAK
+
+
 class PqnLearner:
     """A Q-network and its RAdam optimizer, trained on one rollout at a time.
 
@@ -86,8 +109,8 @@ class PqnLearner:
         config: Learning rate, batch size and number of epochs.
         rng: RNG that shuffles the samples.
         device: Torch device of the network.
-        make_q_function: Given a rollout's states, returns a faster equivalent of calling the
-            network on minibatches of them.
+        make_q_function: Given a rollout's states, returns the function that is trained on
+            minibatches of them. Default: the network.
     """
 
     def __init__(
@@ -129,8 +152,8 @@ class PqnLearner:
         for _ in range(config.epochs):
             order_N = torch.from_numpy(self._rng.permutation(len(a_N)))
             for index_B in torch.split(order_N, config.batch):
-                q_BA = q_function(index_B)
-                losses.append(self._update(q_BA, actions_N1[index_B], targets_N[index_B], lr))
+                outputs = q_function(index_B)
+                losses.append(self._update(outputs, actions_N1[index_B], targets_N[index_B], lr))
         loss = float(torch.stack(losses).mean())
         if not math.isfinite(loss):
             raise WorkFailed(
@@ -142,19 +165,18 @@ class PqnLearner:
     def _make_default_q_function(self, s_NS: Tensor) -> BatchQFunction:
         return lambda index_B: self.network(s_NS[index_B].to(self._device))
 
-    def _update(self, q_BA: Tensor, a_B1: Tensor, target_B: Tensor, lr: float) -> Tensor:
-        """Take one RAdam step and return half the mean squared TD error from before the step."""
+    def _update(self, outputs: Tensor, a_B1: Tensor, target_B: Tensor, lr: float) -> Tensor:
+        """Take one RAdam step and return the loss from before the step."""
         import torch
 
-        error_B = q_BA.detach().gather(1, a_B1).squeeze(1) - target_B
-        gradient_BA = torch.zeros_like(q_BA)
-        gradient_BA.scatter_(1, a_B1, error_B.unsqueeze(1) / len(error_B))
-        gradients = list(torch.autograd.grad(q_BA, self._parameters, gradient_BA))
+        compute_loss = _compute_squared_error if outputs.dim() == 2 else _compute_cross_entropy
+        loss, output_gradient = compute_loss(outputs.detach(), a_B1, target_B)
+        gradients = list(torch.autograd.grad(outputs, self._parameters, output_gradient))
         if self._config.max_grad_norm is not None:
             clip_grad_norm(gradients, self._config.max_grad_norm)
         self._num_updates += 1
         self._adam.step(gradients, lr * compute_radam_rectification(self._num_updates))
-        return 0.5 * error_B.square().mean()
+        return loss
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the weights, optimizer state and RNG state for a checkpoint."""
