@@ -111,6 +111,7 @@ _EMULATOR_CONDITIONS = read_conditions(
     "stuck_frames",
     "noop_max",
     "frame_skip",
+    "stop_at_record",
 )
 EVAL_METRICS = MetricSet(
     higher=_SCORES, lower=_OPTIMALITY_GAPS, conditions=_SCORING_CONDITIONS | _EMULATOR_CONDITIONS

@@ -155,7 +155,12 @@ def run_score(config: ScoreConfig, run: Run) -> Result:
 def read_score_file_agents(file: Path, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
     """Read the agents in a score file or directory, and add the reader's notes to `run`."""
     ignore_columns = [name.strip() for name in options.ignore_columns.split(",") if name.strip()]
-    table = read_scores(file, score_column=options.score_column, ignore_columns=ignore_columns)
+    table = read_scores(
+        file,
+        score_column=options.score_column,
+        ignore_columns=ignore_columns,
+        frame_skip=options.frame_skip,
+    )
     for note in table.notes:
         run.note(note)
     return list(table.agents)

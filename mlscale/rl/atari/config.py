@@ -112,6 +112,12 @@ class ScoreFileOptions(ScoringOptions):
         help="Comma-separated columns or config keys in which pooled seeds may differ.",
         metavar="NAMES",
     )
+    frame_skip: int | None = opt(
+        None,
+        help="Emulator frames per step in a training log. Default: from the environment ID.",
+        ge=1,
+        le=1_000,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -187,6 +193,16 @@ class EvalConfig(ScoringOptions):
         None,
         help="Maximum emulator frames per episode. Default: the protocol's limit.",
         ge=4,
+        section="Episodes",
+    )
+    stop_at_record: float | None = opt(
+        None,
+        help=(
+            "End an episode once its score exceeds this multiple of the world record, which makes "
+            "the score a lower bound."
+        ),
+        gt=0,
+        metavar="MULTIPLE",
         section="Episodes",
     )
     lanes: int = opt(

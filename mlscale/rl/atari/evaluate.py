@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import json
 import time
 from collections import Counter
 from pathlib import Path
@@ -21,7 +20,6 @@ from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import JobProgressed, JobRecorded, Record
 from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
-from mlscale.core.files import to_json
 from mlscale.core.grid import JobGrid, run_grid
 from mlscale.core.report.exports import ExportTable, to_csv
 from mlscale.core.results import Result
@@ -31,6 +29,7 @@ from mlscale.rl.atari.agents.files import CLEANRL_SUFFIX, SB3_SUFFIX
 from mlscale.rl.atari.agents.registry import check_games_supported, choose_observation, find_agent
 from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.emulator_build import record_build
+from mlscale.rl.atari.evaluated_weights import check_weights_unchanged, save_weights_metadata
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game, parse_games
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
 from mlscale.rl.atari.metrics.scoring import (
@@ -51,6 +50,7 @@ from mlscale.rl.atari.play.jobs import (
     resolve_protocol,
 )
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
+from mlscale.rl.atari.play.score_cap import resolve_max_scores
 from mlscale.rl.atari.play.shards import shard_cpu_jobs
 from mlscale.rl.atari.play.startup import (
     get_worker_modules,
@@ -76,10 +76,7 @@ if TYPE_CHECKING:
     )
     from mlscale.rl.atari.records import ReferenceScores
 
-    Weights = Mapping[str, Mapping[str, Any]]
-
 EPISODE_COLUMNS = ("game", "seed", "episode", "score")
-WEIGHTS_FILE = "weights.json"
 
 
 def run(config: EvalConfig, run: Run) -> Result:
@@ -122,7 +119,12 @@ def run(config: EvalConfig, run: Run) -> Result:
     grid = JobGrid(
         work=EVAL_JOB_FUNCTION,
         jobs=make_eval_jobs(
-            config, games, entry.checkpoints, fire=fire, recorded_observation=recorded_observation
+            config,
+            games,
+            entry.checkpoints,
+            fire=fire,
+            recorded_observation=recorded_observation,
+            max_scores=resolve_max_scores(config, games, reference, run),
         ),
         get_job_key=_get_job_key,
         is_done=lambda _, records: len(_index_episodes(records, config)) == config.episodes,
@@ -150,6 +152,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
     if used_observation := get_recorded_observation(run.records):
         protocol["observation"] = used_observation
+    protocol |= {"stop_at_record": config.stop_at_record} if config.stop_at_record else {}
     protocol |= {"choice": entry.choice} if entry.choice else {}
     protocol |= {"weights": weights} if weights else {}
     invalid = [item for item in grid_result.failures if isinstance(item.error, PolicyOutputError)]
@@ -327,20 +330,24 @@ def _summarize_episodes(seeds: Sequence[Sequence[Record]]) -> EpisodeStats:
     """Count a game's episodes, emulator frames and episode end reasons."""
     records = [record for episodes in seeds for record in episodes]
     ends = [str(record["end"]) for record in records]
-    return {
+    stats: EpisodeStats = {
         "episodes": len(records),
         "frames": sum(int(record["frames"] or 0) for record in records),
         "ends": {end: ends.count(end) for end in sorted(set(ends))},
     }
+    if num_actions := max(int(record.get("policy_actions") or 0) for record in records):
+        stats["policy_actions"] = num_actions
+    return stats
 
 
 def _score_published(config: EvalConfig, run: Run, reference: ReferenceScores) -> Result:
     """Score a published agent from its built-in score table, without running episodes."""
     published = find_published_agent(config.agent)
-    if config.observation:
+    options = {"--observation": config.observation, "--stop-at-record": config.stop_at_record}
+    if flag := next((flag for flag, value in options.items() if value), None):
         raise UserError(
-            f"--observation does not apply to {published.display_name}, which is a score table",
-            "omit --observation",
+            f"{flag} does not apply to {published.display_name}, which is a score table",
+            f"omit {flag}",
         )
     runs = load_published_runs(published)
     chosen = _choose_games(config, list(runs.scores))
@@ -381,58 +388,3 @@ class EvaluationProgress:
         game = find_game(key.partition("/")[0]).display_name
         text = f"{game}, {frames:,} frames, {frames_per_s:,.0f}/s"
         self._reporter.progress(self._completed, self._total, text)
-
-
-def save_weights_metadata(run: Run, weights: Weights) -> None:
-    """Merge the per-game weights metadata into the run's `weights.json`.
-
-    Call this after `check_weights_unchanged` and before logging the first new episode.
-    """
-    if weights:
-        stored = _read_weights_metadata(run) if run.records else {}
-        run.write(
-            WEIGHTS_FILE,
-            to_json(stored | {game: dict(metadata) for game, metadata in weights.items()}) + "\n",
-        )
-
-
-def check_weights_unchanged(run: Run, weights: Weights) -> None:
-    """Check that a resumed evaluation uses the same weights as its recorded episodes.
-
-    Training may have continued, or a new release may include different weights. Episodes of two
-    different agents must not be averaged into one score.
-
-    Raises:
-        UserError: A game's weights have changed, or `weights.json` is corrupt.
-    """
-    if not run.records:
-        return
-    stored = _read_weights_metadata(run)
-    changed = [
-        game
-        for game, metadata in weights.items()
-        if game in stored and stored[game]["sha256"] != metadata["sha256"]
-    ]
-    if changed:
-        raise UserError(
-            f"the evaluation in {run.path} was started with different weights for "
-            f"{', '.join(changed)}",
-            "select the original weights with --ckpt RUN/checkpoints/STEP, or restart with "
-            "--overwrite",
-        )
-
-
-def _read_weights_metadata(run: Run) -> dict[str, dict[str, Any]]:
-    """Read the per-game metadata, including `sha256`, from `weights.json`. Empty if missing."""
-    if run.path is None or not (run.path / WEIGHTS_FILE).exists():
-        return {}
-    try:
-        stored = json.loads((run.path / WEIGHTS_FILE).read_text(encoding="utf-8"))
-        return {
-            game: {"sha256": metadata["sha256"]} | metadata for game, metadata in stored.items()
-        }
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise UserError(
-            f"{run.path / WEIGHTS_FILE} is corrupt: {error}",
-            "start a new evaluation with --out DIR",
-        ) from None

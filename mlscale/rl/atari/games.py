@@ -119,6 +119,8 @@ _OTHER_ROMS = frozenset(
 )
 
 _PREFIX = re.compile(r"^ALE/", re.IGNORECASE)
+SUITE_PREFIX = re.compile(r"atari(?:\d+[km]?)?[_/:-](?=[a-z])", re.IGNORECASE)
+"""The suite in task names such as DreamerV3's `atari_pong` and `atari100k_pong`."""
 _SUFFIX = re.compile(r"(-ram)?(NoFrameskip|Deterministic)?-v\d+$", re.IGNORECASE)
 
 
@@ -179,6 +181,11 @@ def canonicalize_name(name: str) -> str:
     return re.sub(r"[^a-z0-9]", "", bare.lower())
 
 
+def _canonicalize_game(name: str) -> str:
+    suite = SUITE_PREFIX.match(name := name.strip())
+    return canonicalize_name(name[suite.end() :] if suite else name)
+
+
 @functools.cache
 def _index_games_by_name() -> dict[str, Game]:
     games = {game.rom_id: game for game in get_benchmark_games()}
@@ -192,12 +199,12 @@ def _index_games_by_name() -> dict[str, Game]:
 
 def is_benchmark_game(name: str) -> bool:
     """Return whether `name` refers to one of the 57 benchmark games."""
-    return canonicalize_name(name) in _index_games_by_name()
+    return _canonicalize_game(name) in _index_games_by_name()
 
 
 def is_non_benchmark_game(name: str) -> bool:
     """Return whether `name` refers to an Atari game outside the 57-game benchmark."""
-    return canonicalize_name(name) in {canonicalize_name(rom) for rom in _OTHER_ROMS}
+    return _canonicalize_game(name) in {canonicalize_name(rom) for rom in _OTHER_ROMS}
 
 
 def find_game(name: str) -> Game:
@@ -206,7 +213,7 @@ def find_game(name: str) -> Game:
     Raises:
         UserError: The game is unknown or is not part of the 57-game benchmark.
     """
-    game = _index_games_by_name().get(canonicalize_name(name))
+    game = _index_games_by_name().get(_canonicalize_game(name))
     if game is not None:
         return game
     if is_non_benchmark_game(name):
@@ -219,7 +226,7 @@ def find_game(name: str) -> Game:
 
 
 def parse_games(text: str) -> tuple[Game, ...]:
-    """Parse comma-separated game names and sets (`atari57`, `atari100k`, `atari5`).
+    """Parse comma-separated game names and sets (`atari57` or `all`, `atari100k`, `atari5`).
 
     Duplicates are dropped and the order is preserved.
 
@@ -239,13 +246,13 @@ def parse_games(text: str) -> tuple[Game, ...]:
 
 def _expand_game_set(name: str) -> tuple[Game, ...]:
     match canonicalize_name(name):
-        case "atari57":
+        case "atari57" | "all":
             return get_benchmark_games()
         case "atari100k":
             return tuple(find_game(rom_id) for rom_id in ATARI_100K_GAMES)
         case "atari5":
             return tuple(find_game(rom_id) for rom_id in ATARI_5_GAMES)
-        case folded if folded.startswith("atari"):
+        case folded if folded.startswith("atari") and not SUITE_PREFIX.match(name):
             listing = f"available game sets: {', '.join(GAME_SETS)}"
             raise make_unknown_name_error("game set", name, GAME_SETS, listing=listing)
         case _:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core import stats
 from mlscale.core.results import Result
+from mlscale.rl.atari.episode_notes import build_episode_notes
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics import atari5
 from mlscale.rl.atari.metrics.improvement import MAX_AGENTS_FOR_ALL_PAIRS
@@ -102,6 +103,7 @@ def build_score_notes(tables: Mapping[str, Any], reference: ReferenceScores) -> 
     """Build the warnings and caveats that accompany the tables of `scoring.score_agents`."""
     agents = tables["agents"]
     return [
+        *(note for agent in agents for note in build_episode_notes(agent["games"])),
         *_note_normalized_input(agents),
         *_note_missing_records(agents, reference),
         *_note_confidence_intervals(agents),

@@ -16,6 +16,7 @@ from mlscale.core.summary import (
     short_table,
     to_plain_text,
 )
+from mlscale.rl.atari.episode_notes import count_truncated_episodes
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.report.figure_games import rank_games
 from mlscale.rl.atari.report.labels import describe_scored_games, shorten_agent_labels
@@ -126,7 +127,11 @@ def _summarize_game_scores(agent: AgentScoreRow, scale: ScoreScale) -> Iterator[
         agent["games"], key=lambda row: (row[scale.name] is None, -(row[scale.name] or 0))
     )
     table = build_games_table([{**agent, "games": rows}], scale)
-    width = SCORE_BAR_WIDTH // 2 if agent["num_resamples"] else SCORE_BAR_WIDTH
+    num_extra_columns = bool(agent["num_resamples"]) + any(map(count_truncated_episodes, rows))
+    if num_extra_columns > 1:  # no room for the bars
+        yield from (short_table(table), "")
+        return
+    width = SCORE_BAR_WIDTH // 2 if num_extra_columns else SCORE_BAR_WIDTH
     table = dataclasses.replace(
         table,
         columns=(*table.columns, Column("bar", short=f"0{'':{width - 2}}1")),

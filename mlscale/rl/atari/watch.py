@@ -23,12 +23,14 @@ from mlscale.core.seeding import derive_seed
 from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
+from mlscale.rl.atari.agents.network_agent import count_masked_policy_actions
 from mlscale.rl.atari.agents.registry import (
     check_games_supported,
     choose_observation,
     find_agent,
     make_agent,
 )
+from mlscale.rl.atari.episode_notes import describe_masked_actions
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, SCREEN_OBSERVATION
 from mlscale.rl.atari.play.async_env import AsyncAtariEnv
@@ -77,6 +79,8 @@ def run(config: WatchConfig, run: Run) -> Result:
     seed = derive_seed(config.seed, "group", game.rom_id, 0)
     agent = make_agent(entry.factory, Task(game=game.rom_id, action_ids=action_ids, seed=seed))
     observation = choose_observation(entry, config.observation, agent)
+    if num_policy_actions := count_masked_policy_actions(agent):
+        run.note(describe_masked_actions(game.display_name, num_policy_actions))
     start = derive_episode_seeds(game.rom_id, config.seed, 0)
 
     # Run and record the episode

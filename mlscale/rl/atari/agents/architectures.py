@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import nn
 
+from mlscale.rl.atari.agents.known_networks import register_known_module
 from mlscale.rl.atari.agents.split_network import split_network
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ def build_impala_cnn(
     return nn.Sequential(*modules, nn.Flatten(), nn.ReLU(), *_build_mlp_layers(linear))
 
 
+@register_known_module
 class ScaledInputNetwork(nn.Module):
     """Converts uint8 frames to `dtype` and scales them to [0, 1] for a network."""
 
@@ -124,6 +126,7 @@ class DynamicBatchNetwork(nn.Module):
         return split_network(self._network)
 
 
+@register_known_module
 class CategoricalQNetwork(nn.Module):
     """Computes Q-values as the expectation of a categorical return distribution (C51).
 

@@ -31,28 +31,42 @@ RNG_BLOCK_STEPS = 1024  # sampling in blocks is 100x cheaper than sampling per s
 class NetworkAgent:
     """Greedy agent that takes the legal action with the highest Q-value or logit.
 
-    An output of -inf masks its action. Any other non-finite output is an error. On a CPU, a
-    module that `split_network` supports runs incrementally, which selects the same actions.
+    An output of -inf masks its action. Any other non-finite output is an error.
 
     Args:
         network: Maps a batch of uint8 observations to (N, A) values on the task's device.
         policy_ids: ALE action ID of each of the A outputs.
         task: The game, action set and device.
+        incremental: Whether to use incremental inference on a CPU. True traces any module with
+            `torch.fx`, which is correct only if `forward` is a deterministic function of the
+            frames. Default: only for networks that consist of known layers.
+
+    Attributes:
+        num_policy_actions: Number of outputs, A.
+        has_masked_actions: Whether the task lacks some of the policy's actions.
     """
 
     def __init__(
-        self, network: Callable[[Tensor], Tensor], policy_ids: Sequence[int], task: Task
+        self,
+        network: Callable[[Tensor], Tensor],
+        policy_ids: Sequence[int],
+        task: Task,
+        *,
+        incremental: bool | None = None,
     ) -> None:
         from mlscale.rl.atari.agents.split_network import split_network
 
         self._network = network
         self._device = task.device
         legal, indices = map_policy_outputs(policy_ids, task)
-        self._legal_L = slice(None) if len(legal) == len(policy_ids) else legal
+        self.num_policy_actions = len(policy_ids)
+        self.has_masked_actions = len(legal) < len(policy_ids)
+        self._legal_L = legal if self.has_masked_actions else slice(None)
         self._task_index_L = np.array(indices, np.int64)
         self._allows_masks = True
         self._network_batch_size: int | None = None
-        split = split_network(network) if task.device == "cpu" else None
+        may_split = task.device == "cpu" and incremental is not False
+        split = split_network(network, trace=bool(incremental)) if may_split else None
         self._fast_path = None if split is None else FastPath(split, self._run_network)
 
     def merge_batches(self, batch_size: int) -> bool:
@@ -120,6 +134,7 @@ class SamplingAgent(NetworkAgent):
         policy_ids: ALE action ID of each of the A outputs.
         task: The game, action set and device.
         epsilon: Probability of a random action. If None, sample from the softmax of the outputs.
+        incremental: See `NetworkAgent`.
     """
 
     def __init__(
@@ -128,8 +143,10 @@ class SamplingAgent(NetworkAgent):
         policy_ids: Sequence[int],
         task: Task,
         epsilon: float | None,
+        *,
+        incremental: bool | None = None,
     ) -> None:
-        super().__init__(network, policy_ids, task)
+        super().__init__(network, policy_ids, task, incremental=incremental)
         self._epsilon = epsilon
         self._allows_masks = not epsilon  # a random action would ignore the mask
 
@@ -157,6 +174,14 @@ class SamplingAgent(NetworkAgent):
             )
         actions_N: NDArray[np.int64] = self._task_index_L[chosen_N]
         return actions_N
+
+
+def count_masked_policy_actions(agent: object) -> int | None:
+    """Return the number of a policy's actions if its task masks some of them, otherwise None."""
+    selector = getattr(agent, "selector", agent)
+    if isinstance(selector, NetworkAgent) and selector.has_masked_actions:
+        return selector.num_policy_actions
+    return None
 
 
 class PerEpisodeRng:

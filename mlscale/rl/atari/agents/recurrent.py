@@ -67,6 +67,9 @@ class LstmAgent:
         network: The policy, on the task's device.
         make_selector: Given a function from uint8 frames to (N, A) outputs, returns the agent that
             selects actions from them.
+
+    Attributes:
+        selector: That agent.
     """
 
     def __init__(
@@ -75,19 +78,19 @@ class LstmAgent:
         make_selector: Callable[[Callable[[Tensor], Tensor]], NetworkAgent],
     ) -> None:
         self._network = network
-        self._selector = make_selector(self._step)
+        self.selector = make_selector(self._step)
         self._states: list[LstmState | None] = []
 
     def reset(self, num_lanes: int) -> None:
         """Create a zero state for each parallel environment."""
         self._states = [None] * num_lanes
-        self._selector.reset(num_lanes)
+        self.selector.reset(num_lanes)
 
     def begin(self, lane: int, seed: int) -> None:
         """Zero an environment's state and reseed its action sampling for a new episode."""
         self.begin_life(lane)
-        if isinstance(self._selector, EpisodicAgent):
-            self._selector.begin(lane, seed)
+        if isinstance(self.selector, EpisodicAgent):
+            self.selector.begin(lane, seed)
 
     def begin_life(self, lane: int) -> None:
         """Zero an environment's state, since CleanRL ends a training episode at each lost life."""
@@ -95,7 +98,7 @@ class LstmAgent:
 
     def act(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[np.integer[Any]]:
         """Advance every environment's state and return (N,) action indices."""
-        return self._selector.act(observations_NFHW)
+        return self.selector.act(observations_NFHW)
 
     def _step(self, frames_NFHW: Tensor) -> Tensor:
         outputs = []

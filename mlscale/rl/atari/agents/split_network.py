@@ -1,8 +1,8 @@
 """Find the leading convolutions of a policy network, for incremental inference.
 
 The network's `torch.fx` graph must start with a conversion to float32 and any scaling by constants,
-followed by unpadded convolutions with ReLU, as in the Nature CNN. The rest of the graph is
-arbitrary and runs unchanged.
+followed by unpadded convolutions with ReLU, as in the Nature CNN. The rest of the graph runs
+unchanged, but only for frames that changed.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import torch
 from torch import fx, nn
 
 from mlscale.rl.atari.agents.incremental import ConvBlock, SplitNetwork, wrap_torch_head
+from mlscale.rl.atari.agents.known_networks import get_operator_name, has_hooks, is_known_network
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,18 +36,25 @@ CONV2D_DEFAULTS = {
 }
 
 
-def split_network(network: object) -> SplitNetwork | None:
+def split_network(network: object, *, trace: bool = False) -> SplitNetwork | None:
     """Split a float32 network on the CPU that takes uint8 frames; None if it is not supported.
 
-    A network can provide its own split through a method `split_for_incremental_inference`.
+    Args:
+        network: Its class can provide the split through a method
+            `split_for_incremental_inference`. An inherited one does not describe a subclass.
+        trace: Whether to trace a network that `is_known_network` does not recognize.
     """
     if not isinstance(network, nn.Module):
         return None
     if any(param.dtype != torch.float32 or not param.is_cpu for param in network.parameters()):
         return None
-    if hasattr(type(network), "split_for_incremental_inference"):
+    if any(map(has_hooks, network.modules())):  # hooks must run at every step
+        return None
+    if "split_for_incremental_inference" in vars(type(network)):
         split: SplitNetwork | None = network.split_for_incremental_inference()  # type: ignore[operator]
         return split
+    if not trace and not is_known_network(network):
+        return None
     try:
         with warnings.catch_warnings(action="ignore"):
             return _split_graph(network if isinstance(network, fx.GraphModule) else _trace(network))
@@ -82,10 +90,8 @@ def _trace(network: nn.Module) -> fx.GraphModule:
     """Trace a network whose forward pass has no effect other than its result.
 
     Raises:
-        ValueError: The network has hooks, or its forward pass changes an attribute.
+        ValueError: The forward pass changes an attribute.
     """
-    if any(module._forward_hooks or module._forward_pre_hooks for module in network.modules()):
-        raise ValueError("forward hooks must run at every step")
     shared = {id(param): param for param in network.parameters()}
     network = copy.deepcopy(network, shared)
     before = list(_list_attributes(network))
@@ -137,8 +143,7 @@ def _get_op(module: fx.GraphModule, node: fx.Node) -> str:
     """Return a node's operation, e.g. "relu" for a module, function, method or ATen operator."""
     if node.op == "call_module" and node.target not in ASSERTION_OPS:
         return MODULE_OPS.get(type(module.get_submodule(str(node.target))), "")
-    name = str(getattr(node.target, "__name__", node.target))
-    return name.partition(".")[0].removesuffix("_")
+    return get_operator_name(node)
 
 
 def _is_batch_size(module: fx.GraphModule, node: fx.Node) -> bool:

@@ -28,12 +28,14 @@ class EpisodeStats(TypedDict, total=False):
         frames: Number of emulator frames over all episodes.
         ends: Number of episodes by end reason.
         scores: Mean raw score of each seed.
+        policy_actions: Number of the policy's actions, only if the protocol masked some of them.
     """
 
     episodes: int
     frames: int
     ends: dict[str, int]
     scores: list[float]
+    policy_actions: int
 
 
 class GameScoreRow(EpisodeStats):

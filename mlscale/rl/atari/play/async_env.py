@@ -82,7 +82,7 @@ def split_into_chunks(starts: Sequence[EpisodeSeeds], num_episodes: int) -> list
     return [list(chunk) for _, chunk in chunks]
 
 
-EpisodeEndReason = Literal["game over", "frame cap", "stuck"]
+EpisodeEndReason = Literal["game over", "frame cap", "stuck", "score cap"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,6 +111,7 @@ class AsyncAtariEnv:
         resetter: Executor that runs resets off the main thread.
         observation: The kind and layout of observations. It does not affect the episodes.
         threaded: Whether to prefer an emulator with its own thread. It does not affect them either.
+        max_score: The score at which an episode ends, if any.
     """
 
     def __init__(
@@ -121,13 +122,14 @@ class AsyncAtariEnv:
         observation: ObservationSpec = DEFAULT_OBSERVATION,
         *,
         threaded: bool = True,
+        max_score: float | None = None,
     ) -> None:
         self._env = (
             InlineEmulator(game, protocol, observation)
             if not threaded and supports_inline(observation)
             else make_emulator(game, protocol, observation)
         )
-        self._observation = observation
+        self._observation, self._max_score = observation, max_score
         self._score = EpisodeScore(game, protocol)
         self._fire = FireResetOverride(game, protocol)
         self._reset_pool = resetter
@@ -222,6 +224,8 @@ class AsyncAtariEnv:
             end = "frame cap"
         elif self._score.is_stuck:
             end = "stuck"
+        elif self._max_score is not None and self.score > self._max_score:
+            end = "score cap"
         return self._observation.arrange(stacks[0]), self._finish(end) if end else None
 
     def _finish(self, end: EpisodeEndReason) -> Episode:

@@ -55,6 +55,7 @@ def play_episodes(
     agent_name: str = "",
     num_groups: int = 2,
     threaded: bool = True,
+    max_score: float | None = None,
 ) -> Iterator[Episode | RolloutHeartbeat]:
     """Run episodes of one game, yielding completed episodes and about one heartbeat per second.
 
@@ -70,6 +71,7 @@ def play_episodes(
         agent_name: Name of the agent in error messages.
         num_groups: 2, or 1 if another process runs the other half of the environments.
         threaded: Whether to prefer emulators with their own threads.
+        max_score: The score at which an episode ends, if any.
 
     Raises:
         WorkFailed: The agent raised an exception or returned invalid actions.
@@ -83,7 +85,11 @@ def play_episodes(
         # Creating an emulator holds the GIL but seeding does not, so the two can overlap.
         envs = []
         for _ in range(num_envs):
-            envs.append(AsyncAtariEnv(game, protocol, reset_pool, observation, threaded=threaded))
+            envs.append(
+                AsyncAtariEnv(
+                    game, protocol, reset_pool, observation, threaded=threaded, max_score=max_score
+                )
+            )
             envs[-1].start_chunk(queue.popleft())
         agents = [make_agent(0)]
         if (

@@ -21,6 +21,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
+from mlscale.rl.atari.agents.network_agent import count_masked_policy_actions
 from mlscale.rl.atari.agents.registry import choose_observation, find_agent, make_agent
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION, ObservationSpec
 from mlscale.rl.atari.play.async_env import (
@@ -55,6 +56,7 @@ def make_eval_jobs(
     *,
     fire: bool = False,
     recorded_observation: str = "",
+    max_scores: Mapping[str, float] | None = None,
 ) -> list[Job]:
     """Create one evaluation job per game and seed.
 
@@ -65,6 +67,7 @@ def make_eval_jobs(
             be saved before the job starts.
         fire: Whether to press FIRE for the agent.
         recorded_observation: The observation of the episodes that are already recorded, if any.
+        max_scores: The score at which an episode ends, by game.
     """
     protocol = resolve_protocol(config, fire=fire)
     seeds = range(config.seed, config.seed + config.seeds)
@@ -86,6 +89,7 @@ def make_eval_jobs(
                 "episodes": config.episodes,
                 "lanes": config.lanes,
                 "protocol": dataclasses.asdict(protocol),
+                "max_score": (max_scores or {}).get(game),
             },
         )
         for game, seed in itertools.product(games, seeds)
@@ -199,6 +203,8 @@ def run_eval_job(
     extra_fields: dict[str, Any] = {"fire": protocol.fire} if entry.choice else {}
     if observation != DEFAULT_OBSERVATION:
         extra_fields["observation"] = str(observation)
+    if num_policy_actions := count_masked_policy_actions(make_group_agent(0)):
+        extra_fields["policy_actions"] = num_policy_actions
     events = play_episodes(
         game,
         protocol,
@@ -210,6 +216,7 @@ def run_eval_job(
         agent_name=entry.name,
         num_groups=1 if "shard" in payload else 2,
         threaded=payload.get("threaded", True),
+        max_score=payload.get("max_score"),
     )
 
     # Emit a record per episode, with heartbeats in between.

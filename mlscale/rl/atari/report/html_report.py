@@ -73,6 +73,7 @@ PROTOCOL_KEY_LABELS = {
     "full_actions": "full action set",
     "max_frames": "maximum frames per episode",
     "stuck_frames": "maximum frames without a reward",
+    "stop_at_record": "episodes stop at this multiple of the record",
     "noop_max": "maximum no-op starts",
     "reported_episodes": "episodes specified by the protocol",
     "fire": "automatic FIRE",

@@ -11,6 +11,7 @@ from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.exports import ExportTable
 from mlscale.core.report.numbers import format_fixed, format_interval
 from mlscale.core.safe_text import escape_control_chars
+from mlscale.rl.atari.episode_notes import count_truncated_episodes
 from mlscale.rl.atari.report.labels import format_origin, truncate_name
 
 if TYPE_CHECKING:
@@ -95,6 +96,7 @@ def build_games_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> Sor
         Column("Game", short="game"),
         Column("Agent"),
         Column("Score", "number", 1, short="score"),
+        Column("Truncated", help="Episodes that ended before game over", short="truncated"),
         Column(
             "HNS (%)",
             "percent",
@@ -130,6 +132,7 @@ def build_games_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) -> Sor
                 row["name"],
                 agent["agent"] if len(agents) > 1 else None,
                 row["score"],
+                _format_truncated(row),
                 row["hns"],
                 _format_interval(row.get("hns_ci95"), 1, 100),
                 row["hwrns"],
@@ -166,6 +169,11 @@ def _build_table(
 
 def _format_interval(ends: Sequence[float] | None, digits: int, factor: int = 1) -> str | None:
     return format_interval(ends, lambda end: format_fixed(factor * end, digits)) or None
+
+
+def _format_truncated(row: GameScoreRow) -> str | None:
+    count = count_truncated_episodes(row)
+    return f"{count} of {row['episodes']}" if count else None
 
 
 def _format_end_reasons(row: GameScoreRow) -> str | None:
@@ -335,6 +343,7 @@ def build_games_csv_table(agents: Sequence[AgentScoreRow]) -> ExportTable:
                 "num_runs": row["seeds"],
                 **{metric: row[metric] for metric in metric_keys},
                 "record_broken": _format_yes_no(row["record_broken"]),
+                **({"num_truncated": count_truncated_episodes(row)} if "ends" in row else {}),
             }
             for agent in agents
             for row in agent["games"]
@@ -354,7 +363,8 @@ def build_publication_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) 
         name = _TITLES[metric]
         return f"{agent['agent']} {name}" if len(agents) > 1 else name
 
-    # One row per game
+    # One row per game. Only an evaluation, which has one agent, records truncated episodes.
+    has_truncated = any(map(count_truncated_episodes, agents[0]["games"]))
     records: dict[str, dict[str, Cell]] = {}
     for agent in agents:
         for row in agent["games"]:
@@ -364,6 +374,8 @@ def build_publication_table(agents: Sequence[AgentScoreRow], scale: ScoreScale) 
             )
             for metric in metric_keys:
                 record[header(agent, metric)] = _to_percent(row[metric], metric)
+            if has_truncated:
+                record["truncated"] = _format_truncated(row)
 
     # Aggregates go in the footer
     footer: list[dict[str, Cell]] = [

@@ -15,13 +15,14 @@ from mlscale.rl.atari.games import (
     is_benchmark_game,
     is_non_benchmark_game,
 )
+from mlscale.rl.atari.scores.frame_skip import infer_agent_frame_skip
 from mlscale.rl.atari.scores.rollover import ScoreRolloverDetector
 from mlscale.rl.atari.scores.vocabulary import clean_name
 
 UNKNOWN_FRAMES = -1
 """Placeholder for training frames that a table does not specify."""
-FRAMES_PER_UNIT = {"frames": 1, "steps": 4, "iteration": 1_000_000}
-"""An agent step is four frames. A Dopamine or DQN Zoo iteration is one million frames."""
+FRAMES_PER_UNIT = {"frames": 1, "steps": None, "iteration": 1_000_000}
+"""A step is the frame skip. A Dopamine or DQN Zoo iteration is one million frames."""
 MAX_ABS_SCORE = 1e15  # keeps float64 sums exact for any realistic score
 _SUMMARY = re.compile(
     r"(mean|median|iqm|average|avg|total|sum|std|optimality|superhuman|#|no\.|number|games?\b).*",
@@ -41,12 +42,16 @@ class CellParser:
         skipped: Names in the game column that are not among the 57 benchmark games.
         num_missing: Number of rows without a score.
         rollovers: Collects scores that look like a counter rollover.
+        frame_skip: Emulator frames per step, if the user gave them.
+        inferred_frame_skips: The frame skips that were used in its absence.
     """
 
     table: InputTable
     skipped: Counter[str] = field(default_factory=Counter)
     num_missing: int = 0
     rollovers: ScoreRolloverDetector = field(default_factory=ScoreRolloverDetector)
+    frame_skip: int | None = None
+    inferred_frame_skips: set[int] = field(default_factory=set)
     _games: dict[str, int | None] = field(default_factory=dict)
 
     def parse_game(self, cell: Any, line: int) -> int | None:
@@ -108,7 +113,7 @@ class CellParser:
             )
         return int(value)
 
-    def parse_frames(self, unit: str, cell: Any, line: int) -> int:
+    def parse_frames(self, unit: str, cell: Any, line: int, env_id: str = "") -> int:
         """Parse a training step cell, e.g. `10M`, to frames, or `UNKNOWN_FRAMES` if empty.
 
         Iterations are zero-based, so iteration 0 ends after one million frames.
@@ -121,7 +126,10 @@ class CellParser:
             return UNKNOWN_FRAMES
         if not 0 <= value < 2**50:
             raise self.table.error(f"{unit} {cell!r} is not a valid non-negative count", line=line)
-        return round((value + (unit == "iteration")) * FRAMES_PER_UNIT[unit])
+        factor = FRAMES_PER_UNIT[unit] or self.frame_skip
+        if factor is None:
+            self.inferred_frame_skips.add(factor := infer_agent_frame_skip(env_id))
+        return round((value + (unit == "iteration")) * factor)
 
 
 def _is_other_environment(name: str) -> bool:

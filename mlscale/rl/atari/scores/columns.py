@@ -10,6 +10,7 @@ from mlscale.core.data.header import normalize_column_name
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.scores.cells import is_numeric_column
+from mlscale.rl.atari.scores.rllib import RLLIB_SCORE_COLUMNS, RLLIB_STEP_COLUMNS
 from mlscale.rl.atari.scores.vocabulary import (
     BOOKKEEPING_WORDS,
     HYPERPARAMETER_WORDS,
@@ -39,12 +40,12 @@ COLUMN_NAMES_BY_ROLE: dict[str, tuple[str, ...]] = {
         "charts/episodic_return", "return", "returns", "mean_return", "final_return",
         "average_return", "mean_reward", "episode_reward", "reward", "train_episode_return",
         "value", "eval/mean_reward", "rollout/ep_rew_mean", "Eval/AverageReturns",
-        "Train/AverageReturns",
+        "Train/AverageReturns", "episode/score", *RLLIB_SCORE_COLUMNS,
     ),
     "frames": ("frames", "frame", "training_frames", "train_frames", "num_frames", "total_frames"),
     "steps": (
         "global_step", "n_timesteps", "timesteps", "total_timesteps", "steps", "step", "env_steps",
-        "environment_steps", "time/total_timesteps",
+        "environment_steps", "time/total_timesteps", *RLLIB_STEP_COLUMNS,
     ),
     "iteration": ("iteration",),
     "episode": ("episode", "episode_id", "ep"),
@@ -88,7 +89,8 @@ def get_score_kind(name: str) -> str | None:
     words = split_words(name)
     if words & {"eval", "evaluation", "test"}:
         return "evaluation returns"
-    return "training returns" if words & {"train", "training", "rollout", "charts"} else None
+    is_training = words & {"train", "training", "rollout", "charts"} or name in RLLIB_SCORE_COLUMNS
+    return "training returns" if is_training else None
 
 
 def choose_score_metric(source: str, names: Sequence[str], score_column: str) -> str:

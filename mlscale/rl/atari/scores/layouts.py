@@ -22,6 +22,7 @@ from mlscale.rl.atari.scores.columns import (
     is_auxiliary_column,
     is_score_name,
 )
+from mlscale.rl.atari.scores.dreamer import DREAMER_COLUMNS, read_dreamer_layout
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
 from mlscale.rl.atari.scores.logs import is_scalar_log, read_monitor_layout, read_scalar_log_layout
 from mlscale.rl.atari.scores.names import find_game_in_name, match_cleanrl_name
@@ -60,6 +61,8 @@ def detect_table_layout(
     table = tables[0]
     if table.names[:3] == ("r", "l", "t") and score_column in ("", "r"):
         return read_monitor_layout(tables, cells, source)
+    if set(table.names) == set(DREAMER_COLUMNS) and score_column in ("", "ys"):
+        return read_dreamer_layout(table, cells)
     if is_event_file(source.files[0]):  # `read_event_table` has already chosen the tag
         unit = "iteration" if table.names[0] == "iteration" else "steps"
         return read_scalar_log_layout(table, cells, source, 1, (unit, 0))
@@ -133,7 +136,9 @@ def _read_long_layout(
             agent = "" if agent_index is None else clean_agent(str(row[agent_index]))
             if agent_index is not None and (not agent or row[agent_index] is None):
                 raise table.error("blank agent", "fill in the agent name", line=line)
-            frames = cells.parse_frames(steps[0], row[steps[1]], line) if steps else UNKNOWN_FRAMES
+            frames = UNKNOWN_FRAMES
+            if steps:
+                frames = cells.parse_frames(steps[0], row[steps[1]], line, str(env_id))
             seed = 0
             if seed_index is not None:
                 seed = cells.parse_int("seed", row[seed_index], line)
@@ -182,9 +187,11 @@ def _read_game_columns_layout(
         for line, row in table.rows():
             agent = "" if agent_index is None else clean_name(row[agent_index])
             seed = 0 if seed_index is None else cells.parse_int("seed", row[seed_index], line)
-            frames = cells.parse_frames(steps[0], row[steps[1]], line) if steps else UNKNOWN_FRAMES
             for index, name in games.items():
                 game, score = cells.parse_game(name, line), cells.parse_score(row[index], line)
+                frames = UNKNOWN_FRAMES
+                if steps:
+                    frames = cells.parse_frames(steps[0], row[steps[1]], line, name)
                 if game is not None and score is not None:
                     yield ScoreEntry(line, agent, game, seed, frames, 0, score, name, row)
 
@@ -285,14 +292,12 @@ def _read_run_columns_layout(
 
     def entries() -> Iterator[ScoreEntry]:
         for line, row in table.rows():
-            frames = (
-                UNKNOWN_FRAMES
-                if step_index is None
-                else cells.parse_frames("steps", row[step_index], line)
-            )
             for index, (agent, env_id, game, seed) in runs.items():
                 score = cells.parse_score(row[index], line)
                 if score is not None:
+                    frames = UNKNOWN_FRAMES
+                    if step_index is not None:
+                        frames = cells.parse_frames("steps", row[step_index], line, env_id)
                     yield ScoreEntry(line, agent, game, seed, frames, 0, score, env_id)
 
     return TableLayout(

@@ -1,4 +1,4 @@
-"""Logs of a single training run: TensorBoard scalars and Stable-Baselines3's files."""
+"""Logs of a single training run: TensorBoard scalars, and the files of RL libraries."""
 
 from __future__ import annotations
 
@@ -15,10 +15,13 @@ import numpy as np
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.tables import InputTable
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.rl.atari.scores.cells import CellParser
+from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columns import NoScoresError, choose_score_metric, is_score_name
+from mlscale.rl.atari.scores.dreamer import DREAMER_SCORE_TAG
 from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
 from mlscale.rl.atari.scores.events import read_tensorboard_events
+from mlscale.rl.atari.scores.frame_skip import infer_monitor_frame_skip
+from mlscale.rl.atari.scores.rllib import RLLIB_SCORE_COLUMNS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,6 +35,10 @@ MAX_MONITOR_GAP_S = 600.0
 """A monitor that starts this long after another one has ended belongs to a different run."""
 GAME_IN_PATH_HINT = "put the game in the file or directory name, e.g. dqn_pong.csv or pong/PPO_1/"
 SEPARATE_RUNS_HINT = "give each training run its own directory"
+UNKNOWN_FRAME_SKIP_NOTE = (
+    "the frame skip is not recorded, so training frames and the learning curve are omitted; pass "
+    "--frame-skip 1 if the monitor wraps the bare emulator, or 4 if it counts agent steps"
+)
 NOTES_BY_LOGGED_METRIC = {
     normalize_column_name("rollout/ep_rew_mean"): (
         "rollout/ep_rew_mean averages training episodes; it is the game score only if Monitor "
@@ -40,6 +47,17 @@ NOTES_BY_LOGGED_METRIC = {
     normalize_column_name("charts/episodic_return"): (
         "charts/episodic_return has single training episodes, so a run's score is its last episode"
     ),
+    normalize_column_name(DREAMER_SCORE_TAG): (
+        "episode/score has single training episodes, so a run's score is its last episode; its "
+        "steps are read as emulator frames, as DreamerV3 logs them, unless --frame-skip is given"
+    ),
+    **{
+        normalize_column_name(name): (
+            f"{name} averages recent episodes; it is the game score only if RLlib's wrappers did "
+            "not clip the rewards or end episodes at a lost life"
+        )
+        for name in RLLIB_SCORE_COLUMNS
+    },
 }
 
 
@@ -88,7 +106,8 @@ def is_scalar_log(table: InputTable, roles: dict[str, int]) -> bool:
     if "score" not in roles or roles.keys() & {"agent", "game", "seed", "episode"}:
         return False
     is_export = tuple(map(normalize_column_name, table.names)) == ("walltime", "step", "value")
-    return len(roles) > 1 and (is_export or "/" in table.names[roles["score"]])
+    is_logged = "/" in table.names[roles["score"]] or "training_iteration" in table.names
+    return len(roles) > 1 and (is_export or is_logged)
 
 
 def read_scalar_log_layout(
@@ -108,7 +127,9 @@ def read_scalar_log_layout(
     if env_id is None:
         raise NoScoresError(f"{table.name}: cannot determine the game", GAME_IN_PATH_HINT)
     game = cells.parse_game(env_id, 1)
-    points = [] if game is None else _read_points(table, cells, score_index, steps)
+    if normalize_column_name(name) == normalize_column_name(DREAMER_SCORE_TAG):
+        steps = steps if cells.frame_skip else ("frames", steps[1])
+    points = [] if game is None else _read_points(table, cells, score_index, steps, env_id)
     if game is not None:
         cells.rollovers.add(game, np.array([score for *_, scores in points for score in scores]))
 
@@ -128,7 +149,7 @@ def read_scalar_log_layout(
 
 
 def _read_points(
-    table: InputTable, cells: CellParser, score_index: int, steps: tuple[str, int]
+    table: InputTable, cells: CellParser, score_index: int, steps: tuple[str, int], env_id: str
 ) -> list[tuple[int, int, list[float]]]:
     """Return the line, training frames and scores of each step of a log."""
     points: list[tuple[int, int, list[float]]] = []
@@ -136,7 +157,7 @@ def _read_points(
         score = cells.parse_score(row[score_index], line)
         if score is None:  # the logger writes a row whenever any metric is dumped
             continue
-        frames = cells.parse_frames(steps[0], row[steps[1]], line)
+        frames = cells.parse_frames(steps[0], row[steps[1]], line, env_id)
         if points and frames < points[-1][1]:
             # A run that resumes from a checkpoint repeats only its most recent steps
             if frames <= (points[0][1] + points[-1][1]) / 2:
@@ -158,9 +179,9 @@ def read_monitor_layout(
 ) -> TableLayout:
     """Read a run's Stable-Baselines3 monitor files, one per parallel environment.
 
-    A row is a training episode: its return, length in frames, and end time. A score is the mean
-    of `MONITOR_WINDOW_EPISODES` consecutive episodes, aligned so that the last window ends with the
-    run.
+    A row is a training episode: its return, length in steps, and end time. A score is the mean of
+    `MONITOR_WINDOW_EPISODES` consecutive episodes, aligned so that the last window ends with the
+    run. If the frame skip is unknown, only that window is read.
 
     Raises:
         UserError: The game is unknown, or the files are from different runs.
@@ -183,18 +204,25 @@ def read_monitor_layout(
 
     episodes = _read_episodes(tables, headers, cells)
     scores = [score for *_, score in episodes]
-    frames = list(itertools.accumulate(length for _, length, _ in episodes))
+    steps = list(itertools.accumulate(length for _, length, _ in episodes))
+    frame_skip = cells.frame_skip
+    if frame_skip is None:
+        frame_skip = infer_monitor_frame_skip(str(headers[0].get("env_id")), source.settings)
+        cells.inferred_frame_skips.update(filter(None, [frame_skip]))
     if game is not None:
         cells.rollovers.add(game, np.array(scores))
 
     def entries() -> Iterator[ScoreEntry]:
         first_end = len(scores) % MONITOR_WINDOW_EPISODES or MONITOR_WINDOW_EPISODES
-        for end in range(first_end, len(scores) + 1, MONITOR_WINDOW_EPISODES):
+        ends = range(first_end, len(scores) + 1, MONITOR_WINDOW_EPISODES)
+        for end in ends if frame_skip else ends[-1:]:
             if game is not None:
                 score = fmean(scores[max(0, end - MONITOR_WINDOW_EPISODES) : end])
-                yield ScoreEntry(end, "", game, 0, frames[end - 1], 0, score, env_id)
+                frames = frame_skip * steps[end - 1] if frame_skip else UNKNOWN_FRAMES
+                yield ScoreEntry(end, "", game, 0, frames, 0, score, env_id)
 
-    return TableLayout(entries, score_name="training episodes")
+    notes = () if frame_skip else (UNKNOWN_FRAME_SKIP_NOTE,)
+    return TableLayout(entries, score_name="training episodes", notes=notes)
 
 
 def _read_episodes(

@@ -10,7 +10,12 @@ from pathlib import Path
 
 from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
-from mlscale.rl.atari.games import canonicalize_name, is_benchmark_game, is_non_benchmark_game
+from mlscale.rl.atari.games import (
+    SUITE_PREFIX,
+    canonicalize_name,
+    is_benchmark_game,
+    is_non_benchmark_game,
+)
 from mlscale.rl.atari.scores.vocabulary import (
     ALGORITHM_WORDS,
     HYPERPARAMETER_WORDS,
@@ -120,7 +125,8 @@ def _find_game_span(text: str) -> tuple[int, int] | None:
     ]
     for is_known in (is_benchmark_game, is_non_benchmark_game):
         for start, end in spans:
-            if is_known(text[start:end]):
+            # The suite stays a word of the name, because suites have different protocols
+            if is_known(text[start:end]) and not SUITE_PREFIX.match(text, start, end):
                 suffix = _ENV_SUFFIX.match(text, end)
                 return start, suffix.end() if suffix and suffix[0][0] == "-" else end
     return None
@@ -149,8 +155,8 @@ def match_cleanrl_name(text: str) -> re.Match[str] | None:
 
 def get_env_variant(env_id: str) -> str | None:
     """Return the part of an environment ID that selects its dynamics, e.g. `noframeskip-v4`."""
-    match = _ENV_VARIANT.search(env_id)
-    return match[0].lower().lstrip("-_") if match else None
+    match = _ENV_VARIANT.search(env_id) or SUITE_PREFIX.match(env_id)
+    return match[0].lower().strip("-_/:") if match else None
 
 
 def is_rl_algorithm_name(word: str) -> bool:

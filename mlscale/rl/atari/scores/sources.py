@@ -12,10 +12,13 @@ from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.stored_runs import read_run
+from mlscale.rl.atari.episode_notes import build_episode_notes
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 from mlscale.rl.atari.scores.columns import is_score_name
+from mlscale.rl.atari.scores.dreamer import DREAMER_LOG_FILE
 from mlscale.rl.atari.scores.names import ParsedRunPath, get_env_variant, parse_score_path
+from mlscale.rl.atari.scores.rllib import TUNE_STATE_FILE, is_rllib_trial, normalize_trial_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,7 +29,7 @@ VEGA_CHART_SUFFIXES = (".vg.json", ".vl.json")
 """Vega chart specifications, which Dopamine publishes next to its results."""
 _WORKER_MONITOR = re.compile(r"\d+\.monitor\.csv")
 _SETTINGS_FILE = re.compile(r"(args|config|h?params|hyperparameters)\.(json|ya?ml)")
-_ENV_KEYS = ("env_id", "env")
+_ENV_KEYS = ("env_id", "env", "task")
 _CONVENTIONS = ("records", "references", "saber_clip", "ties")
 """Entries of an evaluation's protocol that do not affect raw scores."""
 
@@ -40,12 +43,14 @@ class ScoreSource:
         name: The parsed path.
         settings: Hyperparameters and evaluation conditions that were saved with the run.
         env_id: Environment ID from the run's own files, if any.
+        notes: What the run recorded about how its scores arose.
     """
 
     files: list[Path]
     name: ParsedRunPath
     settings: dict[str, Any] = field(default_factory=dict)
     env_id: str | None = None
+    notes: tuple[str, ...] = ()
 
     @property
     def game(self) -> str | None:
@@ -76,6 +81,8 @@ def is_score_file(path: Path) -> bool:
         and not path.name.endswith(VEGA_CHART_SUFFIXES)
     )
     if _SETTINGS_FILE.fullmatch(path.name) or path.name.startswith(("._", "~$")):
+        return False
+    if TUNE_STATE_FILE.fullmatch(path.name):
         return False
     return (is_table or path.name == SB3_EVALUATIONS_FILE or is_event_file(path)) and path.is_file()
 
@@ -111,6 +118,8 @@ def _get_log_format(path: Path) -> str | None:
         return "events"
     if path.name == "monitor.csv" or _WORKER_MONITOR.fullmatch(path.name):
         return "monitor"
+    if path.name == DREAMER_LOG_FILE and path.with_name("metrics.jsonl").is_file():
+        return DREAMER_LOG_FILE
     return (
         path.name if path.name in (SB3_EVALUATIONS_FILE, "progress.csv", "progress.json") else None
     )
@@ -131,6 +140,8 @@ def _walk(
     if _is_mlscale_run(directory):
         yield from _read_evaluation(directory, root, skipped)
         return
+    if is_rllib_trial(directory):
+        entries = _select_rllib_log(entries, skipped)
     groups = _group_files(entries, score_column, skipped, has_tables_above=has_tables_above)
     settings = _read_settings(directory) if groups else {}
     if len(groups) > 1:  # one configuration file cannot give the seed or the game of each
@@ -148,6 +159,14 @@ def _walk(
             yield from _walk(entry, root, score_column, skipped, has_tables_above=has_tables)
 
 
+def _select_rllib_log(entries: list[Path], skipped: dict[str, list[Path]]) -> list[Path]:
+    """Keep a trial's `progress.csv`. `result.json` repeats it, and directories are checkpoints."""
+    for file in filter(is_score_file, entries):
+        if file.name != "progress.csv":
+            skipped.setdefault("the run is read from progress.csv", []).append(file)
+    return [file for file in entries if file.name == "progress.csv"]
+
+
 def _group_files(
     entries: list[Path],
     score_column: str,
@@ -160,6 +179,9 @@ def _group_files(
     for file in filter(is_score_file, entries):
         by_format.setdefault(_get_log_format(file), []).append(file)
     groups = [[file] for file in by_format.pop(None, [])]
+    if DREAMER_LOG_FILE in by_format:
+        by_format["metrics"] = [file for (file,) in groups if file.name == "metrics.jsonl"]
+        groups = [group for group in groups if group != by_format["metrics"]]
     if SB3_EVALUATIONS_FILE in by_format:
         groups = [group for group in groups if not group[0].name.endswith("monitor.csv")]
     if (groups or has_tables_above) and not score_column and "events" in by_format:
@@ -169,6 +191,7 @@ def _group_files(
     formats = [SB3_EVALUATIONS_FILE, "monitor", "progress.csv", "progress.json", "events"]
     if score_column and score_column != "r":
         formats = formats[2:] + formats[:2]
+    formats = [DREAMER_LOG_FILE, "metrics", *formats]
     logs = [by_format[name] for name in formats if name in by_format]
     if logs:
         is_whole = logs[0][-1].name != "monitor.csv" or len(logs[0]) == 1
@@ -188,7 +211,12 @@ def _make_source(files: list[Path], root: Path | None) -> ScoreSource:
     first = files[0]
     if _get_log_format(first) is None:
         return ScoreSource(files=files, name=parse_score_path(first, root))
-    name = parse_score_path(first.parent, root, is_log=True)
+    directory = first.parent
+    if first.name == "progress.csv" and is_rllib_trial(directory):
+        directory, root = directory.absolute(), root and root.absolute()
+        root = directory.parent if root in (None, directory) else root
+        directory = directory.with_name(normalize_trial_name(directory.name))
+    name = parse_score_path(directory, root, is_log=True)
     monitors = sorted(first.parent.glob("*monitor.csv"))
     return ScoreSource(
         files=files, name=name, env_id=next(filter(None, map(_read_env_id, monitors[:1])), None)
@@ -231,11 +259,16 @@ def _read_evaluation(
     protocol = stored.result.get("protocol", {})
     settings = {"protocol": protocol.get("name"), "observation": str(DEFAULT_OBSERVATION)}
     settings |= {key: value for key, value in protocol.items() if key not in _CONVENTIONS}
-    settings |= {key: stored.config.get(key) for key in ("episodes", "deterministic")}
+    settings |= {
+        key: stored.config.get(key) for key in ("episodes", "deterministic", "stop_at_record")
+    }
     if "weights" not in protocol:
         settings["agent"] = stored.config.get("agent")
     name = ParsedRunPath(agent=parse_score_path(directory, root).agent)
-    yield ScoreSource(files=[directory / "scores.csv"], name=name, settings=_flatten(settings))
+    agents = stored.result.get("tables", {}).get("agents", ())
+    notes = tuple(note for agent in agents for note in build_episode_notes(agent["games"]))
+    files = [directory / "scores.csv"]
+    yield ScoreSource(files=files, name=name, settings=_flatten(settings), notes=notes)
 
 
 def _read_settings(directory: Path) -> dict[str, Any]:

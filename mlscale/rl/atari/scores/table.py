@@ -26,6 +26,7 @@ from mlscale.rl.atari.scores.accumulate import (
 )
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES, NoScoresError, get_score_kind
+from mlscale.rl.atari.scores.frame_skip import describe_frame_skip
 from mlscale.rl.atari.scores.layouts import detect_table_layout
 from mlscale.rl.atari.scores.logs import read_event_table, read_sb3_evaluations
 from mlscale.rl.atari.scores.names import ParsedRunPath, get_env_variant
@@ -66,7 +67,11 @@ class ScoreTable:
 
 
 def read_scores(
-    path: Path, *, score_column: str = "", ignore_columns: Collection[str] = ()
+    path: Path,
+    *,
+    score_column: str = "",
+    ignore_columns: Collection[str] = (),
+    frame_skip: int | None = None,
 ) -> ScoreTable:
     """Read a score table or training log, or all of them in a directory tree.
 
@@ -74,6 +79,7 @@ def read_scores(
         path: A file or a directory; `-` is standard input.
         score_column: Column or scalar tag with the raw scores. Default: inferred.
         ignore_columns: Columns and configuration keys in which pooled runs may differ.
+        frame_skip: Emulator frames per logged step. Default: from the environment ID.
 
     Raises:
         UserError: A file cannot be read, a row is malformed or duplicated, or runs of one agent
@@ -93,7 +99,7 @@ def read_scores(
                 if str(path) == "-":
                     source.name = ParsedRunPath(agent=name)
                 notes += [note for table in tables for note in table.notes]
-                cells = CellParser(tables[0], skipped)
+                cells = CellParser(tables[0], skipped, frame_skip=frame_skip)
                 layout = detect_table_layout(tables, cells, source, score_column)
                 source_runs, source_notes = _read_runs(source, layout, cells, ignore_columns)
         except NoScoresError as error:
@@ -102,7 +108,7 @@ def read_scores(
             unreadable.append(error)  # event files may hold only losses or hyperparameters
             continue
         runs += source_runs
-        for note in source_notes:
+        for note in (*source.notes, *source_notes):
             files_by_note.setdefault(note, []).append(tables[0].name)
     if not runs:
         raise unreadable[0] if unreadable else _make_empty_error(name, skipped)
@@ -238,6 +244,7 @@ def _get_reader_notes(layout: TableLayout, cells: CellParser, agents: list[str])
     """Yield notes on skipped data and on agent names that differ only in case."""
     yield from cells.rollovers.get_notes()
     yield from layout.notes
+    yield from map(describe_frame_skip, sorted(cells.inferred_frame_skips))
     if NORMALIZED_SCORE_PATTERN.fullmatch(layout.score_name):
         yield f"{layout.score_name} looks already normalized, but is read as raw scores"
     if unused := [name for index in layout.unused if (name := cells.table.names[index])]:

@@ -91,7 +91,7 @@ class AtariQNetwork(nn.Module):
         if self._bfloat16:
             return None
         layers = nn.Sequential(self.encoder, self.head)
-        return split_network(ScaledInputNetwork(layers, torch.float32))
+        return split_network(ScaledInputNetwork(layers, torch.float32), trace=True)
 
 
 class CompactNetwork(AtariQNetwork):
@@ -209,6 +209,31 @@ def make_nature_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequ
     )
 
 
+class SampleNorm(nn.LayerNorm):
+    """Layer normalization over a (C, H, W) feature map that keeps the channels-last format."""
+
+    def forward(self, x_NCHW: Tensor) -> Tensor:
+        """Normalize each sample of an (N, C, H, W) tensor."""
+        weight_HWC, bias_HWC = self.weight.permute(1, 2, 0), self.bias.permute(1, 2, 0)
+        x_NHWC = x_NCHW.permute(0, 2, 3, 1)
+        y_NHWC = torch.layer_norm(x_NHWC, weight_HWC.shape, weight_HWC, bias_HWC, self.eps)
+        return y_NHWC.permute(0, 3, 1, 2)
+
+
+def make_normalized_nature_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
+    """Create the Nature DQN encoder with layer normalization before each ReLU, as in CleanRL."""
+    norms: list[nn.Module] = [
+        SampleNorm([width, size, size]) for width, size in zip(channels, (20, 9, 7), strict=True)
+    ]
+    norms.append(nn.LayerNorm(num_features))
+    encoder = nn.Sequential()
+    for layer in make_nature_encoder(channels, num_features):
+        if isinstance(layer, nn.ReLU):
+            encoder.append(norms.pop(0))
+        encoder.append(layer)
+    return encoder
+
+
 class ResidualBlock(nn.Module):
     """The IMPALA residual block: two convolutions and a skip connection."""
 
@@ -280,6 +305,9 @@ ENCODER_SPECS = {
     ),
     "small": EncoderSpec(make_nature_encoder, SMALL_CHANNELS, 256),
     "nature": EncoderSpec(make_nature_encoder, NATURE_CHANNELS, 512),
+    "nature_norm": EncoderSpec(
+        make_normalized_nature_encoder, NATURE_CHANNELS, 512, channels_last=True
+    ),
     "impala": EncoderSpec(make_impala_encoder, IMPALA_CHANNELS, 256, channels_last=True),
 }
 

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 DEFAULT_OUTPUT_DIR = Path(__file__).parent / "weights"
 MAX_BUNDLE_BYTES = 24_000_000
 WeightsManifest = dict[str, dict[str, dict[str, Any]]]
-EVAL_SCORE_SETTINGS = ("protocol", "episodes", "seeds", "seed", "lanes")
+EVAL_SCORE_SETTINGS = ("protocol", "episodes", "seeds", "seed", "lanes", "stop_at_record")
 """The evaluation settings that affect the scores, besides the agent and the game."""
 
 
@@ -291,7 +291,7 @@ class GameEvaluation:
     def to_manifest_entry(self, agent: str) -> dict[str, Any]:
         """Build the manifest's evaluation entry: score, confidence interval and settings."""
         config, environment = self.stored.config, self.stored.result["environment"]
-        settings = {name: config[name] for name in EVAL_SCORE_SETTINGS}
+        settings = {name: config[name] for name in EVAL_SCORE_SETTINGS if name in config}
         replayed = EvalConfig(agent=agent, games=self.game, **settings)
         mean, ci95 = compute_mean_score(self.scores_E)
         return {

@@ -16,7 +16,7 @@ from mlscale.rl.atari.agents.network_agent import (
 )
 from mlscale.rl.atari.agents.number_format import acting_network
 from mlscale.rl.atari.agents.split_network import split_network
-from mlscale.rl.dqn.atari.networks import make_atari_q_network
+from mlscale.rl.dqn.atari.networks import CompactNetwork, make_atari_q_network
 
 TASK = Task(game="pong", action_ids=tuple(range(6)))
 
@@ -59,6 +59,20 @@ class SkipConnection(Policy):
         return super().forward(frames) + frames.float().mean()
 
 
+class SometimesRandom(nn.Identity):
+    def forward(self, values):
+        return torch.rand_like(values) if np.random.default_rng().random() < 1e-9 else values
+
+
+class Noisy(nn.Module):
+    def forward(self, values):
+        return values + 1e-3 * torch.rand_like(values)
+
+
+def make_stack(*last: nn.Module) -> nn.Module:
+    return nn.Sequential(nn.Conv2d(4, 2, 4, 4), nn.ReLU(), nn.Flatten(), nn.Linear(50, 6), *last)
+
+
 def stream_frames(size: int, num_steps: int):
     """Yield one reused batch in which a small patch of rows 0 and 2 changes; row 1 is idle."""
     generator = np.random.default_rng(0)
@@ -89,7 +103,11 @@ def export_policy(dynamic_axes) -> nn.Module:
         (TwoStreams, 20),
         (lambda: make_compact("plain"), 84),
         (lambda: make_compact("duelling"), 84),
+        (lambda: make_compact("linear_dueling"), 84),
+        (lambda: make_compact("categorical"), 84),
         (lambda: make_atari_q_network("small", 6), 84),
+        (lambda: make_atari_q_network("small", 6, head="categorical"), 84),
+        (lambda: acting_network(make_stack(nn.Tanh()), "float32"), 20),
         pytest.param(lambda: export_policy({0: torch.export.Dim.AUTO}), 20, marks=pytest.mark.slow),
         pytest.param(
             lambda: DynamicBatchNetwork(export_policy(None), 2), 20, marks=pytest.mark.slow
@@ -99,7 +117,8 @@ def export_policy(dynamic_axes) -> nn.Module:
 @torch.no_grad()
 def test_incremental_network_matches_network(make_network, size: int) -> None:
     network = make_network()
-    incremental, values = IncrementalNetwork(split_network(network)), np.zeros((3, 6), np.float32)
+    split = split_network(network, trace=isinstance(network, Policy))
+    incremental, values = IncrementalNetwork(split), np.zeros((3, 6), np.float32)
     for step, frames in enumerate(stream_frames(size, 70 if size == 20 else 10)):
         rows, updated = incremental.update(frames)
         values[rows] = updated
@@ -112,8 +131,28 @@ def test_split_network_rejects_unsupported_networks() -> None:
     hooked.output.register_forward_hook(lambda *_: None)
     networks = [Policy(padding=1), Policy().double(), SkipConnection(), hooked, stateful, np.sum]
     networks.append(acting_network(Policy(), "bfloat16"))
-    assert [split_network(network) for network in networks] == [None] * len(networks)
+    assert [split_network(network, trace=True) for network in networks] == [None] * len(networks)
     assert stateful.num_steps == 0
+
+
+def test_only_known_layers_run_incrementally_by_default() -> None:
+    class Subclass(CompactNetwork):
+        pass
+
+    def is_incremental(network, **options):
+        return NetworkAgent(network, range(6), TASK, **options).merge_batches(2)
+
+    known, patched = (acting_network(make_stack(nn.Identity()), "float32") for _ in range(2))
+    patched._network[-1].forward = SometimesRandom().forward
+    compact = make_compact("plain")
+    assert is_incremental(known)
+    assert is_incremental(compact)
+    assert not is_incremental(known, incremental=False)
+    unknown = [Policy(), patched, Subclass(compact.encoder, compact.head)]
+    layers = (SometimesRandom(), Noisy(), nn.Dropout())
+    unknown += [acting_network(make_stack(layer), "float32") for layer in layers]
+    unknown.append(torch.fx.symbolic_trace(unknown[-2]))  # its graph has a random operation
+    assert [is_incremental(network) for network in unknown] == [False] * len(unknown)
 
 
 @pytest.mark.parametrize("epsilon", [0.0, None])
@@ -123,7 +162,7 @@ def test_fast_path_selects_the_actions_of_the_network(monkeypatch, epsilon, has_
     if has_near_ties:  # rounding alone decides the greedy action
         network.output.weight.data = network.output.weight.data[:1] + 1e-8 * torch.randn(6, 16)
         network.output.bias.data.zero_()
-    fast = SamplingAgent(network, range(6), TASK, epsilon)
+    fast = SamplingAgent(network, range(6), TASK, epsilon, incremental=True)
     plain = SamplingAgent(network.forward, range(6), TASK, epsilon)
     batch_sizes, run_batch = [], fast._run_batch
     monkeypatch.setattr(fast, "_run_batch", lambda x: batch_sizes.append(len(x)) or run_batch(x))
@@ -139,7 +178,7 @@ def test_fast_path_selects_the_actions_of_the_network(monkeypatch, epsilon, has_
 
 def test_fast_path_stops_when_the_network_disagrees() -> None:
     network = Policy()
-    agent, plain = (NetworkAgent(model, range(6), TASK) for model in (network, network.forward))
+    agent, plain = (NetworkAgent(network, range(6), TASK, incremental=on) for on in (True, False))
     network.first.weight.data *= -50  # the split has its own copy
     for frames in stream_frames(20, 20):
         assert agent.act(frames).tolist() == plain.act(frames).tolist()
@@ -148,7 +187,7 @@ def test_fast_path_stops_when_the_network_disagrees() -> None:
 
 def test_fast_path_reports_outputs_that_become_nan() -> None:
     network = Policy()
-    agent = NetworkAgent(network, range(6), TASK)
+    agent = NetworkAgent(network, range(6), TASK, incremental=True)
     for frames in stream_frames(20, 12):
         agent.act(frames)
     network.output.bias.data[3] = torch.nan

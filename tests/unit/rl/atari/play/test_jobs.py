@@ -37,6 +37,7 @@ def test_make_eval_jobs_creates_json_payload_per_game_and_seed() -> None:
         "deterministic": False,
         "observation": "",
         "recorded_observation": "",
+        "max_score": None,
     }
     assert payload["protocol"]["max_frames"] == 400
     assert payload["protocol"]["stuck_frames"] == 18_000

@@ -129,7 +129,7 @@ def test_read_scores_averages_last_100_monitor_episodes(tmp_path: Path) -> None:
         write_and_read(tmp_path, content, f"dqn/BreakoutNoFrameskip-v4_{seed}/0.monitor.csv")
     table = read_scores(tmp_path / "dqn")
     assert to_dict(table) == {"dqn": ({"breakout": [20.0, 20.0]}, 15_000)}
-    assert table.notes[0].startswith("files of one agent and game are pooled as seeds, e.g. ")
+    assert table.notes[-1].startswith("files of one agent and game are pooled as seeds, e.g. ")
 
 
 def test_read_scores_merges_monitors_of_parallel_envs(tmp_path: Path) -> None:

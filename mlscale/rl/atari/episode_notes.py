@@ -1,0 +1,52 @@
+"""Notes on how the episodes behind a score ended, and on actions that the protocol withheld."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.rl.atari.report.labels import format_name_list
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from mlscale.rl.atari.metrics.rows import EpisodeStats, GameScoreRow
+
+TRUNCATION_NOTES = {
+    "stuck": (
+        "episodes timed out without a reward in {games}; stalling can score above a random policy"
+    ),
+    "frame cap": "episodes were truncated at the frame limit in {games}",
+    "score cap": (
+        "episodes were stopped by --stop-at-record in {games}; these scores are lower bounds"
+    ),
+}
+"""Note by episode end reason. Every other episode ends at game over."""
+
+
+def count_truncated_episodes(stats: EpisodeStats) -> int:
+    """Return the number of a game's episodes that ended before game over."""
+    return sum(count for end, count in stats.get("ends", {}).items() if end in TRUNCATION_NOTES)
+
+
+def describe_masked_actions(games: str, num_policy_actions: int) -> str:
+    """Return the note for a policy whose actions are not all available in some games."""
+    return (
+        f"the policy has {num_policy_actions} actions, but this protocol offers fewer in {games}; "
+        "the others are masked, which changes the policy; saber and machado have the full action "
+        "set"
+    )
+
+
+def build_episode_notes(rows: Sequence[GameScoreRow]) -> Iterator[str]:
+    """Yield the notes for one evaluation's games. Rows without episode statistics have none."""
+    for end, note in TRUNCATION_NOTES.items():
+        games = [
+            f"{row['name']} ({count} of {row['episodes']})"
+            for row in rows
+            if (count := row.get("ends", {}).get(end))
+        ]
+        if games:
+            yield note.format(games=format_name_list(games))
+    if masked := [row for row in rows if "policy_actions" in row]:
+        names = format_name_list([row["name"] for row in masked])
+        yield describe_masked_actions(names, masked[0]["policy_actions"])

@@ -1,0 +1,73 @@
+"""The record of the weights that an evaluation used, which a resumed one must match."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.errors import UserError
+from mlscale.core.files import to_json
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from mlscale.core.runs import Run
+
+    Weights = Mapping[str, Mapping[str, Any]]
+
+WEIGHTS_FILE = "weights.json"
+
+
+def save_weights_metadata(run: Run, weights: Weights) -> None:
+    """Merge the per-game weights metadata into the run's `weights.json`.
+
+    Call this after `check_weights_unchanged` and before logging the first new episode.
+    """
+    if weights:
+        stored = _read_weights_metadata(run) if run.records else {}
+        run.write(
+            WEIGHTS_FILE,
+            to_json(stored | {game: dict(metadata) for game, metadata in weights.items()}) + "\n",
+        )
+
+
+def check_weights_unchanged(run: Run, weights: Weights) -> None:
+    """Check that a resumed evaluation uses the same weights as its recorded episodes.
+
+    Training may have continued, or a new release may include different weights. Episodes of two
+    different agents must not be averaged into one score.
+
+    Raises:
+        UserError: A game's weights have changed, or `weights.json` is corrupt.
+    """
+    if not run.records:
+        return
+    stored = _read_weights_metadata(run)
+    changed = [
+        game
+        for game, metadata in weights.items()
+        if game in stored and stored[game]["sha256"] != metadata["sha256"]
+    ]
+    if changed:
+        raise UserError(
+            f"the evaluation in {run.path} was started with different weights for "
+            f"{', '.join(changed)}",
+            "select the original weights with --ckpt RUN/checkpoints/STEP, or restart with "
+            "--overwrite",
+        )
+
+
+def _read_weights_metadata(run: Run) -> dict[str, dict[str, Any]]:
+    """Read the per-game metadata, including `sha256`, from `weights.json`. Empty if missing."""
+    if run.path is None or not (run.path / WEIGHTS_FILE).exists():
+        return {}
+    try:
+        stored = json.loads((run.path / WEIGHTS_FILE).read_text(encoding="utf-8"))
+        return {
+            game: {"sha256": metadata["sha256"]} | metadata for game, metadata in stored.items()
+        }
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise UserError(
+            f"{run.path / WEIGHTS_FILE} is corrupt: {error}",
+            "start a new evaluation with --out DIR",
+        ) from None

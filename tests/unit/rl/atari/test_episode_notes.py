@@ -1,0 +1,54 @@
+"""An evaluation says which episodes were truncated and which actions were masked."""
+
+import pytest
+import torch
+from inline_engine import InlineEngine
+
+from mlscale.core.runs import open_run
+from mlscale.rl.atari import evaluate
+from mlscale.rl.atari.agents.base import AgentEntry
+from mlscale.rl.atari.agents.network_agent import NetworkAgent
+from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
+from mlscale.rl.atari.config import EvalConfig
+from mlscale.rl.atari.report.tables import build_games_csv_table
+from mlscale.rl.atari.scores.table import read_scores
+
+
+@pytest.fixture
+def run_eval(monkeypatch, tmp_path):
+    monkeypatch.setattr(evaluate, "make_engine", lambda *_, **__: InlineEngine())
+
+    def run(**options):
+        config = EvalConfig(report=False, resamples=100, episodes=1, **options)
+        opened = open_run("atari.eval", config, out=tmp_path / "run")
+        result = evaluate.run(config, opened)
+        opened.finish(result)
+        (agent,) = result.tables["agents"]
+        return result, {row["game"]: row for row in agent["games"]}, "\n".join(opened.notes)
+
+    return run
+
+
+def test_stop_at_record_ends_only_games_whose_score_cannot_fall(run_eval, tmp_path):
+    records = tmp_path / "records.csv"
+    records.write_text("game,record,random\nalien,20,0\npong,-1,-21\n")
+    options = {"games": "alien,pong", "records": str(records), "max_frames": 1_000}
+    result, rows, notes = run_eval(agent="random", stop_at_record=2, **options)
+    assert (rows["alien"]["score"], rows["alien"]["ends"]) == (50, {"score cap": 1})
+    assert rows["pong"]["ends"] == {"frame cap": 1}
+    assert result.protocol["stop_at_record"] == 2
+    assert "can subtract points or have no record: Pong" in notes
+    for text in (notes, "\n".join(read_scores(tmp_path / "run").notes)):
+        assert "Alien (1 of 1); these scores are lower bounds" in text
+        assert "frame limit in Pong (1 of 1)" in text
+    assert [row[-1] for row in build_games_csv_table(result.tables["agents"]).rows] == [1, 1]
+
+
+def test_eval_notes_the_games_in_which_actions_are_masked(run_eval, monkeypatch):
+    def make_agent(task):
+        return NetworkAgent(lambda frames: torch.zeros(len(frames), 18), range(18), task)
+
+    monkeypatch.setitem(BUILTIN_AGENTS, "full", AgentEntry(name="full", factory=make_agent))
+    _, rows, notes = run_eval(agent="full", games="freeway,alien", protocol="v5", max_frames=8)
+    assert (rows["freeway"]["policy_actions"], "policy_actions" in rows["alien"]) == (18, False)
+    assert "18 actions, but this protocol offers fewer in Freeway;" in notes
