@@ -7,6 +7,7 @@ unmodified and is paused while the others train.
 from __future__ import annotations
 
 import atexit
+import dataclasses
 import os
 import signal
 import subprocess
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from torch import nn
-
 THREADS = 2
 NUM_ENVS = 8
 STEPS_PER_UPDATE = 4
@@ -34,7 +33,6 @@ TARGET_EVERY_STEPS = 2_000
 REPLAY_STEPS = 10_000
 START_STEPS = REPLAY_STEPS + NUM_ENVS  # no updates until the replay buffer is full
 PQN_CONFIG = make_parallel_preset()
-CLEANRL_NORM_SHAPES = ((32, 20, 20), (64, 9, 9), (64, 7, 7), (512,))
 
 
 class TrainingHandle(NamedTuple):
@@ -161,7 +159,10 @@ def make_implementations(
         "mlscale PQN, dqn": PqnProcess(agent="dqn"),
         "mlscale PQN, dqn_mbe": PqnProcess(agent="dqn_mbe"),
         "mlscale PQN, CleanRL's network": PqnProcess(
-            agent="dqn", network="nature", number_format="float32"
+            agent="dqn",
+            network="nature_norm",
+            number_format="float32",
+            rollout=dataclasses.replace(PQN_CONFIG.rollout, head="plain"),
         ),
         "mlscale dqn": ReplayDqnProcess(make_mlscale_dqn, "dqn"),
         **others,
@@ -231,22 +232,17 @@ def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingH
     return TrainingHandle(train, lambda: int(components.learner.state_dict()["adam/0/step"]))
 
 
-def make_mlscale_pqn(**settings: str) -> TrainingHandle:
-    """Create mlscale's PQN training on Pong, with epsilon already at its final value.
-
-    The Nature DQN network gets the layer normalization of CleanRL's.
-    """
-    import dataclasses
-
+def make_mlscale_pqn(**settings: Any) -> TrainingHandle:
+    """Create mlscale's PQN training on Pong, with epsilon already at its final value."""
     from mlscale.core.allocator import keep_freed_memory
     from mlscale.rl.dqn.atari.components import make_pqn_components
-    from mlscale.rl.dqn.atari.networks import ENCODER_SPECS
     from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
 
     keep_freed_memory()
-    ENCODER_SPECS["nature"] = ENCODER_SPECS["nature"]._replace(encoder=make_cleanrl_encoder)
     explore = dataclasses.replace(PQN_CONFIG.explore, linear_steps=1)
-    config = dataclasses.replace(PQN_CONFIG, explore=explore, protocol="nature", **settings)
+    config = dataclasses.replace(
+        PQN_CONFIG, explore=explore, protocol="nature", threads=THREADS, **settings
+    )
     components = make_pqn_components(config, "cpu")
     trainer = PqnTrainer(config, components)
 
@@ -255,21 +251,6 @@ def make_mlscale_pqn(**settings: str) -> TrainingHandle:
             trainer.advance()
 
     return TrainingHandle(train, lambda: components.learner._num_updates)
-
-
-def make_cleanrl_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
-    """Create the Nature DQN encoder with layer normalization before each ReLU."""
-    from torch import nn
-
-    from mlscale.rl.dqn.atari.networks import make_nature_encoder
-
-    shapes = iter(CLEANRL_NORM_SHAPES)
-    encoder = nn.Sequential()
-    for layer in make_nature_encoder(channels, num_features):
-        if isinstance(layer, nn.ReLU):
-            encoder.append(nn.LayerNorm(next(shapes)))
-        encoder.append(layer)
-    return encoder
 
 
 def make_sb3_dqn(*, subprocesses: bool = False) -> TrainingHandle:

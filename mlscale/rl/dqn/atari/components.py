@@ -22,7 +22,7 @@ from mlscale.rl.dqn.atari.networks import (
     FeatureExtractor,
     make_atari_q_network,
 )
-from mlscale.rl.dqn.atari.patches import DeduplicatedQFunction
+from mlscale.rl.dqn.atari.patches import DeduplicatedFirstLayerQFunction, DeduplicatedQFunction
 from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
 from mlscale.rl.dqn.exploration.base import UniformExplorer
 from mlscale.rl.dqn.exploration.rnd import RndExplorer
@@ -109,16 +109,17 @@ def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
         )
     size = ENCODER_SPECS[config.network].frame_size
     screens = SyncAtariVectorEnv(
-        config.game, EVAL_PROTOCOLS[config.protocol], config.lanes, config.seed, size
+        config.game,
+        EVAL_PROTOCOLS[config.protocol],
+        config.lanes,
+        config.seed,
+        size,
+        num_processes=config.threads,
     )
     num_actions = len(screens.action_ids)
     network = _make_network(config, num_actions, device)
     rng = make_rng(config.seed, "shuffle")
-    make_q_function: Callable[[Tensor], BatchQFunction]
-    make_q_function = functools.partial(_make_q_function, network, device)
-    in_float32 = resolve_dtype(config.number_format, device) == "float32"
-    if isinstance(network, CompactNetwork) and device == "cpu" and in_float32:
-        make_q_function = functools.partial(DeduplicatedQFunction, network)
+    make_q_function = _choose_q_function(config, network, device)
     return PqnComponents(
         envs=screens,
         network=network,
@@ -127,6 +128,18 @@ def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
         num_features=ENCODER_SPECS[config.network].num_features,
         device=device,
     )
+
+
+def _choose_q_function(
+    config: AtariTrainConfig, network: AtariQNetwork, device: str
+) -> Callable[[Tensor], BatchQFunction]:
+    """Return the fastest way to compute a network's training outputs on a rollout."""
+    if device == "cpu" and resolve_dtype(config.number_format, device) == "float32":
+        if isinstance(network, CompactNetwork):
+            return functools.partial(DeduplicatedQFunction, network)
+        if config.network != "impala":  # its first convolution is padded
+            return functools.partial(DeduplicatedFirstLayerQFunction, network)
+    return functools.partial(_make_q_function, network, device)
 
 
 def _make_q_function(network: AtariQNetwork, device: str, frames_NFHW: Tensor) -> BatchQFunction:

@@ -92,7 +92,7 @@ class AtariAgentConfig(SeededConfig):
             "parallel environments (parallel)."
         ),
     )
-    network: Literal["compact", "compact_wide", "small", "nature", "impala"] = opt(
+    network: Literal["compact", "compact_wide", "small", "nature", "nature_norm", "impala"] = opt(
         "small", help="Convolutional encoder architecture of the Q-network."
     )
     number_format: Literal["auto", "float32", "bfloat16"] = opt(
@@ -103,7 +103,11 @@ class AtariAgentConfig(SeededConfig):
     lanes: int = opt(
         8, help="Number of parallel Atari environments.", ge=1, le=256, cli_name="num-envs"
     )
-    threads: int = opt(1, help="Number of PyTorch CPU threads per training run.", ge=1)
+    threads: int = opt(
+        1,
+        help="Number of PyTorch CPU threads per training run, and of PQN's emulator processes.",
+        ge=1,
+    )
     learn: LearnerConfig = opt(
         ATARI_LEARNER_CONFIG,
         help="Q-learning settings of the replay learner.",

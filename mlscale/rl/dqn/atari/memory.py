@@ -29,12 +29,13 @@ EMULATOR_BYTES = 500_000
 NUM_ACTIVATIONS = {
     "compact": 2_000,
     "compact_wide": 3_000,
-    "small": 38_000,
-    "nature": 49_000,
+    "small": 10_000,
+    "nature": 21_000,
+    "nature_norm": 42_000,
     "impala": 280_000,
 }
-"""Values per frame stack that each network keeps for the backward pass, at least. The compact
-network may compute its first layer only once for identical patches."""
+"""Values per frame stack that each network keeps for the backward pass, at least. The first
+layer may be computed only once for identical patches."""
 HELD_STEP_BYTES = 16
 """Memory per candidate transition and held step while the dynamics model samples a batch."""
 

@@ -3,7 +3,8 @@
 Most of an Atari screen is identical across the samples of a batch. A convolution's output at a
 position depends only on the patch under it, and so do the compact network's channel normalization
 and ReLU. Both convolutions therefore run only on the distinct patches of a batch, which are 10% to
-50% of all patches. Q-values and gradients equal those of the network, up to rounding.
+50% of all patches. The Nature DQN networks do so for their first convolution. Q-values and
+gradients equal those of the network, up to rounding.
 
 Shape suffixes: N rollout samples; B batch size; H, W positions; F stacked frames; U distinct
 patches; K elements per patch; P positions per sample; C channels; A actions.
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.rl.dqn.atari.networks import CompactNetwork
+    from mlscale.rl.dqn.atari.networks import AtariQNetwork, CompactNetwork
 
     Index = NDArray[np.int64]
 
@@ -111,14 +112,13 @@ class DeduplicatedQFunction:
         self._rest = [*layers[6:], network.training_head]
         first, second = ((conv.kernel_size[0], conv.stride[0]) for conv in (layers[0], layers[3]))
 
-        # Pack a pixel's four frames into one integer; patch IDs play that role for the next layer.
-        frames_NHWF = frames_NFHW.permute(0, 2, 3, 1).contiguous().numpy()
-        self._pixels = find_distinct_patches(frames_NHWF.view(np.uint32)[..., 0], *first)
+        # The IDs of the first layer's patches are the pixels of the second layer.
+        self._pixels = _find_distinct_pixel_patches(frames_NFHW, layers[0])
         self._features = find_distinct_patches(self._pixels.ids_NHW, *second)
         background = _view_patches(network.background.numpy()[None], *first).reshape(
             -1, first[0] ** 2
         )
-        self._background_PK = background.repeat(frames_NHWF.shape[-1], axis=1)
+        self._background_PK = background.repeat(frames_NFHW.shape[1], axis=1)
 
     def __call__(self, index_B: Tensor) -> Tensor:
         """Compute the training outputs (B, A, ...) of the rollout states at the indices (B,)."""
@@ -141,6 +141,40 @@ class DeduplicatedQFunction:
         return y
 
 
+class DeduplicatedFirstLayerQFunction:
+    """Like `DeduplicatedQFunction`, for the first convolution of a full-resolution network.
+
+    Args:
+        network: A float32 network whose encoder starts with an unpadded convolution.
+        frames_NFHW: (N, 4, 84, 84) uint8 states; fastest in channels-last memory format.
+    """
+
+    def __init__(self, network: AtariQNetwork, frames_NFHW: Tensor) -> None:
+        layers: list[Any] = list(network.encoder.children())
+        self._conv, self._rest = layers[0], [*layers[1:], network.training_head]
+        self._pixels = _find_distinct_pixel_patches(frames_NFHW, self._conv)
+
+    def __call__(self, index_B: Tensor) -> Tensor:
+        """Compute the training outputs (B, A, ...) of the rollout states at the indices (B,)."""
+        pixels = self._pixels
+        needed_U, rows_BHW = _unique_with_inverse(
+            pixels.ids_NHW[index_B.numpy()], len(pixels.content_UK)
+        )
+        x_UK = pixels.content_UK.take(needed_U, 0).view(np.uint8).astype(np.float32)
+        y_UC = _convolve(torch.from_numpy(x_UK), self._conv, scale=1 / 255)
+        y = _gather_rows(y_UC, rows_BHW).permute(0, 3, 1, 2)
+        for layer in self._rest:
+            y = layer(y)
+        return y
+
+
+def _find_distinct_pixel_patches(frames_NFHW: Tensor, conv: nn.Conv2d) -> DistinctPatches:
+    """Deduplicate a first layer's patches, with a pixel's four frames packed into an integer."""
+    frames_NHWF = frames_NFHW.permute(0, 2, 3, 1).contiguous().numpy()
+    pixels_NHW = frames_NHWF.view(np.uint32)[..., 0]
+    return find_distinct_patches(pixels_NHW, conv.kernel_size[0], conv.stride[0])
+
+
 def _unique_with_inverse(ids: Index, num_ids: int) -> tuple[Index, Index]:
     """Return the distinct IDs and the inverse indices, like `np.unique` but without sorting."""
     is_needed = np.zeros(num_ids, np.bool_)
@@ -151,12 +185,17 @@ def _unique_with_inverse(ids: Index, num_ids: int) -> tuple[Index, Index]:
     return needed_U, rows.take(ids)
 
 
+def _convolve(x_UK: Tensor, conv: nn.Conv2d, scale: float) -> Tensor:
+    """Apply a convolution to `scale` times channels-last patches (U, K)."""
+    weight_CK = conv.weight.permute(0, 2, 3, 1).flatten(1) * scale
+    return nn.functional.linear(x_UK, weight_CK, conv.bias)
+
+
 def _apply_conv_block(
     x_UK: Tensor, conv: nn.Conv2d, norm: nn.LayerNorm, scale: float = 1.0
 ) -> Tensor:
     """Apply convolution, layer norm and ReLU to `scale` times channels-last patches (U, K)."""
-    weight_CK = conv.weight.permute(0, 2, 3, 1).flatten(1) * scale
-    y_UC = nn.functional.linear(x_UK, weight_CK, conv.bias)
+    y_UC = _convolve(x_UK, conv, scale)
     return torch.layer_norm(y_UC, norm.normalized_shape, norm.weight, norm.bias, norm.eps).relu_()
 
 

@@ -200,4 +200,5 @@ class PqnTrainer:
         self._act_rng.bit_generator.state = state["act_rng"]
 
     def close(self) -> None:
-        """Do nothing: the emulators are released when the trainer is garbage collected."""
+        """End the emulator processes."""
+        self._components.envs.close()

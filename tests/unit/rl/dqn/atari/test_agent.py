@@ -1,5 +1,7 @@
 """Tests for Q-network evaluation agents: epsilon, action sets and mismatched weights."""
 
+import re
+
 import numpy as np
 import pytest
 import torch
@@ -14,6 +16,8 @@ from mlscale.rl.dqn.atari.agent import (
     make_epsilon_greedy_agent,
 )
 from mlscale.rl.dqn.atari.networks import make_atari_q_network
+from mlscale.rl.dqn.atari.trained import make_agent_from_runs
+from mlscale.rl.dqn.config import RolloutConfig
 
 FULL_ACTION_IDS = tuple(range(18))
 PONG_ACTION_IDS = (0, 1, 3, 4, 11, 12)
@@ -124,3 +128,26 @@ def test_make_agent_from_weights_matches_network_and_rejects_wrong_shapes(head: 
         with pytest.raises(UserError) as caught:
             make_agent_from_weights(arrays, kind, FULL_ACTION_IDS, task)
         assert f"{kind!r} network with 18 actions" in caught.value.message
+
+
+@pytest.mark.parametrize(
+    ("learner", "is_stored", "epsilon"),
+    [("parallel", True, 0.25), ("parallel", False, 0.01), ("replay", True, 0.01)],
+)
+def test_trained_agent_keeps_the_evaluation_epsilon_of_its_run(
+    train_run, learner, is_stored, epsilon
+):
+    path = train_run(learner=learner, rollout=RolloutConfig(eval_epsilon=0.25))
+    for file in () if is_stored else (path / "config.json", path / "result.json"):
+        file.write_text(re.sub(r',\s*"eval_epsilon": 0.25', "", file.read_text()))
+    agent = make_agent_from_runs([path]).factory(Task(game="pong", action_ids=FULL_ACTION_IDS))
+    assert agent._epsilon == epsilon
+
+
+@pytest.mark.parametrize("head", ["plain", "linear_dueling", "categorical", "duelling"])
+def test_agent_from_weights_rebuilds_the_head(head):
+    network = make_atari_q_network("compact", 18, seed=1, head=head)
+    weights = {name: value.numpy() for name, value in network.state_dict().items()}
+    task, frames = Task(game="pong", action_ids=FULL_ACTION_IDS), torch.from_numpy(FRAMES + 9)
+    agent = make_agent_from_weights(weights, "compact", FULL_ACTION_IDS, task)
+    assert torch.equal(agent._network(frames), network(frames))

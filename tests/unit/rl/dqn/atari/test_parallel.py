@@ -14,7 +14,7 @@ from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError
 from mlscale.core.runs import open_run
 from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
-from mlscale.rl.dqn.atari.networks import make_atari_q_network
+from mlscale.rl.dqn.atari.networks import SampleNorm, make_atari_q_network
 from mlscale.rl.dqn.atari.presets import choose_default_preset, make_parallel_preset
 from mlscale.rl.dqn.atari.train import run as train
 
@@ -84,6 +84,14 @@ def test_compact_network_gives_same_values_for_84_and_42_pixel_frames() -> None:
     large = small.repeat_interleave(2, dim=2).repeat_interleave(2, dim=3)
     assert torch.allclose(network(small), network(large), atol=1e-5)
     assert not torch.allclose(network(small), network(small.flip(3)), atol=1e-3)
+
+
+def test_sample_norm_equals_layer_norm() -> None:
+    norm, reference = SampleNorm([3, 4, 5]), torch.nn.LayerNorm([3, 4, 5])
+    reference.load_state_dict({"weight": torch.randn(3, 4, 5), "bias": torch.randn(3, 4, 5)})
+    norm.load_state_dict(reference.state_dict())
+    inputs = torch.randn(2, 3, 4, 5).contiguous(memory_format=torch.channels_last)
+    torch.testing.assert_close(norm(inputs), reference(inputs))
 
 
 def test_compact_network_subtracts_background() -> None:

@@ -4,8 +4,12 @@ import numpy as np
 import pytest
 
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
-from mlscale.rl.dqn.atari.networks import make_atari_q_network
-from mlscale.rl.dqn.atari.patches import DeduplicatedQFunction, find_distinct_patches
+from mlscale.rl.dqn.atari.networks import ENCODER_SPECS, make_atari_q_network
+from mlscale.rl.dqn.atari.patches import (
+    DeduplicatedFirstLayerQFunction,
+    DeduplicatedQFunction,
+    find_distinct_patches,
+)
 from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
 
 
@@ -25,29 +29,34 @@ def test_find_distinct_patches_stores_each_patch_once_per_position(size, stride,
     assert len(patches.content_UK) == len(seen) < patches.ids_NHW.size
 
 
-@pytest.mark.parametrize("head", ["plain", "duelling"])
-def test_deduplicated_q_values_and_gradients_match_network(head):
+@pytest.mark.parametrize(
+    ("kind", "head"),
+    [("compact", "duelling"), ("compact_wide", "categorical"), ("nature_norm", "plain")],
+)
+def test_deduplicated_q_values_and_gradients_match_network(kind, head):
     import torch
 
-    rng = np.random.default_rng(0)
-    envs = SyncAtariVectorEnv("freeway", EVAL_PROTOCOLS["saber"], 2, seed=0)
-    network = make_atari_q_network("compact", 18, head=head)
-    network.background.copy_(torch.from_numpy(envs.estimate_background(rng)))
+    rng, spec = np.random.default_rng(0), ENCODER_SPECS[kind]
+    envs = SyncAtariVectorEnv("freeway", EVAL_PROTOCOLS["saber"], 2, seed=0, size=spec.frame_size)
+    network = make_atari_q_network(kind, 18, head=head)
+    if spec.is_compact:
+        network.background.copy_(torch.from_numpy(envs.estimate_background(rng)))
     states = []
     for _ in range(10):
         envs.step(rng.integers(0, 18, 2))
         states.append(envs.states.copy())
     frames = torch.from_numpy(np.concatenate(states)).permute(0, 3, 1, 2)
-    values = DeduplicatedQFunction(network, frames)
+    function_type = DeduplicatedQFunction if spec.is_compact else DeduplicatedFirstLayerQFunction
+    values = function_type(network, frames)
     parameters = list(network.parameters())
     with torch.no_grad():  # perturb: zero biases would hide a missing bias term
         for tensor in parameters:
             tensor.add_(torch.from_numpy(rng.normal(0, 0.05, tuple(tensor.shape))))
 
     index = torch.tensor([17, 3, 4, 3, 0])
-    deduplicated, plain = values(index), network(frames[index])
+    deduplicated, plain = values(index), network.training_head(network.features(frames[index]))
     torch.testing.assert_close(deduplicated, plain, atol=1e-4, rtol=0)
-    weights = torch.from_numpy(rng.normal(size=(5, 18))).float()
+    weights = torch.from_numpy(rng.normal(size=tuple(plain.shape))).float()
     gradients = (
         torch.autograd.grad(tensor, parameters, weights) for tensor in (deduplicated, plain)
     )

@@ -47,10 +47,10 @@ def run_random_actions(envs: SyncAtariVectorEnv, steps: int, seed: int) -> list[
     return seen
 
 
-def test_sync_env_continues_identically_after_load_state_dict() -> None:
+def test_sync_env_continues_identically_from_state_dict_in_two_processes() -> None:
     first, second = (
         SyncAtariVectorEnv("breakout", SABER, 3, 0),
-        SyncAtariVectorEnv("breakout", SABER, 3, 1),
+        SyncAtariVectorEnv("breakout", SABER, 3, 1, num_processes=2),
     )
     run_random_actions(first, 30, seed=0)
     second.load_state_dict(*first.state_dict())
@@ -58,6 +58,23 @@ def test_sync_env_continues_identically_after_load_state_dict() -> None:
     assert seen == run_random_actions(second, 150, seed=1)
     assert np.array_equal(first.states, second.states)
     assert any(ended for _, _, ended in seen)  # the comparison covers episode resets
+    first.load_state_dict(*second.state_dict())
+    assert run_random_actions(first, 20, seed=2) == run_random_actions(second, 20, seed=2)
+    second.close()
+
+
+def test_sync_env_worker_survives_sigterm_and_reports_failures() -> None:
+    envs = SyncAtariVectorEnv("pong", SABER, 2, 0, num_processes=4)
+    (worker,) = (shard._process for shard in envs._shards[1:])
+    worker.terminate()
+    tensors, state = envs.state_dict()
+    tensors["emulator/1"] = tensors["emulator/1"][:100]
+    with pytest.raises(WorkFailed, match="rejected"):
+        envs.load_state_dict(tensors, state)
+    worker.kill()
+    with pytest.raises(WorkFailed, match="emulator process was killed by SIGKILL"):
+        envs.step(np.zeros(2, np.int64))
+    envs.close()
 
 
 @pytest.mark.parametrize("steps_before", [0, nightly(1), 100])
@@ -71,14 +88,6 @@ def test_sync_env_restores_qbert_which_starts_mid_frame(steps_before: int) -> No
     for seed in range(30):
         assert run_random_actions(first, 1, seed) == run_random_actions(second, 1, seed)
         assert np.array_equal(first.states, second.states)
-
-
-def test_sync_env_rejects_corrupt_emulator_state() -> None:
-    envs = SyncAtariVectorEnv("pong", SABER, 1, 0)
-    tensors, state = envs.state_dict()
-    tensors["emulator/0"] = tensors["emulator/0"][:100]
-    with pytest.raises(WorkFailed, match="rejected"):
-        envs.load_state_dict(tensors, state)
 
 
 def test_sync_env_lost_life_ends_return_but_not_episode() -> None:

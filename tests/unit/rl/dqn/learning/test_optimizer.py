@@ -16,9 +16,10 @@ def test_fused_adam_matches_torch_adam_on_atari_networks(kind: str, bfloat16: bo
     frames_NFHW = torch.randint(0, 256, (2, 4, 84, 84), dtype=torch.uint8)
     for _ in range(2):
         loss = network(frames_NFHW).square().mean()
-        fused.step(torch.autograd.grad(loss, list(network.parameters())))
-        reference.zero_grad()
-        torch.autograd.backward(reference(frames_NFHW).square().mean())
+        gradients = torch.autograd.grad(loss, list(network.parameters()))
+        fused.step(gradients)
+        for param, gradient in zip(reference.parameters(), gradients, strict=True):
+            param.grad = gradient.contiguous()  # Adam would amplify the rounding of a second pass
         adam.step()
         for actual, expected in zip(network.parameters(), reference.parameters(), strict=True):
             torch.testing.assert_close(actual, expected, atol=1e-5, rtol=1e-4)

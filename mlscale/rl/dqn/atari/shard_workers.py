@@ -1,0 +1,99 @@
+"""Run the methods of an `EmulatorShard` in this process or in a worker process.
+
+ale-py holds the GIL while it emulates, so parallel emulation needs processes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+from threadpoolctl import threadpool_limits
+
+from mlscale.core.engine.process import (
+    MULTIPROCESSING_CONTEXT,
+    describe_exit,
+    prepare_fork_server,
+    start_worker_process,
+)
+from mlscale.core.errors import MlscaleError, WorkFailed
+from mlscale.core.interrupts import INTERRUPT_SIGNALS, ignore_signals
+from mlscale.rl.dqn.atari.emulator_shard import EmulatorShard
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+
+
+class LocalShard:
+    """A shard in this process, created from the arguments of `EmulatorShard`."""
+
+    def __init__(self, *arguments: Any) -> None:
+        self._shard = EmulatorShard(*arguments)
+        self._request: tuple[str, tuple[Any, ...]] = ("", ())
+
+    def send(self, method: str, *arguments: Any) -> None:
+        """Request a method call, which runs in `receive`, while the workers run theirs."""
+        self._request = method, arguments
+
+    def receive(self) -> Any:
+        """Return the result of the requested call."""
+        method, arguments = self._request
+        return getattr(self._shard, method)(*arguments)
+
+    def close(self) -> None:
+        """Do nothing: the emulators are released with this object."""
+
+
+class WorkerShard:
+    """A shard in a worker process, which exits when this object is closed or its process dies."""
+
+    def __init__(self, *arguments: Any) -> None:
+        prepare_fork_server([__name__], 1)
+        self._connection, worker_end = MULTIPROCESSING_CONTEXT.Pipe()
+        alive, self._lifeline = MULTIPROCESSING_CONTEXT.Pipe(duplex=False)
+        with worker_end, alive:
+            self._process = start_worker_process(
+                _serve, (worker_end, arguments), alive, name="emulators"
+            )
+
+    def send(self, method: str, *arguments: Any) -> None:
+        """Start a method call in the worker."""
+        with contextlib.suppress(OSError):  # `receive` reports a dead worker
+            self._connection.send((method, arguments))
+
+    def receive(self) -> Any:
+        """Wait for the result of the call.
+
+        Raises:
+            WorkFailed: The call failed, or the worker died.
+        """
+        try:
+            result, error = self._connection.recv()
+        except (EOFError, OSError):
+            self._process.join()
+            raise WorkFailed(
+                f"an emulator process {describe_exit(self._process.exitcode)}",
+                "resume from the last checkpoint with `mlscale runs resume`",
+            ) from None
+        if error:
+            raise WorkFailed(*error)
+        return result
+
+    def close(self) -> None:
+        """End the worker."""
+        self._connection.close()
+        self._lifeline.close()
+        self._process.join()
+
+
+def _serve(connection: Connection, arguments: tuple[Any, ...]) -> None:
+    # A scheduler signals every process of a job, and the last checkpoint needs these emulators.
+    ignore_signals(INTERRUPT_SIGNALS)
+    shard = EmulatorShard(*arguments)
+    with threadpool_limits(1), contextlib.suppress(EOFError, ConnectionError):
+        while True:
+            method, method_arguments = connection.recv()
+            try:
+                connection.send((getattr(shard, method)(*method_arguments), None))
+            except MlscaleError as error:
+                connection.send((None, (error.message, error.hint)))
