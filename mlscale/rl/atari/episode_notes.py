@@ -46,7 +46,7 @@ def build_episode_notes(rows: Sequence[GameScoreRow]) -> Iterator[str]:
             if (count := row.get("ends", {}).get(end))
         ]
         if games:
-            yield note.format(games=format_name_list(games))
+            yield note.format(games=format_name_list(games, max_length=80))
     if masked := [row for row in rows if "policy_actions" in row]:
         names = format_name_list([row["name"] for row in masked])
         yield describe_masked_actions(names, masked[0]["policy_actions"])

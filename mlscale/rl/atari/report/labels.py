@@ -96,9 +96,11 @@ def get_extra_legend_height(agents: Sequence[AgentScoreRow]) -> float:
     return 0.2 * max(0, math.ceil((len(agents) + 2) / columns) - 2)
 
 
-def format_name_list(names: Sequence[str], separator: str = ", ") -> str:
+def format_name_list(
+    names: Sequence[str], separator: str = ", ", max_length: int = MAX_LABEL_LENGTH
+) -> str:
     """Join names for use in a message, abbreviating long lists with "and N more"."""
-    shown = separator.join(truncate_name(name) for name in names[:MAX_LISTED_NAMES])
+    shown = separator.join(truncate_name(name, max_length) for name in names[:MAX_LISTED_NAMES])
     return (
         shown
         if len(names) <= MAX_LISTED_NAMES
