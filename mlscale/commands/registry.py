@@ -21,6 +21,7 @@ GROUP_SUMMARIES = {
     "quant": "Analyze activation outliers and quantize models.",
     "tokenize": "Train and evaluate tokenizers with or without word boundaries.",
     "pretrain": "Pretrain and fine-tune encoders with or without word boundaries.",
+    "data": "Show how the other commands would read a dataset.",
     "runs": "List, show, check, compare and resume runs.",
     "doctor": "Check the installation and suggest fixes.",
 }

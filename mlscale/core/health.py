@@ -47,7 +47,7 @@ OPTIONAL_EXTRAS = {
     "box2d": ("Box2D", "Box2D environments such as LunarLander"),
     "gguf": ("gguf", "GGUF checkpoints"),
     "compressed": ("compressed_tensors", "loading quantized models in Transformers"),
-    "lora": ("peft", "LoRA adapters: mlscale quant probe, quantize"),
+    "lora": ("peft", "LoRA adapters: --lora-rank, mlscale quant"),
     "onnx": ("onnx", "ONNX export of robot policies: mlscale walk export"),
     "sentencepiece": ("sentencepiece", "SentencePiece models"),
     "hunspell": ("spylls", "morphological evaluation of tokenizers (Hunspell)"),

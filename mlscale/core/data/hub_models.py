@@ -13,8 +13,8 @@ _HUB_ID_PATTERN = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
 _MODEL_FILE_PATTERN = re.compile(
     r".*\.(pt|pth|bin|ckpt|safetensors|gguf|onnx|npz|zip|tar|gz|json|model|txt)"
 )
-TOKENIZER_FILE_PATTERNS = ("*.json", "*.txt", "*.model", "*.tiktoken")
-"""Configs, vocabularies and merges. Weights have other suffixes, and code is never downloaded."""
+TOKENIZER_FILE_PATTERNS = ("*.json", "*.txt", "*.model", "*.tiktoken", "chat_template.jinja")
+"""Configs, vocabularies, merges and the chat template. Python code is never downloaded."""
 SAFETENSORS_WEIGHT_PATTERNS = (
     "model.safetensors",
     "model-*.safetensors",

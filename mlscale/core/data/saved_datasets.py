@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.splits import SPLIT_ALIASES
 from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 STATE_FILE, INFO_FILE, DATASET_DICT_FILE = "state.json", "dataset_info.json", "dataset_dict.json"
-VALIDATION_SPLIT_NAMES = ("validation", "dev", "valid", "val", "validation_matched", "eval")
 INPUT_IDS_COLUMN = "input_ids"
 INCOMPLETE_HINT = "check that the copy is complete, or save the dataset again with save_to_disk"
 
@@ -54,9 +54,9 @@ def select_saved_split(path: Path, *, held_out: bool = False) -> tuple[Path, tup
     if not is_dataset_dict(path):
         return path, ()
     splits = list_saved_splits(path)
-    if len(splits) == 1:
+    if len(splits) == 1 and not (held_out and "train" in splits):
         return next(iter(splits.values())), ()
-    wanted = (*VALIDATION_SPLIT_NAMES, "test") if held_out else ("train",)
+    wanted = SPLIT_ALIASES["dev"] + SPLIT_ALIASES["test"] if held_out else SPLIT_ALIASES["train"]
     name = next((name for name in wanted if name in splits), None)
     others = [other for other in splits if other != name]
     if name is None:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from numpy.typing import NDArray
+
+    from mlscale.core.data.splits import DatasetFiles
+
+MAX_RECORDED_FILES = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,6 +28,7 @@ class DataSource:
         licence: License declared by the owner, or "" if unknown.
         sha256: Content hash, which does not depend on the origin.
         hashed: Description of the content that was hashed.
+        usage: How a user's dataset was read. See `describe_usage`.
     """
 
     name: str
@@ -31,16 +37,39 @@ class DataSource:
     licence: str
     sha256: str
     hashed: str
+    usage: Mapping[str, Any] | None = field(default=None, compare=False)
 
     def to_json(self) -> dict[str, Any]:
         """Return the provenance fields as a dict for `result.json`."""
-        return asdict(self)
+        return {key: value for key, value in asdict(self).items() if value is not None}
 
     def format_summary(self) -> str:
         """Format the dataset's name, origin, version and hash as one line for the terminal."""
         origin = f" from {self.origin}" if self.origin != self.name else ""
         version = f" {self.version}" if self.version else ""
         return f"data: {self.name}{origin}{version}, sha256 {self.sha256[:12]}"
+
+
+def describe_usage(
+    files: DatasetFiles, columns: Mapping[str, str], examples: Mapping[str, int]
+) -> dict[str, Any]:
+    """Describe how a dataset was read, for `DataSource.usage`.
+
+    Args:
+        files: The files of each split, and the unused ones. Long lists are truncated.
+        columns: The role of each column.
+        examples: Numbers of examples: per split, and those that were skipped or truncated.
+    """
+    lists = {**files.shards, "unused": files.unused}
+    return {
+        "files": {
+            name: [str(path) for path in paths[:MAX_RECORDED_FILES]]
+            for name, paths in lists.items()
+            if paths
+        },
+        "columns": dict(columns),
+        "examples": dict(examples),
+    }
 
 
 def hash_arrays(arrays: Iterable[NDArray[Any]]) -> str:

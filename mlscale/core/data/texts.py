@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from mlscale.core.data.hub import get_split_version, load_hub_split
 from mlscale.core.data.source import DataSource
+from mlscale.core.data.splits import describe_files
 from mlscale.core.environment import get_package_version
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input, track_inputs
@@ -50,32 +51,25 @@ class TextDataset:
         train: Training text, one item per file.
         test: Test text, one item per file.
         source: Provenance of the data.
+        notes: Messages about skipped files.
     """
 
     train: tuple[bytes, ...]
     test: tuple[bytes, ...]
     source: DataSource
+    notes: tuple[str, ...] = ()
 
 
 def load_text_dataset(data_dir: Path | None) -> TextDataset:
     """Load all .txt and .md files under a directory or, by default, NumPy's docstrings.
 
-    The last tenth of every file is held out as the test split.
+    The test split is the directory's own, or else the last tenth of every file.
 
     Raises:
         UserError: The directory contains no text files.
     """
     if data_dir is not None:
-        track_input(data_dir, TEXT_SUFFIXES)
-        files = _list_files(data_dir, TEXT_SUFFIXES)
-        if not files:
-            raise UserError(
-                f"no text files found in {data_dir}",
-                f"supported extensions: {', '.join(sorted(TEXT_SUFFIXES))}",
-            )
-        return _split_off_test_tails(
-            [_read(path) for path in files], name="text", origin=f"folder {data_dir}", licence=""
-        )
+        return _load_directory(data_dir)
     return _split_off_test_tails(
         collect_numpy_docstrings(),
         name="documentation strings of NumPy",
@@ -83,6 +77,28 @@ def load_text_dataset(data_dir: Path | None) -> TextDataset:
         version=get_package_version("numpy") or "",
         licence="BSD-3-Clause",
     )
+
+
+def _load_directory(root: Path) -> TextDataset:
+    from mlscale.core.data.corpus.directories import select_split_files
+
+    track_input(root, TEXT_SUFFIXES)
+    files = sorted(path.relative_to(root).as_posix() for path in root.rglob("*") if path.is_file())
+    names = [name for name in files if Path(name).suffix.lower() in TEXT_SUFFIXES]
+    suffixes = ", ".join(sorted(TEXT_SUFFIXES))
+    if not names:
+        raise UserError(f"no text files found in {root}", f"supported extensions: {suffixes}")
+    train, notes = select_split_files(root, names, "train")
+    texts = [_read(root / name) for name in train]
+    provenance = {"name": "text", "origin": f"folder {root}", "version": "", "licence": ""}
+    if train == names:
+        dataset = _split_off_test_tails(texts, **provenance)
+    else:
+        test, _ = select_split_files(root, names, "held_out")
+        dataset = _make_text_dataset(texts, [_read(root / name) for name in test], **provenance)
+    if skipped := sorted({*files} - {*names}):
+        notes.append(f"{root}: skipped {describe_files(skipped)}; only {suffixes} files are read")
+    return dataclasses.replace(dataset, notes=tuple(notes))
 
 
 def load_wikitext2(data_dir: Path | None, prefer: WikiTextVariant = "raw") -> TextDataset:

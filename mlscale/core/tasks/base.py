@@ -187,6 +187,14 @@ class TrainingTask:
             inputs, targets = dataset.take(indices)
         return Batch(inputs, targets, size, self.objective.count_targets(targets, size))
 
+    def split_batch(self, batch: Batch, size: int) -> list[Batch]:
+        """Split a batch into micro-batches of at most `size` examples."""
+        parts = [batch.select(slice(start, start + size)) for start in range(0, batch.size, size)]
+        return [
+            replace(part, num_targets=self.objective.count_targets(part.targets, part.size))
+            for part in parts
+        ]
+
     def augment_batch(self, batch: Batch, rng: torch.Generator) -> Batch:
         """Apply a built-in task's data augmentation, on the device of the batch."""
         return replace(batch, inputs=self.augment(batch.inputs, rng))

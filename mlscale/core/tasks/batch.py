@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from mlscale.core.errors import UserError
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -47,6 +49,21 @@ class Batch:
         """Copy the batch to a device. A copy to a CUDA device does not block the host."""
         non_blocking = str(device).startswith("cuda")
         return self.map(lambda tensor: tensor.to(device, non_blocking=non_blocking))
+
+    def select(self, rows: slice) -> Batch:
+        """Return some of the examples. `num_targets` is unchanged.
+
+        Raises:
+            UserError: The first dimension of a tensor is not the batch size.
+        """
+        for tensor in list_tensors((self.inputs, self.targets)):
+            if tensor.shape[:1] != (self.size,):
+                raise UserError(
+                    f"cannot split a batch of {self.size} examples that contains a tensor of "
+                    f"{describe_shapes(tensor)}",
+                    "remove --micro-batch-size",
+                )
+        return replace(self.map(lambda tensor: tensor[rows]), size=len(range(self.size)[rows]))
 
     def pin_memory(self) -> Batch:
         """Copy the batch to page-locked memory. `DataLoader` calls this."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import get_display_name, opt
@@ -12,7 +12,6 @@ from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from pathlib import Path
 
 ObjectiveName = Literal[
     "auto", "causal-lm", "masked-lm", "text-classification", "image-classification"
@@ -25,8 +24,18 @@ TASK_HELP = (
 )
 PRETRAINED_TASK_NAME = "transformers"
 """The value of `task` in the configuration of a `--model` run."""
+LORA_LR_FACTOR = 4
 PRETRAINED_SECTION = "Transformers model"
-PRETRAINED_FIELDS = ("data", "test_data", "objective", "text_column", "label_column", "seq_len")
+PRETRAINED_FIELDS = (
+    "data",
+    "test_data",
+    "objective",
+    "text_column",
+    "label_column",
+    "seq_len",
+    "train_on",
+    "lora_rank",
+)
 """Options that apply only together with `--model`."""
 
 
@@ -80,9 +89,32 @@ class TaskOptions:
     )
     seq_len: int | None = opt(
         None,
-        help="Maximum sequence length in tokens. Default: 128.",
+        help="Maximum sequence length in tokens. Default: 128, or 1024 for conversations.",
         ge=4,
         section=PRETRAINED_SECTION,
+    )
+    train_on: Literal["completion", "all"] = opt(
+        "completion",
+        help="Tokens in the loss for conversations and completions: the responses, or all tokens.",
+        section=PRETRAINED_SECTION,
+    )
+    lora_rank: int | None = opt(
+        None,
+        help="Train a LoRA adapter of this rank instead of all weights (requires the lora extra).",
+        ge=1,
+        le=4_096,
+        section=PRETRAINED_SECTION,
+    )
+    data_version: int = opt(
+        2,
+        help=(
+            "Version of the rules for reading --data. Version 1 joins records without an end token "
+            "and ignores the splits of a corpus."
+        ),
+        ge=1,
+        le=2,
+        legacy=1,
+        flag=False,
     )
     dtype: TrainingDtype = opt(
         "float32",
@@ -161,12 +193,23 @@ def make_task_defaults(
         if options.get("model") is not None:
             if task not in (None, PRETRAINED_TASK_NAME):
                 raise _make_conflict_error(str(task))
-            return {**finetune, "task": PRETRAINED_TASK_NAME}
+            return {**_scale_lora_lr(finetune, options), "task": PRETRAINED_TASK_NAME}
         if isinstance(task, str) and is_custom_task(task):
             return {"use_task_lr": "lr" not in options and "lrs" not in options}
         return {}
 
     return get_defaults
+
+
+def _scale_lora_lr(finetune: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Raise the default learning rates if an adapter is trained."""
+    defaults = dict(finetune)
+    if options.get("lora_rank") or Path(str(options["model"]), "adapter_config.json").is_file():
+        if "lr" in defaults:
+            defaults["lr"] *= LORA_LR_FACTOR
+        if "lrs" in defaults:
+            defaults["lrs"] = [LORA_LR_FACTOR * lr for lr in defaults["lrs"]]
+    return defaults
 
 
 def _make_conflict_error(task: str) -> UserError:

@@ -124,7 +124,7 @@ def load_task(config: TaskOptions) -> TrainingTask:
     else:
         return make_task(name, data_dir=settings.data_dir, **subset)
     track_digest(f"the data of task {task.name}", task.source.sha256)
-    examples_per_pass = settings.micro_batch if hasattr(settings, "micro_batch") else settings.batch
+    examples_per_pass = getattr(settings, "micro_batch", None) or settings.batch
     return replace(
         task,
         max_eval_batch_size=EVAL_BATCH_SIZE_MULTIPLIER * examples_per_pass,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -9,9 +10,12 @@ from typing import TYPE_CHECKING, Any
 from safetensors.torch import save
 
 from mlscale.core.files import translate_write_errors
+from mlscale.core.tasks.save_check import find_reload_problem
 from mlscale.core.transformers_models import quiet_transformers
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from torch import nn
 
     from mlscale.core.runs import Run
@@ -25,29 +29,59 @@ PRETRAINED_DIR = "model"
 def save_model(task: TrainingTask, model: nn.Module, run: Run) -> None:
     """Write the files of `serialize_model` to the run directory, if there is one."""
     if run.path is not None:
-        for name, content in serialize_model(task, model).items():
+        for name, content in serialize_model(task, model, run.note).items():
             run.write(name, content)
 
 
-def serialize_model(task: TrainingTask, model: nn.Module) -> dict[str, bytes]:
+def serialize_model(
+    task: TrainingTask, model: nn.Module, on_note: Callable[[str], None] = lambda _: None
+) -> dict[str, bytes]:
     """Return a model's files by relative path.
 
     A Transformers or PEFT model is a directory for `from_pretrained`, with its tokenizer or image
     processor if the task has one. Any other model is its state dict in one safetensors file.
+
+    A directory is checked by reloading it. If an adapter omits trained weights, the merged model is
+    saved instead. If the directory cannot restore the model, the state dict is saved as well.
     """
     if not hasattr(model, "save_pretrained"):
         return {WEIGHTS_FILE: serialize_state_dict(model)}
-    savable: list[Any] = [model, *([task.processor] if task.processor is not None else [])]
+    files, problem = _save_pretrained(task, model, check=True)
+    if problem is None:
+        return files
+    if _can_merge_adapter(model):
+        on_note(f"saving the merged model, because the adapter is incomplete: {problem}")
+        merged: Any = copy.deepcopy(model)
+        return _save_pretrained(task, merged.merge_and_unload(), check=False)[0]
+    on_note(
+        f"{PRETRAINED_DIR}/ is not the trained model: {problem}; {WEIGHTS_FILE} has all weights"
+    )
+    return files | {WEIGHTS_FILE: serialize_state_dict(model)}
+
+
+def _can_merge_adapter(model: Any) -> bool:
+    if not hasattr(model, "peft_config") or not hasattr(model, "merge_and_unload"):
+        return False
+    return hasattr(model.get_base_model(), "save_pretrained")
+
+
+def _save_pretrained(
+    task: TrainingTask, model: Any, *, check: bool
+) -> tuple[dict[str, bytes], str | None]:
+    """Return the files of `save_pretrained`, and how the reloaded model differs, if it does."""
+    savable = [model, *([task.processor] if task.processor is not None else [])]
     with tempfile.TemporaryDirectory(prefix="mlscale-") as temporary, quiet_transformers():
         directory = Path(temporary)
         with translate_write_errors(directory):
             for component in savable:
                 component.save_pretrained(directory)
-        return {
+        problem = find_reload_problem(task, model, directory) if check else None
+        files = {
             f"{PRETRAINED_DIR}/{file.relative_to(directory).as_posix()}": file.read_bytes()
             for file in sorted(directory.rglob("*"))
             if file.is_file()
         }
+    return files, problem
 
 
 def serialize_state_dict(model: nn.Module) -> bytes:

@@ -127,6 +127,7 @@ def make_byte_lm_task(
     train.keep(sample_subset_indices(len(train), max_train, seed))
     return TrainingTask(
         name=name,
+        notes=loaded.notes,
         train=train,
         test=test,
         num_classes=BYTE_VOCAB_SIZE,

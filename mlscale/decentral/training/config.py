@@ -73,6 +73,13 @@ class TrainingRecipe(SeededConfig, TaskOptions):
     batch: int = opt(
         16, help="Batch size per replica.", ge=1, cli_name="batch-size", section="Optimization"
     )
+    micro_batch: int | None = opt(
+        None,
+        help="Examples per forward and backward pass, for gradient accumulation. Default: all.",
+        ge=1,
+        cli_name="micro-batch-size",
+        section="Optimization",
+    )
     optimizer: Literal["sgd", "adam", "adamw"] = opt(
         "sgd",
         help="Optimizer used by each replica, unless the task defines one.",
@@ -96,8 +103,14 @@ class TrainingRecipe(SeededConfig, TaskOptions):
     )
     warmup_epochs: float = opt(
         0.0,
-        help="Epochs of linear warmup from the base to the scaled learning rate.",
+        help="Epochs of linear warmup: from the base to the scaled learning rate, or else from 0.",
         ge=0,
+        flag=False,
+    )
+    warmup_from_zero: bool = opt(
+        True,
+        help="Whether the warmup starts from 0 if the learning rate is not scaled.",
+        legacy=False,
         flag=False,
     )
     schedule: Literal["cosine", "constant"] = opt(

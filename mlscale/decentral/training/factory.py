@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import return_freed_memory
@@ -14,8 +15,11 @@ from mlscale.decentral.training.stacked import StackedReplicas
 from mlscale.decentral.training.trainer import Trainer
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from torch import nn
 
+    from mlscale.core.tasks.batch import Batch
     from mlscale.decentral.algorithms.base import Algorithm
     from mlscale.decentral.exchange.mixer import GossipMixer
     from mlscale.decentral.exchange.processes import ProcessMixer
@@ -30,9 +34,13 @@ def build_rank_trainer(
     config, task = setup.config, setup.task
     model = task.make_model(config.seed).to(device)
     seeds = [derive_seed(config.seed, "dropout", rank)]
-    replica = ModuleReplicas([model], seeds, task.compute_loss, config.dtype)
+    replica = ModuleReplicas(
+        [model], seeds, task.compute_loss, config.dtype, split_batch=_make_splitter(setup)
+    )
     if config.algorithm == "allreduce" and config.gpus > 1:
         algorithm = BucketedAllReduce(replica, mixer, is_uniform=not task.is_custom)
+        if config.micro_batch:  # a gradient is complete only after the last micro-batch
+            replica.members[0].on_gradient = None
         return _build_trainer(setup, replica, algorithm)
     return _build_trainer(setup, replica, _make_algorithm(setup, replica, mixer))
 
@@ -43,15 +51,27 @@ def build_simulated_trainer(
     """Build the trainer of all replicas of a simulation."""
     config, task = setup.config, setup.task
     replicas: Replicas
-    if task.is_custom or config.dtype != "float32":
+    if task.is_custom or config.micro_batch or config.dtype != "float32":
         seeds = [derive_seed(config.seed, "dropout", rank) for rank in range(config.gpus)]
         models = _build_models(setup, device)
-        replicas = ModuleReplicas(models, seeds, task.compute_loss, config.dtype, stacked=True)
+        replicas = ModuleReplicas(
+            models,
+            seeds,
+            task.compute_loss,
+            config.dtype,
+            stacked=True,
+            split_batch=_make_splitter(setup),
+        )
     else:
         replicas = StackedReplicas(
             task.make_model(config.seed), config.gpus, task.loss, device, vmap_safe=task.vmap_safe
         )
     return _build_trainer(setup, replicas, _make_algorithm(setup, replicas, mixer))
+
+
+def _make_splitter(setup: TrainingSetup) -> Callable[[Batch], list[Batch]] | None:
+    size = setup.config.micro_batch
+    return functools.partial(setup.task.split_batch, size=size) if size else None
 
 
 def _build_models(setup: TrainingSetup, device: str) -> list[nn.Module]:

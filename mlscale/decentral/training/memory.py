@@ -62,6 +62,7 @@ def make_replica_estimator(
     def estimate(config: TrainConfig) -> list[Allocation]:
         num_simulated = config.gpus if config.engine == "simulate" else 1
         batch_size = min(config.batch, footprint.num_examples // setup.config.gpus)
+        batch_size = min(batch_size, config.micro_batch or batch_size)
         num_bytes = num_simulated * num_copies * trainable + frozen
         replicas = [
             Allocation("the replicas and their optimizers", num_bytes, REPLICA_SETTINGS, device),

@@ -88,6 +88,7 @@ class ModuleReplicas:
         compute_loss: Maps a model and a batch to the mean loss.
         dtype: The autocast dtype.
         stacked: Whether `x`, `g` and the buffers have a leading dimension N, as in a simulation.
+        split_batch: Splits a batch into micro-batches, whose gradients are accumulated.
 
     Attributes:
         layout: The position of each parameter tensor in the flat vector.
@@ -104,10 +105,11 @@ class ModuleReplicas:
         dtype: str = "float32",
         *,
         stacked: bool = False,
+        split_batch: Callable[[Batch], list[Batch]] | None = None,
     ) -> None:
         self.layout = ParameterLayout.from_model(models[0])
         self._seeds, self._compute_loss, self._dtype = seeds, compute_loss, dtype
-        self._stacked = stacked
+        self._stacked, self._split_batch = stacked, split_batch
         _, first = get_trainable_parameters(models[0])[0]
         x_NP = first.detach().new_empty(len(models), self.layout.num_parameters)
         g_NP = torch.empty_like(x_NP)
@@ -128,11 +130,20 @@ class ModuleReplicas:
         for index, (replica, batch) in enumerate(zip(self.members, batches, strict=True)):
             replica.start_step()
             with seed_model_rngs(derive_seed(self._seeds[index], step), device):
-                with autocast(self._dtype, device):
-                    loss = self._compute_loss(replica.model, batch)
-                losses.append(backward(index, loss))
+                losses.append(self._accumulate(index, batch, backward))
         self.restore_views()
         return torch.stack(losses)
+
+    def _accumulate(self, index: int, batch: Batch, backward: BackwardPass) -> Tensor:
+        """Backpropagate a replica's micro-batches, weighted by their numbers of targets."""
+        losses = []
+        for part in self._split_batch(batch) if self._split_batch else [batch]:
+            with autocast(self._dtype, str(self.x.device)):
+                loss = self._compute_loss(self.members[index].model, part)
+            if part is not batch:
+                loss = loss * (part.num_targets / max(1, batch.num_targets))
+            losses.append(backward(index, loss))
+        return functools.reduce(torch.add, losses)
 
     def find_unused_parameters(self) -> list[set[int]]:
         """Return, per replica, the indices of the parameters that got no gradient in this step."""

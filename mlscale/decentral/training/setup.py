@@ -100,6 +100,10 @@ class TrainingSetup:
         config, epoch = self.config, step / self.steps_per_epoch
         peak_lr = scale_lr(config.lr, config.gpus, config.lr_scaling)
         if epoch < config.warmup_epochs:
+            if peak_lr == config.lr and config.warmup_from_zero:
+                return peak_lr * min(
+                    1.0, (step + 1) / (config.warmup_epochs * self.steps_per_epoch)
+                )
             return config.lr + (peak_lr - config.lr) * epoch / config.warmup_epochs
         progress = (epoch - config.warmup_epochs) / max(config.epochs - config.warmup_epochs, 1e-9)
         return peak_lr * compute_decay_factor(progress, config.schedule)

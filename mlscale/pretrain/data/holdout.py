@@ -87,7 +87,7 @@ def read_validation_text(config: RunConfig, run: Run) -> Holdout:
     """
     try:
         corpus = open_configured_corpus(
-            dataclasses.replace(config, corpus=config.validation), run, held_out=True
+            dataclasses.replace(config, corpus=config.validation), run, "held_out"
         )
     except UserError as error:
         raise UserError(

@@ -52,6 +52,8 @@ PRELOADED_MODULES = ("torch._dynamo", "sklearn.metrics")
 JOB_CHECKPOINTS_DIR_NAME = "unfinished"
 """Directory for the checkpoints of fine-tuning runs in progress."""
 
+EXAMPLES_PER_CALL = 1_000
+
 
 def run(config: FinetuneConfig, run: Run) -> Result:
     """Run the missing fine-tuning jobs, compare all models and save the best one.
@@ -68,9 +70,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     trained = load_trained(config.ckpt, legacy=legacy)
     task = load_configured_task(config)
     check_dataset_unchanged(task, run.records)
-    if max(trained.tokenizer.vocabulary.values()) >= trained.num_embeddings:
-        for split in (select_train_examples(task, config), task.dev, task.test):
-            tokenize_examples(trained, task, split, config.length)  # fail before the jobs start
+    task = _count_truncated(config, trained, task)  # also rejects tokens without an embedding
     estimate = _make_estimator(config, trained, task, engine.device or "cpu")
     jobs_per_seed = 1 + (RANDOM_INIT_BASELINE in config.floors)
     engine = fit_sweep(config, run, engine, estimate, jobs_per_seed=jobs_per_seed)
@@ -123,6 +123,30 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     if best_model and trained.for_finetuning().boundary.table:
         run.note("the model takes boundary_ids in addition to input_ids; see model/README.md")
     return grid_result.raise_on_failure(result)
+
+
+def _count_truncated(
+    config: FinetuneConfig, trained: LoadedEncoder, task: LabeledDataset
+) -> LabeledDataset:
+    """Return the task with its number of truncated examples in its provenance and notes."""
+    length = min(config.length, trained.max_length)
+    examples = (*select_train_examples(task, config), *task.dev, *task.test)
+    num_truncated = 0
+    for start in range(0, len(examples), EXAMPLES_PER_CALL):
+        chunk = examples[start : start + EXAMPLES_PER_CALL]
+        texts = [[item.text] if item.pair is None else [item.text, item.pair] for item in chunk]
+        inputs = trained.tokenize(texts, length=length)
+        full = [text for text, kept in zip(texts, inputs, strict=True) if len(kept.ids_T) >= length]
+        longer = trained.input_tokenizer.tokenize_batch(full, length + 1) if full else []
+        num_truncated += sum(len(text.ids_T) > length for text in longer)
+    usage = dict(task.source.usage or {})
+    usage["examples"] = {**usage.get("examples", {}), "truncated": num_truncated}
+    note = f"truncating {num_truncated:,} of {len(examples):,} examples to {length} tokens"
+    return replace(
+        task,
+        source=replace(task.source, usage=usage),
+        split_notes=task.split_notes + (note,) * bool(num_truncated),
+    )
 
 
 def _make_estimator(

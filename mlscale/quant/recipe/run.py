@@ -54,7 +54,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
     engine = _fit_to_machine(config, run, make_job_engine(config))
 
     # Tokenize the corpus once for all training runs
-    tokens, vocab_size, source = load_tokens(config)
+    tokens, vocab_size, source = load_tokens(config, run.note)
     if vocab_size > config.num_words:
         engine = _fit_to_machine(override(config, vocabulary=vocab_size), run, engine)
     epochs = config.tokens / len(tokens.train)

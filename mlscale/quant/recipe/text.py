@@ -23,7 +23,7 @@ from mlscale.core.seeding import make_rng
 from mlscale.quant.recipe.config import BYTE_VOCAB_SIZE
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from mlscale.core.data.source import DataSource
@@ -75,7 +75,9 @@ def score_bigram_baseline(
     return score_bigram_table(train_N2, validation_N2, vocab_size)
 
 
-def load_tokens(config: RecipeConfig) -> tuple[TokenizedCorpus, int, DataSource]:
+def load_tokens(
+    config: RecipeConfig, on_note: Callable[[str], None] = lambda _: None
+) -> tuple[TokenizedCorpus, int, DataSource]:
     """Tokenize the configured text; return the tokens, the vocabulary size and the text's source.
 
     Raises:
@@ -83,6 +85,8 @@ def load_tokens(config: RecipeConfig) -> tuple[TokenizedCorpus, int, DataSource]
             vocabulary is too large.
     """
     loaded = load_text_dataset(config.data_dir)
+    for note in loaded.notes:
+        on_note(note)
     track_digest("the training text", loaded.source.sha256)
     train: NDArray[np.integer[Any]]
     validation: NDArray[np.integer[Any]]

@@ -78,7 +78,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
     encoding = CorpusEncodingRun(config, run)
 
     # Split the corpus into shards and encode the missing ones.
-    corpus = open_configured_corpus(config, run)
+    corpus = open_configured_corpus(config, run, "all")
     shards = split_into_shards(corpus, config.documents, int(config.stretch_mb * 1e6))
     plan = encoding.compute_fingerprint(corpus, shards)
     missing = encoding.find_missing_shards(shards, plan)

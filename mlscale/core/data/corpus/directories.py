@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -19,17 +20,30 @@ from mlscale.core.data.corpus.formats import (
 )
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.json_records import JSON_CHUNK_CHARS
-from mlscale.core.data.saved_datasets import is_saved_dataset, list_saved_shards, select_saved_split
+from mlscale.core.data.saved_datasets import (
+    is_saved_dataset,
+    list_saved_shards,
+    list_saved_splits,
+    select_saved_split,
+)
+from mlscale.core.data.splits import (
+    HELD_OUT_SPLITS,
+    describe_files,
+    find_split,
+    infer_split,
+    is_hidden,
+)
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import open_bytes
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input, track_inputs
-from mlscale.core.report.numbers import format_count
 
 DIRECTORY_TEXT_SUFFIXES = TEXT_SUFFIXES | {".jsonl", ".ndjson", ".parquet", ".arrow"}
 """Suffixes read from directories; other tables usually hold config or labels, not text."""
 NAMED_ONLY_SUFFIXES = DELIMITED_SUFFIXES | {".xlsx", ".xls"}
-MAX_LISTED_FILES = 3
+DOCUMENTATION_FILE = re.compile(r"(.*/)?(readme|licen[sc]e|citation)(\.\w+)?", re.IGNORECASE)
+CorpusSplit = Literal["train", "held_out", "all"]
+"""The files to read from a directory with several splits."""
 
 
 @dataclass(slots=True)
@@ -39,19 +53,24 @@ class CorpusListing:
     Attributes:
         files: The files to read, in order.
         notes: Messages about skipped files and splits.
+        unused: The skipped files.
+        has_held_out_split: Whether the argument also has a validation or test split.
     """
 
     files: list[Path] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    unused: list[Path] = field(default_factory=list)
+    has_held_out_split: bool = False
 
 
-def list_corpus_files(path: Path, column: str, *, held_out: bool = False) -> CorpusListing:
+def list_corpus_files(path: Path, column: str, split: CorpusSplit = "train") -> CorpusListing:
     """List the files of a corpus argument, and record them as inputs of the run.
 
     Args:
         path: A file, a directory of files, or a directory written by `save_to_disk`.
         column: Name of the text column, by which JSON Lines files with other names are recognized.
-        held_out: Select the validation split of a `DatasetDict` instead of its training split.
+        split: The training files, the validation (or else test) files, or all files. A
+            `DatasetDict` provides only one split.
 
     Raises:
         UserError: The path does not exist or contains no text files.
@@ -66,31 +85,36 @@ def list_corpus_files(path: Path, column: str, *, held_out: bool = False) -> Cor
             "installed packages",
         )
     if not is_saved_dataset(path):
-        return _list_directory(path, column, held_out=held_out)
-    split, notes = select_saved_split(path, held_out=held_out)
-    shards = list_saved_shards(split)
+        return _list_directory(path, column, split)
+    directory, notes = select_saved_split(path, held_out=split == "held_out")
+    shards = list_saved_shards(directory)
     track_inputs(shards)  # not the directory, to which `Dataset.map` adds cache files
-    return CorpusListing(shards, list(notes))
+    others = list_saved_splits(path) if notes else {}
+    has_held_out_split = any(find_split(others, name) for name in HELD_OUT_SPLITS)
+    return CorpusListing(shards, list(notes), has_held_out_split=has_held_out_split)
 
 
-def _list_directory(root: Path, column: str, *, held_out: bool) -> CorpusListing:
+def _list_directory(root: Path, column: str, split: CorpusSplit) -> CorpusListing:
     entries = _walk(root)
     roles = {name: _classify(root / name, name, column) for name in entries}
     # Files without a suffix, such as LICENSE, are read only if there is nothing else.
     wanted = "read" if "read" in roles.values() else "fallback"
-    selected = [root / name for name in entries if roles[name] == wanted]
+    readable = [name for name in entries if roles[name] == wanted]
     skipped = [name for name in entries if roles[name] != wanted]
-    if not selected:
+    if not readable:
         raise UserError(
             f"{root} has no text files" + f", only {describe_files(skipped)}" * bool(skipped),
             f"expected {', '.join(sorted(DIRECTORY_TEXT_SUFFIXES))}, or JSON Lines with the "
             f"column {column!r}; pass other tables by name, and extract archives",
         )
-    listing = CorpusListing()
+    selected, notes = select_split_files(root, readable, split)
+    listing = CorpusListing(notes=notes)
+    listing.unused = [root / name for name in sorted({*entries} - {*selected})]
+    listing.has_held_out_split = bool(_find_held_out_files(readable))
     has_other_suffixes = False
-    for path in selected:
+    for path in (root / name for name in selected):
         if path.is_dir():
-            dataset = list_corpus_files(path, column, held_out=held_out)
+            dataset = list_corpus_files(path, column, split)
             listing.files += dataset.files
             listing.notes += dataset.notes
         else:
@@ -105,6 +129,63 @@ def _list_directory(root: Path, column: str, *, held_out: bool) -> CorpusListing
             + "; CSV, TSV and Excel tables are read only if passed by name" * has_tables
         )
     return listing
+
+
+def select_split_files(
+    root: Path, names: list[str], split: CorpusSplit
+) -> tuple[list[str], list[str]]:
+    """Return the files of a directory that belong to a split, and a note on the others.
+
+    Training data is everything but the held-out splits, which are recognized by their names.
+
+    Raises:
+        UserError: The directory has splits, but not the requested one.
+    """
+    held_out = _find_held_out_files(names)
+    all_held_out = {name for group in held_out.values() for name in group}
+    if split == "all":
+        note = f"{root}: including the held-out {describe_files(sorted(all_held_out))}"
+        return names, [note] * bool(held_out)
+    if not held_out:
+        if split == "held_out" and all(
+            infer_split(name, is_strict=True) == "train" for name in names
+        ):
+            raise UserError(f"{root} has only a training split: {describe_files(names)}")
+        return names, []
+    if split == "held_out":
+        selected = next(held_out[name] for name in HELD_OUT_SPLITS if name in held_out)
+    else:
+        selected = [
+            name
+            for name in names
+            if name not in all_held_out and not DOCUMENTATION_FILE.fullmatch(name)
+        ]
+    if not selected:
+        raise UserError(
+            f"{root} has no training split, only {describe_files(names)}",
+            "to train on one of them, pass the file itself",
+        )
+    others = sorted({*names} - {*selected})
+    kind = "held-out" if split == "held_out" else "training"
+    return selected, [f"{root}: the {kind} data excludes {describe_files(others)}"]
+
+
+def _find_held_out_files(names: list[str]) -> dict[str, list[str]]:
+    """Return the validation and test files by split, or {} if the directory is a single split.
+
+    A name such as `wiki.test.txt` counts only if most files name a split and one names the training
+    split. Otherwise, `unit_test.md` among other documents would be held out.
+    """
+    names = [name for name in names if not DOCUMENTATION_FILE.fullmatch(name)]
+    named = list(filter(None, map(infer_split, names)))
+    is_strict = "train" not in named or len(named) < len(names) / 2
+    by_split: dict[str | None, list[str]] = {}
+    for name in names:
+        by_split.setdefault(infer_split(name, is_strict=is_strict), []).append(name)
+    held_out: dict[str, list[str]] = {
+        split: by_split[split] for split in HELD_OUT_SPLITS if split in by_split
+    }
+    return held_out if len(by_split) > 1 else {}
 
 
 def _walk(root: Path) -> list[str]:
@@ -124,13 +205,9 @@ def _walk(root: Path) -> list[str]:
     return sorted(path.relative_to(root).as_posix() for path in paths)
 
 
-def _is_hidden(name: str) -> bool:
-    return name.startswith(".") or "/." in name
-
-
 def _classify(path: Path, name: str, column: str) -> Literal["read", "fallback", "skip"]:
     """Decide from its name, or else from its content, whether to read a directory entry."""
-    if _is_hidden(name):
+    if is_hidden(name):
         return "skip"
     if not path.is_file():
         return "read" if os.access(path, os.X_OK) and is_saved_dataset(path) else "skip"
@@ -172,15 +249,3 @@ def _starts_with_text_record(text: str, column: str) -> bool:
         and isinstance(value, str | None)
         for key, value in record.items()
     )
-
-
-def describe_files(names: list[str]) -> str:
-    """Format a count of files with examples, preferring visible files of different types."""
-    examples: dict[str, str] = {}
-    visible_first = sorted(names, key=_is_hidden)
-    for name in visible_first:
-        examples.setdefault(Path(name).suffix.lower(), name)
-    candidates = dict.fromkeys([*examples.values(), *visible_first[:MAX_LISTED_FILES]])
-    listed = sorted(candidates, key=_is_hidden)[:MAX_LISTED_FILES]
-    more = ", ..." * (len(names) > len(listed))
-    return f"{format_count(len(names), 'file')} ({', '.join(listed)}{more})"

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from mlscale.core.data.corpus.config import CorpusConfig
+    from mlscale.core.data.corpus.directories import CorpusListing, CorpusSplit
     from mlscale.core.runs import Run
 
 SPLITTABLE_ENCODINGS = (*UTF8_ENCODINGS, "cp1252")
@@ -58,6 +59,8 @@ class Corpus:
         version: Versions of the packages that provided docstrings.
         licence: License of the text, if known.
         notes: Messages about missing packages, and about skipped files and splits.
+        unused: The skipped files of directories.
+        has_held_out_split: Whether a directory also has a validation or test split.
         on_note: Called with each assumption made while detecting a file's format.
     """
 
@@ -70,6 +73,8 @@ class Corpus:
     version: str = ""
     licence: str = ""
     notes: tuple[str, ...] = ()
+    unused: tuple[Path, ...] = ()
+    has_held_out_split: bool = False
     on_note: Callable[[str], None] = lambda _note: None
 
     def __post_init__(self) -> None:
@@ -105,6 +110,18 @@ class Corpus:
                 yield self._track_block(block)
                 on_progress(self.num_bytes, None, f"bytes of text read, {spec}")
 
+    def iter_texts(self) -> Iterator[tuple[str, bool]]:
+        """Yield each record unchanged with True, and plain text in blocks of lines with False.
+
+        Raises:
+            UserError: A source is unreadable or is not text.
+        """
+        for path in self.paths:
+            is_record = self.get_format(path).kind != "text"
+            yield from ((text, is_record) for text in self._read_texts(path, lambda _: None))
+        for spec in self.hub:
+            yield from ((text, True) for text in iter_hub_texts(spec, self.column))
+
     def source(self) -> DataSource:
         """Return the corpus's provenance and hash; valid after `iter_blocks` has been consumed."""
         return DataSource(
@@ -135,14 +152,16 @@ class Corpus:
         return block
 
     def _read_file(self, path: Path, on_progress: Callable[[int], None]) -> Iterator[str]:
+        texts = self._read_texts(path, on_progress)
+        return texts if self.get_format(path).kind == "text" else _join_into_blocks(texts)
+
+    def _read_texts(self, path: Path, on_progress: Callable[[int], None]) -> Iterator[str]:
         form = self.get_format(path)
         if form.kind == "table":
-            return _join_into_blocks(
-                iter_table_texts(path, self.column, self.rules.errors, on_progress)
-            )
+            return iter_table_texts(path, self.column, self.rules.errors, on_progress)
         file = TextFile(path, str(path), form.encoding, errors=self.rules.errors)
         if form.kind == "records":
-            return _join_into_blocks(iter_jsonl_texts(file, self.column, on_progress))
+            return iter_jsonl_texts(file, self.column, on_progress)
         return iter_line_blocks(iter_utf8_chunks(file, on_progress), self.rules, file.name)
 
 
@@ -160,10 +179,10 @@ def _join_into_blocks(texts: Iterable[str]) -> Iterator[str]:
         yield "".join(buffer)
 
 
-def open_configured_corpus(config: CorpusConfig, run: Run, *, held_out: bool = False) -> Corpus:
+def open_configured_corpus(config: CorpusConfig, run: Run, split: CorpusSplit = "train") -> Corpus:
     """Open the corpus named by a config, reporting progress and notes to the run.
 
-    With `held_out`, a saved `DatasetDict` provides its validation split.
+    `split` selects the files of a directory with several splits.
 
     Raises:
         UserError: A corpus source does not exist.
@@ -172,7 +191,7 @@ def open_configured_corpus(config: CorpusConfig, run: Run, *, held_out: bool = F
         config.corpus,
         rules=config.rules,
         column=config.column,
-        held_out=held_out,
+        split=split,
         on_progress=lambda num_read, total: run.reporter.progress(
             num_read, total, "source files read"
         ),
@@ -188,7 +207,7 @@ def open_corpus(
     *,
     rules: TextReadOptions | None = None,
     column: str = DEFAULT_TEXT_COLUMN,
-    held_out: bool = False,
+    split: CorpusSplit = "train",
     on_progress: Callable[[int, int], None] | None = None,
 ) -> Corpus:
     """Resolve corpus arguments to a `Corpus` without reading its text.
@@ -197,7 +216,7 @@ def open_corpus(
         names: Files, directories, `hf:...` datasets or `docstrings[:PACKAGE,...]` (the default).
         rules: Handling of invalid UTF-8 and overlong lines.
         column: Name of the text column in records and tables.
-        held_out: Read the validation split of a saved `DatasetDict`, not its training split.
+        split: The files to read from a directory with several splits.
         on_progress: Called with the number of source files scanned for docstrings and the total.
 
     Raises:
@@ -208,6 +227,7 @@ def open_corpus(
     hub: list[str] = []
     versions: list[str] = []
     notes: list[str] = []
+    listings: list[CorpusListing] = []
     for name in specs:
         if name.startswith(HUB_PREFIX):
             hub.append(name)
@@ -223,7 +243,7 @@ def open_corpus(
                     f"skipped packages that are not installed: {', '.join(packages.missing)}"
                 )
         else:
-            listing = list_corpus_files(Path(name), column, held_out=held_out)
+            listings.append(listing := list_corpus_files(Path(name), column, split))
             paths += listing.files
             notes += listing.notes
     return Corpus(
@@ -236,4 +256,6 @@ def open_corpus(
         version="; ".join(versions),
         licence="each package's own" if versions else "",
         notes=tuple(notes),
+        unused=tuple(path for listing in listings for path in listing.unused),
+        has_held_out_split=any(listing.has_held_out_split for listing in listings),
     )

@@ -8,12 +8,13 @@ from typing import Any, Literal
 
 from mlscale.core.data.labeled.tags import are_span_tags, convert_to_iob2
 from mlscale.core.data.source import DataSource, hash_texts
+from mlscale.core.data.splits import DatasetFiles
+from mlscale.core.data.splits import SplitName as SplitName
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
 
 TaskType = Literal["classes", "number", "tags", "labels"]
 """Task type: classification, regression, token tagging or multi-label classification."""
-SplitName = Literal["train", "dev", "test"]
 
 VALIDATION_FRACTION, TEST_FRACTION = 0.1, 0.2
 """Fractions of examples (or example groups) held out if the source defines no splits."""
@@ -63,6 +64,9 @@ class LabeledDataset:
         reader_notes: Messages for the user about how the dataset was read.
         split_notes: Messages for the user about the contents of the splits.
         source_splits: The splits as the source defines them, before any examples are held out.
+        files: The files that a local dataset was read from.
+        columns: The role of each column of a table, or "unused".
+        num_skipped: Number of rows without a text or a label.
     """
 
     name: str
@@ -78,6 +82,9 @@ class LabeledDataset:
     reader_notes: tuple[str, ...] = ()
     split_notes: tuple[str, ...] = ()
     source_splits: Mapping[SplitName, Sequence[Example]] = field(default_factory=dict)
+    files: DatasetFiles = field(default_factory=DatasetFiles)
+    columns: Mapping[str, str] = field(default_factory=dict)
+    num_skipped: int = 0
 
     @property
     def notes(self) -> tuple[str, ...]:

@@ -72,6 +72,12 @@ class ResolvedColumns(NamedTuple):
     sentence: str | None = None
     notes: tuple[str, ...] = ()
 
+    def get_roles(self, names: Sequence[str]) -> dict[str, str]:
+        """Return the role of each named column of the table, or "unused"."""
+        roles = {self.text: "text", self.pair: "pair", self.sentence: "sentence"}
+        roles |= dict.fromkeys(self.labels, "label")
+        return {name: roles.get(name, "unused") for name in names if name}
+
 
 @dataclass(frozen=True, slots=True)
 class ColumnSelection:

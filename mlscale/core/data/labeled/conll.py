@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.data.labeled.base import Example, make_labeled_dataset, normalize_split_tags
-from mlscale.core.data.labeled.files import find_split_files
 from mlscale.core.data.labeled.tags import SPAN_TAG_PATTERN, join_words
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError, find_closest_match
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.data.labeled.base import LabeledDataset, SplitName
+    from mlscale.core.data.splits import DatasetFiles
 
 CONLL_2003_DOCUMENT_MARKER, CONLL_2012_DOCUMENT_MARKER, CONLLU_DOCUMENT_MARKER = (
     "-DOCSTART-",
@@ -62,25 +63,29 @@ class ConllSentence(NamedTuple):
     lines: list[ConllLine]
 
 
-def load_conll(path: Path, name: str | None = None, label: str | None = None) -> LabeledDataset:
+def load_conll(path: Path, files: DatasetFiles, label: str | None = None) -> LabeledDataset:
     """Load a token tagging task from CoNLL-style files.
 
     Args:
-        path: A file or directory, as accepted by `find_split_files`.
-        name: Name of the task. Default: the training file's name.
+        path: The path that the user gave.
+        files: Its files, from `resolve_dataset`.
         label: The tag column, as a one-based number or a CoNLL-U column name.
 
     Raises:
         UserError: A file is not in a supported CoNLL format.
     """
-    files = find_split_files(path)
     notes: dict[str, None] = {}  # an ordered set
     splits: dict[SplitName, Sequence[Example]] = {}
-    for split_name, file in files.items():
-        splits[split_name], file_notes = read_conll(file, label)
-        notes |= dict.fromkeys(file_notes)
+    for split_name, shards in files.shards.items():
+        examples: list[Example] = []
+        splits[split_name] = examples
+        for index, file in enumerate(shards):
+            shard, file_notes = read_conll(file, label)
+            prefix = f"{index} " * (len(shards) > 1)  # documents are numbered per file
+            examples += [replace(item, group=item.group and prefix + item.group) for item in shard]
+            notes |= dict.fromkeys(file_notes)
     return make_labeled_dataset(
-        name or files["train"].stem,
+        files.shards["train"][0].stem,
         normalize_split_tags(splits),
         origin=str(path),
         kind="tags",

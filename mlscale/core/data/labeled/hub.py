@@ -13,19 +13,15 @@ from mlscale.core.data.hub import HubDatasetSpec, get_split_version, load_hub_sp
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.records import DatasetOptions, SplitTable, build_task_from_tables
 from mlscale.core.data.labeled.tables import load_table_task
-from mlscale.core.errors import UserError
+from mlscale.core.data.resolve import resolve_dataset
+from mlscale.core.data.splits import select_named_splits
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
+    from mlscale.core.data.labeled.base import LabeledDataset, TaskType
 
-HUB_SPLIT_NAMES: dict[SplitName, tuple[str, ...]] = {
-    "train": ("train",),
-    "dev": ("validation", "dev", "validation_matched"),
-    "test": ("test",),
-}
 HUB_OFFLINE_HINT = (
     "download the dataset on a machine with network access, or pass a local file with --task "
     "FILE.csv"
@@ -54,6 +50,7 @@ def load_hub_task(
     name: str | None = None,
     primary_metric: str | None = None,
     kind: TaskType | None = None,
+    held_out: bool = False,
 ) -> LabeledDataset:
     """Load a Hugging Face Hub dataset as a task.
 
@@ -64,22 +61,16 @@ def load_hub_task(
         name: Name of the task. Default: the dataset ID.
         primary_metric: The primary metric. Default: that of the task type.
         kind: The task type. Default: inferred from the labels.
+        held_out: Read only the validation or test split, in place of the training split.
 
     Raises:
         UserError: The dataset is unavailable or has no labeled examples.
     """
     loaded = load_hub_split(dataset.repository, dataset.config, dataset.split, HUB_OFFLINE_HINT)
     if dataset.split is not None:
-        loaded = {"train": loaded}
-    splits = {
-        split_name: loaded[present[0]]
-        for split_name, names in HUB_SPLIT_NAMES.items()
-        if (present := [candidate for candidate in names if candidate in loaded])
-    }
-    if "train" not in splits:
-        raise UserError(
-            f"{dataset.repository} has no split 'train'", f"splits: {', '.join(loaded)}"
-        )
+        loaded = {"validation" if held_out else "train": loaded}
+    names, notes = select_named_splits(dataset.repository, loaded, held_out=held_out)
+    splits = {split: loaded[found] for split, found in names.items()}
     if dataset.column is not None:
         columns = dataclasses.replace(columns, text=dataset.column)
     where = [dataset.repository, *filter(None, (dataset.config, dataset.split))]
@@ -89,6 +80,7 @@ def load_hub_task(
         primary_metric=primary_metric,
         kind=kind,
         version=get_split_version(next(iter(loaded.values()))),
+        notes=notes,
     )
     tables = {
         split_name: _wrap_hub_split(rows, dataset.repository) for split_name, rows in splits.items()
@@ -131,8 +123,10 @@ def load_glue(name: str, directory: Path | None) -> LabeledDataset:
         )
     header = COLA_HEADER if name == "cola" else None
     train = directory / "train.tsv"  # MRPC has several files named *train*
+    path = train if train.is_file() else directory
     return load_table_task(
-        train if train.is_file() else directory,
+        path,
+        resolve_dataset(path),
         ColumnSelection(),
         name=name,
         primary_metric=GLUE_PRIMARY_METRICS[name],

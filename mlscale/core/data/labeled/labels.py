@@ -19,6 +19,7 @@ from mlscale.core.data.labeled.base import (
     TaskType,
     is_finite_number,
 )
+from mlscale.core.data.labeled.vectors import expand_label_vectors
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -40,6 +41,10 @@ RAW_LABEL_SEPARATORS = ("|", ";", ",")
 """Characters that can separate the labels of a multi-label example."""
 NUMPY_LIST_PATTERN = re.compile(r"\[[\d.\s]*\]")
 """A list of numbers as printed by NumPy."""
+INTEGER_PATTERN = re.compile(r"\+?(-?\d+)(?:\.0*)?")
+"""A class ID, which pandas writes as "1.0" if its column has missing values."""
+CODE_PATTERN = re.compile(r"0\d+")
+"""Digits with a leading zero, such as a postal code, are never a quantity."""
 MAX_SPARSE_CLASS_IDS = 20
 """Above this many distinct values, non-consecutive integer labels are regression targets."""
 MIN_NUMERIC_LABEL_FRACTION = 0.9
@@ -101,6 +106,8 @@ def resolve_labels(
     # Parse the raw labels.
     parts, notes = _drop_empty_texts(parts)
     values = {part: [_parse_raw_label(row.value) for row in rows] for part, rows in parts.items()}
+    if kind in (None, "labels"):
+        values = expand_label_vectors(values, notes)
     all_labels = [label for part in values.values() for label in part]
     # Numeric columns have more spellings of a missing value.
     present = [
@@ -199,7 +206,8 @@ class _LabelNormalizer:
         if self.kind == "number" and not is_finite_number(value):
             raise UserError(f"{where}: the label {value!r} is not a number", "use --kind classes")
         is_class_number = self.kind == "classes" and self.are_integers
-        label = str(int(float(value))) if is_class_number else value
+        match = INTEGER_PATTERN.fullmatch(value) if is_class_number else None
+        label = match[1] if match else value
         return Example(row.text, label, row.pair, row.group)
 
     def _build_tagging_example(
@@ -284,6 +292,8 @@ def _infer_task_type(
     texts = [value for value in values if isinstance(value, str)]
     if len(texts) < len(values):
         return "labels"
+    if any(map(CODE_PATTERN.fullmatch, texts)) and all(map(str.isdecimal, texts)):
+        return "classes"
     if are_numbers:
         return (
             "number"

@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.corpus.directories import describe_files
 from mlscale.core.data.labeled.base import make_labeled_dataset
-from mlscale.core.data.labeled.files import find_split_files
 from mlscale.core.data.labeled.labels import RawExample, resolve_labels
+from mlscale.core.data.splits import describe_files
 from mlscale.core.data.text_files import read_text_file
 from mlscale.core.errors import UserError
 
@@ -17,6 +16,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
+    from mlscale.core.data.splits import DatasetFiles
 
 FASTTEXT_LABEL_PREFIX = "__label__"
 UNLABELED_DIR_NAMES = ("unsup", "unsupervised", "unlabeled", "unlabelled")
@@ -24,12 +24,13 @@ UNLABELED_DIR_NAMES = ("unsup", "unsupervised", "unlabeled", "unlabelled")
 
 
 def load_labeled_lines(
-    path: Path, kind: TaskType | None = None, *, is_fasttext: bool
+    path: Path, files: DatasetFiles, kind: TaskType | None = None, *, is_fasttext: bool
 ) -> LabeledDataset:
     """Load a task from files with one example and its labels per line.
 
     Args:
-        path: A file or directory, as accepted by `find_split_files`.
+        path: The path that the user gave.
+        files: Its files, from `resolve_dataset`.
         kind: The task type. Default: inferred from the labels.
         is_fasttext: Whether labels have fastText's `__label__` prefix. Otherwise, the first word of
             each line is the label.
@@ -37,14 +38,17 @@ def load_labeled_lines(
     Raises:
         UserError: A file cannot be read or has too few examples.
     """
-    files = find_split_files(path)
     rows: dict[SplitName, list[RawExample]] = {}
     notes = [] if is_fasttext else ["treating the first word of each line as its label"]
     parse_line = _parse_fasttext_line if is_fasttext else _parse_label_first_line
-    for split_name, file in files.items():
-        text, file_notes = read_text_file(file)
-        notes += file_notes
-        rows[split_name] = [parse_line(line.split()) for line in text.split("\n") if line.strip()]
+    for split_name, shards in files.shards.items():
+        rows[split_name] = []
+        for file in shards:
+            text, file_notes = read_text_file(file)
+            notes += file_notes
+            rows[split_name] += [
+                parse_line(line.split()) for line in text.split("\n") if line.strip()
+            ]
     have_several = any(
         len(row.value or ()) > 1 for split_rows in rows.values() for row in split_rows
     )
@@ -55,7 +59,7 @@ def load_labeled_lines(
             ]
             for split_name, split_rows in rows.items()
         }
-    return _build_task(files["train"].stem, path, rows, kind, notes)
+    return _build_task(files.shards["train"][0].stem, path, rows, kind, notes)
 
 
 def _parse_label_first_line(words: Sequence[str]) -> RawExample:

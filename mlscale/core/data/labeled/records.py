@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.header import is_blank_cell
@@ -122,7 +122,10 @@ def build_task_from_tables(
         _check_sentence_boundaries(first.name, parts["train"])
     if resolved.kind == "tags":
         parts = normalize_split_tags(parts)
-    return make_labeled_dataset(
+    roles = resolved_columns.get_roles(first.names)
+    if unused := [name for name, role in roles.items() if role == "unused"]:
+        notes.append(f"columns not used: {', '.join(unused)}")
+    dataset = make_labeled_dataset(
         options.name,
         parts,
         origin=options.origin,
@@ -132,6 +135,8 @@ def build_task_from_tables(
         version=options.version,
         notes=(*dict.fromkeys(notes), *resolved.notes),
     )
+    num_skipped = sum(map(len, rows.values())) - sum(map(len, parts.values()))
+    return replace(dataset, columns=roles, num_skipped=num_skipped)
 
 
 def _has_text(names: Sequence[str], cells: Sequence[Any]) -> bool:

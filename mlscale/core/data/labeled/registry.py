@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -20,7 +21,7 @@ from mlscale.core.data.labeled.brown import (
 )
 from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
 from mlscale.core.data.labeled.conll import load_conll
-from mlscale.core.data.labeled.files import find_split_directories, find_split_files
+from mlscale.core.data.labeled.files import find_split_directories
 from mlscale.core.data.labeled.hub import GLUE_PRIMARY_METRICS, load_glue, load_hub_task
 from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
 from mlscale.core.data.labeled.lines import (
@@ -30,15 +31,17 @@ from mlscale.core.data.labeled.lines import (
 )
 from mlscale.core.data.labeled.movies import load_movie_sentiment, load_rotten_tomatoes
 from mlscale.core.data.labeled.tables import load_table_task
-from mlscale.core.data.saved_datasets import list_saved_shards
+from mlscale.core.data.resolve import resolve_dataset, track_dataset
+from mlscale.core.data.source import describe_usage
+from mlscale.core.data.splits import DatasetFiles
 from mlscale.core.data.text_files import detect_text_file
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.inputs import track_input, track_inputs
+from mlscale.core.inputs import track_input
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.data.labeled.base import LabeledDataset
+    from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
 
 DatasetFileFormat = Literal["table", "words", "fasttext", "label first"]
 
@@ -141,6 +144,8 @@ def load_labeled_dataset(
     data: Path | None = None,
     columns: ColumnSelection | None = None,
     kind: str | None = None,
+    *,
+    held_out: bool = False,
 ) -> LabeledDataset:
     """Load a fine-tuning task from a built-in name, a path or the Hugging Face Hub.
 
@@ -149,6 +154,7 @@ def load_labeled_dataset(
         data: Location of a built-in task's data.
         columns: Column names given by the user.
         kind: A value of `--kind`. Default: inferred from the labels.
+        held_out: Read the validation or test split of a directory or Hub dataset as "train".
 
     Raises:
         UserError: The task was not found, or its format is not supported.
@@ -156,7 +162,7 @@ def load_labeled_dataset(
     columns = columns or ColumnSelection()
     task_type = None if kind is None else TASK_TYPES_BY_OPTION[kind]
     if name.startswith(HUB):
-        return load_hub_task(parse_dataset_spec(name), columns, kind=task_type)
+        return load_hub_task(parse_dataset_spec(name), columns, kind=task_type, held_out=held_out)
     if name in OFFLINE_TASK_LOADERS:
         return OFFLINE_TASK_LOADERS[name](data)
     if name in GLUE_PRIMARY_METRICS:
@@ -171,16 +177,40 @@ def load_labeled_dataset(
             BUILTIN_TASK_NAMES,
             listing=f"tasks: {', '.join(BUILTIN_TASK_NAMES)}, FILE.csv or hf:OWNER/NAME",
         )
-    split_dirs = find_split_directories(path)
-    if split_dirs:
+    if split_dirs := find_split_directories(path):
         track_input(path)
-        return load_class_directories(path, split_dirs, task_type)
-    split_files = find_split_files(path)
-    for file in split_files.values():
-        track_inputs(list_saved_shards(file) if file.is_dir() else [file])
-    file_format = detect_file_format(split_files["train"])
+        split_dirs = _select_held_out(path, split_dirs) if held_out else split_dirs
+        files = DatasetFiles({split: [directory] for split, directory in split_dirs.items()})
+        dataset = load_class_directories(path, split_dirs, task_type)
+    else:
+        files = resolve_dataset(path, held_out=held_out)
+        track_dataset(files)
+        dataset = _load_files(path, files, columns, task_type)
+    counts = {split: len(examples) for split, examples in dataset.source_splits.items()}
+    usage = describe_usage(files, dataset.columns, {**counts, "skipped": dataset.num_skipped})
+    return replace(
+        dataset,
+        files=files,
+        source=replace(dataset.source, usage=usage),
+        reader_notes=(*files.describe_unused(path), *dataset.reader_notes),
+    )
+
+
+def _select_held_out(path: Path, split_dirs: dict[SplitName, Path]) -> dict[SplitName, Path]:
+    """Return the directory of classes that is held out, as "train"."""
+    if split_dirs["train"] == path:
+        return {"train": path}
+    if directory := split_dirs.get("dev") or split_dirs.get("test"):
+        return {"train": directory}
+    raise UserError(f"{path} has only a training split")
+
+
+def _load_files(
+    path: Path, files: DatasetFiles, columns: ColumnSelection, task_type: TaskType | None
+) -> LabeledDataset:
+    file_format = detect_file_format(files.shards["train"][0])
     if file_format in ("fasttext", "label first"):
-        return load_labeled_lines(path, task_type, is_fasttext=file_format == "fasttext")
+        return load_labeled_lines(path, files, task_type, is_fasttext=file_format == "fasttext")
     if file_format == "words" and task_type in (None, "tags"):
-        return load_conll(path, label=columns.label)
-    return load_table_task(path, columns, kind=task_type)
+        return load_conll(path, files, label=columns.label)
+    return load_table_task(path, files, columns, kind=task_type)

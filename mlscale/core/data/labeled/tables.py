@@ -8,27 +8,29 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.binary_tables import read_class_names
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.labeled.base import is_finite_number
 from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, ColumnSelection
-from mlscale.core.data.labeled.files import find_split_files
 from mlscale.core.data.labeled.records import (
     NUM_TYPE_DETECTION_ROWS,
     DatasetOptions,
     SplitTable,
     build_task_from_tables,
 )
-from mlscale.core.data.saved_datasets import is_dataset_dict, is_saved_dataset, list_saved_splits
+from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.tables import open_table
+from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Iterator, Sequence
     from pathlib import Path
 
     from mlscale.core.data.labeled.base import LabeledDataset, SplitName, TaskType
+    from mlscale.core.data.splits import DatasetFiles
     from mlscale.core.data.tables import InputTable
 
 NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAMES))
@@ -36,6 +38,7 @@ NORMALIZED_KNOWN_COLUMNS = frozenset(map(normalize_column_name, KNOWN_COLUMN_NAM
 
 def load_table_task(
     path: Path,
+    files: DatasetFiles,
     columns: ColumnSelection,
     *,
     name: str | None = None,
@@ -45,10 +48,11 @@ def load_table_task(
     labeled_splits: Collection[SplitName] = ("train", "dev", "test"),
     quotes: bool = True,
 ) -> LabeledDataset:
-    """Load a task from one table, or from sibling tables with one split each.
+    """Load a task from the tables of its splits.
 
     Args:
-        path: A file or directory, as accepted by `find_split_files`.
+        path: The path that the user gave.
+        files: Its files, from `resolve_dataset`.
         columns: Column names given by the user.
         name: Name of the task. Default: the training file's name.
         primary_metric: The primary metric. Default: that of the task type.
@@ -60,7 +64,6 @@ def load_table_task(
     Raises:
         UserError: A file is not a supported table.
     """
-    files = {part: file for part, file in find_split_files(path).items() if part in labeled_splits}
     known = {
         *KNOWN_COLUMN_NAMES,
         *(column for column in (columns.text, columns.pair, columns.label) if column),
@@ -71,7 +74,7 @@ def load_table_task(
             return stack.enter_context(open_table(file, known=known, names=names, quotes=quotes))
 
         # Without a header, columns are numbered and their roles are guessed.
-        first = open_split(files["train"], header)
+        first = open_split(files.shards["train"][0], header)
         notes: tuple[str, ...] = ()
         guess = None if header else _guess_headerless_columns(first, columns)
         if guess is not None:
@@ -80,14 +83,11 @@ def load_table_task(
                 f"{first.name} has no header: reading texts from column {columns.text} and labels "
                 f"from column {columns.label}; override this with --text and --label",
             )
-        if is_dataset_dict(path):
-            unused = [
-                split.name
-                for split in list_saved_splits(path).values()
-                if split not in files.values()
-            ]
-            notes += (f"{path}: skipped the splits {', '.join(unused)}",) * bool(unused)
-        tables = {part: _wrap_table(open_split(file, header), file) for part, file in files.items()}
+        tables = {
+            part: _concatenate([_wrap_table(open_split(file, header), file) for file in shards])
+            for part, shards in files.shards.items()
+            if part in labeled_splits
+        }
         default_name = path.resolve().name if is_saved_dataset(path) else first.stem
         options = DatasetOptions(
             name or default_name, str(path), primary_metric=primary_metric, kind=kind, notes=notes
@@ -104,6 +104,36 @@ def _wrap_table(table: InputTable, file: Path) -> SplitTable:
         decimal=table.decimal,
         notes=table.notes,
     )
+
+
+def _concatenate(shards: Sequence[SplitTable]) -> SplitTable:
+    """Join the shards of a split, whose columns may be in different orders.
+
+    Raises:
+        UserError: The shards differ in their columns, class names or decimal separator.
+    """
+    first, *others = shards
+    if not others:
+        return first
+    for shard in others:
+        differences = {
+            "columns": sorted(shard.names) != sorted(first.names),
+            "class names": shard.classes != first.classes,
+            "decimal separator": shard.decimal != first.decimal,
+        }
+        if difference := next(filter(differences.get, differences), None):
+            raise UserError(f"{first.name} and {shard.name} differ in their {difference}")
+
+    def rows() -> Iterator[tuple[int, Sequence[Any]]]:
+        ordered = (
+            [cells[shard.names.index(name)] for name in first.names]
+            for shard in shards
+            for _, cells in shard.rows()
+        )
+        return enumerate(ordered, 1)
+
+    notes = tuple(note for shard in shards for note in shard.notes)
+    return replace(first, name=f"{first.name} and {len(others)} more", rows=rows, notes=notes)
 
 
 def _guess_headerless_columns(

@@ -1,7 +1,8 @@
 """Span tagging schemes, their conversion to IOB2, and span-level metrics.
 
 Input files can use IOB1 (B- only between adjacent spans of one type), IOB2, IOBES, BILOU, BMES or
-bare entity types. Tasks always use IOB2: B- starts a span, I- continues it, and O is outside.
+bare entity types, with the position before or after the type (B-PER, B_PER, PER-B). Tasks always
+use IOB2: B- starts a span, I- continues it, and O is outside.
 """
 
 from __future__ import annotations
@@ -10,12 +11,20 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
+from mlscale.core.errors import UserError
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 IOBES_PREFIX_TRANSLATION = str.maketrans("LUMW", "ESIS")
 """Translation of the BILOU, BMES and BMEWO prefixes to IOBES."""
 SPAN_TAG_PATTERN = re.compile(r"[BIELUSMW](-.+)?")
+TYPED_TAG_PATTERNS = (
+    re.compile(r"(?P<position>[BIELUSMW])[-_](?P<kind>.+)"),
+    re.compile(r"(?P<kind>.+)[-_](?P<position>[BIELUSMW])"),
+    re.compile(r"(?P<position>[bie])[-_](?P<kind>.+)"),
+)
+"""The spellings of a span tag with an entity type."""
 NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 BLANK_WORD_PLACEHOLDER = "?"
 """Replaces a whitespace-only word, which would otherwise disappear."""
@@ -82,18 +91,16 @@ def convert_to_iob2(tags: Sequence[Sequence[str]]) -> list[list[str]] | None:
     """Convert the tags of each sentence to IOB2, or return None if they do not mark spans.
 
     Part-of-speech tags, for example, do not mark spans.
+
+    Raises:
+        UserError: Most tags mark spans, but one does not.
     """
     counts = Counter(tag for sentence in tags for tag in sentence)
     others = counts.keys() - {"O"}
     if "O" not in counts:
         return None
-    if are_span_tags(counts):
-        return [
-            _sentence_to_iob2(
-                [tag[0].translate(IOBES_PREFIX_TRANSLATION) + tag[1:] for tag in sentence]
-            )
-            for sentence in tags
-        ]
+    if spellings := _parse_span_tags(counts):
+        return [_sentence_to_iob2([spellings[tag] for tag in sentence]) for sentence in tags]
     # Bare entity types, e.g. "PER PER O". "O" can also be a part of speech, but not the majority.
     if counts["O"] > sum(counts.values()) / 2 and not any(tag[1:2] == "-" for tag in others):
         return [
@@ -101,6 +108,32 @@ def convert_to_iob2(tags: Sequence[Sequence[str]]) -> list[list[str]] | None:
             for sentence in tags
         ]
     return None
+
+
+def _parse_span_tags(counts: Counter[str]) -> dict[str, str] | None:
+    """Return the IOBES spelling of each tag, or None unless most tags other than O mark spans."""
+    others = Counter({tag: count for tag, count in counts.items() if tag != "O"})
+    is_standard = are_span_tags(counts)
+    candidates = [
+        {tag: match for tag in others if (match := pattern.fullmatch(tag))}
+        for pattern in TYPED_TAG_PATTERNS
+    ]
+    matches = max(candidates, key=lambda matches: sum(others[tag] for tag in matches))
+    if not is_standard and sum(others[tag] for tag in matches) <= others.total() / 2:
+        return None
+    spellings = {"O": "O"}
+    for tag, count in others.items():
+        if not is_standard and tag not in matches:
+            raise UserError(
+                f"the tag {tag!r} ({count:,} of {counts.total():,} words) is not a span tag like "
+                f"{next(iter(matches))!r}",
+                "give it the same form as the others, or replace it with O",
+            )
+        spelled = (
+            tag if is_standard else f"{matches[tag]['position'].upper()}-{matches[tag]['kind']}"
+        )
+        spellings[tag] = spelled[0].translate(IOBES_PREFIX_TRANSLATION) + spelled[1:]
+    return spellings
 
 
 def _sentence_to_iob2(tags: Sequence[str]) -> list[str]:

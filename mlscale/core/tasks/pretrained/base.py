@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mlscale.core.data.source import DataSource, hash_texts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from mlscale.core.tasks.definition import Task
 
@@ -31,8 +31,16 @@ class PretrainedTask(NamedTuple):
     notes: list[str]
 
 
-def describe_data(data: str, contents: Iterable[str], hashed: str) -> DataSource:
+def describe_data(
+    data: str, contents: Iterable[str], hashed: str, usage: Mapping[str, Any] | None = None
+) -> DataSource:
     """Return the provenance of `--data`, with a hash of `contents`, which `hashed` describes."""
     return DataSource(
-        name=data, origin=data, version="", licence="", sha256=hash_texts(contents), hashed=hashed
+        name=data,
+        origin=data,
+        version="",
+        licence="",
+        sha256=hash_texts(contents),
+        hashed=hashed,
+        usage=usage,
     )

@@ -17,8 +17,10 @@ from torch.utils.data import Subset
 from mlscale.core.data.binary_tables import read_arrow_schema
 from mlscale.core.data.hub import HUB_PREFIX, load_hub_split, parse_dataset_spec
 from mlscale.core.data.image_folder import list_images, read_rgb_image
-from mlscale.core.data.labeled.files import find_split_directories, find_split_files
-from mlscale.core.data.saved_datasets import is_saved_dataset, list_saved_shards
+from mlscale.core.data.labeled.files import find_split_directories
+from mlscale.core.data.resolve import check_disjoint, resolve_dataset
+from mlscale.core.data.saved_datasets import is_dataset_dict, is_saved_dataset, list_saved_shards
+from mlscale.core.data.splits import SPLIT_ALIASES
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
 from mlscale.core.seeding import make_rng
@@ -33,7 +35,7 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.options import TaskOptions
     from mlscale.core.tasks.pretrained.models import PretrainedModel
 
-HUB_TEST_SPLITS = ("test", "validation", "valid", "val")
+HUB_TEST_SPLITS = SPLIT_ALIASES["test"] + SPLIT_ALIASES["dev"]
 HUB_OFFLINE_HINT = "pass a directory with one subdirectory of images per class"
 
 
@@ -80,7 +82,7 @@ def build_image_classification_task(
     """
     train_split, test_split = _open_splits(data, options.label_column)
     if options.test_data is not None:
-        test_split, _ = _open_splits(options.test_data, options.label_column)
+        test_split = _open_test_data(data, options.test_data, options.label_column)
     splits = [train_split] if test_split is None else [train_split, test_split]
     classes = list(dict.fromkeys(name for split in splits for name in split.classes))
     if len(classes) < 2:
@@ -100,6 +102,25 @@ def build_image_classification_task(
     note = f"{len(train):,} training and {len(test):,} test images with {len(classes):,} classes"
     source = describe_data(data, labels, "the class of each image; no pixels")
     return PretrainedTask(definition, processor, source, [note])
+
+
+def _open_test_data(data: str, test_data: str, label_column: str | None) -> ImageSplit:
+    """Return the images of `--test-data`: its held-out split, or all if it has no splits."""
+    images, held_out = _open_splits(test_data, label_column)
+    path = Path(test_data)
+    if test_data.startswith(HUB_PREFIX):
+        has_splits = parse_dataset_spec(test_data).split is None
+    else:
+        has_splits = (
+            is_dataset_dict(path) or find_split_directories(path).get("train", path) != path
+        )
+    if has_splits and held_out is None:
+        raise UserError(f"--test-data {test_data} has no labeled validation or test split")
+    if has_splits and held_out is not None:
+        return held_out
+    train = find_split_directories(Path(data)).get("train", Path(data))
+    check_disjoint([train], [path], "--test-data")
+    return images
 
 
 def _open_splits(data: str, label_column: str | None) -> tuple[ImageSplit, ImageSplit | None]:
@@ -138,7 +159,7 @@ def _open_saved_splits(
     import datasets  # type: ignore[import-untyped]
 
     loaded: dict[str, Any] = {}
-    for name, directory in find_split_files(path).items():
+    for name, (directory,) in resolve_dataset(path).shards.items():
         shards = list_saved_shards(directory)
         track_inputs(shards)
         for shard in shards:

@@ -18,6 +18,10 @@ from mlscale.core.allocations import (
     LOGIT_COPIES,
     Allocation,
 )
+from mlscale.core.data.hub import HUB_PREFIX, parse_dataset_spec
+from mlscale.core.data.resolve import check_disjoint
+from mlscale.core.data.source import describe_usage
+from mlscale.core.data.splits import DatasetFiles
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
 from mlscale.core.size_checks import check_sizes, override
@@ -25,12 +29,15 @@ from mlscale.core.tasks.custom import NUM_FORWARD_EXAMPLES
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import HELD_OUT_FRACTION, PretrainedTask, describe_data
-from mlscale.core.tasks.pretrained.tokens import tokenize_corpus
+from mlscale.core.tasks.pretrained.tokens import open_text, tokenize_corpus
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from numpy.typing import NDArray
     from torch import Tensor
 
+    from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.tasks.options import TaskOptions
     from mlscale.core.tasks.pretrained.models import PretrainedModel
 
@@ -115,23 +122,26 @@ def build_language_modeling_task(
     if is_masked and tokenizer.mask_token_id is None:
         raise UserError(f"masked-lm needs a mask token, but the tokenizer of {model.name} has none")
     seq_len = model.choose_seq_len(options.seq_len, objective)
-    _check_memory(model, override(options, seq_len=seq_len))
+    check_trial_memory(model, override(options, seq_len=seq_len))
     prefix, suffix = _find_special_tokens(tokenizer)
     pack = functools.partial(
         PackedSequences, seq_len=seq_len, prefix=prefix, suffix=suffix if is_masked else []
     )
     stride = pack(np.empty(0, np.int32)).num_text_tokens
-    read = functools.partial(tokenize_corpus, tokenizer=tokenizer, column=options.text_column)
+    end_id = tokenizer.eos_token_id if options.data_version > 1 and not is_masked else None
+    read = functools.partial(tokenize_corpus, tokenizer=tokenizer, end_id=end_id)
+    corpus, test_corpus = _open_corpora(data, options)
 
     max_tokens = None
     if max_train is not None:
-        fraction = 0.0 if options.test_data else HELD_OUT_FRACTION
+        fraction = 0.0 if test_corpus else HELD_OUT_FRACTION
         max_tokens = stride * math.ceil(max_train / (1 - fraction))
-    train_P, digest, notes = read(data, max_tokens=max_tokens)
-    _check_length(train_P, data, stride, min_sequences=1 if options.test_data else 2)
-    if options.test_data:
-        test_P, test_digest, test_notes = read(options.test_data, max_tokens=None)
-        _check_length(test_P, options.test_data, stride, min_sequences=1)
+    train_P, digest, notes = read(corpus, max_tokens=max_tokens)
+    _check_length(train_P, data, stride, min_sequences=1 if test_corpus else 2)
+    if test_corpus:
+        test_P, test_digest, test_notes = read(test_corpus, max_tokens=None)
+        test_name = options.test_data or f"the held-out split of {data}"
+        _check_length(test_P, test_name, stride, min_sequences=1)
         digest, notes = digest + test_digest, notes + test_notes
     else:
         num_sequences = len(train_P) // stride
@@ -146,11 +156,39 @@ def build_language_modeling_task(
         train = MaskedSequences(train, tokenizer, is_fixed=False)
         test = MaskedSequences(test, tokenizer, is_fixed=True)
     definition = Task(model=functools.partial(model.build, objective), train=train, test=test)
-    source = describe_data(data, [digest], "the token IDs of the text")
+    test_files = list(test_corpus.paths) if test_corpus else []
+    unused = [path for path in corpus.unused if path not in test_files]
+    files = DatasetFiles({"train": list(corpus.paths), "test": test_files}, unused)
+    usage = describe_usage(files, {}, {"train": len(train), "test": len(test)})
+    source = describe_data(data, [digest], "the token IDs of the text", usage)
     return PretrainedTask(definition, tokenizer, source, notes)
 
 
-def _check_memory(model: PretrainedModel, options: TaskOptions) -> None:
+def _open_corpora(data: str, options: TaskOptions) -> tuple[Corpus, Corpus | None]:
+    """Open the training text, and `--test-data` or else the held-out split of `data`, if any."""
+    uses_splits = options.data_version > 1
+    corpus = open_text(data, options.text_column, "train" if uses_splits else "all")
+    test_data = options.test_data or (data if uses_splits and corpus.has_held_out_split else None)
+    if test_data is None:
+        return corpus, None
+    if uses_splits and test_data.startswith(HUB_PREFIX) and not parse_dataset_spec(test_data).split:
+        raise UserError(f"--test-data {test_data} names no split", f"use {test_data}:test")
+    test_corpus = open_text(test_data, options.text_column, "held_out")
+    if uses_splits:  # `--test-data` may lie inside the directory of the training text
+        held_out = {_identify_file(path) for path in test_corpus.paths}
+        others = tuple(path for path in corpus.paths if _identify_file(path) not in held_out)
+        if not others:
+            check_disjoint(corpus.paths, test_corpus.paths, "--test-data")
+        corpus.paths = others
+    return corpus, test_corpus
+
+
+def _identify_file(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_dev, status.st_ino
+
+
+def check_trial_memory(model: PretrainedModel, options: TaskOptions) -> None:
     """Check that the trial batch, which validates the task on the CPU, fits in memory."""
     num_layers, width, vocab_size = (
         getattr(model.config, name, None) or 0

@@ -7,11 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.hub import HUB_PREFIX
+from mlscale.core.data.hub import HUB_PREFIX, parse_dataset_spec
 from mlscale.core.data.hub_models import parse_hub_model_id
-from mlscale.core.data.saved_datasets import is_dataset_dict, select_saved_split
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.custom import prepare_task
+from mlscale.core.tasks.pretrained.chat import build_chat_task
 from mlscale.core.tasks.pretrained.image_classification import build_image_classification_task
 from mlscale.core.tasks.pretrained.language_modeling import build_language_modeling_task
 from mlscale.core.tasks.pretrained.models import open_pretrained_model
@@ -51,18 +51,20 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
     assert options.model is not None  # noqa: S101 - checked by the configuration
     assert options.data is not None  # noqa: S101
     name, data = options.model, _resolve_data("--data", options.data)
-    split_notes: tuple[str, ...] = ()
     if options.test_data is not None:
-        test_data = _resolve_data("--test-data", options.test_data)
-        if is_dataset_dict(Path(test_data)):
-            split, split_notes = select_saved_split(Path(test_data), held_out=True)
-            test_data = str(split)
-        options = replace(options, test_data=test_data)
+        options = replace(options, test_data=_resolve_data("--test-data", options.test_data))
+        if (
+            options.test_data == data
+            and data.startswith(HUB_PREFIX)
+            and parse_dataset_spec(data).split
+        ):
+            raise UserError(f"--test-data {data} is also the training data", "name another split")
     with quiet_transformers():
-        model = open_pretrained_model(name)
+        model = open_pretrained_model(name, options.lora_rank)
         try:
-            objective = choose_objective(model, data, options)
-            built = TASK_BUILDERS[objective](model, objective, data, options, max_train)
+            objective, has_records = choose_objective(model, data, options)
+            build = build_chat_task if has_records else TASK_BUILDERS[objective]
+            built = build(model, objective, data, options, max_train)
         except UserError as error:
             hint = _replace_reader_flags(error.hint or "")
             raise UserError(_replace_reader_flags(error.message), hint or None) from error
@@ -74,7 +76,7 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
         source=built.source,
         processor=built.processor,
         derived=compute_perplexity if objective == "causal-lm" else task.derived,
-        notes=(*notes, *split_notes, *model.notes, *task.notes),
+        notes=(*notes, *model.notes, *task.notes),
     )
 
 

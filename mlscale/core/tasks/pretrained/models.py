@@ -11,8 +11,15 @@ from typing import TYPE_CHECKING, Any
 import torch
 import transformers
 
+from mlscale.core.data.hub import HUB_PREFIX
 from mlscale.core.data.hub_models import download_hub_model, parse_hub_model_id, resolve_model_path
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.tasks.pretrained.lora import (
+    ADAPTER_CONFIG_FILE,
+    add_adapter,
+    read_base_model_name,
+    require_peft,
+)
 from mlscale.core.tasks.saving import PRETRAINED_DIR
 from mlscale.core.transformers_models import infer_context_length
 
@@ -46,6 +53,9 @@ class PretrainedModel:
         name: The value of `--model`.
         directory: The directory of the checkpoint.
         config: Its configuration. Changes apply to the models that are built afterward.
+        base_name: The Hub ID or absolute path by which an adapter refers to the checkpoint.
+        adapter: The directory of an adapter that `--model` names, which is trained further.
+        lora_rank: The rank of a new adapter.
 
     Attributes:
         notes: Messages about the weights that were not in the checkpoint.
@@ -54,6 +64,9 @@ class PretrainedModel:
     name: str
     directory: Path
     config: Any
+    base_name: str = ""
+    adapter: Path | None = None
+    lora_rank: int | None = None
     notes: list[str] = field(default_factory=list)
 
     @property
@@ -76,7 +89,10 @@ class PretrainedModel:
 
     def load_tokenizer(self) -> Any:
         """Load the model's tokenizer, or raise `UserError`."""
-        tokenizer = self._load("tokenizer", transformers.AutoTokenizer)
+        directory = self.directory
+        if self.adapter is not None and (self.adapter / "tokenizer_config.json").is_file():
+            directory = self.adapter
+        tokenizer = _load_component(self.name, directory, "tokenizer", transformers.AutoTokenizer)
         if len(tokenizer) <= len(tokenizer.all_special_ids):  # built without any vocabulary file
             raise UserError(
                 f"{self.name} has no tokenizer",
@@ -97,7 +113,9 @@ class PretrainedModel:
 
         return self._load("image processor", AutoImageProcessor)
 
-    def choose_seq_len(self, requested: int | None, objective: str) -> int:
+    def choose_seq_len(
+        self, requested: int | None, objective: str, default: int = DEFAULT_SEQ_LEN
+    ) -> int:
         """Return the sequence length, or raise `UserError` if it exceeds the model's context."""
         with torch.device("meta"):
             skeleton = self._get_auto_class(objective).from_config(copy.deepcopy(self.config))
@@ -107,7 +125,7 @@ class PretrainedModel:
                 f"--seq-len {requested} exceeds the context length of {self.name} ({limit})",
                 f"use --seq-len {limit} or less",
             )
-        return requested or min(DEFAULT_SEQ_LEN, limit)
+        return requested or min(default, limit)
 
     def set_classes(self, classes: Sequence[str]) -> dict[str, int]:
         """Size the classification head, and return the index of each class.
@@ -146,6 +164,8 @@ class PretrainedModel:
             modules[MAX_LISTED_MODULES:]
         )
         self.notes = [f"randomly initialized: {listed}"] if modules else []
+        if self.adapter is not None or self.lora_rank:
+            return add_adapter(model, self.base_name, self.adapter, self.lora_rank)
         loaded: nn.Module = model
         return loaded
 
@@ -156,15 +176,48 @@ class PretrainedModel:
         return _load_component(self.name, self.directory, component, auto_class, **kwargs)
 
 
-def open_pretrained_model(name: str) -> PretrainedModel:
+def open_pretrained_model(name: str, lora_rank: int | None = None) -> PretrainedModel:
     """Find or download a model, and read its configuration.
 
     Args:
-        name: A model directory, a run directory that contains one, or a Hub model ID.
+        name: A model or adapter directory, a run directory that contains one, or a Hub model ID.
+        lora_rank: The rank of an adapter to add.
 
     Raises:
         UserError: The model does not exist, or Transformers cannot train it.
     """
+    directory, base_name, adapter = _find_directory(name), name, None
+    if (directory / ADAPTER_CONFIG_FILE).is_file() and not (directory / "config.json").is_file():
+        if lora_rank:
+            raise UserError(
+                f"{name} is already an adapter", "remove --lora-rank to train it further"
+            )
+        require_peft("training an adapter")
+        adapter, base_name = directory, read_base_model_name(directory)
+        try:
+            directory = _find_directory(base_name)
+        except UserError as error:
+            raise UserError(
+                f"the base model of {name}: {error.message}",
+                f"correct base_model_name_or_path in {adapter / ADAPTER_CONFIG_FILE}",
+            ) from None
+    elif lora_rank:
+        require_peft("--lora-rank")
+    if not (directory / "config.json").is_file():
+        raise UserError(
+            f"--model {name} has no config.json",
+            "for a model that is not from Transformers, use --task FILE.py:FUNCTION",
+        )
+    config = _load_component(name, directory, "configuration", transformers.AutoConfig)
+    if getattr(config, "quantization_config", None):
+        raise UserError(f"{name} is quantized, so it cannot be trained", "use the original model")
+    base_name = (
+        str(directory.resolve()) if Path(base_name).is_dir() else base_name.removeprefix(HUB_PREFIX)
+    )
+    return PretrainedModel(name, directory, config, base_name, adapter, lora_rank)
+
+
+def _find_directory(name: str) -> Path:
     if Path(name).is_dir() or parse_hub_model_id(name) is not None:
         directory = resolve_model_path(name)
     elif re.fullmatch(r"[A-Za-z0-9][\w.-]*", name) and not Path(name).exists():
@@ -174,17 +227,9 @@ def open_pretrained_model(name: str) -> PretrainedModel:
             f"--model {name} is not a directory or a Hugging Face Hub model ID",
             "pass a directory from save_pretrained, or an ID such as distilbert/distilgpt2",
         )
-    if (directory / PRETRAINED_DIR / "config.json").is_file():
-        directory /= PRETRAINED_DIR
-    if not (directory / "config.json").is_file():
-        raise UserError(
-            f"--model {name} has no config.json",
-            "for a model that is not from Transformers, use --task FILE.py:FUNCTION",
-        )
-    config = _load_component(name, directory, "configuration", transformers.AutoConfig)
-    if getattr(config, "quantization_config", None):
-        raise UserError(f"{name} is quantized, so it cannot be trained", "use the original model")
-    return PretrainedModel(name, directory, config)
+    saved = directory / PRETRAINED_DIR
+    is_run = any((saved / file).is_file() for file in ("config.json", ADAPTER_CONFIG_FILE))
+    return saved if is_run else directory
 
 
 def _load_component(

@@ -5,13 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.corpus.formats import TEXT_SUFFIXES, get_content_suffix
+from mlscale.core.data.conversations import find_record_columns
+from mlscale.core.data.corpus.formats import get_content_suffix
 from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.hub import HUB_PREFIX, parse_dataset_spec, translate_hub_errors
-from mlscale.core.data.labeled.columns import KNOWN_COLUMN_NAMES, LABEL_COLUMNS
-from mlscale.core.data.labeled.files import find_split_files
-from mlscale.core.data.saved_datasets import is_saved_dataset
-from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
+from mlscale.core.data.labeled.columns import LABEL_COLUMNS
+from mlscale.core.data.resolve import read_column_names
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -22,14 +20,23 @@ UNAMBIGUOUS_LABEL_COLUMNS = ("label", "labels")
 """Columns that make a decoder a classifier. Corpora often have metadata such as `score`."""
 
 
-def choose_objective(model: PretrainedModel, data: str, options: TaskOptions) -> str:
-    """Return the requested or inferred objective.
+def choose_objective(model: PretrainedModel, data: str, options: TaskOptions) -> tuple[str, bool]:
+    """Return the requested or inferred objective, and whether the data has fine-tuning records.
 
     Raises:
         UserError: The model does not support the objective, or an option does not apply to it.
     """
     supported = model.objectives
-    objective = options.objective if options.objective != "auto" else _infer(model, data, options)
+    objective: str = options.objective
+    names = []
+    if objective in ("auto", "causal-lm") and "image-classification" not in supported:
+        names = read_column_names(data)
+    # Version 1 read the column "text" of a table that also has records.
+    reads_text = options.text_column or (options.data_version == 1 and "text" in names)
+    has_records = "causal-lm" in supported and bool(find_record_columns(names)) and not reads_text
+    if objective == "auto":
+        objective = _infer(model, data, names, options)
+    has_records &= objective == "causal-lm"
     if objective not in supported:
         raise UserError(
             f"{model.name} ({model.config.model_type}) does not support {objective}",
@@ -40,20 +47,24 @@ def choose_objective(model: PretrainedModel, data: str, options: TaskOptions) ->
         inapplicable = {"--label-column": options.label_column}
     elif objective == "image-classification":
         inapplicable = {"--text-column": options.text_column, "--seq-len": options.seq_len}
+    if objective != "causal-lm":
+        inapplicable |= {"--lora-rank": options.lora_rank, "an adapter as --model": model.adapter}
+    if options.train_on != "completion" and not has_records:
+        raise UserError("--train-on applies only to conversations and completions", "remove it")
     for flag, value in inapplicable.items():
         if value is not None:
             raise UserError(f"{flag} does not apply to {objective}", f"remove {flag}")
-    return objective
+    return objective, has_records
 
 
-def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> str:
+def _infer(model: PretrainedModel, data: str, names: list[str], options: TaskOptions) -> str:
     supported = model.objectives
     if "image-classification" in supported:
         return "image-classification"
     if options.label_column is not None:
         return "text-classification"
     language_modeling = "masked-lm" if "masked-lm" in supported else "causal-lm"
-    columns = {normalize_column_name(name) for name in _read_column_names(data)}
+    columns = {normalize_column_name(name) for name in names}
     if language_modeling == "causal-lm" and not model.has_head("Classification"):
         has_labels = not columns.isdisjoint(UNAMBIGUOUS_LABEL_COLUMNS)
     else:
@@ -65,29 +76,3 @@ def _infer(model: PretrainedModel, data: str, options: TaskOptions) -> str:
             ".tsv",
         )
     return "text-classification" if has_labels else language_modeling
-
-
-def _read_column_names(data: str) -> list[str]:
-    """Return the columns of a table or a Hub dataset, or [] for plain text."""
-    if data.startswith(HUB_PREFIX):
-        import datasets  # type: ignore[import-untyped]
-
-        spec = parse_dataset_spec(data)
-        with translate_hub_errors(spec.repository, "pass a local file or directory instead"):
-            rows = datasets.load_dataset(
-                spec.repository, spec.config, split=spec.split or "train", streaming=True
-            )
-            return list(rows.column_names or next(iter(rows), ()))
-    path = Path(data)
-    if path.is_dir():
-        try:
-            path = find_split_files(path)["train"]
-        except UserError:
-            return []
-    if (
-        not is_saved_dataset(path)
-        and get_content_suffix(path) not in TABLE_SUFFIXES - TEXT_SUFFIXES
-    ):
-        return []
-    with open_table(path, known=KNOWN_COLUMN_NAMES) as table:
-        return list(table.names)

@@ -13,6 +13,9 @@ from mlscale.core.data.labeled.base import MULTILABEL_SEPARATOR, split_examples
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.labels import TASK_TYPES_BY_OPTION
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
+from mlscale.core.data.resolve import check_disjoint
+from mlscale.core.data.source import describe_usage
+from mlscale.core.data.splits import HELD_OUT_SPLITS
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.options import TaskOptions
     from mlscale.core.tasks.pretrained.models import PretrainedModel
 
+EXAMPLES_PER_CALL = 1_000
 PROBLEM_TYPES = {
     "classes": "single_label_classification",
     "number": "regression",
@@ -85,7 +89,9 @@ def build_text_classification_task(
     """
     text_column, _, pair_column = (options.text_column or "").partition(",")
     columns = ColumnSelection(text_column or None, pair_column or None, options.label_column)
-    dataset = _read(data, columns, "classes" if options.objective != "auto" else None)
+    dataset = _read(data, columns, None)
+    if options.objective != "auto" and _has_integer_targets(dataset):
+        dataset = _read(data, columns, "classes")
     if dataset.kind not in PROBLEM_TYPES:
         raise UserError(
             f"{data} has one label per word, but --model supports only one per text",
@@ -110,15 +116,33 @@ def build_text_classification_task(
     lines = (
         f"{example.label}\t{example.text}\t{example.pair or ''}" for example in (*train, *test)
     )
-    source = describe_data(data, lines, dataset.source.hashed)
+    num_truncated = _count_truncated([*train, *test], tokenizer, seq_len)
+    if num_truncated:
+        notes.append(f"truncating {num_truncated:,} texts to {seq_len} tokens (--seq-len)")
+    counts = {
+        "train": len(train),
+        "test": len(test),
+        "skipped": dataset.num_skipped,
+        "truncated": num_truncated,
+    }
+    usage = describe_usage(dataset.files, dataset.columns, counts)
+    source = describe_data(data, lines, dataset.source.hashed, usage)
     source = replace(source, version=dataset.source.version, licence=dataset.source.licence)
     return PretrainedTask(definition, tokenizer, source, notes)
 
 
-def _read(data: str, columns: ColumnSelection, kind: str | None) -> LabeledDataset:
+def _has_integer_targets(dataset: LabeledDataset) -> bool:
+    """Return whether the labels were taken for scores, although they can also be class IDs."""
+    examples = (example for split in dataset.source_splits.values() for example in split)
+    return dataset.kind == "number" and all(float(item.label).is_integer() for item in examples)
+
+
+def _read(
+    data: str, columns: ColumnSelection, kind: str | None, *, held_out: bool = False
+) -> LabeledDataset:
     """Read a path or a Hub dataset. A path is never taken for the name of a built-in dataset."""
     return load_labeled_dataset(
-        f"./{data}" if data in BUILTIN_TASK_NAMES else data, None, columns, kind
+        f"./{data}" if data in BUILTIN_TASK_NAMES else data, None, columns, kind, held_out=held_out
     )
 
 
@@ -129,12 +153,32 @@ def _choose_splits(
     splits, notes = dataset.source_splits, [*dataset.notes]
     if test_data is not None:
         kind = next(name for name, kind in TASK_TYPES_BY_OPTION.items() if kind == dataset.kind)
-        test_dataset = _read(test_data, columns, kind)
+        test_dataset = _read(test_data, columns, kind, held_out=True)
+        test_files = test_dataset.files.shards.get("train", [])
+        check_disjoint(dataset.files.shards.get("train", []), test_files, "--test-data")
+        for split in HELD_OUT_SPLITS:
+            dataset.files.unused += dataset.files.shards.pop(split, [])
+        dataset.files.shards["test"] = test_files
+        notes += [note for note in test_dataset.reader_notes if note not in notes]
         return splits["train"], test_dataset.source_splits["train"], notes
     if test := splits.get("test") or splits.get("dev"):
         return splits["train"], test, notes
     train, test, _ = split_examples(splits["train"], has_test=True)
     return train, test, notes
+
+
+def _count_truncated(examples: Sequence[Example], tokenizer: Any, seq_len: int) -> int:
+    """Count the examples with more than `seq_len` tokens, without encoding very short ones."""
+    limit = (seq_len - tokenizer.num_special_tokens_to_add(pair=True)) // 2  # in bytes
+    long = [item for item in examples if len((item.text + (item.pair or "")).encode()) > limit]
+    num_truncated = 0
+    for start in range(0, len(long), EXAMPLES_PER_CALL):
+        batch = long[start : start + EXAMPLES_PER_CALL]
+        has_pairs = any(item.pair is not None for item in batch)
+        pairs = [item.pair or "" for item in batch] if has_pairs else None
+        encoded = tokenizer([item.text for item in batch], pairs, verbose=False)["input_ids"]
+        num_truncated += sum(len(input_ids) > seq_len for input_ids in encoded)
+    return num_truncated
 
 
 def _list_classes(dataset: LabeledDataset, test: Sequence[Example]) -> list[str]:

@@ -11,6 +11,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
+import itertools
+import operator
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from mlscale.core.data.corpus.directories import CorpusSplit
     from mlscale.core.data.corpus.read import Corpus
 
 MIN_CACHED_CORPUS_BYTES = 4_000_000
@@ -39,15 +42,21 @@ SEGMENTS_PER_CALL = 32
 """The tokenizer encodes this many segments of whole lines in parallel."""
 
 
+def open_text(name: str, column: str | None, split: CorpusSplit) -> Corpus:
+    """Open a file, a directory or `hf:ID`. `column` is the text column; default: "text"."""
+    rules = TextReadOptions(long_lines="cut")
+    return open_corpus([name], rules=rules, column=column or DEFAULT_TEXT_COLUMN, split=split)
+
+
 def tokenize_corpus(
-    name: str, *, tokenizer: Any, column: str | None, max_tokens: int | None
+    corpus: Corpus, *, tokenizer: Any, end_id: int | None, max_tokens: int | None
 ) -> tuple[NDArray[np.int32], str, list[str]]:
-    """Tokenize a corpus without special tokens.
+    """Tokenize a corpus without the tokenizer's own special tokens.
 
     Args:
-        name: A file, a directory or `hf:ID`.
+        corpus: The text.
         tokenizer: A Transformers tokenizer.
-        column: The text column of tables and Hub datasets. Default: "text".
+        end_id: The token that follows each record. If None, records are joined with newlines.
         max_tokens: If set, reading stops after this many tokens.
 
     Returns:
@@ -56,18 +65,30 @@ def tokenize_corpus(
     Raises:
         UserError: The corpus cannot be read.
     """
-    rules = TextReadOptions(long_lines="cut")
-    corpus = open_corpus([name], rules=rules, column=column or DEFAULT_TEXT_COLUMN)
     notes = list(corpus.notes)
     corpus.on_note = notes.append
-    cache_file = None if max_tokens else _find_cache_file(corpus, tokenizer)
+    cache_file = None if max_tokens else _find_cache_file(corpus, tokenizer, end_id)
     tokens_P = None if cache_file is None else _read_cache(cache_file)
     if tokens_P is None:
-        blocks = corpus.iter_blocks(lambda *_: None)
-        tokens_P = _encode(_split_into_segments(blocks), tokenizer, max_tokens)
+        tokens_P = _encode(_iter_segments(corpus, end_id), tokenizer, max_tokens)
         if cache_file is not None:
             _write_cache(cache_file, tokens_P)
     return tokens_P, hash_arrays([tokens_P]), notes
+
+
+def _iter_segments(corpus: Corpus, end_id: int | None) -> Iterator[tuple[str, int | None]]:
+    """Yield the texts to tokenize, each with the token that must end it, if any."""
+    if end_id is None:
+        yield from (
+            (text, None) for text in _split_into_segments(corpus.iter_blocks(lambda *_: None))
+        )
+        return
+    for is_record, group in itertools.groupby(corpus.iter_texts(), operator.itemgetter(1)):
+        texts = map(operator.itemgetter(0), group)
+        if is_record:
+            yield from ((text, end_id) for text in texts)
+        else:
+            yield from ((text, None) for text in _split_into_segments(texts))
 
 
 def _split_into_segments(blocks: Iterable[str]) -> Iterator[str]:
@@ -85,20 +106,26 @@ def _split_into_segments(blocks: Iterable[str]) -> Iterator[str]:
         yield "".join(lines)
 
 
-def _encode(segments: Iterator[str], tokenizer: Any, max_tokens: int | None) -> NDArray[np.int32]:
+def _encode(
+    segments: Iterator[tuple[str, int | None]], tokenizer: Any, max_tokens: int | None
+) -> NDArray[np.int32]:
     chunks: list[NDArray[np.int32]] = [np.empty(0, np.int32)]
     num_tokens = 0
     while max_tokens is None or num_tokens < max_tokens:
-        texts = [segment for _, segment in zip(range(SEGMENTS_PER_CALL), segments, strict=False)]
-        if not texts:
+        batch = list(itertools.islice(segments, SEGMENTS_PER_CALL))
+        if not batch:
             break
-        for token_ids in tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"]:
-            chunks.append(np.array(token_ids, np.int32))
-            num_tokens += len(token_ids)
+        texts, end_ids = map(list, zip(*batch, strict=True))
+        encoded = tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"]
+        for token_ids, end_id in zip(encoded, end_ids, strict=True):
+            if end_id is not None and token_ids[-1:] != [end_id]:
+                token_ids.append(end_id)
+        chunks.append(np.fromiter(itertools.chain(*encoded), np.int32))
+        num_tokens += len(chunks[-1])
     return np.concatenate(chunks)[:max_tokens]
 
 
-def _find_cache_file(corpus: Corpus, tokenizer: Any) -> Path | None:
+def _find_cache_file(corpus: Corpus, tokenizer: Any, end_id: int | None) -> Path | None:
     """Return the cache file for the contents of a corpus and a tokenizer, or None if not cached."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if (
@@ -106,7 +133,7 @@ def _find_cache_file(corpus: Corpus, tokenizer: Any) -> Path | None:
         or sum(path.stat().st_size for path in corpus.paths) < MIN_CACHED_CORPUS_BYTES
     ):
         return None
-    key = [CACHE_FORMAT_VERSION, corpus.column, backend.to_str()]
+    key = [CACHE_FORMAT_VERSION, corpus.column, str(end_id), backend.to_str()]
     for path in corpus.paths:
         with path.open("rb") as file:
             key += [*path.suffixes, hashlib.file_digest(file, "sha256").hexdigest()]

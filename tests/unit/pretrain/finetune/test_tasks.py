@@ -110,7 +110,10 @@ def test_glue_skips_malformed_rows_and_extra_train_files(tmp_path: Path) -> None
     )
     task = load_labeled_dataset("qqp", tmp_path)
     assert task.train == (Example("A?", "0", "B?"), Example("D?", "1", "D?"))
-    assert task.notes == ("skipped 1 of 4 rows that have no text",)
+    assert task.notes == (
+        "columns not used: id, qid1, qid2",
+        "skipped 1 of 4 rows that have no text",
+    )
 
 
 def test_unlabeled_test_split_is_ignored(tmp_path: Path) -> None:
@@ -293,7 +296,7 @@ def test_data_split_preserves_existing_test_split() -> None:
         ),
         ("a.txt", {"a.txt": "word O\nword\n"}, "a.txt: line 2 has a word without a tag"),
         ("a.txt", {"a.txt": "So it is.\nAnd what of it?\nNo.\n"}, "a.txt: unrecognized format"),
-        (".", {"a.txt": "word O\n"}, ". has no files with 'train' in their names"),
+        (".", {"a.txt": "word O\n", "b.txt": ""}, ". has several training splits"),
     ],
 )
 def test_load_task_raises_one_line_error_for_invalid_input(

@@ -1,0 +1,63 @@
+"""`mlscale data`: show how a dataset is read."""
+
+from __future__ import annotations
+
+from pathlib import PurePath
+from typing import TYPE_CHECKING
+
+from mlscale.commands.base import ALWAYS_RECOMPUTE, Command
+from mlscale.core.data.inspection.config import InspectConfig
+from mlscale.core.summary import plain_table
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from mlscale.core.summary import Document, SummaryBlock
+
+MAX_SHOWN_LABELS = 12
+MAX_SHOWN_FILES = 2
+MAX_SHOWN_CHARS = 200
+
+
+def summarize_inspection(document: Document) -> Iterator[SummaryBlock]:
+    """Yield the splits, columns, token lengths, labels and examples of a dataset."""
+    protocol, tables = document["protocol"], document["tables"]
+    files, counts = protocol.get("files", {}), protocol["examples"]
+    yield f"read as: {protocol['kind']}"
+    table = plain_table("", "examples", "files", right=("examples",))
+    for name in dict.fromkeys([*counts, *files]):
+        names = [PurePath(file).name for file in files.get(name, ())]
+        listed = ", ".join(names[:MAX_SHOWN_FILES]) + ", ..." * (len(names) > MAX_SHOWN_FILES)
+        table.add_row(name, f"{counts[name]:,}" if name in counts else "", listed)
+    yield from (table, "")
+    if columns := protocol.get("columns"):
+        yield "columns: " + ", ".join(f"{name} ({role})" for name, role in columns.items())
+    if tokens := protocol["tokens"]:
+        line = "tokens per example: {min:,} to {max:,}, median {median:g}".format_map(tokens)
+        fraction = tokens.get("trained_fraction")
+        yield line if fraction is None else f"{line}; {fraction:.0%} are trained on"
+    if labels := tables["labels"]:
+        shown = ", ".join(f"{row['label']} {row['count']:,}" for row in labels[:MAX_SHOWN_LABELS])
+        more = len(labels) - MAX_SHOWN_LABELS
+        yield f"labels: {shown}" + f", and {more:,} more" * (more > 0)
+    for number, example in enumerate(tables["examples"], 1):
+        yield from ("", f"example {number}")
+        for name, text in example.items():
+            yield f"  {name}: {text[:MAX_SHOWN_CHARS]!r}" + "..." * (len(text) > MAX_SHOWN_CHARS)
+
+
+DATA_INSPECT_COMMAND = Command(
+    name="data.inspect",
+    summary="Show the splits, columns, labels and examples that a command would read.",
+    examples=(
+        "mlscale data inspect reviews/",
+        "mlscale data inspect chats.jsonl --model HuggingFaceTB/SmolLM2-135M-Instruct",
+    ),
+    config_type=InspectConfig,
+    run="mlscale.core.data.inspection.run:run",
+    summarize="mlscale.commands.data:summarize_inspection",
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+
+GROUP_COMMANDS = (DATA_INSPECT_COMMAND,)

@@ -1,0 +1,117 @@
+"""Reading of fine-tuning records from tables and Hub datasets."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.data.conversations import (
+    RECORD_COLUMNS,
+    Completion,
+    Conversation,
+    find_record_columns,
+    parse_record,
+)
+from mlscale.core.data.hub import HUB_PREFIX, load_hub_split, parse_dataset_spec
+from mlscale.core.data.resolve import resolve_dataset, track_dataset
+from mlscale.core.data.splits import DatasetFiles, SplitName, select_named_splits
+from mlscale.core.data.tables import open_table
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+NO_RECORDS_HINT = (
+    "expected the columns messages, conversations, prompt and completion, or instruction and output"
+)
+
+
+@dataclass(slots=True)
+class RecordDataset:
+    """Fine-tuning records by split, and how they were read.
+
+    Attributes:
+        records: The records of each split.
+        files: The files of a local dataset.
+        columns: The role of each column, or "unused".
+        num_skipped: Number of rows that have no completion or messages.
+        notes: Messages for the user.
+    """
+
+    records: dict[SplitName, list[Completion | Conversation]] = field(default_factory=dict)
+    files: DatasetFiles = field(default_factory=DatasetFiles)
+    columns: dict[str, str] = field(default_factory=dict)
+    num_skipped: int = 0
+    notes: list[str] = field(default_factory=list)
+
+    def add_rows(
+        self,
+        split: SplitName,
+        source: str,
+        names: Sequence[str],
+        rows: Iterable[tuple[str, Sequence[Any]]],
+    ) -> None:
+        """Parse the rows of one table, each with its location for error messages."""
+        by_role = find_record_columns(names)
+        if not by_role:
+            raise UserError(
+                f"{source} has no conversations: its columns are {', '.join(names)}",
+                NO_RECORDS_HINT,
+            )
+        self.columns |= dict.fromkeys(filter(None, names), "unused")
+        self.columns |= {name: role for role, name in by_role.items()}
+        indices = {role: names.index(name) for role, name in by_role.items()}
+        for location, cells in rows:
+            try:
+                record = parse_record({role: cells[index] for role, index in indices.items()})
+            except UserError as error:
+                raise UserError(f"{source}, {location}: {error.message}", error.hint) from None
+            if record is None:
+                self.num_skipped += 1
+            else:
+                self.records.setdefault(split, []).append(record)
+
+
+def load_records(data: str, *, held_out: bool = False) -> RecordDataset:
+    """Read the records of a path or of `hf:ID`. See `resolve_dataset` for `held_out`.
+
+    Raises:
+        UserError: The data is unreadable or has no records, or a record is malformed.
+    """
+    dataset = RecordDataset()
+    if data.startswith(HUB_PREFIX):
+        _read_hub_splits(dataset, data, held_out=held_out)
+    else:
+        dataset.files = resolve_dataset(Path(data), held_out=held_out)
+        dataset.notes += dataset.files.describe_unused(Path(data))
+        track_dataset(dataset.files)
+        for split, shards in dataset.files.shards.items():
+            for shard in shards:
+                with open_table(shard, known=RECORD_COLUMNS) as table:
+                    rows = ((f"{table.unit} {line:,}", cells) for line, cells in table.rows())
+                    dataset.add_rows(split, table.name, table.names, rows)
+                    dataset.notes += table.notes
+    if "train" not in dataset.records:
+        raise UserError(f"{data} has no record with a completion", NO_RECORDS_HINT)
+    if unused := [name for name, role in dataset.columns.items() if role == "unused"]:
+        dataset.notes.append(f"{data}: columns not used: {', '.join(unused)}")
+    if dataset.num_skipped:
+        dataset.notes.append(f"{data}: skipped {dataset.num_skipped:,} rows without a completion")
+    return dataset
+
+
+def _read_hub_splits(dataset: RecordDataset, data: str, *, held_out: bool) -> None:
+    spec = parse_dataset_spec(data)
+    loaded = load_hub_split(spec.repository, spec.config, spec.split, "pass a local file instead")
+    if spec.split is not None:
+        loaded = {"validation" if held_out else "train": loaded}
+    names, notes = select_named_splits(spec.repository, loaded, held_out=held_out)
+    dataset.notes += notes
+    for split, name in names.items():
+        columns = list(loaded[name].column_names)
+        rows = (
+            (f"row {number:,}", [row[column] for column in columns])
+            for number, row in enumerate(loaded[name], 1)
+        )
+        dataset.add_rows(split, data, columns, rows)

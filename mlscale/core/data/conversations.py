@@ -1,0 +1,153 @@
+"""Records for supervised fine-tuning: conversations, and prompts with their completions."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from mlscale.core.data.header import normalize_column_name
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+Message = dict[str, Any]
+
+RECORD_LAYOUTS: tuple[dict[str, str], ...] = (
+    {"messages": "messages"},
+    {"conversations": "messages"},  # ShareGPT
+    {"conversation": "messages"},
+    {"prompt": "prompt", "completion": "completion"},
+    {"prompt": "instruction", "response": "response"},
+    {"instruction": "instruction", "output": "response"},  # Alpaca
+    {"instruction": "instruction", "response": "response"},  # Dolly
+)
+"""The role of each required column, in order of preference."""
+OPTIONAL_COLUMNS = {
+    "messages": {"system": "system", "tools": "tools"},
+    "prompt": {"tools": "tools"},
+    "instruction": {"system": "system", "input": "context", "context": "context"},
+}
+"""Further columns, by the role of a layout's first column."""
+RECORD_COLUMNS = frozenset(name for layout in RECORD_LAYOUTS for name in layout)
+SPEAKER_ROLES = {
+    "human": "user",
+    "gpt": "assistant",
+    "bot": "assistant",
+    "model": "assistant",
+    **{role: role for role in ("system", "developer", "user", "assistant", "tool")},
+}
+
+
+class Completion(NamedTuple):
+    """A prompt and the text that continues it, to which no chat template is applied."""
+
+    prompt: str
+    completion: str
+
+
+class Conversation(NamedTuple):
+    """A conversation in the format of Transformers' chat templates.
+
+    Attributes:
+        messages: The turns, each with a `role` and usually a `content`.
+        num_prompt_messages: Number of leading turns that are never trained on.
+        tools: Descriptions of the tools that the assistant can call.
+    """
+
+    messages: list[Message]
+    num_prompt_messages: int = 0
+    tools: list[Any] | None = None
+
+
+def find_record_columns(names: Sequence[str]) -> dict[str, str]:
+    """Return the column of each role if a table has fine-tuning records, otherwise {}."""
+    by_key = {normalize_column_name(name): name for name in reversed(names)}
+    for layout in RECORD_LAYOUTS:
+        if layout.keys() <= by_key.keys():
+            roles = layout | OPTIONAL_COLUMNS[next(iter(layout.values()))]
+            return {roles[key]: by_key[key] for key in reversed(roles) if key in by_key}
+    return {}
+
+
+def parse_record(cells: Mapping[str, Any]) -> Completion | Conversation | None:
+    """Convert a row's cells, by role, to a record. Return None if it has nothing to learn.
+
+    Raises:
+        UserError: A cell has the wrong type, or a message has an unknown role.
+    """
+    system = _parse_text(cells, "system")
+    messages: list[Message] = [{"role": "system", "content": system}] if system else []
+    tools = _parse_json(cells.get("tools")) or None
+    if "instruction" in cells:
+        request = "\n\n".join(
+            filter(None, (_parse_text(cells, key) for key in ("instruction", "context")))
+        )
+        response = _parse_text(cells, "response")
+        messages += [
+            {"role": "user", "content": request},
+            {"role": "assistant", "content": response},
+        ]
+        return Conversation(messages) if response else None
+    if "messages" in cells:
+        turns = _parse_messages(cells["messages"], "messages")
+        if messages and turns and turns[0]["role"] == "system" and turns[0] != messages[0]:
+            raise UserError("the system column and the first message give different system prompts")
+        has_system = bool(turns) and turns[0]["role"] == "system"
+        return Conversation(turns if has_system else messages + turns, 0, tools) if turns else None
+    if not cells["completion"]:
+        return None
+    if not any(_is_message_list(cells[key]) for key in ("prompt", "completion")):
+        return Completion(_parse_text(cells, "prompt"), _parse_text(cells, "completion"))
+    prompt, completion = (_parse_messages(cells[key], key) for key in ("prompt", "completion"))
+    return Conversation(prompt + completion, len(prompt), tools)
+
+
+def _parse_text(cells: Mapping[str, Any], role: str) -> str:
+    cell = cells.get(role)
+    if isinstance(cell, list | dict):
+        raise UserError(f"the {role} must be text, got {cell!r:.40}")
+    return "" if cell is None else str(cell)
+
+
+def _parse_json(cell: Any) -> Any:
+    """Parse a list that a CSV file stores as JSON. Other cells are returned unchanged."""
+    if isinstance(cell, str) and cell.lstrip().startswith("["):
+        with contextlib.suppress(ValueError, RecursionError):
+            return json.loads(cell)
+    return cell
+
+
+def _is_message_list(cell: Any) -> bool:
+    parsed = _parse_json(cell)
+    if not isinstance(parsed, list) or not parsed or not isinstance(parsed[0], dict):
+        return False
+    return {"role", "content"} <= parsed[0].keys() or {"from", "value"} <= parsed[0].keys()
+
+
+def _parse_messages(cell: Any, role: str) -> list[Message]:
+    turns = _parse_json(cell) or []
+    if not isinstance(turns, list) or not all(isinstance(turn, dict) for turn in turns):
+        raise UserError(
+            f"the {role} must be a list of messages, got {cell!r:.40}",
+            'e.g. [{"role": "user", "content": "..."}, {"role": "assistant", "content": "..."}]',
+        )
+    return [_parse_message(turn) for turn in turns]
+
+
+def _parse_message(turn: Message) -> Message:
+    renamed = {"from": "role", "value": "content"}
+    # Parquet gives every message the keys of all others, with null values.
+    message = {renamed.get(key, key): value for key, value in turn.items() if value is not None}
+    role = SPEAKER_ROLES.get(str(message.get("role")).lower())
+    if role is None:
+        raise UserError(
+            f"a message has the unknown role {message.get('role')!r}",
+            f"roles: {', '.join(SPEAKER_ROLES)}",
+        )
+    if "tool_calls" in message:
+        message.setdefault("content", "")
+    if not isinstance(message.get("content"), str):
+        raise UserError(f"a message's content must be text, got {message.get('content')!r:.40}")
+    return message | {"role": role}

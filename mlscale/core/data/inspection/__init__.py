@@ -1,0 +1,1 @@
+"""`mlscale data inspect`: how the other commands would read a dataset."""

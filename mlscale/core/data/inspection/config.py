@@ -1,0 +1,53 @@
+"""Config of `mlscale data inspect`. Imported by `--help`, so it uses only the standard library."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.errors import UserError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InspectConfig(SeededConfig):
+    """Config of `mlscale data inspect`."""
+
+    path: str = opt(help="File, directory or Hub dataset (hf:ID).", argument=True, metavar="PATH")
+    kind: Literal["auto", "text", "labeled", "conversations"] = opt(
+        "auto",
+        help="Read the data as a corpus, as labeled texts or as conversations and completions.",
+    )
+    text_column: str | None = opt(
+        None,
+        help="Column with the text, or two comma-separated columns for pairs. Default: detected.",
+        metavar="NAME",
+    )
+    label_column: str | None = opt(
+        None, help="Column with the label. Default: detected.", metavar="NAME"
+    )
+    model: str | None = opt(
+        None,
+        help="Hub model ID or directory. Shows the examples as training with --model sees them.",
+        metavar="ID_OR_DIR",
+    )
+    seq_len: int | None = opt(
+        None, help="Maximum sequence length in tokens, as in training with --model.", ge=4
+    )
+    train_on: Literal["completion", "all"] = opt(
+        "completion", help="Tokens in the loss, as in training with --model."
+    )
+
+    def __post_init__(self) -> None:
+        """Validate the fields, and reject options that would have no effect."""
+        validate_fields(self)
+        if self.model is None and (self.seq_len is not None or self.train_on != "completion"):
+            raise UserError("--seq-len and --train-on require --model")
+        if self.model is not None and self.kind != "auto":
+            raise UserError(
+                "--kind does not apply with --model, which determines it", "omit --kind"
+            )
+        if self.label_column and self.kind in ("text", "conversations"):
+            raise UserError(f"--label-column does not apply to --kind {self.kind}")
+        if self.text_column and self.kind == "conversations":
+            raise UserError("--text-column does not apply to --kind conversations")

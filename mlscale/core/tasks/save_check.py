@@ -1,0 +1,81 @@
+"""The check that a saved Transformers or PEFT model reloads as the model that was trained."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from mlscale.core.errors import summarize_error
+from mlscale.core.seeding import seed_global_rngs
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from torch import nn
+
+    from mlscale.core.tasks.base import TrainingTask
+
+NUM_CHECKED_EXAMPLES = 4
+LOSS_TOLERANCE = 1e-2
+"""Relative tolerance, which allows for the rounding of another device."""
+MAX_LISTED_TENSORS = 3
+
+
+def find_reload_problem(task: TrainingTask, model: Any, directory: Path) -> str | None:
+    """Reload a model from `save_pretrained`, and describe how it differs, if it does.
+
+    All tensors are compared, and so is the loss on one test batch, which covers the configuration.
+    """
+    with seed_global_rngs(0):
+        try:
+            reloaded = _reload(task, model, directory)
+        except Exception as error:  # noqa: BLE001 - a custom class may not support from_pretrained
+            return f"it cannot be reloaded: {summarize_error(error)}"
+        tensors = reloaded.state_dict()
+        changed = [
+            name
+            for name, tensor in model.state_dict().items()
+            if name not in tensors or not _are_equal(tensor.cpu(), tensors[name])
+        ]
+        if changed:
+            more = ", ..." * (len(changed) > MAX_LISTED_TENSORS)
+            return f"it omits {', '.join(changed[:MAX_LISTED_TENSORS])}{more}"
+        loss, reloaded_loss = _compute_loss(task, model), _compute_loss(task, reloaded)
+    if math.isfinite(loss) and not math.isclose(
+        loss, reloaded_loss, rel_tol=LOSS_TOLERANCE, abs_tol=1e-4
+    ):
+        return f"its loss on a test batch is {reloaded_loss:.4g} instead of {loss:.4g}"
+    return None
+
+
+def _reload(task: TrainingTask, model: Any, directory: Path) -> nn.Module:
+    reloaded: Any
+    if not hasattr(model, "peft_config"):
+        reloaded = type(model).from_pretrained(directory, dtype=torch.float32)
+    else:
+        # An adapter's user has the base model as it was before training, but not its seed.
+        reloaded = task.make_model(-1)
+        reloaded.load_adapter(str(directory), model.active_adapter, torch_device="cpu")
+    module: nn.Module = reloaded
+    return module
+
+
+def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
+    if first.shape != second.shape:
+        return False
+    return bool(((first == second) | (first != first)).all())
+
+
+def _compute_loss(task: TrainingTask, model: nn.Module) -> float:
+    indices = np.arange(min(NUM_CHECKED_EXAMPLES, len(task.test)))
+    batch = task.get_batch(indices, split="test").to(next(model.parameters()).device)
+    modes = [(module, module.training) for module in model.modules()]
+    model.eval()
+    with torch.no_grad():
+        loss = float(task.compute_loss(model, batch))
+    for module, is_training in modes:
+        module.training = is_training
+    return loss
