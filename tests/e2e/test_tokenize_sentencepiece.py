@@ -7,16 +7,20 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from tokenizers import AddedToken, normalizers
 from tokenizers import Tokenizer as Backend
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
+from mlscale.tokenize.encoding.selection import make_bulk_encoder
+from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.tokenizer.export import run as export
 from mlscale.tokenize.tokenizer.export_config import ExportConfig
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.saving import serialize_tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import WordCounts
@@ -34,6 +38,10 @@ EDGE_CASE_TEXTS = [
     "  two  spaces ", "tab\there", "caf\u00e9 \u4e2d\u6587 \U0001f642", "\ufb01ne \u2163 \u00bd",
     "a<s>b</s> <unk>", "\u2581x \u2581 y", "", " ", "the[MASK] [PAD]",
 ]  # fmt: skip
+FUZZ_FRAGMENTS = (
+    *"     aemt,\t\n\x7f\xa0\xa8\u0301\u200b\ufb01\uff41\u2581\U0001f642",
+    *("the", "ing", "<s>", "e\u0323\u0302", "\u1112\u1161\u11ab", "\uff41\u0301", "\xa0\u0301"),
+)
 IDENTITY_NORMALIZATION = {"add_dummy_prefix": False, "normalization_rule_name": "identity"}
 
 
@@ -79,6 +87,17 @@ def test_imported_model_ids_match_sentencepiece(
     for line in [*generate_lines(1, 500), *EDGE_CASE_TEXTS]:
         ids = tokenizer.backend.encode(line, add_special_tokens=False).ids
         assert ids == reference.encode(line), line
+    for line in generate_lines(2, 20):
+        converted = Tokenizer.encode_batch(tokenizer, [line])[0]
+        assert tokenizer.encode(line).word_ids == converted.word_ids, line
+
+    # The converted backend normalizes decomposed graphemes differently.
+    rng = random.Random(0)
+    texts = ["".join(rng.choices(FUZZ_FRAGMENTS, k=rng.randint(1, 12))) for _ in range(300)]
+    data = b"".join(TEXT_START_BYTE + text.encode() for text in texts)
+    codes = make_bulk_encoder(tokenizer, "kept").encode_bytes(data)
+    actual = [ids.tolist() for ids in np.split(codes.ids(), codes.starts_S[1:])]
+    assert actual == reference.encode(texts)
 
 
 def write_tokenizer(variant: TokenizerVariant, directory: Path) -> Path:

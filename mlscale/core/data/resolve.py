@@ -162,7 +162,9 @@ def _resolve_directory(root: Path, *, held_out: bool) -> DatasetFiles:
     }
     if not any(groups.values()):  # one file, or the shards of one split
         groups["dev" if held_out else "train"] = _keep_outermost(group_shards(candidates))
-    first = next(filter(groups.get, HELD_OUT_SPLITS), "dev") if held_out else "train"
+    first: SplitName = "train"
+    if held_out:
+        first = next((split for split in HELD_OUT_SPLITS if groups[split]), "dev")
     if len(groups[first]) != 1:
         kind = "validation or test" if held_out else "training"
         problem = f"several {kind} splits" if groups[first] else f"no {kind} split"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+    from pathlib import Path
 
     from numpy.typing import NDArray
 
@@ -60,11 +61,11 @@ def describe_usage(
         columns: The role of each column.
         examples: Numbers of examples: per split, and those that were skipped or truncated.
     """
-    lists = {**files.shards, "unused": files.unused}
+    lists: list[tuple[str, list[Path]]] = [*files.shards.items(), ("unused", files.unused)]
     return {
         "files": {
             name: [str(path) for path in paths[:MAX_RECORDED_FILES]]
-            for name, paths in lists.items()
+            for name, paths in lists
             if paths
         },
         "columns": dict(columns),

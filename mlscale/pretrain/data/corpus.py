@@ -26,13 +26,8 @@ from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import WordAlignment
-from mlscale.pretrain.data.documents import is_unspaced, iter_document_lines
-from mlscale.pretrain.data.holdout import (
-    iter_undeduplicated_documents,
-    read_validation_text,
-    select_holdout,
-    write_training_documents,
-)
+from mlscale.pretrain.data.documents import is_unspaced, read_documents
+from mlscale.pretrain.data.holdout import hold_out_validation, iter_undeduplicated_documents
 from mlscale.tokenize.encoding.reader import TokenIdFile, open_ids
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
@@ -201,8 +196,8 @@ def write_tokenized_corpus(
 
     def read() -> Iterator[list[str]]:
         is_unspaced_sample.clear()
-        blocks = corpus.iter_blocks(run.reporter.progress)
-        for index, lines in enumerate(iter_document_lines(blocks, config.passage_chars)):
+        documents = read_documents(corpus, config.documents, config.passage_chars, run)
+        for index, lines in enumerate(documents):
             if index % SCRIPT_SAMPLE_INTERVAL == 0:
                 is_unspaced_sample.append(is_unspaced(" ".join(lines)))
             yield lines
@@ -217,12 +212,7 @@ def write_tokenized_corpus(
 
     metadata: dict[str, Any] = {"held_out": [], TOKENIZER_AS_WRITTEN_KEY: True}
     if deduplicate:
-        holdout = (
-            read_validation_text(config, run)
-            if config.validation
-            else select_holdout(read(), config)
-        )
-        holdout = write_training_documents(read, write, holdout, config)
+        holdout = hold_out_validation(read, write, config, run)
         metadata |= {
             "held_out": [" ".join(lines) for lines in holdout.documents],
             "is_unspaced": bool(np.mean(is_unspaced_sample) >= MIN_UNSPACED_DOCUMENT_FRACTION),

@@ -9,6 +9,10 @@ from mlscale.core.data.scripts import compute_unspaced_fraction
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from mlscale.core.data.corpus.read import Corpus
+    from mlscale.core.runs import Run
+    from mlscale.pretrain.training.config import DocumentMode
+
 MAX_MEAN_WORD_CHARS = 40
 """A document with longer words is unspaced in any script, e.g. DNA."""
 MAX_MEAN_SEGMENTED_WORD_CHARS = 6
@@ -16,10 +20,21 @@ MAX_MEAN_SEGMENTED_WORD_CHARS = 6
 MIN_UNSPACED_SCRIPT_FRACTION = 0.2
 
 
+def read_documents(
+    corpus: Corpus, mode: DocumentMode, max_chars: int, run: Run
+) -> Iterator[list[str]]:
+    """Yield the lines of each document of a corpus, for a value of `--documents`."""
+    blocks = corpus.iter_blocks(run.reporter.progress, mark_records=mode == "records")
+    if mode == "lines":
+        return ([line] for line in _iter_lines(blocks, max_chars))
+    return iter_document_lines(blocks, max_chars)
+
+
 def iter_documents(blocks: Iterable[str], max_chars: int) -> Iterator[str]:
     """Join lines into documents of at most `max_chars` characters, collapsing whitespace.
 
-    Each block must consist of whole lines. Lines longer than `max_chars` are split.
+    Each block must consist of whole lines, and an empty block ends a document. Lines longer than
+    `max_chars` are split.
     """
     return map(" ".join, iter_document_lines(blocks, max_chars))
 
@@ -28,12 +43,16 @@ def iter_document_lines(blocks: Iterable[str], max_chars: int) -> Iterator[list[
     """Yield the lines of each document of `iter_documents`."""
     lines: list[str] = []
     size = -1
-    for text in _iter_lines(blocks, max_chars):
-        if lines and size + 1 + len(text) > max_chars:
+    for block in blocks:
+        if lines and not block:
             yield lines
             lines, size = [], -1
-        lines.append(text)
-        size += 1 + len(text)
+        for text in _iter_lines([block], max_chars):
+            if lines and size + 1 + len(text) > max_chars:
+                yield lines
+                lines, size = [], -1
+            lines.append(text)
+            size += 1 + len(text)
     if lines:
         yield lines
 

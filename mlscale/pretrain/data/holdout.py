@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
-from mlscale.pretrain.data.documents import iter_document_lines
+from mlscale.pretrain.data.documents import read_documents
 from mlscale.pretrain.data.overlap import OverlapFilter
 
 if TYPE_CHECKING:
@@ -79,6 +79,19 @@ class Holdout:
     notes: list[str] = field(default_factory=list)
 
 
+def hold_out_validation(
+    read: Callable[[], Iterable[Lines]],
+    write: Callable[[Iterable[str]], object],
+    config: RunConfig,
+    run: Run,
+) -> Holdout:
+    """Select or read the validation text, and pass the rest to `write_training_documents`."""
+    holdout = (
+        read_validation_text(config, run) if config.validation else select_holdout(read(), config)
+    )
+    return write_training_documents(read, write, holdout, config)
+
+
 def read_validation_text(config: RunConfig, run: Run) -> Holdout:
     """Read `--validation`, sampling its documents if it exceeds `validation_chars`.
 
@@ -94,9 +107,8 @@ def read_validation_text(config: RunConfig, run: Run) -> Holdout:
             f"--validation: {error.message}", "pass files, directories or hf:OWNER/NAME"
         ) from error
     sample = DocumentSample(config.validation_chars)
-    blocks = corpus.iter_blocks(run.reporter.progress)
     max_chars = min(config.passage_chars, config.validation_chars)
-    for number, lines in enumerate(iter_document_lines(blocks, max_chars), 1):
+    for number, lines in enumerate(read_documents(corpus, config.documents, max_chars, run), 1):
         sample.add(number, lines)
     holdout = Holdout(documents=list(sample.get_documents().values()), is_external=True)
     size = sum(map(count_chars, holdout.documents))

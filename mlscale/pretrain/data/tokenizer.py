@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import itertools
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.files import translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import check_tokenizer_compatibility
-from mlscale.pretrain.data.corpus import has_tokenized_corpus
+from mlscale.pretrain.data.corpus import DOCUMENTS_PER_CHUNK, has_tokenized_corpus
+from mlscale.pretrain.data.documents import read_documents
 from mlscale.pretrain.data.encoder_tokenizer import (
     build_encoder_tokenizer,
     find_missing_special_tokens,
     read_encoder_tokenizer,
     select_special_tokens,
 )
+from mlscale.pretrain.data.holdout import hold_out_validation
 from mlscale.pretrain.model.batches import SpecialTokenIds
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.saving import METADATA_FILE, TOKENIZER_JSON, serialize_tokenizer
@@ -22,9 +27,10 @@ from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.config import VocabularyConfig
 from mlscale.tokenize.train.run import get_variant_name
 from mlscale.tokenize.train.vocabularies import train_vocabulary
-from mlscale.tokenize.train.words import compute_character_coverage, count_corpus_words
+from mlscale.tokenize.train.words import compute_character_coverage, count_block_words
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
     from numpy.typing import NDArray
@@ -34,6 +40,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.data.encoder_tokenizer import EncoderTokenizer
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+    from mlscale.tokenize.train.words import WordCounts
 
 
 def find_special_token_ids(tokenizer: Tokenizer) -> SpecialTokenIds:
@@ -99,20 +106,23 @@ def load_or_train_tokenizer(
 def train_tokenizer(
     config: RunConfig, variant: TokenizerVariant, run: Run, tokenizer_dir: Path
 ) -> None:
-    """Train a tokenizer on the corpus and save it to `tokenizer_dir`.
+    """Train a tokenizer on the training documents of the corpus and save it to `tokenizer_dir`.
 
     Raises:
         UserError: The corpus cannot be read.
         WorkFailed: The disk is full.
     """
-    vocabulary_config = VocabularyConfig(
-        corpus=config.corpus,
-        column=config.column,
-        errors=config.errors,
-        long_lines=config.long_lines,
-        max_line_bytes=config.max_line_bytes,
-    )
-    corpus, words = count_corpus_words(vocabulary_config, run)
+    vocabulary_config, corpus = VocabularyConfig(), open_configured_corpus(config, run)
+    counts: list[WordCounts] = []
+
+    def count(documents: Iterable[str]) -> None:
+        remaining = iter(documents)
+        blocks = iter(lambda: "\n".join(itertools.islice(remaining, DOCUMENTS_PER_CHUNK)), "")
+        counts[:] = [count_block_words(blocks, ", ".join(corpus.names), vocabulary_config, run)]
+
+    read = partial(read_documents, corpus, config.documents, config.passage_chars, run)
+    hold_out_validation(read, count, config, run)
+    (words,) = counts
     alphabet = compute_character_coverage(words, vocabulary_config.coverage)
     if alphabet.excluded:
         run.note(

@@ -12,7 +12,13 @@ from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
-from mlscale.pretrain.training.config import BoundaryName, RunConfig, ScaleName
+from mlscale.pretrain.training.config import (
+    BoundaryName,
+    DocumentMode,
+    RunConfig,
+    ScaleName,
+    documents_option,
+)
 
 TokenizerAlgorithm = Literal["bpe", "wordpiece", "unigram"]
 
@@ -29,6 +35,7 @@ class StudyConfig(CorpusConfig, JobSettings):
         ),
         metavar="CORPUS",
     )
+    documents: DocumentMode = documents_option()
     tasks: tuple[str, ...] = opt(
         help=(
             "Comma-separated fine-tuning tasks: FILE.csv, hf:OWNER/NAME, or a built-in task with "
@@ -150,6 +157,7 @@ class StudyConfig(CorpusConfig, JobSettings):
         """Build the `mlscale pretrain run` config for one grid cell and seed."""
         return RunConfig(
             corpus=self.corpus,
+            documents=self.documents,
             column=self.column,
             errors=self.errors,
             long_lines=self.long_lines,

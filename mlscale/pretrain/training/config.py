@@ -27,6 +27,7 @@ BoundaryName = Literal[
     "wwm",
     "finetune-only",
 ]
+DocumentMode = Literal["records", "lines", "joined"]
 ArchitectureName = Literal["roberta", "modernbert"]
 VALIDATION_NLL_KEY: Final = "validation_nll_per_char"
 """Key of the metric that compares encoders before fine-tuning."""
@@ -70,6 +71,18 @@ CONTINUED_LR, CONTINUED_BATCH_CHARS = 5e-5, 16_384
 DEFAULT_SEQUENCE_LENGTH = 512
 
 
+def documents_option() -> Any:
+    """Declare the `--documents` option of the commands that pretrain."""
+    return opt(
+        "records",
+        help=(
+            "What is never joined into one sequence: JSON or table records, lines, or nothing "
+            "(joined)."
+        ),
+        legacy="joined",
+    )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig(CorpusConfig):
     """Config of `mlscale pretrain run`."""
@@ -100,6 +113,7 @@ class RunConfig(CorpusConfig):
         ),
         metavar="CORPUS",
     )
+    documents: DocumentMode = documents_option()
     validation: tuple[str, ...] = opt(
         (),
         help=(

@@ -13,6 +13,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
+from mlscale.core.allocations import format_bytes
+from mlscale.core.errors import UserError
+from mlscale.core.resources import get_available_memory
 from mlscale.tokenize.encoding.token_codes import TokenCodes
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import UNIT_SEPARATOR
@@ -34,6 +37,21 @@ MAX_CACHED_UNITS = 2_000_000
 MAX_CACHED_BYTES = 128_000_000
 """The cache is cleared when it has this many units, or bytes of tokens and long units."""
 LONG_UNIT_OVERHEAD_BYTES = 120
+MAX_BATCH_BYTES = 1 << 20
+"""Long units are encoded in batches of about this size."""
+MEMORY_PER_TEXT_BYTE = 300
+"""Upper estimate of the bytes that `tokenizers` needs for each byte of one text."""
+
+
+def check_text_fits(num_bytes: int) -> None:
+    """Raise `UserError` if `tokenizers` would abort for lack of memory on a text of this size."""
+    needed = MEMORY_PER_TEXT_BYTE * num_bytes
+    if num_bytes > MAX_BATCH_BYTES and needed > get_available_memory():
+        raise UserError(
+            f"a document is too large: {format_bytes(num_bytes)} of it cannot be split for this "
+            f"tokenizer, and needs about {format_bytes(needed)} of memory",
+            "split it into shorter documents",
+        )
 
 
 def pack_hash_keys(
@@ -230,12 +248,16 @@ class CachedBulkEncoder:
         """Return the cache indices of units that are too long for keys, encoding new ones."""
         known = self._long_unit_indices
         new = list(dict.fromkeys(unit for unit in units if unit not in known))
-        if new:
+        sizes = np.fromiter(map(len, new), np.int64, len(new))
+        check_text_fits(int(sizes.max(initial=0)))
+        _, firsts = np.unique((np.cumsum(sizes) - sizes) // MAX_BATCH_BYTES, return_index=True)
+        for begin, end in itertools.pairwise([*firsts.tolist(), len(new)]):
+            batch = new[begin:end]
             indices = self._store_tokens(
-                *self._encoder.encode(UNIT_SEPARATOR + UNIT_SEPARATOR.join(new))
+                *self._encoder.encode(UNIT_SEPARATOR + UNIT_SEPARATOR.join(batch))
             )
-            self._num_bytes += sum(map(len, new)) + LONG_UNIT_OVERHEAD_BYTES * len(new)
-            known.update(zip(new, indices.tolist(), strict=True))
+            known.update(zip(batch, indices.tolist(), strict=True))
+        self._num_bytes += int(sizes.sum()) + LONG_UNIT_OVERHEAD_BYTES * len(new)
         return [known[unit] for unit in units]
 
     def _store_tokens(

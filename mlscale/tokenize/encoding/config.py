@@ -11,7 +11,7 @@ from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.errors import UserError
 
 DocumentBoundary = Literal["blank-lines", "lines", "files"]
-NewlineMode = Literal["space", "keep"]
+NewlineMode = Literal["auto", "space", "keep"]
 OutputFormat = Literal["bin", "parquet"]
 DEFAULT_OUTPUT_STEM: Final = "ids"
 
@@ -39,7 +39,18 @@ class EncodeConfig(CorpusConfig):
         help="Document boundary in text files. Each JSON or table record is always one document.",
     )
     line_ends: NewlineMode = opt(
-        "space", help="Whether newlines within a document are replaced with a space or kept."
+        "auto",
+        help=(
+            "Whether newlines within a document are replaced with a space or kept; auto keeps them "
+            "in records and replaces them in text files."
+        ),
+        legacy="space",
+    )
+    trim_records: bool = opt(
+        False,
+        help="Convert CRLF to LF in records and drop their trailing newlines, as in text files.",
+        legacy=True,
+        flag=False,
     )
     append_eos: bool = opt(
         False, help="Append the tokenizer's end-of-sequence (EOS) token to each document."

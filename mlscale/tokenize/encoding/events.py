@@ -55,7 +55,8 @@ class ProgressTracker:
             if event.values["slow"] and not self._is_slow:
                 self._is_slow = True
                 self._run.note(
-                    "tokens may span spaces, so each text is encoded whole, which is slow"
+                    "this tokenizer is not known to encode words independently, so each text is "
+                    "encoded whole, which is slow"
                 )
         elif isinstance(event, JobRecorded):
             index = int(event.record["stretch"] or 0)

@@ -74,6 +74,9 @@ SPLITS = {
 }
 """Each pipeline's further pairs of byte classes (before, after) that no pre-token spans."""
 _WHITESPACE_CODES = np.array([ord(char) for char in f"{WHITESPACE}\u180e"])
+_FULL_WIDTH_PUNCTUATION = np.array([ord(char) for char in "\u3001\u3002\uff01\uff0c\uff1b\uff1f"])
+_UNSPACED_LETTER_EDGES = np.array([0x3041, 0x3097, 0x30A1, 0x30FB, 0x4E00, 0x9FA6])
+"""Start and end code points of the hiragana, the katakana and the common Chinese characters."""
 _get_id = operator.attrgetter("id")
 
 
@@ -90,6 +93,13 @@ def _build_class_table() -> bytes:
         for char in chars:
             table[ord(char)] = byte_class
     return bytes(table)
+
+
+def _find_clause_ends(at_M: NDArray[np.intp], codes_M: NDArray[np.uint32]) -> NDArray[np.intp]:
+    """Return the offsets of the punctuation marks that follow a Chinese or Japanese letter."""
+    marks = np.flatnonzero(np.isin(codes_M[1:], _FULL_WIDTH_PUNCTUATION)) + 1
+    is_letter = np.searchsorted(_UNSPACED_LETTER_EDGES, codes_M[marks - 1], "right") % 2 == 1
+    return at_M[marks[is_letter & (at_M[marks] - at_M[marks - 1] == 3)]]
 
 
 def supports_pre_token_caching(tokenizer: Tokenizer) -> bool:
@@ -138,7 +148,11 @@ class PreTokenEncoder:
 
     def split_units(self, data: bytes) -> NDArray[np.intp]:
         """Return the start offsets of the units, followed by the end of the data."""
-        class_N = self._classify_bytes(data)
+        at_M, length_M, codes_M = decode_multibyte_chars(np.frombuffer(data, np.uint8))
+        class_N = np.frombuffer(bytearray(data).translate(self._class_table), np.uint8)
+        is_space_M = np.isin(codes_M, _WHITESPACE_CODES)
+        for offset in range(3):
+            class_N[at_M[is_space_M & (length_M > offset)] + offset] = OTHER
         pairs = (class_N[:-1] * np.uint8(16) + class_N[1:]).tobytes()
         begins_N = np.ones(len(data) + 1, bool)
         begins_N[1:-1] = np.frombuffer(pairs.translate(self._split_table), bool)
@@ -147,16 +161,9 @@ class PreTokenEncoder:
             & (class_N[2:] <= self._last_class_with_space)
             & (class_N[:-2] != START)
         )
+        begins_N[_find_clause_ends(at_M, codes_M)] = True
         self._join_added_tokens(data, class_N, begins_N)
         return np.flatnonzero(begins_N)
-
-    def _classify_bytes(self, data: bytes) -> NDArray[np.uint8]:
-        class_N = np.frombuffer(bytearray(data).translate(self._class_table), np.uint8)
-        at_M, length_M, codes_M = decode_multibyte_chars(np.frombuffer(data, np.uint8))
-        is_space_M = np.isin(codes_M, _WHITESPACE_CODES)
-        for offset in range(3):
-            class_N[at_M[is_space_M & (length_M > offset)] + offset] = OTHER
-        return class_N
 
     def _join_added_tokens(
         self, data: bytes, class_N: NDArray[np.uint8], begins_N: NDArray[np.bool_]

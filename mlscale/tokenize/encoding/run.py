@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.runs import Run
-    from mlscale.tokenize.encoding.config import EncodeConfig
+    from mlscale.tokenize.encoding.config import EncodeConfig, NewlineMode
     from mlscale.tokenize.encoding.shards import CorpusShard
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
@@ -96,7 +96,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
         "spaces": encoding.stream,
         "flota": config.flota,
         "documents": config.documents,
-        "line_ends": config.line_ends,
+        "line_ends": _resolve_line_ends(config.line_ends, shards),
         "corpus": list(corpus.names),
         "tokenizer": encoding.describe_tokenizer(),
     }
@@ -122,6 +122,14 @@ def run(config: EncodeConfig, run: Run) -> Result:
         protocol=metadata,
         tables={"files": [str(path) for path in encoding.get_output_paths()]},
     )
+
+
+def _resolve_line_ends(mode: NewlineMode, shards: Sequence[CorpusShard]) -> NewlineMode:
+    """Return what "auto" means for a corpus, unless it has both text files and records."""
+    is_text = {span["kind"] == "text" for shard in shards for span in shard["spans"]}
+    if mode != "auto" or len(is_text) != 1:
+        return mode
+    return "space" if is_text.pop() else "keep"
 
 
 class CorpusEncodingRun:

@@ -13,8 +13,8 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
-from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
-from mlscale.tokenize.encoding.chunk_encoder import ChunkEncoder, iter_probe_texts
+from mlscale.tokenize.encoding.bulk import CachedBulkEncoder, check_text_fits
+from mlscale.tokenize.encoding.chunk_encoder import ChunkEncoder
 from mlscale.tokenize.encoding.flota import FlotaEncoder, make_flota_tokenizer, supports_flota
 from mlscale.tokenize.encoding.gigatoken_encoder import GigatokenEncoder, supports_gigatoken
 from mlscale.tokenize.encoding.pre_token_encoder import PreTokenEncoder, supports_pre_token_caching
@@ -26,15 +26,25 @@ from mlscale.tokenize.encoding.word_encoder import (
     has_variant_normalizer,
     is_plain_variant,
 )
-from mlscale.tokenize.tokenizer.pipelines import identify_pipeline
+from mlscale.tokenize.tokenizer.pipelines import encodes_chunks_independently, identify_pipeline
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from mlscale.tokenize.encoding.token_codes import BulkEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream
 
 MAX_SAMPLE_BYTES = 16_000
+PROBE_TEXTS = (
+    *("a", "the end", "in 1", "1 in", ", and", "   indented"),
+    "\t tab",
+    "I'll say: don't, DON\u2019T and we've 1234567 or 3.14 of  them ",
+    "(a  b   c) \t tab\n\nline \r\n end;a ;b ; c\u00a0d \u3000e x\u200by",
+    " \u00fcber caf\u00e9 cafe\u0301 \u4e2d\u6587 \u6587\u5b57\u3002 \u043c\u0438\u0440",
+    "\ufb01ne \U0001f600\U0001f600 \u0e33 \u0301 a\u2009b \u2014 \u2153",
+    "{x: [1, 2]} == != -> __init__ http://a.b/c?d=e#f I I of of the THE",
+)
+"""Texts with features that tokenizers commonly handle in special ways."""
 
 
 class WholeTextEncoder:
@@ -45,7 +55,9 @@ class WholeTextEncoder:
 
     def encode_bytes(self, data: bytes) -> TokenCodes:
         """Encode a batch of complete, non-empty UTF-8 texts, each after the text start byte."""
-        texts = [raw.decode() for raw in data.split(TEXT_START_BYTE)[1:]]
+        parts = data.split(TEXT_START_BYTE)[1:]
+        check_text_fits(max(map(len, parts), default=0))
+        texts = [raw.decode() for raw in parts]
         encodings = self._tokenizer.encode_batch(texts, stream=self._stream)
         ends_S = np.cumsum([0, *(len(encoding.ids_T) for encoding in encodings)])
         codes = [np.zeros(0, np.uint32), *map(to_token_codes, encodings)]
@@ -115,21 +127,24 @@ def make_bulk_encoder(
         tokenizer = make_flota_tokenizer(tokenizer, max_pieces)
     elif (pipeline := identify_pipeline(tokenizer)) and supports_pre_token_caching(tokenizer):
         candidates.append(partial(CachedBulkEncoder, PreTokenEncoder(tokenizer, stream, pipeline)))
-    candidates += [
-        partial(
-            CachedBulkEncoder,
-            ChunkEncoder(tokenizer, stream, marks_starts=marks, isolates_starts=isolates),
-        )
-        for marks, isolates in ((False, False), (True, False), (False, True))
-    ]
+    if encodes_chunks_independently(tokenizer):
+        candidates.append(lambda: CachedBulkEncoder(ChunkEncoder(tokenizer, stream)))
     return _select_exact_encoder(candidates, tokenizer, stream, sample)
+
+
+def _iter_probe_texts(tokenizer: Tokenizer) -> Iterator[str]:
+    yield from PROBE_TEXTS
+    for token in tokenizer.backend.get_added_tokens_decoder().values():
+        yield f"some {token.content} text,{token.content} or{token.content} ."
+        if token.content != token.content.strip():  # its own space may be the only one
+            yield f"some {token.content.strip()} text"
 
 
 def _list_check_texts(tokenizer: Tokenizer, sample: bytes) -> list[str]:
     """Return the probe texts and the texts at the start of a sample of the input."""
     parts = sample[:MAX_SAMPLE_BYTES].split(TEXT_START_BYTE)
     texts = (part.decode(errors="ignore") for part in parts)
-    return [*iter_probe_texts(tokenizer), *filter(None, texts)]
+    return [*_iter_probe_texts(tokenizer), *filter(None, texts)]
 
 
 def _join_texts(texts: Iterable[str]) -> bytes:
@@ -149,7 +164,11 @@ def _select_exact_encoder(
     stream: TokenStream,
     sample: bytes,
 ) -> BulkEncoder:
-    """Build the first candidate that is exact on the check texts, or else a whole-text encoder."""
+    """Build the first candidate that is exact on the check texts, or else a whole-text encoder.
+
+    Each candidate is known to implement the pipeline. The check guards against a version of
+    `tokenizers` that behaves differently.
+    """
     data = _join_texts(_list_check_texts(tokenizer, sample))
     whole_text_encoder = WholeTextEncoder(tokenizer, stream)
     expected = whole_text_encoder.encode_bytes(data)

@@ -98,17 +98,6 @@ def find_unit_boundaries(data: bytes, classifier: CharClassifier) -> NDArray[np.
     return np.flatnonzero(begins_N)
 
 
-def find_chunk_boundaries(data: bytes, classifier: CharClassifier) -> NDArray[np.intp]:
-    """Return the (U + 1,) offsets of text starts, single spaces between words, and the end."""
-    kind_N, _ = _classify_bytes(data, classifier)
-    text_N = np.frombuffer(data, np.uint8)
-    begins_N = text_N == TEXT_START_BYTE[0]
-    in_word_N = kind_N < WHITESPACE_CLASS
-    begins_N[1:-1] |= (text_N[1:-1] == ord(" ")) & in_word_N[:-2] & in_word_N[2:]
-    begins_N[:1] = True  # a continued text has no start byte
-    return np.append(np.flatnonzero(begins_N), len(data))
-
-
 def _classify_bytes(
     data: bytes, classifier: CharClassifier
 ) -> tuple[NDArray[np.uint8], NDArray[np.bool_] | None]:

@@ -110,6 +110,7 @@ class _ShardReader:
             documents=config.documents,
             line_ends=config.line_ends,
             on_progress=self._on_progress,
+            trim_records=config.trim_records,
         ):
             # NumPy counts several times faster than `bytes.count`.
             is_text = np.frombuffer(data, np.uint8) != TEXT_START_BYTE[0]
@@ -235,15 +236,22 @@ def _mark_documents(
 ) -> bytes:
     if separator is not None:
         text = separator.sub(TEXT_START_BYTE, text)
-    return text.replace(b"\n", b" ") if line_ends == "space" else text
+    return text if line_ends == "keep" else text.replace(b"\n", b" ")
 
 
-def iter_record_documents(texts: Iterable[str], line_ends: NewlineMode) -> Iterator[bytes]:
-    """Yield the texts of records as blocks of documents, skipping empty ones."""
+def iter_record_documents(
+    texts: Iterable[str], line_ends: NewlineMode, *, trim: bool = False
+) -> Iterator[bytes]:
+    """Yield the texts of records as blocks of documents, skipping empty ones.
+
+    A text is unchanged unless `trim` is set or `line_ends` is "space".
+    """
     buffer: list[bytes] = []
     size = 0
     for text in texts:
-        data = text.encode(errors="replace").replace(b"\r\n", b"\n").rstrip(b"\n")
+        data = text.encode(errors="replace")
+        if trim or line_ends == "space":
+            data = data.replace(b"\r\n", b"\n").rstrip(b"\n")
         if data:
             buffer.append(
                 TEXT_START_BYTE + (data.replace(b"\n", b" ") if line_ends == "space" else data)
@@ -264,6 +272,7 @@ def read_shard(
     documents: DocumentBoundary,
     line_ends: NewlineMode,
     on_progress: Callable[[int], None],
+    trim_records: bool = False,
 ) -> Iterator[bytes]:
     """Yield a shard's documents in blocks, reporting the bytes read to `on_progress`.
 
@@ -271,12 +280,14 @@ def read_shard(
         UserError: A source is unreadable or is not text.
     """
     offset, buffer = 0, b""
+    from_records = partial(iter_record_documents, line_ends=line_ends, trim=trim_records)
+    from_lines = partial(iter_text_documents, documents=documents, line_ends=line_ends)
     for span in shard["spans"]:
 
         def on_span_progress(num_read: int, offset: int = offset) -> None:
             on_progress(offset + num_read)
 
-        for part in _read_span(span, rules, column, documents, line_ends, on_span_progress):
+        for part in _read_span(span, rules, column, from_records, from_lines, on_span_progress):
             buffer += part
             if len(buffer) >= READ_CHUNK_BYTES:  # batch small files to amortize overhead
                 yield buffer
@@ -290,28 +301,24 @@ def _read_span(
     span: SourceSpan,
     rules: TextReadOptions,
     column: str,
-    documents: DocumentBoundary,
-    line_ends: NewlineMode,
+    from_records: Callable[[Iterable[str]], Iterator[bytes]],
+    from_lines: Callable[[Iterable[str]], Iterator[bytes]],
     on_progress: Callable[[int], None],
 ) -> Iterator[bytes]:
     source, kind = span["source"], span["kind"]
     if kind == "hub":
-        yield from iter_record_documents(iter_hub_texts(source, column), line_ends)
+        yield from from_records(iter_hub_texts(source, column))
         return
     path = Path(source)
     if kind == "table":
         texts = iter_table_texts(path, column, rules.errors, on_progress)
-        yield from iter_record_documents(texts, line_ends)
+        yield from from_records(texts)
         return
 
     def read(file: TextFile) -> Iterator[bytes]:
         if kind == "records":
-            return iter_record_documents(iter_jsonl_texts(file, column, on_progress), line_ends)
-        return iter_text_documents(
-            iter_line_blocks(iter_utf8_chunks(file, on_progress), rules, source),
-            documents,
-            line_ends,
-        )
+            return from_records(iter_jsonl_texts(file, column, on_progress))
+        return from_lines(iter_line_blocks(iter_utf8_chunks(file, on_progress), rules, source))
 
     begin, end = span["begin"], span["end"]
     part = TextFile(path, source, span["encoding"], errors=rules.errors, begin=begin, end=end)

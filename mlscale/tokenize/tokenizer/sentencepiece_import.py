@@ -20,11 +20,17 @@ from tokenizers import (
 from tokenizers import Tokenizer as Backend
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.tokenize.tokenizer.pipelines import OUTER_SPACES_PATTERN
+from mlscale.tokenize.tokenizer.sentencepiece_tokenizer import (
+    SENTENCEPIECE_INSTALL_HINT,
+    SentencePieceTokenizer,
+)
 from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
-from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 UNIGRAM_MODEL_TYPE, BPE_MODEL_TYPE = 1, 2
 NORMAL_PIECE, UNKNOWN_PIECE, CONTROL_PIECE, USER_DEFINED_PIECE, UNUSED_PIECE, BYTE_PIECE = (
@@ -37,7 +43,6 @@ NORMAL_PIECE, UNKNOWN_PIECE, CONTROL_PIECE, USER_DEFINED_PIECE, UNUSED_PIECE, BY
 )
 UNREACHABLE_PIECE_SCORE = -1e6
 """Score of pieces that are never selected, unless the text spells one in unknown characters."""
-SENTENCEPIECE_INSTALL_HINT = "pip install 'mlscale[sentencepiece]'"
 
 
 def create_model_proto() -> Any:
@@ -92,7 +97,7 @@ def load_sentencepiece_model(file: Path) -> Tokenizer:
     has_markers = any(
         len(entry.piece) > 1 and entry.piece.startswith(WORD_START_MARKER) for entry in model.pieces
     )
-    return Tokenizer(
+    return SentencePieceTokenizer(
         name=file.stem,
         kind="unigram" if model.trainer_spec.model_type == UNIGRAM_MODEL_TYPE else "bpe",
         spaces="unknown",
@@ -164,7 +169,7 @@ def _convert_normalizer(spec: Any) -> Any:
     if spec.precompiled_charsmap:
         steps.append(normalizers.Precompiled(spec.precompiled_charsmap))
     if spec.remove_extra_whitespaces:
-        steps.append(normalizers.Replace(Regex(r"\A +| +\z"), ""))
+        steps.append(normalizers.Replace(Regex(OUTER_SPACES_PATTERN), ""))
         steps.append(normalizers.Replace(Regex(" {2,}"), " "))
     if spec.add_dummy_prefix:
         steps.append(normalizers.Prepend(WORD_START_MARKER))

@@ -23,9 +23,9 @@ from mlscale.core.tokenizer_files import (
 )
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 from mlscale.tokenize.tokenizer.sentencepiece_import import (
-    SENTENCEPIECE_INSTALL_HINT,
     load_sentencepiece_model,
 )
+from mlscale.tokenize.tokenizer.sentencepiece_tokenizer import SENTENCEPIECE_INSTALL_HINT
 from mlscale.tokenize.tokenizer.splitting import BYTE_LEVEL_SPACE, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 

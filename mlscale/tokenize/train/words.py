@@ -27,7 +27,7 @@ from mlscale.tokenize.train.string_counts import StringCounts, map_in_threads
 from mlscale.tokenize.train.word_splitting import count_words
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.runs import Run
@@ -240,6 +240,29 @@ def count_corpus_words(
         UserError: The corpus is unreadable or contains no words to train on.
     """
     corpus = open_configured_corpus(config, run)
+    blocks = corpus.iter_blocks(run.reporter.progress)
+    return corpus, count_block_words(
+        blocks,
+        ", ".join(corpus.names),
+        config,
+        run,
+        on_block,
+        special_tokens=special_tokens,
+        pre_tokenization=pre_tokenization,
+    )
+
+
+def count_block_words(
+    blocks: Iterable[str],
+    name: str,
+    config: VocabularyConfig,
+    run: Run,
+    on_block: Callable[[str], None] | None = None,
+    *,
+    special_tokens: Sequence[str] = (),
+    pre_tokenization: int = PRE_TOKENIZATION_VERSION,
+) -> WordCounts:
+    """Count the words in blocks of lines from the corpus `name`; see `count_corpus_words`."""
     make_counts = partial(
         WordCounts,
         config.normalise,
@@ -253,20 +276,20 @@ def count_corpus_words(
         return block, counts
 
     words = make_counts()
-    for block, counts in map_in_threads(count_block, corpus.iter_blocks(run.reporter.progress)):
+    for block, counts in map_in_threads(count_block, blocks):
         words.merge(counts)
         if on_block is not None:
             on_block(block)
     if not words.num_chunks():
         raise UserError(
-            f"corpus {', '.join(corpus.names)} contains no words"
+            f"corpus {name} contains no words"
             + (" other than special tokens" if special_tokens else ""),
             "check that the corpus is not empty",
         )
     # A run that started with version 1 always skipped long words.
     mode = "skip" if pre_tokenization == 1 else config.long_words
     _limit_word_length(words, config.max_word_chars, mode, run)
-    return corpus, words
+    return words
 
 
 def _limit_word_length(words: WordCounts, max_chars: int, mode: str, run: Run) -> None:

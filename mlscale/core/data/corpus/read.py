@@ -83,11 +83,13 @@ class Corpus:
         self.num_bytes = 0
         self._digest = hashlib.sha256()
 
-    def iter_blocks(self, on_progress: Callable[[float, float | None, str], None]) -> Iterator[str]:
+    def iter_blocks(
+        self, on_progress: Callable[[float, float | None, str], None], *, mark_records: bool = False
+    ) -> Iterator[str]:
         """Yield the text in blocks of whole lines, counting and hashing its bytes.
 
         `on_progress` receives the bytes read, the total (None if Hub datasets are included), and a
-        status text.
+        status text. With `mark_records`, each record is one block between two empty ones.
 
         Raises:
             UserError: A source is unreadable or is not text.
@@ -95,6 +97,7 @@ class Corpus:
         sizes = [path.stat().st_size for path in self.paths]
         total, offset = (None if self.hub else float(sum(sizes))), 0
         self.num_bytes, self._digest = 0, hashlib.sha256()
+        to_blocks = _mark_records if mark_records else _join_into_blocks
         for path, size in zip(self.paths, sizes, strict=True):
 
             def on_bytes_read(
@@ -102,11 +105,13 @@ class Corpus:
             ) -> None:
                 on_progress(offset + min(num_read, size), total, f"bytes read, {name}")
 
-            yield from map(self._track_block, self._read_file(path, on_bytes_read))
+            texts = self._read_texts(path, on_bytes_read)
+            is_text = self.get_format(path).kind == "text"
+            yield from map(self._track_block, texts if is_text else to_blocks(texts))
             offset += size
             on_progress(offset, total, f"bytes read, {path.name}")
         for spec in self.hub:
-            for block in _join_into_blocks(iter_hub_texts(spec, self.column)):
+            for block in to_blocks(iter_hub_texts(spec, self.column)):
                 yield self._track_block(block)
                 on_progress(self.num_bytes, None, f"bytes of text read, {spec}")
 
@@ -151,10 +156,6 @@ class Corpus:
         self._digest.update(data)
         return block
 
-    def _read_file(self, path: Path, on_progress: Callable[[int], None]) -> Iterator[str]:
-        texts = self._read_texts(path, on_progress)
-        return texts if self.get_format(path).kind == "text" else _join_into_blocks(texts)
-
     def _read_texts(self, path: Path, on_progress: Callable[[int], None]) -> Iterator[str]:
         form = self.get_format(path)
         if form.kind == "table":
@@ -163,6 +164,13 @@ class Corpus:
         if form.kind == "records":
             return iter_jsonl_texts(file, self.column, on_progress)
         return iter_line_blocks(iter_utf8_chunks(file, on_progress), self.rules, file.name)
+
+
+def _mark_records(texts: Iterable[str]) -> Iterator[str]:
+    yield ""
+    for text in texts:
+        yield text if text.endswith("\n") else f"{text}\n"
+        yield ""
 
 
 def _join_into_blocks(texts: Iterable[str]) -> Iterator[str]:

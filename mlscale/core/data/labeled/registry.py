@@ -186,7 +186,7 @@ def load_labeled_dataset(
         files = resolve_dataset(path, held_out=held_out)
         track_dataset(files)
         dataset = _load_files(path, files, columns, task_type)
-    counts = {split: len(examples) for split, examples in dataset.source_splits.items()}
+    counts = {str(split): len(examples) for split, examples in dataset.source_splits.items()}
     usage = describe_usage(files, dataset.columns, {**counts, "skipped": dataset.num_skipped})
     return replace(
         dataset,

@@ -1,19 +1,25 @@
 """Corpus tokenization, document splitting and the validation holdout."""
 
 import dataclasses
+import json
+import random
 from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.runs import Run
+from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import (
     load_tokenized_corpus,
     write_tokenized_documents,
 )
-from mlscale.pretrain.data.documents import iter_documents
+from mlscale.pretrain.data.documents import iter_documents, read_documents
+from mlscale.pretrain.data.tokenizer import load_or_train_tokenizer
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
@@ -90,3 +96,36 @@ def test_iter_documents_preserves_text_and_respects_max_chars(
     assert all(
         0 < len(document) <= max_chars and document == document.strip() for document in documents
     )
+
+
+@pytest.mark.parametrize(
+    ("mode", "expected"),
+    [
+        ("records", ["a b", "c d", "e", "f"]),
+        ("lines", ["a", "b", "c", "d", "e", "f"]),
+        ("joined", ["a b c d e f"]),
+    ],
+)
+def test_read_documents_keeps_boundaries_of_mode(mode, expected, tmp_path):
+    files = [tmp_path / name for name in ("first.txt", "records.jsonl", "last.txt")]
+    records = "".join(json.dumps({"text": text}) + "\n" for text in ("c\nd", "e"))
+    for file, text in zip(files, ("a\nb\n", records, "f\n"), strict=True):
+        file.write_text(text)
+    corpus, run = open_corpus(list(map(str, files))), Run("", RunConfig())
+    assert list(map(" ".join, read_documents(corpus, mode, 100, run))) == expected
+    digest = corpus.source().sha256
+    list(corpus.iter_blocks(run.reporter.progress))
+    assert corpus.source().sha256 == digest
+
+
+def test_trained_tokenizer_does_not_learn_held_out_words(tmp_path):
+    rng = random.Random(0)
+    names = ["".join(rng.choices("bcdfghjklm", k=10)) for _ in range(100)]
+    (tmp_path / "a.txt").write_text("".join(f"{name} " * 5 + "\n" for name in names))
+    config = RunConfig(corpus=(str(tmp_path / "a.txt"),), documents="lines")
+    run = Run("", config)
+    tokenizer = load_or_train_tokenizer(config, get_boundary_method("none"), run, tmp_path)
+    corpus = load_tokenized_corpus(config, tokenizer, "removed", run, tmp_path / "text")
+    held_out = {document.split()[0] for document in corpus.held_out}
+    assert len(held_out) == 2
+    assert set(names) - tokenizer.vocabulary.keys() == held_out

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import (
-    AddedToken,
     Regex,
     models,
     normalizers,
@@ -92,17 +91,6 @@ def test_make_bulk_encoder_falls_back_when_tokens_span_spaces() -> None:
     tokenizer = train_tokenizer("across spaces")
     assert any("e\u0120t" in piece for piece in tokenizer.vocabulary)
     assert isinstance(make_bulk_encoder(tokenizer, "kept"), WholeTextEncoder)
-
-
-def test_make_bulk_encoder_falls_back_for_rstrip_special_token() -> None:
-    tokenizer = train_tokenizer("prefix space")
-    backend = Backend.from_str(tokenizer.backend.to_str())
-    backend.normalizer = normalizers.Lowercase()
-    backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    backend.add_special_tokens([AddedToken("<mask>", rstrip=True)])
-    assert isinstance(
-        make_bulk_encoder(wrap_third_party_backend(backend, path=None), "kept"), WholeTextEncoder
-    )
 
 
 def test_chunk_encoder_encodes_each_distinct_chunk_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,6 +62,14 @@ def test_iter_record_documents_skips_empty_records() -> None:
     assert split_documents(data) == ["a b", "c"]
 
 
+@pytest.mark.parametrize("line_ends", ["auto", "keep"])
+def test_iter_record_documents_keeps_every_character(line_ends: NewlineMode) -> None:
+    texts = ["a\r\nb\n", "\n", " c\td "]
+    assert split_documents(b"".join(iter_record_documents(texts, line_ends))) == texts
+    trimmed = b"".join(iter_record_documents(texts, line_ends, trim=True))
+    assert split_documents(trimmed) == ["a\nb", " c\td "]
+
+
 def read_documents(shard: CorpusShard, documents: DocumentBoundary) -> list[str]:
     parts = read_shard(
         shard,

@@ -23,6 +23,7 @@ FRAGMENTS = (
     *"aeths''   12.,=_\t\n\r\x0b\x1c\x7f\0\x85\xa0\u2003\u3000\u0301\u0338\u200d\xe9\xb2\u03a3",
     *"\u0130\u044f\u4e2d\u2581\uffff\U0001f600\U0001fae9\U00016d43",
     *("'ll", "'S", " " * 20, "\r\n", "\n\n", "1234567", " the", "The", "e1", "a e", "ab" * 60),
+    *("\u3002", "\u4e2d\u3002", "\u304b\uff0c", "\u3099"),
     *("<s>", "</s>", "<r>", "[MASK]", "<mask>", "<|endoftext|>"),
 )
 PIPELINES = ("gpt2", "gpt2-digits", "llama3", "qwen2", "bert")
