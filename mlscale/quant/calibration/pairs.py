@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.core.data.source import DataSource, hash_texts
+from mlscale.core.data.source import hash_texts
 from mlscale.core.data.tables import open_table
+from mlscale.quant.calibration.dataset_reader import DatasetReader
 from mlscale.quant.calibration.decoder_targets import attach_decoder_targets
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.calibration.images import describe_too_few_examples
@@ -36,7 +37,7 @@ TARGET_COLUMN_NAMES = (
 
 
 def load_text_pairs(
-    text: str, checkpoint: Checkpoint, length: int, num_examples: int
+    text: str, checkpoint: Checkpoint, length: int, num_examples: int, *, held_out: bool = False
 ) -> CalibrationData | None:
     """Load source and target pairs, or return None if `text` is not a table with both columns.
 
@@ -45,40 +46,35 @@ def load_text_pairs(
         checkpoint: Checkpoint of an encoder-decoder model.
         length: Maximum number of tokens in a source or a target.
         num_examples: Number of pairs to load.
+        held_out: Read the validation or test split of a directory.
 
     Raises:
         UserError: The table cannot be read.
     """
     path, tokenizer = Path(text), checkpoint.tokenizer
-    if tokenizer is None or not text or not is_table_file(path) or not path.is_file():
+    if tokenizer is None or not text or not path.exists():
         return None
-    with open_table(path, known=(*SOURCE_COLUMN_NAMES, *TARGET_COLUMN_NAMES)) as table:
-        columns = table.find_columns({"text": SOURCE_COLUMN_NAMES, "answer": TARGET_COLUMN_NAMES})
-        if len(columns) < 2:
+    reader, pairs = DatasetReader(path, held_out=held_out), []
+    for shard in reader.shards:
+        if not is_table_file(shard):
             return None
-        rows = (row for _, row in table.rows())
-        cells = ((row[columns["text"]], row[columns["answer"]]) for row in rows)
-        pairs = [(str(text), str(answer)) for text, answer in cells if text and answer]
-        notes = [*table.notes]
+        with open_table(shard, known=(*SOURCE_COLUMN_NAMES, *TARGET_COLUMN_NAMES)) as table:
+            names = {"text": SOURCE_COLUMN_NAMES, "answer": TARGET_COLUMN_NAMES}
+            if len(columns := table.find_columns(names)) < 2:
+                return None
+            rows = reader.iter_rows(table, columns, list(columns))
+            pairs += [(str(cells["text"]), str(cells["answer"])) for _, cells in rows]
     selected = pairs[:num_examples]
     if not selected:
         return None
     texts, targets = (
-        [
-            torch.tensor(ids)
-            for ids in tokenizer(list(side), truncation=True, max_length=length)["input_ids"]
-        ]
+        list(map(torch.tensor, reader.tokenize(side, tokenizer, length)))
         for side in zip(*selected, strict=True)
     )
-    source = DataSource(
-        name=path.name,
-        origin=str(path),
-        version="",
-        licence="",
-        sha256=hash_texts(part for pair in selected for part in pair),
-        hashed="the texts, line by line",
-    )
-    notes += describe_too_few_examples(len(pairs), num_examples, "pair")
+    digest = hash_texts(part for pair in selected for part in pair)
+    source, notes = reader.make_source(digest, "the texts, line by line"), [*reader.list_notes()]
+    if not held_out:
+        notes += describe_too_few_examples(len(pairs), num_examples, "pair")
     examples = CalibrationData(
         inputs=ids_to_inputs(texts), source=source, kind="text", notes=tuple(notes)
     )

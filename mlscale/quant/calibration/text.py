@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub import load_hub_split, parse_dataset_spec
+from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.source import DataSource
 from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
 from mlscale.core.data.text_files import read_text_file as read_text_file
 from mlscale.core.errors import UserError
+from mlscale.quant.calibration.dataset_reader import DatasetReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -45,25 +47,28 @@ def read_calibration_text(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
     if not text:
         return *load_default_text(), ()
     if text.startswith("hf:"):
-        return *_from_hub(text), ()
+        return _from_hub(text)
     path = Path(text)
     try:
-        characters, notes = _read_file(path)
+        reader = DatasetReader(path)
+        parts = [_read_file(shard, reader) for shard in reader.shards]
     except UserError as error:
         raise UserError(error.message, error.hint or TEXT_OPTION_HINT) from error
     except UnicodeDecodeError:
         raise UserError(f"{path} is not text (invalid encoding)", TEXT_OPTION_HINT) from None
+    characters = "\n\n".join(part for part, _ in parts)
     if not characters.strip():
         raise UserError(f"{path} is empty", "provide a text file with a few thousand words")
-    return characters, _make_source(path.name, str(path), characters.encode()), notes
+    notes = dict.fromkeys([*reader.list_notes(), *(note for _, notes in parts for note in notes)])
+    return characters, reader.make_source(_hash(characters), "the text in UTF-8"), tuple(notes)
 
 
-def _read_file(path: Path) -> tuple[str, tuple[str, ...]]:
+def _read_file(path: Path, reader: DatasetReader) -> tuple[str, tuple[str, ...]]:
     """Return the text of a plain or tabular file, and notes on any assumptions."""
     if not is_table_file(path):
         return read_text_file(path)
     try:
-        return _read_text_column(path)
+        return _read_text_column(path, reader)
     except UserError:
         if ".json" not in path.suffixes:
             raise
@@ -76,13 +81,15 @@ def _read_file(path: Path) -> tuple[str, tuple[str, ...]]:
 
 def is_table_file(path: Path) -> bool:
     """Return whether a file's extension indicates a table. Any other file is plain text."""
+    if is_saved_dataset(path):
+        return True
     suffixes = [
         suffix.lower() for suffix in path.suffixes if suffix.lower() not in COMPRESSED_SUFFIXES
     ]
     return bool(suffixes) and suffixes[-1] in TABLE_SUFFIXES - {".txt"}
 
 
-def _read_text_column(path: Path) -> tuple[str, tuple[str, ...]]:
+def _read_text_column(path: Path, reader: DatasetReader) -> tuple[str, tuple[str, ...]]:
     """Return a table's text column joined by blank lines, and notes that name the column."""
     with open_table(path, known=TEXT_COLUMN_NAMES) as table:
         column = table.find_columns({"text": TEXT_COLUMN_NAMES}).get("text")
@@ -92,9 +99,9 @@ def _read_text_column(path: Path) -> tuple[str, tuple[str, ...]]:
             )
         if column is None:
             raise table.error("no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}")
-        texts = (str(row[column] or "") for _, row in table.rows())
-        characters = "\n\n".join(text for text in texts if text.strip())
-        return characters, (*table.notes, f"reading text from column {table.names[column]!r}")
+        rows = reader.iter_rows(table, {"text": column}, ["text"])
+        characters = "\n\n".join(str(cells["text"]) for _, cells in rows)
+        return characters, (f"reading text from column {table.names[column]!r}",)
 
 
 def _find_wordiest_column(rows: Iterable[Sequence[Any]]) -> int | None:
@@ -107,43 +114,49 @@ def _find_wordiest_column(rows: Iterable[Sequence[Any]]) -> int | None:
     return column if num_words else None
 
 
-def _from_hub(text: str) -> tuple[str, DataSource]:
+def _from_hub(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
     dataset = parse_dataset_spec(text)
     name = dataset.repository
     try:
         split = load_hub_split(name, dataset.config, dataset.split or "train")
     except UserError as error:
         raise UserError(error.message, "pass a local file with --text FILE") from error
-    rows = itertools.islice(split, MAX_HUB_ROWS)
-    lines = [_get_row_text(row, dataset.column) for row in rows]
+    rows = list(itertools.islice(split, COLUMN_DETECTION_ROWS))
+    column = _select_hub_column(rows, dataset.column)
+    lines = [row[column] or "" for row in itertools.islice(split, MAX_HUB_ROWS)] if column else []
     characters = "\n\n".join(line for line in lines if line.strip())
     if not characters:
         raise UserError(f"dataset {name} contains no text", "choose a dataset with a text column")
-    return characters, _make_source(name, f"hub {text.removeprefix('hf:')}", characters.encode())
+    source = DataSource(
+        name=name,
+        origin=f"hub {text.removeprefix('hf:')}",
+        version="",
+        licence="",
+        sha256=_hash(characters),
+        hashed="the text in UTF-8",
+    )
+    unused = ", ".join(repr(other) for other in rows[0] if other != column)
+    return (
+        characters,
+        source,
+        (f"{name}: reading {column!r}; unused columns: {unused}",) * bool(unused),
+    )
 
 
-def _get_row_text(row: Mapping[str, Any], column: str | None) -> str:
-    """Return a row's text from `column`, or else from "text" or the first string field.
+def _select_hub_column(rows: Sequence[Mapping[str, Any]], column: str | None) -> str | None:
+    """Return `column`, or else the text column as for a table, or else the first string field.
 
     Raises:
         UserError: The requested column is missing or does not contain text.
     """
-    if column is not None and not isinstance(row.get(column, 0), str | None):
-        raise UserError(f"no text in column {column!r}", f"available columns: {', '.join(row)}")
-    strings = [value for value in row.values() if isinstance(value, str)]
-    text = row.get(column or "text")
-    return text if isinstance(text, str) else "" if column else next(iter(strings), "")
-
-
-def _make_source(name: str, origin: str, data: bytes) -> DataSource:
-    return DataSource(
-        name=name,
-        origin=origin,
-        version="",
-        licence="",
-        sha256=hashlib.sha256(data).hexdigest(),
-        hashed="the text in UTF-8",
-    )
+    if not rows:
+        return None
+    names = [name for name in rows[0] if all(isinstance(row[name], str | None) for row in rows)]
+    if column is not None and column not in names:
+        raise UserError(f"no text in column {column!r}", f"available columns: {', '.join(rows[0])}")
+    wordiest = _find_wordiest_column([row[name] for name in names] for row in rows)
+    preferred = [column, *TEXT_COLUMN_NAMES, *names[wordiest or 0 :]]
+    return next((name for name in preferred if name in names), None)
 
 
 def describe_text_option(text: str) -> str:

@@ -67,6 +67,8 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
     # Load the checkpoint and the data
     checkpoint, model = _load_model(config, run, placement)
     task = read_eval_task(config.task, checkpoint, config.length) if config.task else None
+    for note in task.examples.notes if task else ():
+        run.note(note)
     placement.load_if_fits(model, describe_workload(config, task))
     eval_examples, calibration = _load_examples(config, checkpoint, run)
     workload = describe_workload(config, task, (eval_examples, calibration))

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.data.source import DataSource, hash_texts
+from mlscale.core.data.source import hash_texts
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.core.results import Metric
 from mlscale.quant.analysis.output_error import compute_example_nll
+from mlscale.quant.calibration.dataset_reader import DatasetReader
 from mlscale.quant.calibration.decoder_targets import is_encoder_decoder
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.calibration.pairs import TARGET_COLUMN_NAMES, load_text_pairs
@@ -62,7 +63,7 @@ def read_eval_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
 
     Args:
         path: Table with a text column, plus a label column for classifiers or a target column for
-            sequence-to-sequence models.
+            sequence-to-sequence models. Of a directory, the held-out split is read.
         checkpoint: Provides the text model and its tokenizer.
         length: Maximum sequence length in tokens.
 
@@ -76,7 +77,7 @@ def read_eval_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
             "provide"
         )
     if is_encoder_decoder(model):
-        pairs = load_text_pairs(str(path), checkpoint, length, MAX_SEQ2SEQ_EXAMPLES)
+        pairs = load_text_pairs(str(path), checkpoint, length, MAX_SEQ2SEQ_EXAMPLES, held_out=True)
         if pairs is None:
             raise UserError(
                 f"{path} has no source and target text columns, which {type(model).__name__} needs",
@@ -85,35 +86,34 @@ def read_eval_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
             )
         return EvalTask(pairs, None)
     classes = _get_label_ids(model)
-    with open_table(path, known=(*TEXT_COLUMN_NAMES, *LABEL_COLUMNS)) as table:
-        columns = table.find_columns({"text": TEXT_COLUMN_NAMES, "label": LABEL_COLUMNS})
-        if "text" not in columns:
-            raise table.error("no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}")
-        if classes and "label" not in columns:
-            raise table.error(
-                f"no label column found, which {type(model).__name__} needs",
-                "name the column 'label'",
-            )
-        texts, labels = [], []
-        for line, row in table.rows():
-            if text := row[columns["text"]]:
-                texts.append(str(text))
+    reader, texts, labels = DatasetReader(path, held_out=True), [], []
+    names = {"text": TEXT_COLUMN_NAMES, **({"label": LABEL_COLUMNS} if classes else {})}
+    for shard in reader.shards:
+        with open_table(shard, known=(*TEXT_COLUMN_NAMES, *LABEL_COLUMNS)) as table:
+            columns = table.find_columns(names)
+            if "text" not in columns:
+                raise table.error(
+                    "no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}"
+                )
+            if classes and "label" not in columns:
+                raise table.error(
+                    f"no label column found, which {type(model).__name__} needs",
+                    "name the column 'label'",
+                )
+            for line, cells in reader.iter_rows(table, columns, ["text"]):
+                texts.append(str(cells["text"]))
                 if classes:
                     with table.errors_at(line):
-                        labels.append(_parse_label(row[columns["label"]], classes))
-        if not texts:
-            raise table.error("the text column is empty", "add one row per text")
-    ids = checkpoint.tokenizer(texts, truncation=True, max_length=length)["input_ids"]
-    source = DataSource(
-        name=path.name,
-        origin=str(path),
-        version="",
-        licence="",
-        sha256=hash_texts(texts),
-        hashed="the texts, line by line",
+                        labels.append(_parse_label(cells["label"], classes))
+    if not texts:
+        raise UserError(f"{path}: the text column is empty", "add one row per text")
+    ids = reader.tokenize(texts, checkpoint.tokenizer, length)
+    examples = CalibrationData(
+        inputs=ids_to_inputs(torch.tensor(token_ids) for token_ids in ids),
+        source=reader.make_source(hash_texts(texts), "the texts, line by line"),
+        kind="text",
+        notes=reader.list_notes(),
     )
-    inputs = ids_to_inputs(torch.tensor(token_ids) for token_ids in ids)
-    examples = CalibrationData(inputs=inputs, source=source, kind="text")
     return EvalTask(examples, tuple(labels) if classes else None)
 
 

@@ -13,6 +13,7 @@ from transformers import PreTrainedTokenizerFast
 from mlscale.core.errors import UserError
 from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.quant.analysis.forward import make_forward
+from mlscale.quant.calibration.text import read_calibration_text
 from mlscale.quant.quantize.task import TaskEvaluator, build_task_metrics, read_eval_task
 
 if TYPE_CHECKING:
@@ -103,3 +104,18 @@ def test_read_eval_task_rejects_unsuitable_table(
 ) -> None:
     with pytest.raises(UserError, match=message):
         read_eval_task(write_table(tmp_path, text), make_checkpoint(make_model(name), tmp_path), 20)
+
+
+def test_task_and_text_read_their_splits_of_a_sharded_directory(make_model, tmp_path):
+    shards = {"train-1": "w1", "train-2": "w2", "test-2": "w3 w4 w5 w6", "test-10": "w7 w8 w9"}
+    for name, text in shards.items():
+        (tmp_path / f"{name}.csv").write_text(f"id,text\n1,{text}\n2,\n")
+    examples = read_eval_task(tmp_path, make_checkpoint(make_model("gpt2"), tmp_path), 3).examples
+    assert [ids.tolist() for ids in examples.ids] == [[3, 4, 5], [7, 8, 9]]
+    assert examples.source.usage["examples"] == {"test": 2, "skipped": 2, "truncated": 1}
+    assert examples.source.usage["columns"] == {"id": "unused", "text": "text"}
+    for part in ("train-1.csv", "'id'", "skipped 2 rows", "truncated 1 text"):
+        assert part in " ".join(examples.notes)
+    text, _, notes = read_calibration_text(str(tmp_path))
+    assert text == "w1\n\nw2"
+    assert "test-10.csv" in " ".join(notes)

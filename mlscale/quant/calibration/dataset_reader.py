@@ -1,0 +1,86 @@
+"""The files and columns that `--text` and `--task` read, with a record of everything else."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.data.resolve import resolve_dataset
+from mlscale.core.data.source import DataSource, describe_usage
+from mlscale.core.data.splits import DatasetFiles
+from mlscale.core.report.numbers import format_count
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from mlscale.core.data.tables import InputTable
+
+
+class DatasetReader:
+    """Reader of one file, or of one split of a directory: its training or its held-out files.
+
+    Attributes:
+        shards: The files to read, in order.
+    """
+
+    def __init__(self, path: Path, *, held_out: bool = False) -> None:
+        self._path, self._split = path, "test" if held_out else "train"
+        self._notes: list[str] = []
+        self._roles: dict[str, str] = {}
+        self._counts = Counter({self._split: 0, "skipped": 0, "truncated": 0})
+        self.shards, unused = [path], []
+        if path.is_dir():
+            files = resolve_dataset(path, held_out=held_out)
+            self.shards = files.shards.pop("train")
+            unused = [*(file for split in files.shards.values() for file in split), *files.unused]
+        self._files = DatasetFiles({"test" if held_out else "train": self.shards}, unused)
+
+    def iter_rows(
+        self, table: InputTable, columns: Mapping[str, int], required: Sequence[str]
+    ) -> Iterator[tuple[int, dict[str, Any]]]:
+        """Yield the line number and the cells by role of each row that has all required cells."""
+        self._notes += table.notes
+        roles = {index: role for role, index in columns.items()}
+        self._roles |= {name: roles.get(i, "unused") for i, name in enumerate(table.names) if name}
+        for line, row in table.rows():
+            cells = {role: row[index] for role, index in columns.items()}
+            is_complete = all(
+                cells[role] is not None and str(cells[role]).strip() for role in required
+            )
+            self._counts[self._split if is_complete else "skipped"] += 1
+            if is_complete:
+                yield line, cells
+
+    def tokenize(self, texts: Sequence[str], tokenizer: Any, length: int) -> list[list[int]]:
+        """Tokenize texts, truncating them to `length` tokens and counting the truncated ones."""
+        ids: list[list[int]] = tokenizer(list(texts), truncation=True, max_length=length)[
+            "input_ids"
+        ]
+        if full := [text for text, row in zip(texts, ids, strict=True) if len(row) == length]:
+            longer = tokenizer(full, truncation=True, max_length=length + 1)["input_ids"]
+            self._counts["truncated"] += sum(len(row) > length for row in longer)
+        return ids
+
+    def list_notes(self) -> tuple[str, ...]:
+        """Return notes on the format, and on the files, columns and rows that were not used."""
+        notes = [*self._notes, *self._files.describe_unused(self._path)]
+        if unused := [repr(name) for name, role in self._roles.items() if role == "unused"]:
+            notes.append(f"{self._path}: unused columns: {', '.join(unused)}")
+        if count := self._counts["skipped"]:
+            notes.append(f"{self._path}: skipped {format_count(count, 'row')} without text")
+        if count := self._counts["truncated"]:
+            notes.append(f"{self._path}: truncated {format_count(count, 'text')} to --seq-len")
+        return tuple(dict.fromkeys(notes))
+
+    def make_source(self, sha256: str, hashed: str) -> DataSource:
+        """Return the provenance of the data that was read."""
+        return DataSource(
+            name=self._path.name,
+            origin=str(self._path),
+            version="",
+            licence="",
+            sha256=sha256,
+            hashed=hashed,
+            usage=describe_usage(self._files, self._roles, self._counts if self._roles else {}),
+        )
