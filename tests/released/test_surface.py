@@ -122,6 +122,7 @@ each_command = pytest.mark.parametrize(
 def test_every_command_runs_end_to_end() -> None:
     """A new command needs an entry in `commands`, or a test elsewhere that is named here."""
     tested_elsewhere = {
+        "data inspect": "tests/cli/test_data.py",
         "runs show": "test_stored.py",
         "runs resume": "test_stored.py",
         "walk watch": "tests/e2e/test_walk.py",

@@ -158,7 +158,7 @@ OTHER_SETTINGS = {
     "a run's length, of which only logged records accumulate": """
         epochs steps frames samples evaluations max_steps max_frames max_episode_steps tune_epochs
         branch_epochs branch_seeds learn.epochs learn.updates rollout.epochs mbe.fits_per_action
-        rl.watch:episodes qd.run:episodes qd.study:episodes
+        rl.watch:episodes qd.run:episodes qd.study:episodes stop_at_record
     """,
     "a schedule or an interval": """
         checkpoint_every_s checkpoint_every_steps checkpoint_every_frames silence_limit_s
@@ -174,6 +174,7 @@ OTHER_SETTINGS = {
         quant.probe:sequences quant.quantize:sequences quant.survey:sequences tuning_seeds
         learn.minibatches cut heads shard_gb target_mb eval_chunk_size emitter_batch_size
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
+        decentral.train:micro_batch decentral.bench:micro_batch data.inspect:seq_len
     """,
     "a batch size that is accumulated from micro-batches": """
         batch.train:batch batch.probe:batch min_batch max_batch fixed branches

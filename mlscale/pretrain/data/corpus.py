@@ -220,7 +220,7 @@ def write_tokenized_corpus(
         }
     else:
         write(iter_undeduplicated_documents(read(), metadata["held_out"], config))
-    metadata["source"] = corpus.source().to_json()
+    metadata["source"] = {**corpus.source().to_json(), "usage": corpus.describe_usage()}
     write_atomic(directory / CORPUS_METADATA_FILE, to_json(metadata, indent=None) + "\n")
 
 

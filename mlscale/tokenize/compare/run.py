@@ -78,6 +78,7 @@ def run(config: CompareConfig, run: Run) -> Result:
         metrics=_build_headline_metrics(changes),
         protocol={
             "text": source,
+            "usage": corpus.describe_usage(),
             "text_words": text.num_words,
             "text_bytes": text.num_bytes,
             "golds": {gold.name: gold.source.to_json() for gold in golds},

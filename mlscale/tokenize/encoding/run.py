@@ -119,7 +119,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
     return Result(
         study=run.study,
         metrics=metrics,
-        protocol=metadata,
+        protocol={**metadata, "usage": corpus.describe_usage()},
         tables={"files": [str(path) for path in encoding.get_output_paths()]},
     )
 

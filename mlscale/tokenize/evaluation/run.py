@@ -111,6 +111,7 @@ def run(config: EvalConfig, run: Run) -> Result:
         metrics=_build_headline_metrics(rows),
         protocol={
             "text": corpus.source().to_json(),
+            "usage": corpus.describe_usage(),
             "text_words": text.num_words,
             "text_bytes": text.num_bytes,
             "labelled": {texts.name: texts.source.to_json() for texts in labeled},

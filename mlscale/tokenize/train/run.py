@@ -82,7 +82,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             "corpus_bytes": Metric(corpus.num_bytes, "bytes", 1),
             "corpus_words": Metric(words.num_chunks(), "words between whitespace", 1),
         },
-        protocol={"corpus": source},
+        protocol={"corpus": source, "usage": corpus.describe_usage()},
         tables={"vocabularies": [rows[get_variant_name(variant)] for variant in variants]},
     )
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.directories import list_corpus_files
@@ -26,8 +27,12 @@ from mlscale.core.data.corpus.records import (
     iter_table_texts,
     iter_utf8_chunks,
 )
+from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.hub import HUB_PREFIX
-from mlscale.core.data.source import DataSource
+from mlscale.core.data.json_records import iter_json_lines
+from mlscale.core.data.source import DataSource, describe_usage
+from mlscale.core.data.splits import DatasetFiles
+from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import (
     TextFile,
 )
@@ -80,6 +85,8 @@ class Corpus:
     def __post_init__(self) -> None:
         """Initialize the format cache, byte counter and hash."""
         self._formats: dict[Path, CorpusFileFormat] = {}
+        self._columns: dict[str, str] = {}
+        self._counts: dict[Path, Counter[str]] = {}
         self.num_bytes = 0
         self._digest = hashlib.sha256()
 
@@ -138,6 +145,16 @@ class Corpus:
             hashed="the text in UTF-8, in the order of reading",
         )
 
+    def describe_usage(self) -> dict[str, Any]:
+        """Return the files, the role of each column and the numbers of records read so far."""
+        paths = [] if self.origin == "packages" else list(self.paths)
+        for path in paths:
+            self.get_format(path)
+        counts = sum(self._counts.values(), Counter[str]())
+        return describe_usage(
+            DatasetFiles({"train": paths}, list(self.unused)), self._columns, counts
+        )
+
     def get_format(self, path: Path) -> CorpusFileFormat:
         """Return a file's format, detecting it on first use.
 
@@ -148,7 +165,36 @@ class Corpus:
             self._formats[path] = detect_file_format(path, self.rules.errors)
             for note in self._formats[path].notes:
                 self.on_note(note)
+            self._add_columns(path, self._formats[path])
         return self._formats[path]
+
+    def _add_columns(self, path: Path, form: CorpusFileFormat) -> None:
+        """Record the columns of a table or of a file's first record, and note new unused ones."""
+        names: Iterable[str] = ()
+        if form.kind == "table":
+            with open_table(path, known=(self.column,), errors=self.rules.errors) as table:
+                names = table.names
+        elif form.kind == "records":
+            file = TextFile(path, str(path), form.encoding, errors=self.rules.errors)
+            names = next((record for _, record in iter_json_lines(file)), ())
+        text = normalize_column_name(self.column)
+        roles = {
+            name: "text" if normalize_column_name(name) == text else "unused"
+            for name in names
+            if name
+        }
+        if "text" not in roles.values():  # reading the file reports the missing column
+            return
+        if new := [name for name in roles if roles[name] == "unused" and name not in self._columns]:
+            self.on_note(f"{path}: unused columns: {', '.join(map(repr, new))}")
+        self._columns |= roles
+
+    def _count_records(self, path: Path, texts: Iterable[str]) -> Iterator[str]:
+        counts = self._counts[path] = Counter()
+        for text in texts:
+            counts["train" if text else "skipped"] += 1
+            if text:
+                yield text
 
     def _track_block(self, block: str) -> str:
         data = block.encode()
@@ -159,10 +205,14 @@ class Corpus:
     def _read_texts(self, path: Path, on_progress: Callable[[int], None]) -> Iterator[str]:
         form = self.get_format(path)
         if form.kind == "table":
-            return iter_table_texts(path, self.column, self.rules.errors, on_progress)
+            texts = iter_table_texts(
+                path, self.column, self.rules.errors, on_progress, keep_empty=True
+            )
+            return self._count_records(path, texts)
         file = TextFile(path, str(path), form.encoding, errors=self.rules.errors)
         if form.kind == "records":
-            return iter_jsonl_texts(file, self.column, on_progress)
+            texts = iter_jsonl_texts(file, self.column, on_progress, keep_empty=True)
+            return self._count_records(path, texts)
         return iter_line_blocks(iter_utf8_chunks(file, on_progress), self.rules, file.name)
 
 

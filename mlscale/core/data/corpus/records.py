@@ -137,22 +137,31 @@ def _decode_block(block: bytes, rules: TextReadOptions, name: str, position: int
 
 
 def iter_jsonl_texts(
-    file: TextFile, column: str, on_progress: Callable[[int], None]
+    file: TextFile, column: str, on_progress: Callable[[int], None], *, keep_empty: bool = False
 ) -> Iterator[str]:
     """Yield a column (matched case-insensitively) of a JSON Lines file, skipping empty values.
+
+    With `keep_empty`, an empty or null value is yielded as "" instead.
 
     Raises:
         UserError: A line is not a JSON object, or has no text in that column.
     """
-    return _iter_column(iter_json_lines(file, on_progress), column, f"{file.name}, line")
+    texts = _iter_column(iter_json_lines(file, on_progress), column, f"{file.name}, line")
+    return texts if keep_empty else filter(None, texts)
 
 
 def iter_table_texts(
-    path: Path, column: str, errors: DecodeErrorMode, on_progress: Callable[[int], None]
+    path: Path,
+    column: str,
+    errors: DecodeErrorMode,
+    on_progress: Callable[[int], None],
+    *,
+    keep_empty: bool = False,
 ) -> Iterator[str]:
     """Yield a column of a CSV, TSV, JSON, Parquet, Arrow or Excel table, skipping empty cells.
 
     The column name is matched case-insensitively. `on_progress` receives the number of bytes read.
+    With `keep_empty`, an empty cell is yielded as "" instead.
 
     Raises:
         UserError: The table cannot be read, or has no such text column.
@@ -167,6 +176,8 @@ def iter_table_texts(
         has_types = not table.first_line  # JSON and Parquet are typed and have no header
         for line, (cell,) in table.rows([index], on_progress):
             if cell is None or cell == "":
+                if keep_empty:
+                    yield ""
                 continue
             if has_types and not isinstance(cell, str):
                 if table.names[index] == INPUT_IDS_COLUMN:
@@ -192,7 +203,8 @@ def iter_hub_texts(spec: str, column: str) -> Iterator[str]:
         rows = datasets.load_dataset(
             dataset.repository, dataset.config, split=dataset.split or "train", streaming=True
         )
-        yield from _iter_column(enumerate(rows, 1), dataset.column or column, f"{spec}, row")
+        texts = _iter_column(enumerate(rows, 1), dataset.column or column, f"{spec}, row")
+        yield from filter(None, texts)
 
 
 def _iter_column(
@@ -210,10 +222,9 @@ def _iter_column(
                 column,
             )
         text = record.get(key, 0)
-        if isinstance(text, str):
-            if text:
-                yield _replace_lone_surrogates(text)
-        elif text is not None:
+        if text is None or isinstance(text, str):
+            yield _replace_lone_surrogates(text or "")
+        else:
             if not any(isinstance(value, str) for value in record.values()):
                 check_not_tokenized(f"{where} {number:,}", record)
             raise _make_missing_column_error(f"{where} {number:,}", column, record)

@@ -159,7 +159,9 @@ def build_language_modeling_task(
     test_files = list(test_corpus.paths) if test_corpus else []
     unused = [path for path in corpus.unused if path not in test_files]
     files = DatasetFiles({"train": list(corpus.paths), "test": test_files}, unused)
-    usage = describe_usage(files, {}, {"train": len(train), "test": len(test)})
+    usage = describe_usage(
+        files, corpus.describe_usage()["columns"], {"train": len(train), "test": len(test)}
+    )
     source = describe_data(data, [digest], "the token IDs of the text", usage)
     return PretrainedTask(definition, tokenizer, source, notes)
 

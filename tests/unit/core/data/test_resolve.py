@@ -211,3 +211,24 @@ def test_malformed_conversation_is_rejected_with_its_line():
     write_rows("a.jsonl", [{"messages": CHAT}, {"messages": [{"role": "critic", "content": ""}]}])
     with pytest.raises(UserError, match=r"a\.jsonl, line 2: .*'critic'"):
         load_records("a.jsonl")
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("a.csv", "id,Text\n1,one\n2,\n3,two\n"),
+        ("a.jsonl", '{"id": 1, "Text": "one"}\n{"Text": null}\n{"Text": "two"}\n'),
+    ],
+)
+def test_corpus_accounts_for_columns_and_empty_records(name, content, tmp_path):
+    (tmp_path / name).write_text(content)
+    corpus, notes = open_corpus([str(tmp_path / name)]), []
+    corpus.on_note = notes.append
+    for _ in range(2):
+        assert [text for text, _ in corpus.iter_texts()] == ["one", "two"]
+    assert corpus.describe_usage() == {
+        "files": {"train": [str(tmp_path / name)]},
+        "columns": {"id": "unused", "Text": "text"},
+        "examples": {"train": 2, "skipped": 1},
+    }
+    assert notes == [f"{tmp_path / name}: unused columns: 'id'"]

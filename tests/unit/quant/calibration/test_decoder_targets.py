@@ -84,7 +84,8 @@ def test_calibration_data_reads_source_target_pairs_from_table(
     assert [inputs["input_ids"].tolist() for inputs in examples.inputs] == [[5, 6, 7], [4]]
     assert [inputs["decoder_input_ids"].tolist() for inputs in examples.inputs] == [[0, 8], [0]]
     assert [target.tolist() for target in examples.targets] == [[8, 9], [5]]
-    assert examples.notes == ("using 2 pairs instead of 8: no more are available",)
+    for part, note in zip(("'id'", "skipped 1 row", "2 pairs"), examples.notes, strict=True):
+        assert part in note
 
 
 def test_calibration_data_rejects_wrong_modality(

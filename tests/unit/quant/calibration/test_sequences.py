@@ -143,7 +143,7 @@ def test_load_sequences_rejects_unusable_text_files(tmp_path: Path) -> None:
         "short.txt": "only 2 tokens",
         "bytes.txt": "UTF-16",
         "none.txt": r"none\.txt",
-        "": "folder|directory",
+        "": "several training splits",
     }.items():
         with pytest.raises(UserError, match=message):
             load_with_defaults(f"{tmp_path}/{name}")
