@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.data.corpus.read import open_configured_corpus
+from mlscale.core.errors import UserError
 from mlscale.core.files import translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import check_tokenizer_compatibility
 from mlscale.pretrain.data.corpus import DOCUMENTS_PER_CHUNK, has_tokenized_corpus
@@ -113,15 +114,21 @@ def train_tokenizer(
         WorkFailed: The disk is full.
     """
     vocabulary_config, corpus = VocabularyConfig(), open_configured_corpus(config, run)
+    name = ", ".join(corpus.names)
     counts: list[WordCounts] = []
 
     def count(documents: Iterable[str]) -> None:
         remaining = iter(documents)
         blocks = iter(lambda: "\n".join(itertools.islice(remaining, DOCUMENTS_PER_CHUNK)), "")
-        counts[:] = [count_block_words(blocks, ", ".join(corpus.names), vocabulary_config, run)]
+        counts.clear()
+        if first := next(blocks, None):  # in a repetitive corpus, only the second pass has text
+            blocks = itertools.chain([first], blocks)
+            counts.append(count_block_words(blocks, name, vocabulary_config, run))
 
     read = partial(read_documents, corpus, config.documents, config.passage_chars, run)
     hold_out_validation(read, count, config, run)
+    if not counts:
+        raise UserError(f"corpus {name} contains no words", "pass a nonempty text with --corpus")
     (words,) = counts
     alphabet = compute_character_coverage(words, vocabulary_config.coverage)
     if alphabet.excluded:

@@ -99,7 +99,8 @@ def _find_clause_ends(at_M: NDArray[np.intp], codes_M: NDArray[np.uint32]) -> ND
     """Return the offsets of the punctuation marks that follow a Chinese or Japanese letter."""
     marks = np.flatnonzero(np.isin(codes_M[1:], _FULL_WIDTH_PUNCTUATION)) + 1
     is_letter = np.searchsorted(_UNSPACED_LETTER_EDGES, codes_M[marks - 1], "right") % 2 == 1
-    return at_M[marks[is_letter & (at_M[marks] - at_M[marks - 1] == 3)]]
+    offsets: NDArray[np.intp] = at_M[marks[is_letter & (at_M[marks] - at_M[marks - 1] == 3)]]
+    return offsets
 
 
 def supports_pre_token_caching(tokenizer: Tokenizer) -> bool:

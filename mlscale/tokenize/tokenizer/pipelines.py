@@ -172,5 +172,5 @@ def list_steps(component: Any) -> list[dict[str, Any]]:
 def _flatten_steps(spec: dict[str, Any]) -> list[dict[str, Any]]:
     if spec["type"] != "Sequence":
         return [{key: value for key, value in spec.items() if key != "trim_offsets"}]
-    steps = spec.get("pretokenizers", spec.get("normalizers"))
+    steps = spec["pretokenizers" if "pretokenizers" in spec else "normalizers"]
     return [step for nested in steps for step in _flatten_steps(nested)]

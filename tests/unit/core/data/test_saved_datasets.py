@@ -48,7 +48,7 @@ def test_corpus_reads_one_split_of_a_saved_dataset(root: Path) -> None:
     assert lines == TEXTS["train"]
     assert "using the train split and skipping validation, test" in note
     assert read(root / "reviews" / "test") == (TEXTS["test"], ())
-    assert read(root / "reviews", held_out=True)[0] == TEXTS["validation"]
+    assert read(root / "reviews", split="held_out")[0] == TEXTS["validation"]
     assert read(root / "parent", column="body") == (TEXTS["train"], ())
     assert read(next((root / "reviews" / "test").glob("*.arrow")))[0] == TEXTS["test"]
 

@@ -178,4 +178,7 @@ def test_inspect_shows_the_tokens_that_are_trained_on(load):
         "1 context": "user a a </s> assistant",
         "2 trained": "b b </s>",
     }
-    assert (result.protocol["tokens"]["min"], result.protocol["examples"]["truncated"]) == (6, 0)
+    # The only chat with 6 tokens is held out.
+    assert "user a </s> assistant b </s>" in " ".join(read_words(load(), "test"))
+    assert [result.protocol["tokens"][key] for key in ("min", "max")] == [7, 13]
+    assert result.protocol["examples"]["truncated"] == 0

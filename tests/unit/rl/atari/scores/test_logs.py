@@ -63,7 +63,7 @@ def test_read_scores_reads_sb3_logger(tmp_path: Path, log_format: str) -> None:
     assert get_pong_scores(tmp_path) == {"PPO": [11, 12]}
     table = read_scores(tmp_path, score_column="rollout/ep_rew_mean")
     assert table.agents[0].curves[0].scores.tolist() == [[-20, 6], [-20, 7]]
-    assert table.agents[0].frames == 800
+    assert table.agents[0].frames == 200 * 3  # v4 environments skip 2 to 4 frames
     assert any("reward clipping" in note for note in table.notes)
 
 
