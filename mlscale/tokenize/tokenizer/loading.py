@@ -11,6 +11,10 @@ from mlscale.core.tokenizer_files import is_legacy_model, read_tokenizer_json
 from mlscale.tokenize.tokenizer.config_files import describe_ignored_settings
 from mlscale.tokenize.tokenizer.saving import METADATA_FILE, TOKENIZER_JSON, parse_metadata
 from mlscale.tokenize.tokenizer.sentencepiece_import import load_sentencepiece_model
+from mlscale.tokenize.tokenizer.sentencepiece_tokenizer import (
+    SENTENCEPIECE_INSTALL_HINT,
+    SentencePieceTokenizer,
+)
 from mlscale.tokenize.tokenizer.third_party import (
     SENTENCEPIECE_FILES,
     TOKENIZER_FORMATS_HINT,
@@ -72,6 +76,11 @@ def load_tokenizer(
     else:
         tokenizer = load_from_directory(directory)
     tokenizer.name = _derive_name(path)
+    if note and isinstance(tokenizer, SentencePieceTokenizer) and not tokenizer.is_exact:
+        note(
+            f"{path} is converted, which gives other IDs than SentencePiece for some decomposed "
+            f"text; for exact IDs, run {SENTENCEPIECE_INSTALL_HINT}"
+        )
     should_compare = (legacy or path.name != TOKENIZER_JSON) and (
         directory / TOKENIZER_JSON
     ).is_file()

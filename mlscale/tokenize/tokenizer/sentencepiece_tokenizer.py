@@ -9,6 +9,7 @@ Shape suffixes: T tokens; N bytes of normalized text.
 from __future__ import annotations
 
 from functools import cached_property
+from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -28,7 +29,15 @@ SENTENCEPIECE_INSTALL_HINT = "pip install 'mlscale[sentencepiece]'"
 
 
 class SentencePieceTokenizer(Tokenizer):
-    """Tokenizer whose `encode` and `encode_batch` give the IDs of `sentencepiece`."""
+    """Tokenizer whose `encode` and `encode_batch` give the IDs of `sentencepiece`.
+
+    If that package is not installed, they give those of the converted backend.
+    """
+
+    @cached_property
+    def is_exact(self) -> bool:
+        """Whether `sentencepiece` is installed."""
+        return find_spec("sentencepiece") is not None
 
     def encode_batch(
         self, texts: Sequence[str], *, stream: TokenStream | None = None
@@ -36,8 +45,10 @@ class SentencePieceTokenizer(Tokenizer):
         """Encode a batch of texts; see `encode`.
 
         Raises:
-            UserError: `sentencepiece` is not installed, or it rejects the model.
+            UserError: `sentencepiece` rejects the model.
         """
+        if not self.is_exact:
+            return super().encode_batch(texts, stream=stream)
         resolved_stream = stream or self.default_stream
         return [self.convert_encoding(text, self._encode(text), resolved_stream) for text in texts]
 
@@ -45,12 +56,8 @@ class SentencePieceTokenizer(Tokenizer):
 
     @cached_property
     def _processor(self) -> Any:
-        try:
-            from sentencepiece import SentencePieceProcessor
-        except ImportError:
-            raise UserError(
-                f"encoding with {self.path} requires sentencepiece", SENTENCEPIECE_INSTALL_HINT
-            ) from None
+        from sentencepiece import SentencePieceProcessor
+
         try:
             return SentencePieceProcessor(model_file=str(self.path))
         except (OSError, RuntimeError, ValueError) as error:
