@@ -125,7 +125,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
 
 
 def _resolve_line_ends(mode: NewlineMode, shards: Sequence[CorpusShard]) -> NewlineMode:
-    """Return what "auto" means for a corpus, unless it has both text files and records."""
+    """Resolve "auto" to a newline mode, unless the corpus has both text files and records."""
     is_text = {span["kind"] == "text" for shard in shards for span in shard["spans"]}
     if mode != "auto" or len(is_text) != 1:
         return mode

@@ -174,7 +174,7 @@ def _open_corpora(data: str, options: TaskOptions) -> tuple[Corpus, Corpus | Non
     if test_data is None:
         return corpus, None
     if uses_splits and test_data.startswith(HUB_PREFIX) and not parse_dataset_spec(test_data).split:
-        raise UserError(f"--test-data {test_data} names no split", f"use {test_data}:test")
+        raise UserError(f"--test-data {test_data} has no split name", f"use {test_data}:test")
     test_corpus = open_text(test_data, options.text_column, "held_out")
     if uses_splits:  # `--test-data` may lie inside the directory of the training text
         held_out = {_identify_file(path) for path in test_corpus.paths}

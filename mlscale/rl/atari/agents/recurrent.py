@@ -69,7 +69,7 @@ class LstmAgent:
             selects actions from them.
 
     Attributes:
-        selector: That agent.
+        selector: The agent that selects the actions.
     """
 
     def __init__(

@@ -152,6 +152,6 @@ def test_long_units_are_encoded_in_batches_or_rejected_by_size(monkeypatch):
     texts = ["t" * length for length in range(20, 400, 30)]
     for encoder in (make_bulk_encoder(tokenizer, "kept"), WholeTextEncoder(tokenizer, "kept")):
         ids = encoder.encode_bytes(join(texts)).ids()
-        assert ids.tolist() == [one for text in texts for one in tokenizer.backend.encode(text).ids]
+        assert ids.tolist() == [i for text in texts for i in tokenizer.backend.encode(text).ids]
         with pytest.raises(UserError, match="document is too large"):
             encoder.encode_bytes(join(["t" * 1_001]))
