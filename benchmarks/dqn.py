@@ -32,6 +32,7 @@ To use two cores of a larger machine: taskset -c 0,1 python benchmarks/dqn.py --
 from __future__ import annotations
 
 import argparse
+import multiprocessing
 import sys
 import time
 from collections.abc import Callable
@@ -197,4 +198,8 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    finally:  # a training process would wait for its emulator processes forever
+        for child in multiprocessing.active_children():
+            child.kill()

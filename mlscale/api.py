@@ -16,6 +16,7 @@ from mlscale.commands.gating import check_declared_names, enforce_gates
 from mlscale.commands.keywords import parse_keyword_options
 from mlscale.commands.registry import get_command
 from mlscale.commands.resolution import resolve_config
+from mlscale.core.config import to_dict
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.gates.thresholds import parse_gates
 from mlscale.core.results import Metric, Result
@@ -78,13 +79,14 @@ def run(
         WorkFailed: If the run failed or diverged (exit code 1). The error's `partial` attribute
             contains the recorded result.
         GateFailed: If a gate failed (exit code 3). `partial` contains the complete result.
-        Interrupted: On Ctrl-C, SIGTERM, SIGHUP or SIGUSR1 (exit code 130). The run can be resumed.
+        Interrupted: On Ctrl-C or a termination signal (exit code 130). The run can be resumed.
 
     Example:
         >>> result = mlscale.run("qd.run", preset="tiny", out="runs/arm")
         >>> result.metrics["coverage"].value
     """
     declaration = get_command(".".join(command.split()))
+    declaration.discard_outputs(options)
     run_options: dict[str, Any] = {}
     resolved_config = resolve_config(
         declaration,
@@ -93,6 +95,7 @@ def run(
         config_file=None if config is None else Path(config),
         run_options=run_options,
     )
+    declaration.discard_outputs(to_dict(resolved_config))
     gates = tuple(dict.fromkeys(parse_gates(run_options.get("require")) + parse_gates(require)))
     if declaration.name == "runs.show":
         check_declared_names(declaration, resolved_config, gates)
@@ -148,6 +151,8 @@ def _to_run_result(document: Mapping[str, Any], path: Path | None) -> RunResult:
             unit=metric["unit"],
             n=metric["n"],
             ci95=(metric["ci95"][0], metric["ci95"][1]) if metric["ci95"] else None,
+            failed_seeds=metric.get("failed_seeds", 0),
+            higher_is_better=metric.get("higher_is_better"),
         )
         for name, metric in document["metrics"].items()
     }
@@ -161,6 +166,7 @@ def _to_run_result(document: Mapping[str, Any], path: Path | None) -> RunResult:
         gates=tuple(document.get("gates", ())),
         error=document.get("error", ""),
         data_digest=document.get("data_digest", ""),
+        test_set=document.get("test_set", {}),
         path=path,
         config=document["config"],
         artifacts=tuple(document["artifacts"]),

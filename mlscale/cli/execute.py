@@ -14,6 +14,7 @@ from mlscale.commands.execution import execute
 from mlscale.commands.gating import check_declared_names, enforce_gates
 from mlscale.commands.registry import get_command
 from mlscale.commands.resolution import resolve_config
+from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.gates.report import summarize_gates
 from mlscale.core.gates.thresholds import parse_gates
@@ -54,7 +55,6 @@ def run_from_flags(command: Command[Any], flags: Mapping[str, Any]) -> None:
     as_markdown = flags.get("markdown", False)
     if as_markdown and flags["json"]:
         raise UserError("--json and --markdown cannot be used together")
-    flag_gates = parse_gates(flags.get("require"))
     run_options: dict[str, Any] = {}
     config = resolve_config(
         command,
@@ -63,7 +63,9 @@ def run_from_flags(command: Command[Any], flags: Mapping[str, Any]) -> None:
         config_file=flags["config"],
         run_options=run_options,
     )
-    gates = tuple(dict.fromkeys(parse_gates(run_options.get("require")) + flag_gates))
+    command.discard_outputs(to_dict(config))
+    file_gates, flag_gates = (parse_gates(source.get("require")) for source in (run_options, flags))
+    gates = tuple(dict.fromkeys(file_gates + flag_gates))
     if command.name == "runs.show":
         check_declared_names(command, config, gates)
         _print_stored_run(config.run, as_json=flags["json"], as_markdown=as_markdown)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import gc
 import io
+import itertools
 import os
 import re
 import sys
@@ -91,6 +92,7 @@ def run_command(arguments: list[str]) -> int:
     """Run one command line, print any error to stderr, and return the exit code."""
     debug = "--debug" in arguments
     try:
+        _discard_junit_report(arguments)
         code: Any = app(arguments, prog_name="mlscale", standalone_mode=False)
         sys.stdout.flush()
         return code if isinstance(code, int) else 0
@@ -109,6 +111,17 @@ def run_command(arguments: list[str]) -> int:
         return _report_error("interrupted", None, 130, debug=debug)
     except Exception as error:  # noqa: BLE001 - top-level handler
         return _report_unexpected_error(error, debug=debug)
+
+
+def _discard_junit_report(arguments: list[str]) -> None:
+    """Remove the earlier report of `runs check` before parsing, which a mistyped flag would end."""
+    if arguments[:2] != ["runs", "check"] or "--help" in arguments:
+        return
+    from mlscale.core.gates.report import discard_junit_report
+
+    for previous, argument in itertools.pairwise(arguments):
+        if previous == "--junit" or argument.startswith("--junit="):
+            discard_junit_report(argument.removeprefix("--junit="))
 
 
 def _report_unexpected_error(error: Exception, *, debug: bool) -> int:

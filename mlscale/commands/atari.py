@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, TrainingReport
 from mlscale.core.errors import UserError
-from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
+from mlscale.core.gates.declarations import (
+    ALL_METRICS,
+    MetricSet,
+    at_least_zero,
+    prefix_names,
+    read_conditions,
+)
 from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
 from mlscale.rl.atari.config import (
@@ -114,12 +120,16 @@ _EMULATOR_CONDITIONS = read_conditions(
     "stop_at_record",
 )
 EVAL_METRICS = MetricSet(
-    higher=_SCORES, lower=_OPTIMALITY_GAPS, conditions=_SCORING_CONDITIONS | _EMULATOR_CONDITIONS
+    higher=_SCORES,
+    lower=_OPTIMALITY_GAPS,
+    conditions=_SCORING_CONDITIONS | _EMULATOR_CONDITIONS,
+    worst_values=at_least_zero("records_broken"),
 )
 SCORE_METRICS = MetricSet(
     higher=(*_SCORES, *prefix_names("{agent}/", *_SCORES)),
     lower=(*_OPTIMALITY_GAPS, *prefix_names("{agent}/", *_OPTIMALITY_GAPS)),
     conditions=_SCORING_CONDITIONS,
+    worst_values=at_least_zero("records_broken", "{agent}/records_broken"),
 )
 TRAIN_METRICS = MetricSet(
     higher=("mean_return", "final_return", "best_return"),
@@ -136,6 +146,7 @@ STUDY_METRICS = MetricSet(
         "games": lambda document: sorted({row["game"] for row in document["tables"]["games"]}),
         "protocol": "config.protocol",
     },
+    over_seeds=ALL_METRICS,
 )
 WATCH_METRICS = MetricSet(
     higher=("score",),

@@ -59,6 +59,8 @@ class Command(Generic[ConfigT]):
         forwards_gates: Whether `rewrite` applies the gates of `--require` to a stored run.
         label: Returns the descriptive part of the default run directory's name.
         rewrite: Adjusts an invocation before it runs, e.g. to select a variant of the command.
+        discard_outputs: Given the options, removes earlier outputs that must not outlive an error
+            in the other options.
         prepare: Called with the configuration before `run` is imported.
         creates_run_dir: Whether to create a run directory even without `--out`.
         distributed: Whether the processes of a torchrun launch share one run, owned by rank 0.
@@ -83,6 +85,7 @@ class Command(Generic[ConfigT]):
     forwards_gates: bool = False
     label: Callable[[ConfigT], str] = lambda config: "run"
     rewrite: Callable[[Invocation[ConfigT]], Invocation[Any]] | None = None
+    discard_outputs: Callable[[Mapping[str, Any]], None] = lambda options: None
     prepare: Callable[[ConfigT], None] | None = None
     creates_run_dir: bool = True
     distributed: bool = False

@@ -15,7 +15,7 @@ from mlscale.batching.config import (
 )
 from mlscale.commands.base import Command, TrainingReport
 from mlscale.commands.task_metrics import LANGUAGE_MODEL_METRICS, TASK_CONDITIONS
-from mlscale.core.gates.declarations import MetricSet
+from mlscale.core.gates.declarations import ALL_METRICS, MetricSet, at_least_zero
 from mlscale.core.report.panels import Panel
 from mlscale.core.tasks.options import make_task_defaults
 
@@ -27,6 +27,7 @@ TRAIN_METRICS = MetricSet(
     timings=_PROJECTED_TIMES,
     task_metrics="{metric}",
     conditions=TASK_CONDITIONS,
+    worst_values=at_least_zero("accuracy"),
 )
 PROBE_METRICS = MetricSet(
     higher=("accuracy",),
@@ -34,13 +35,18 @@ PROBE_METRICS = MetricSet(
     neither=("noise_scale",),
     task_metrics="{metric}",
     conditions=TASK_CONDITIONS,
+    worst_values=at_least_zero("accuracy"),
 )
 STUDY_METRICS = MetricSet(
+    higher=("{method}/accuracy",),
     lower=("{method}/test_loss",),
     placeholders=lambda config: {
         "method": [*(f"fixed {size}" for size in config["fixed"]), *config["controllers"]]
     },
     conditions=TASK_CONDITIONS,
+    worst_values=at_least_zero("{method}/accuracy"),
+    task_metrics="{method}/{metric}",
+    over_seeds=ALL_METRICS,
 )
 
 BATCH_TRAIN_COMMAND = Command(

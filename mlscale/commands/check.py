@@ -19,11 +19,12 @@ from mlscale.core.gates.regression import (
     align_names,
     evaluate_regression,
     rescale_count,
+    resolve_directions,
     select_metrics,
 )
-from mlscale.core.gates.report import summarize_gates, to_junit
+from mlscale.core.gates.report import discard_junit_report, summarize_gates, to_junit
 from mlscale.core.gates.thresholds import evaluate_gate, get_stored_gates, parse_gates
-from mlscale.core.results import Result
+from mlscale.core.results import Result, is_finite_number
 from mlscale.core.safe_text import escape_control_chars
 from mlscale.core.stored_runs import read_result
 from mlscale.core.summary import plain_table
@@ -31,7 +32,7 @@ from mlscale.core.summary import plain_table
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from mlscale.core.gates.declarations import MetricSet
+    from mlscale.core.gates.declarations import Direction, MetricSet
     from mlscale.core.results import GateOutcome
     from mlscale.core.runs import Run
     from mlscale.core.summary import Document, SummaryBlock
@@ -58,6 +59,14 @@ class CheckConfig(SeededConfig):
             help="Compare only this metric with the baseline (repeatable; * matches any text). "
             "Append :higher or :lower to say which values are better.",
             metavar="METRIC",
+        )
+    )
+    direction: tuple[str, ...] = make_repeatable(
+        opt(
+            (),
+            help="Which values of a task's own metric are better, as METRIC:higher, METRIC:lower "
+            "or METRIC:neither (repeatable; * matches any text).",
+            metavar="METRIC:DIRECTION",
         )
     )
     junit: Path | None = opt(None, help="Write a JUnit XML report to this file.", metavar="FILE")
@@ -114,10 +123,13 @@ def _write_junit(path: Path | None, xml: bytes) -> None:
 def _check(config: CheckConfig, run: Run) -> Result:
     if config.baseline is None and (config.tolerance is not None or config.only):
         raise UserError("--tolerance and --only require --baseline")
+    if config.baseline is None and config.direction:
+        raise UserError("--direction requires --baseline")
     document = read_result(config.run)
     command = get_command(document["study"])
     if command.metrics is None:
         raise UserError(f"{config.run} is a run of {command.name}, which produces no metrics")
+    _add_failed_seeds(command.metrics, document)
     gates = parse_gates(config.thresholds)
     if not gates and config.baseline is None:
         gates = get_stored_gates(document)
@@ -131,10 +143,31 @@ def _check(config: CheckConfig, run: Run) -> Result:
     if config.baseline is not None:
         baseline = read_result(config.baseline)
         _check_comparable(command, document, baseline, config)
+        _add_failed_seeds(command.metrics, baseline)
+        _note_baseline_limits(document, baseline, run)
         outcomes += _compare(command.metrics, document, baseline, config, run)
         protocol |= {"baseline": str(config.baseline), "tolerance": config.tolerance or "0"}
         tables["differences"] = list_differences(document["config"], baseline["config"])
     return Result(study=run.study, protocol=protocol, tables=tables, gates=tuple(outcomes))
+
+
+def _add_failed_seeds(metric_set: MetricSet, document: Document) -> None:
+    """Count the failed seeds of a result from an earlier release, which does not record them."""
+    for name, metric in document["metrics"].items():
+        if num_failed := metric_set.count_failed_seeds(document["config"], name, metric.get("n")):
+            metric.setdefault("failed_seeds", num_failed)
+
+
+def _note_baseline_limits(document: Document, baseline: Document, run: Run) -> None:
+    if "examples" in document.get("test_set", ()) and "test_set" not in baseline:
+        run.note(
+            "the baseline does not record its test examples, so only their number and a few values "
+            "are compared; record it again to compare all of them"
+        )
+    if names := [
+        name for name, metric in baseline["metrics"].items() if metric.get("failed_seeds")
+    ]:
+        run.note(f"the baseline omits failed seeds from {', '.join(names)}")
 
 
 def _check_comparable(
@@ -175,7 +208,10 @@ def _compare(
         run.note(f"the method differs, so e.g. {new_name} is compared with {old_name}")
     references = {renamed.get(name, name): value for name, value in baseline["metrics"].items()}
     names = list(references | metrics)
-    selected = select_metrics(metric_set, names if config.only else list(references), config.only)
+    stored = {name: {**references.get(name, {}), **metrics.get(name, {})} for name in names}
+    directions = resolve_directions(metric_set, stored, config.direction)
+    available = {name: directions[name] for name in (names if config.only else references)}
+    selected = select_metrics(metric_set, available, config.only)
     if not selected:
         raise UserError(
             "the baseline has no metric for which higher or lower values are known to be better",
@@ -193,8 +229,26 @@ def _compare(
         ):
             run.note(f"the baseline's {name} is rescaled to {num_samples} samples")
             reference = rescale_count(reference, num_samples)
+        _check_tolerance(metric_set, name, direction, reference.get("value"), tolerance)
         outcomes.append(evaluate_regression(name, direction, document, reference, tolerance))
     return outcomes
+
+
+def _check_tolerance(
+    metric_set: MetricSet, name: str, direction: Direction, baseline: Any, tolerance: Tolerance
+) -> None:
+    """Reject a tolerance that no run could exceed."""
+    if not is_finite_number(baseline):
+        return
+    worst = metric_set.get_worst_value(name)
+    if direction != metric_set.get_direction(name):
+        worst = None
+    # The range of a task's own score is unknown, but no fraction can fall by more than 1.
+    is_fraction = metric_set.is_task_metric(name) and direction == "higher" and 0 < baseline <= 1
+    if is_fraction and tolerance.amount >= 1:
+        worst = 0.0
+    if worst is not None:
+        tolerance.check_can_fail(name, baseline, direction, worst)
 
 
 def summarize_check(document: Document) -> Iterator[SummaryBlock]:
@@ -239,6 +293,7 @@ RUNS_CHECK_COMMAND = Command(
     summarize="mlscale.commands.check:summarize_check",
     markdown="mlscale.commands.check:summarize_check_markdown",
     rewrite=_move_gates_to_config,
+    discard_outputs=lambda options: discard_junit_report(options.get("junit")),
     forwards_gates=True,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,

@@ -6,7 +6,13 @@ from dataclasses import replace
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, TrainingReport
 from mlscale.commands.task_metrics import LANGUAGE_MODEL_METRICS, TASK_CONDITIONS, get_task_kind
-from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
+from mlscale.core.gates.declarations import (
+    ALL_METRICS,
+    MetricSet,
+    at_least_zero,
+    prefix_names,
+    read_conditions,
+)
 from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
 from mlscale.core.torchrun import torchrun_world
@@ -48,6 +54,7 @@ TRAIN_METRICS = MetricSet(
     neither=_DIAGNOSTICS,
     task_metrics="{metric}",
     conditions=TASK_CONDITIONS,
+    worst_values=at_least_zero(*_ACCURACIES),
 )
 BENCH_METRICS = MetricSet(
     higher=prefix_names(_BENCH_CELL, *_ACCURACIES),
@@ -59,10 +66,13 @@ BENCH_METRICS = MetricSet(
     },
     task_metrics=_BENCH_CELL + "{metric}",
     conditions=TASK_CONDITIONS,
+    worst_values=at_least_zero(*prefix_names(_BENCH_CELL, *_ACCURACIES)),
+    over_seeds=ALL_METRICS,
 )
 REPORT_METRICS = replace(
     BENCH_METRICS,
     neither=(*BENCH_METRICS.neither, _BENCH_CELL + "{task_metric}"),
+    over_seeds=(),
     placeholders=None,
     task_metrics="",
     conditions={

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.commands.base import Command, import_reference
 from mlscale.commands.gating import (
     add_outcomes,
+    annotate_metrics,
     check_custom_task_names,
     check_declared_names,
     record_pending_gates,
@@ -114,8 +115,8 @@ class _ResultRecorder:
     def record(self, run: Run, result: Result) -> None:
         """Write `result.json` and then the report, so that a plotting error cannot lose results."""
         command = self._invocation.command
-        result = add_outcomes(result, self._invocation.gates)
-        result = replace(result, data_digest=compute_data_digest(run))
+        result = add_outcomes(annotate_metrics(result, command, run), self._invocation.gates)
+        result = replace(result, data_digest=compute_data_digest(run), test_set=run.test_set)
         self.finished = FinishedRun(command, run.finish(result), run.path)
         report = command.report
         if report is None or run.path is None:

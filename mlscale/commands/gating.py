@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from mlscale.commands.base import Command
     from mlscale.core.gates.thresholds import Gate
     from mlscale.core.results import Result
+    from mlscale.core.runs import Run
 
 
 def check_declared_names(command: Command[Any], config: Any, gates: Sequence[Gate]) -> None:
@@ -96,6 +97,21 @@ def check_result_names(
     for name in absent:
         if name not in declared:
             raise make_unknown_metric_error(name, document["metrics"])
+
+
+def annotate_metrics(result: Result, command: Command[Any], run: Run) -> Result:
+    """Return the result with each metric's number of failed seeds and declared direction."""
+    if command.metrics is None:
+        return result
+    config, metrics = to_dict(run.config), {}
+    for name, metric in result.metrics.items():
+        num_failed = command.metrics.count_failed_seeds(config, name, metric.n)
+        metrics[name] = dataclasses.replace(
+            metric,
+            failed_seeds=max(metric.failed_seeds, num_failed),
+            higher_is_better=run.higher_is_better.get(name.rpartition("/")[2]),
+        )
+    return dataclasses.replace(result, metrics=metrics)
 
 
 def add_outcomes(result: Result, gates: Sequence[Gate]) -> Result:

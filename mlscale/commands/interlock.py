@@ -8,7 +8,7 @@ from dataclasses import replace
 from mlscale.commands.base import Command, Invocation
 from mlscale.commands.task_metrics import TASK_CONDITIONS
 from mlscale.core.errors import UserError
-from mlscale.core.gates.declarations import MetricSet
+from mlscale.core.gates.declarations import ALL_METRICS, MetricSet, at_least_zero
 from mlscale.core.stored_runs import read_run
 from mlscale.core.tasks.options import make_task_defaults
 from mlscale.interlock.config import (
@@ -38,7 +38,11 @@ def _keep_stored_strategies(invocation: Invocation[BenchConfig]) -> Invocation[B
 
 
 TRAIN_METRICS = MetricSet(
-    higher=("accuracy",), lower=("test_loss",), task_metrics="{metric}", conditions=TASK_CONDITIONS
+    higher=("accuracy",),
+    lower=("test_loss",),
+    task_metrics="{metric}",
+    conditions=TASK_CONDITIONS,
+    worst_values=at_least_zero("accuracy"),
 )
 BENCH_METRICS = MetricSet(
     higher=("{strategy}/accuracy",),
@@ -46,6 +50,8 @@ BENCH_METRICS = MetricSet(
     placeholders=lambda config: {"strategy": config["strategies"]},
     task_metrics="{strategy}/{metric}",
     conditions=TASK_CONDITIONS,
+    worst_values=at_least_zero("{strategy}/accuracy"),
+    over_seeds=ALL_METRICS,
 )
 
 INTERLOCK_TRAIN_COMMAND = Command(

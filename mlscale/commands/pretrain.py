@@ -13,7 +13,13 @@ from mlscale.commands.state_files import (
     TOKENIZER_FILES,
     in_directory,
 )
-from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
+from mlscale.core.gates.declarations import (
+    ALL_METRICS,
+    MetricSet,
+    at_least_zero,
+    prefix_names,
+    read_conditions,
+)
 from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
 from mlscale.pretrain.finetune.config import FINETUNE_PRESETS, FinetuneConfig
@@ -71,7 +77,9 @@ RUN_METRICS = MetricSet(
         "corpus": "protocol.corpus",
         **read_conditions("config", "validation", "validation_chars", "mask_frac"),
     },
+    worst_values=at_least_zero(*_ACCURACIES, *_SPEEDS),
 )
+_CORRELATIONS = prefix_names("{model}/", "matthews", "spearman", "pearson")
 FINETUNE_METRICS = MetricSet(
     higher=prefix_names(
         "{model}/",
@@ -83,6 +91,8 @@ FINETUNE_METRICS = MetricSet(
         **read_conditions("protocol", "data", "kind", "measured_on"),
         "stratify": "config.stratify",
     },
+    worst_values=dict.fromkeys(_CORRELATIONS, -1.0) | at_least_zero(*ALL_METRICS),
+    over_seeds=("trained/{metric}", "random-start/{metric}"),
 )
 PREDICT_METRICS = MetricSet(neither=("texts",), conditions={"texts": "config.texts"})
 _STUDY_CELL = "{scale}/{tokenizer}/{boundary}/"
@@ -97,6 +107,8 @@ STUDY_METRICS = MetricSet(
         },
         **read_conditions("config", "kind", "stratify"),
     },
+    worst_values=dict.fromkeys(prefix_names("{task}/", "trained", "random-start"), -1.0),
+    over_seeds=ALL_METRICS,
 )
 STUDY_PLAN_METRICS = MetricSet(lower=("hours",), neither=("chars", "trainings"))
 

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from mlscale.commands.base import Command, Invocation
 from mlscale.commands.state_files import CHECKPOINT_FILES, in_directory
-from mlscale.core.gates.declarations import MetricSet, read_conditions
+from mlscale.core.gates.declarations import ALL_METRICS, MetricSet, at_least_zero, read_conditions
 from mlscale.core.run_files import RunPolicy
 from mlscale.core.trust import is_untrusted_reference
 from mlscale.rl.qd.run_config import RUN_PRESETS, RunConfig, select_default_preset
@@ -36,6 +36,7 @@ RUN_METRICS = MetricSet(
         **read_conditions("protocol", "task", "offset", "descriptors"),
         **read_conditions("config", "cells", "genes", "gene_bounds"),
     },
+    worst_values=at_least_zero("coverage"),
 )
 STUDY_METRICS = MetricSet(
     higher=("batch_{size}/qd_score",),
@@ -47,6 +48,7 @@ STUDY_METRICS = MetricSet(
         "descriptors": ("protocol.descriptors", "config.descriptor"),
         **read_conditions("config", "genes", "gene_bounds"),
     },
+    over_seeds=ALL_METRICS,
 )
 
 QD_RUN_COMMAND = Command(

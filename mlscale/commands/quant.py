@@ -12,7 +12,13 @@ from mlscale.commands.state_files import (
     in_directory,
 )
 from mlscale.core.config import from_dict
-from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
+from mlscale.core.gates.declarations import (
+    ALL_METRICS,
+    MetricSet,
+    at_least_zero,
+    prefix_names,
+    read_conditions,
+)
 from mlscale.core.run_files import RunPolicy
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
@@ -54,6 +60,7 @@ PROBE_METRICS = MetricSet(
         "scheme": "protocol.judged",
         "length": "config.length",
     },
+    worst_values=at_least_zero("top1", "coverage"),
 )
 QUANTIZE_METRICS = MetricSet(
     higher=("top1", "hidden_sqnr_db", "task_accuracy", "task_accuracy_change"),
@@ -68,6 +75,7 @@ QUANTIZE_METRICS = MetricSet(
         "task": "tables.task.source",
         "length": "config.length",
     },
+    worst_values={"top1": 0.0, "task_accuracy": 0.0, "task_accuracy_change": -1.0},
 )
 DIFF_METRICS = MetricSet(
     higher=("mean_sqnr_change", "least_sqnr_change"),
@@ -87,6 +95,7 @@ RECIPE_METRICS = MetricSet(
         "data": "protocol.data",
         **read_conditions("config", "tokenizer", "length", "validation_sequences"),
     },
+    over_seeds=ALL_METRICS,
 )
 RECIPE_PLAN_METRICS = MetricSet(
     lower=("flops_per_training", "flops", "device_days", "memory_{dtype}"),

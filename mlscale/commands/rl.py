@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, TrainingReport
-from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
+from mlscale.core.gates.declarations import (
+    ALL_METRICS,
+    MetricSet,
+    at_least_zero,
+    prefix_names,
+    read_conditions,
+)
 from mlscale.core.report.panels import Panel
 from mlscale.rl.dqn.config import (
     EvalConfig,
@@ -23,12 +29,14 @@ TRAIN_METRICS = MetricSet(
     lower=("first_success_step",),
     neither=("episodes",),
     conditions=_ENV_CONDITIONS,
+    worst_values=at_least_zero("successes"),
 )
 EVAL_METRICS = MetricSet(
     higher=("mean_return", "best_return", "successes"),
     neither=("std_return", "mean_length"),
     counts=("successes",),
     conditions={**_ENV_CONDITIONS, "epsilon": "config.epsilon"},
+    worst_values=at_least_zero("successes"),
 )
 WATCH_METRICS = MetricSet(
     higher=("mean_return",),
@@ -39,12 +47,15 @@ EXPLORE_METRICS = MetricSet(
     higher=("{policy}/goals",),
     placeholders=lambda config: {"policy": config["policies"]},
     conditions={**_ENV_CONDITIONS, "episodes": "config.episodes"},
+    worst_values=at_least_zero("{policy}/goals"),
 )
 STUDY_METRICS = MetricSet(
     higher=prefix_names("{agent}/", "successes", "auc", "final_return"),
     lower=("{agent}/first_success_step",),
     placeholders=lambda config: {"agent": config["agents"]},
     conditions=_ENV_CONDITIONS,
+    worst_values=at_least_zero("{agent}/successes"),
+    over_seeds=ALL_METRICS,
 )
 
 RL_TRAIN_COMMAND = Command(

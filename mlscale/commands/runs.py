@@ -167,7 +167,7 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
             value, before = metric["value"], reference["metrics"].get(name, {}).get("value")
             if value is None or before is None:
                 continue
-            direction = metric_set.get_direction(name) if metric_set else "neither"
+            direction = metric_set.get_direction(name, metric) if metric_set else "neither"
             is_count = metric_set is not None and name in metric_set.counts
             verdict = "better" if (value > before) == (direction == "higher") else "worse"
             if is_count and metric.get("n") != reference["metrics"][name].get("n"):

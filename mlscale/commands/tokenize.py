@@ -8,7 +8,7 @@ from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
 from mlscale.commands.state_files import (
     TOKEN_ID_FILES,
 )
-from mlscale.core.gates.declarations import MetricSet, read_conditions
+from mlscale.core.gates.declarations import MetricSet, at_least_zero, read_conditions
 from mlscale.core.run_files import RunPolicy
 from mlscale.tokenize.compare.config import COMPARE_PRESETS, CompareConfig
 from mlscale.tokenize.encoding.config import EncodeConfig, resolve_output_path
@@ -35,6 +35,7 @@ EVAL_METRICS = MetricSet(
     higher=("{tokenizer}.{gold}.f1",),
     lower=("{tokenizer}.{spaces}.fertility",),
     conditions=_TEXT_CONDITIONS,
+    worst_values=at_least_zero("{tokenizer}.{gold}.f1"),
 )
 COMPARE_METRICS = MetricSet(
     neither=("{model}.{size}.{gold}.f1_change",),

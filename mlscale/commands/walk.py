@@ -5,7 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command
-from mlscale.core.gates.declarations import MetricSet, prefix_names, read_conditions
+from mlscale.core.gates.declarations import (
+    ALL_METRICS,
+    MetricSet,
+    at_least_zero,
+    prefix_names,
+    read_conditions,
+)
 from mlscale.core.run_files import RunPolicy
 from mlscale.rl.walk.config import EvalConfig, ExportConfig, StudyConfig, TrainConfig, WatchConfig
 from mlscale.rl.walk.presets import STUDY_PRESETS, TRAIN_PRESETS, select_default_preset
@@ -29,21 +35,26 @@ TRAIN_METRICS = MetricSet(
         "robot": lambda document: Path(document["config"]["robot"] or "built-in").name,
         **read_conditions("config", "commands", "terrain", "slopes", "ground.max_step_height"),
     },
+    worst_values=at_least_zero("tracking", "{kind}_level", *_TERRAIN_SUCCESSES),
 )
 EVAL_METRICS = MetricSet(
     higher=("tracking", "steepest_up", "steepest_down", *_TERRAIN_SUCCESSES),
     lower=("fell", "foot_slip", "cost_of_transport"),
     neither=("speed", "foot_clearance", "base_height"),
     conditions=read_conditions("config", "speed", "terrain", "step_heights"),
+    worst_values=at_least_zero("tracking", *_TERRAIN_SUCCESSES) | {"fell": 1.0},
 )
 WATCH_METRICS = MetricSet(
     lower=("fell",),
     conditions=read_conditions("protocol", "slope_degrees", "terrain", "step_height_m"),
+    worst_values={"fell": 1.0},
 )
 STUDY_METRICS = MetricSet(
     higher=("{num_envs}x{steps}/tracking",),
     placeholders=lambda config: {"num_envs": config["split"]},
     conditions={"commands": "config.commands"},
+    worst_values=at_least_zero(*ALL_METRICS),
+    over_seeds=ALL_METRICS,
 )
 
 WALK_TRAIN_COMMAND = Command(

@@ -21,12 +21,17 @@ class Metric:
         unit: Unit of the value, e.g. "record-normalized".
         n: Number of independent samples that the value summarizes.
         ci95: Bounds of the 95% confidence interval, or None if there is none.
+        failed_seeds: Number of seeds that diverged or gave no result, and that the value omits. A
+            gate on the metric fails unless this is 0.
+        higher_is_better: The direction of a custom task's metric, if the task declares it.
     """
 
     value: float | None
     unit: str
     n: int
     ci95: tuple[float, float] | None = None
+    failed_seeds: int = 0
+    higher_is_better: bool | None = None
 
 
 class GateOutcome(TypedDict):
@@ -63,6 +68,7 @@ class Result:
         gates: The outcome of each quality gate.
         error: Message of the error that ended the run, if any.
         data_digest: Hash of the data of a `--task` or `--data` run, which baseline checks compare.
+        test_set: Identifies the test examples of such a run, if its task is not built in.
     """
 
     study: str
@@ -74,6 +80,7 @@ class Result:
     gates: tuple[GateOutcome, ...] = ()
     error: str = ""
     data_digest: str = ""
+    test_set: Mapping[str, Any] = field(default_factory=dict)
 
 
 def build_result_document(
@@ -86,7 +93,7 @@ def build_result_document(
     environment: Mapping[str, Any],
 ) -> dict[str, Any]:
     """Build the `result.json` document, with every NaN or infinity replaced by null."""
-    optional = {"gates": result.gates, "error": result.error, "data_digest": result.data_digest}
+    optional = {key: getattr(result, key) for key in ("gates", "error", "data_digest", "test_set")}
     return {
         "schema": RESULT_SCHEMA_ID,
         "study": result.study,
@@ -119,6 +126,10 @@ def metrics_to_json(metrics: Mapping[str, Metric]) -> dict[str, Any]:
 def _metric_to_json(metric: Metric) -> dict[str, Any]:
     interval = list(metric.ci95) if metric.ci95 else None
     document = {"value": metric.value, "ci95": interval, "n": metric.n, "unit": metric.unit}
+    if metric.failed_seeds:
+        document["failed_seeds"] = metric.failed_seeds
+    if metric.higher_is_better is not None:
+        document["higher_is_better"] = metric.higher_is_better
     cleaned: dict[str, Any] = to_jsonable(document)
     return cleaned
 

@@ -73,6 +73,8 @@ class Run:
         document: The content of `result.json`, once the run has finished.
         notes: Notes reported so far.
         artifacts: Names of the files written so far.
+        test_set: Identifies the test examples of a custom task, for the result.
+        higher_is_better: The declared directions of a custom task's metrics, by name.
         inputs: Collects input fingerprints; see `keep_manifest`. None if nothing is reused.
     """
 
@@ -99,6 +101,8 @@ class Run:
         self._original_files: dict[str, bytes] = {}  # Original files of a reopened run.
         self._previous_elapsed_s = 0.0
         self.device = "cpu"
+        self.test_set: dict[str, Any] = {}
+        self.higher_is_better: dict[str, bool] = {}
         self.inputs: InputRecorder | None = None
         self._policy: RunPolicy | None = None
         self._manifest = RunManifest()

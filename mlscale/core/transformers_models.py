@@ -69,3 +69,9 @@ def select_eager_experts(model: Any) -> list[tuple[Any, str]]:
     for config, _ in changed:
         setattr(config, EXPERTS_ATTRIBUTE, "eager")
     return changed
+
+
+def is_transformers_model(module: object) -> bool:
+    """Return whether a module is a `PreTrainedModel`, without importing Transformers."""
+    modeling = sys.modules.get("transformers.modeling_utils")
+    return modeling is not None and isinstance(module, modeling.PreTrainedModel)

@@ -31,8 +31,6 @@ from mlscale.interlock.runtime.gradients import GradientStash, LossScaler
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from torch.optim import Optimizer
-
     from mlscale.interlock.partition import TiedWeight
     from mlscale.interlock.routing import GradientRoute
 
@@ -51,7 +49,6 @@ class PipelineStage:
         loss: Maps outputs and targets to a mean loss.
         num_micro_batches: The number of equally weighted micro-batches, until `begin_batch` sets
             their weights.
-        optimizer: The optimizer of the body and the head, for `step_optimizer`.
         device: The compute device.
         dtype: The autocast dtype of the forward passes and losses.
         scaler: This stage's own gradient scaler, for float16.
@@ -73,7 +70,6 @@ class PipelineStage:
         head: nn.Module | None,
         loss: Loss,
         num_micro_batches: int,
-        optimizer: Optimizer | None = None,
         *,
         device: str = "cpu",
         dtype: str = "float32",
@@ -82,13 +78,13 @@ class PipelineStage:
         ties: Sequence[TiedWeight] = (),
     ) -> None:
         self.number, self.route, self.body, self.head = number, route, body, head
-        self.optimizer, self.device, self.dtype, self.scaler = optimizer, device, dtype, scaler
+        self.device, self.dtype, self.scaler = device, dtype, scaler
         self.local_loss_weight, self.ties = local_loss_weight, tuple(ties)
         self.losses: list[Tensor] = []
         self.activations = ActivationMonitor()
         self._loss = loss
         self._scaling = LossScaler(scaler, device) if scaler and scaler.is_enabled() else None
-        self._num_targets: Sequence[int] = [1] * num_micro_batches
+        self._num_targets: Sequence[float] = [1] * num_micro_batches
         self._seed: int | None = None
         self._stash = GradientStash()
         self._inputs: dict[int, Tensor] = {}
@@ -110,7 +106,7 @@ class PipelineStage:
         head_params = () if self.head is None else self.head.parameters()
         return list(dict.fromkeys([*self.body.parameters(), *head_params]))
 
-    def begin_batch(self, num_targets: Sequence[int], seed: int | None = None) -> None:
+    def begin_batch(self, num_targets: Sequence[float], seed: int | None = None) -> None:
         """Start a batch.
 
         Args:
@@ -234,12 +230,6 @@ class PipelineStage:
                 param.grad = None
         self._stash.restore()
         self.activations.finish_batch()
-
-    def step_optimizer(self) -> None:
-        """Step the optimizer, if there is one, and reset the gradients."""
-        if self.optimizer is not None:
-            self.optimizer.step()
-            self.optimizer.zero_grad()
 
     def pop_loss(self) -> Tensor | None:
         """Return the batch's mean loss on the device, or None if this stage computes no loss."""

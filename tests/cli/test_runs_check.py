@@ -46,8 +46,11 @@ def check(*flags):
         ("accuracy", 0.92, 0.9015, "2%", 3),
         ("accuracy", 0.92, 0.9, "0.02", 0),
         ("accuracy", 0.44, 0.92, "0", 0),
-        ("accuracy", -20, -20.4, "2%", 0),
-        ("accuracy", -20, -20.5, "2%", 3),
+        ("accuracy", 0.92, 0.1, "2", 2),  # No run could fail.
+        ("accuracy", 0.92, 0.1, "100%", 2),
+        ("accuracy", 0.92, 0.005, "0.91", 3),
+        ("accuracy", 0, 0, "0.02", 0),
+        ("test_loss", 0.5, 2.4, "2", 0),
         ("test_loss", 0.5, 0.51, "2%", 0),
         ("test_loss", 0.5, 0.52, "2%", 3),
         ("test_loss", -1, -0.98, "2%", 0),
@@ -66,6 +69,63 @@ def test_baseline_gate_follows_direction_and_tolerance(metric, baseline, value, 
     write_run("base", {metric: baseline})
     write_run("run", {metric: value})
     assert check("--baseline", "base/result.json", "--tolerance", tolerance) == code
+
+
+@pytest.mark.parametrize(
+    ("higher_is_better", "flags", "code"),
+    [
+        (None, "", 2),
+        (None, "--only *", 2),
+        (None, "--only accuracy", 0),
+        (None, "--only * --only recall:higher", 3),
+        (None, "--direction recall:higher", 3),
+        (None, "--direction rec*:lower", 0),
+        (None, "--direction recall:neither", 0),
+        (None, "--direction recall", 2),
+        (None, "--only recall:higher --tolerance 2", 2),
+        (True, "", 3),
+        (False, "", 0),
+    ],
+)
+def test_task_metric_is_checked_or_needs_a_direction(higher_is_better, flags, code):
+    write_run("base", {"accuracy": 0.9, "recall": 0.8})
+    recall = Metric(0.1, "", 1, higher_is_better=higher_is_better)
+    write_run("run", {"accuracy": 0.9, "recall": recall})
+    assert check("--baseline", "base", *flags.split()) == code
+
+
+@pytest.mark.parametrize(
+    ("metric", "code"),
+    [(Metric(0.1, "", 4), 0), (Metric(0.1, "", 3, failed_seeds=1), 3), (Metric(0.1, "", 3), 3)],
+)
+def test_gate_fails_if_a_seed_failed_even_in_a_result_that_only_counts_the_others(metric, code):
+    write_run("base", {"fixed 16/test_loss": Metric(1.0, "", 4)}, "batch.study", {"seeds": 4})
+    write_run("run", {"fixed 16/test_loss": metric}, "batch.study", {"seeds": 4})
+    assert check("--require", "fixed 16/test_loss<1") == check("--baseline", "base") == code
+
+
+@pytest.mark.parametrize(
+    "flags", ["--require accuracy=>1", "--requier accuracy>1", "--config missing.json", "--seed x"]
+)
+def test_invalid_check_leaves_no_earlier_junit_report(flags):
+    write_run("run", {"accuracy": 0.9})
+    Path("other.xml").write_text("<notes/>")
+    assert check("--require", "accuracy>0", "--junit", "gates.xml") == 0
+    assert check(*flags.split(), "--junit=gates.xml") == 2
+    assert check("--junit", "other.xml", *flags.split()) == 2
+    assert [path.name for path in Path().glob("*.xml")] == ["other.xml"]
+
+
+def test_invalid_gate_leaves_no_junit_report_of_a_config_file_or_of_the_api():
+    write_run("run", {"accuracy": 0.9})
+    Path("check.json").write_text('{"junit": "gates.xml"}')
+    assert check("--require", "accuracy>0", "--config", "check.json") == 0
+    assert check("--require", "accuracy", "--config", "check.json") == 2
+    assert not Path("gates.xml").exists()
+    mlscale.run("runs.check", run="run", junit="gates.xml", require="accuracy>0")
+    with pytest.raises(mlscale.UserError):
+        mlscale.run("runs.check", run="run", junit="gates.xml", require="accuracy")
+    assert not Path("gates.xml").exists()
 
 
 @pytest.mark.parametrize("status", ["unfinished", "interrupted", "failed"])
@@ -129,7 +189,7 @@ def test_check_lists_differences_and_intervals(capsys):
 def test_only_selects_metrics_and_gives_directions():
     write_run("base", {"accuracy": 0.5, "test_loss": 1, "mae": 1})
     write_run("run", {"accuracy": 0.5, "test_loss": 2, "mae": 2})
-    for selector, code in {"acc*": 0, "*": 3, "mae": 2, "mae:higher": 0, "mae:lower": 3}.items():
+    for selector, code in {"acc*": 0, "*s*": 3, "mae": 2, "mae:higher": 0, "mae:lower": 3}.items():
         assert check("--baseline", "base", "--only", selector) == code, selector
     result = mlscale.run("runs.check", run="run", baseline="base", only="accuracy", require="mae>1")
     assert [gate["metric"] for gate in result.gates] == ["mae", "accuracy"]
@@ -162,7 +222,8 @@ def test_junit_has_one_case_per_gate_and_keeps_user_text():
 def test_markdown_keeps_user_text(capsys, arguments):
     notes = (USER_TEXT, "- a", "1. b", "---")
     for name, model in (("run", USER_TEXT), ("base", "other")):
-        write_run(name, {"accuracy": 1, USER_TEXT: 1}, config={"model": model}, notes=notes)
+        metrics = {"accuracy": 1, USER_TEXT: Metric(1, "", 1, higher_is_better=True)}
+        write_run(name, metrics, config={"model": model}, notes=notes)
     assert run_command(["runs", *arguments.split(), "--markdown"]) == 0
     parser = MarkdownIt("commonmark").enable(["table", "strikethrough"])
     tokens = parser.parse(capsys.readouterr().out)

@@ -38,7 +38,8 @@ def uninterrupted_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize(
-    "number", [nightly(signal.SIGINT), signal.SIGTERM, nightly(signal.SIGUSR1)]
+    "number",
+    [nightly(signal.SIGINT), signal.SIGTERM, nightly(signal.SIGUSR1), nightly(signal.SIGUSR2)],
 )
 def test_training_resumes_at_interrupted_step(
     number: int, uninterrupted_run: Path, tmp_path: Path

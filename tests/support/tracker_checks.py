@@ -79,6 +79,22 @@ def check_mlflow(curve: list[tuple[int, float]], result: dict[str, Any]) -> None
     assert run.data.tags["resumed.evaluations"] == str(result["config"]["evaluations"])
 
 
+def check_preset_mlflow_run() -> None:
+    """The first command logs to the run of `MLFLOW_RUN_ID`, and the second to a child run."""
+    from mlscale.core.trackers.base import Point, RunInfo
+    from mlscale.core.trackers.mlflow import MlflowTracker
+
+    client = importlib.import_module("mlflow").MlflowClient()
+    experiment = client.create_experiment("preset")
+    os.environ["MLFLOW_RUN_ID"] = parent = client.create_run(experiment).info.run_id
+    for seed in (0, 1, 1):
+        tracker = MlflowTracker(RunInfo(str(Path(f"seed{seed}").resolve()), "test", {"seed": seed}))
+        tracker.log([Point(0, "", 1, {"loss": float(seed)})])
+    runs = client.search_runs([experiment])
+    losses = {run.data.tags.get("mlflow.parentRunId"): run.data.metrics["loss"] for run in runs}
+    assert (len(runs), losses) == (2, {None: 0.0, parent: 1.0})
+
+
 def check_tensorboard(curve: list[tuple[int, float]]) -> None:
     module = importlib.import_module("tensorboard.backend.event_processing.event_accumulator")
     events = module.EventAccumulator("run/tensorboard", size_guidance={"scalars": 0}).Reload()
@@ -104,6 +120,7 @@ def main() -> None:
     check_wandb(curve, result, json.loads(Path("run/.trackers/wandb.json").read_text())["id"])
     check_mlflow(curve, result)
     check_tensorboard(curve)
+    check_preset_mlflow_run()
 
     os.environ["MLFLOW_TRACKING_URI"] = "invalid://store"
     assert run_command(["qd", "run", "--preset", "tiny", "--log-to", "mlflow", "--json"]) == 0

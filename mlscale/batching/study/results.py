@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from mlscale.batching.config import StudyConfig
     from mlscale.core.report.blocks import Column
-    from mlscale.core.results import RunStatus
+    from mlscale.core.results import Metric, RunStatus
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
 
@@ -121,8 +121,9 @@ def compare_methods(
     return Result(
         study=run.study,
         metrics={
-            f"{row['contender']}/test_loss": make_metric(row["test_loss"], metrics.loss_unit)
+            f"{row['contender']}/{name}": metric
             for row in rows
+            for name, metric in _make_metrics(row, metrics.loss_unit).items()
         },
         protocol={
             "task": config.task_label,
@@ -136,6 +137,15 @@ def compare_methods(
         tables={"contenders": rows, "found": findings},
         status=status,
     )
+
+
+def _make_metrics(row: MethodSummaryRow, loss_unit: str) -> dict[str, Metric]:
+    """Return a method's test loss, its accuracy if there is one, and the task's own metrics."""
+    metrics = {"test_loss": make_metric(row["test_loss"], loss_unit)}
+    for name, summary in {"accuracy": row.get("accuracy"), **row.get("metrics", {})}.items():
+        if summary is not None:
+            metrics[name] = make_metric(summary, "on the test set")
+    return metrics
 
 
 def summarize_at_best_lr(

@@ -156,7 +156,7 @@ def run_training_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> 
             yield {**job_fields, "outcome": "diverged", "why": error.message}
             return
     if payload["model_dir"]:
-        yield JobFiles(serialize_model(task, trainer.model), payload["model_dir"])
+        yield JobFiles(serialize_model(task, trainer.get_final_model()), payload["model_dir"])
     yield {
         **job_fields,
         "outcome": "complete",

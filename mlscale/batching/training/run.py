@@ -18,6 +18,7 @@ from mlscale.core.devices import describe_compute_setup, resolve_device, set_tor
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.size_checks import check_sizes
+from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.training.loop import run_training_loop
@@ -57,8 +58,7 @@ def run(config: TrainConfig, run: Run) -> Result:
 def prepare_task(config: RecipeT, run: Run) -> tuple[RecipeT, TrainingTask]:
     """Load the task, show its notes, and return it after the config with its learning rate."""
     task = load_task(config)
-    for note in task.notes:
-        run.note(note)
+    report_task(run, task)
     return apply_task_lr(config, task), task
 
 
@@ -83,7 +83,7 @@ def train_and_save(
     run_training_loop(
         trainer, run, trainer.last_step, every_s=config.checkpoint_every_s, unit="sample"
     )
-    save_model(task, trainer.model, run)
+    save_model(task, trainer.get_final_model(), run)
 
 
 def build_train_result(

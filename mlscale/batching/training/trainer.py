@@ -24,22 +24,21 @@ from mlscale.core.errors import DivergenceError, WorkFailed
 from mlscale.core.seeding import derive_seed, get_rng_states, set_rng_states
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.core.tasks.objective import upcast
-from mlscale.core.training import eager
 from mlscale.core.training.divergence import CHECK_INTERVAL_STEPS
 from mlscale.core.training.loader import BatchLoader, BatchRequest
 from mlscale.core.training.optimizers import (
     collect_training_state,
     load_training_state,
-    set_learning_rate,
 )
-from mlscale.core.training.precision import autocast, check_dtype_supported, make_grad_scaler
+from mlscale.core.training.precision import autocast, check_dtype_supported
 from mlscale.core.training.sampler import EpochSampler
 from mlscale.core.training.schedules import compute_warmup_decay_factor
+from mlscale.core.training.step import ManagedOptimizer, build_optimizer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
 
-    from torch import Tensor
+    from torch import Tensor, nn
     from torch.optim import Optimizer
 
     from mlscale.batching.config import TrainConfig
@@ -103,12 +102,13 @@ class AdaptiveBatchTrainer:
         self.model = task.make_model(config.seed).to(device)
         self._parameters = dict(self.model.named_parameters())
         trainable = [param for param in self._parameters.values() if param.requires_grad]
-        self._optimizer = make_optimizer(config, task, trainable)
-        self._scaler = make_grad_scaler(config.dtype, device)
+        optimizer = make_optimizer(config, task, trainable)
+        self._optimizer = ManagedOptimizer(optimizer, [self.model], config.dtype)
+        self._scaler = self._optimizer.scaler
         self._record: dict[str, Any] = {}
         self.batching = Batching(
             self.model,
-            self._optimizer,
+            optimizer,
             controller=controller or resolve_controller(config.controller, self.last_step),
             micro_batch=config.micro_batch,
             first_batch=config.batch,
@@ -163,9 +163,7 @@ class AdaptiveBatchTrainer:
         if self.evaluates and is_due:
             *earlier, record = self._read_steps()
             self._write(earlier)
-            record |= yield from self._iter_test_metrics()
-            if is_last and not math.isfinite(record["test_loss"]):
-                raise self._make_divergence_error("test")
+            record |= yield from self._iter_test_metrics(is_final=is_last)
             self._log(record)
         elif (
             self._is_on_cpu or self.step == self.until or len(self._unread) >= CHECK_INTERVAL_STEPS
@@ -173,8 +171,8 @@ class AdaptiveBatchTrainer:
             self._write(self._read_steps())
 
     def evaluate_test_set(self) -> dict[str, float]:
-        """Return the test metrics of the current model."""
-        batches = self._iter_test_metrics()
+        """Return the test metrics of the current model, which are NaN if it has diverged."""
+        batches = self._iter_test_metrics(is_final=False)
         try:
             while True:
                 next(batches)
@@ -182,22 +180,28 @@ class AdaptiveBatchTrainer:
         except StopIteration as finished:
             return dict(finished.value)
 
+    def get_final_model(self) -> nn.Module:
+        """Return the model in eval mode, with the weights that are evaluated."""
+        self._optimizer.eval()
+        return self.model
+
     def _report_progress(self) -> None:
         if self.on_progress is not None:
             self.on_progress()
 
-    def _iter_test_metrics(self) -> Generator[None, None, dict[str, float]]:
+    def _iter_test_metrics(self, *, is_final: bool) -> Generator[None, None, dict[str, float]]:
         """Yield after each batch of the test set, and return the test metrics."""
         config = self._config
-        self.model.eval()
         self.is_evaluating = True
-        (metrics,) = yield from iter_evaluation(
-            self._task,
-            [self.model],
-            self._device,
-            dtype=config.dtype,
-            loader_workers=config.loader_workers,
-        )
+        with self._optimizer.evaluation():
+            (metrics,) = yield from iter_evaluation(
+                self._task,
+                [self.model],
+                self._device,
+                dtype=config.dtype,
+                loader_workers=config.loader_workers,
+                is_final=is_final,
+            )
         self.is_evaluating = False
         return metrics
 
@@ -209,15 +213,15 @@ class AdaptiveBatchTrainer:
         lr = config.lr * compute_warmup_decay_factor(
             middle / self.last_step, warmup=config.warmup, decay=config.schedule
         )
-        set_learning_rate(self._optimizer, lr)
+        self._optimizer.set_lr(lr)
         if self._task.is_custom:  # checkpoints do not hold these generators, which a model may use
             seed = derive_seed(config.seed, "forward", self.step)
             random.seed(seed)
             np.random.seed(seed)  # noqa: NPY002
-        self.model.train()
+        self._optimizer.train()
 
         loss_sum: Tensor | None = None
-        total_weight, first_num_targets = 0.0, 0
+        total_weight, first_num_targets = 0.0, 0.0
         for index in range(num_micro_batches):
             batch = self._load_micro_batch()
             start_s, is_last = time.perf_counter(), index == num_micro_batches - 1
@@ -230,7 +234,7 @@ class AdaptiveBatchTrainer:
                 loss_sum = loss if loss_sum is None else loss_sum + loss
                 total_weight += weight
             if is_last and self._is_on_cpu and loss_sum is not None and not loss_sum.isfinite():
-                raise self._make_divergence_error("training")  # before Batching warns
+                raise self._make_divergence_error()  # before Batching warns
             try:
                 self.batching.step(weight=size * weight)
                 if is_last:
@@ -285,7 +289,7 @@ class AdaptiveBatchTrainer:
                 if not math.isfinite(record["loss"]):
                     self._write(records)
                     self.step = record["step"]
-                    raise self._make_divergence_error("training")
+                    raise self._make_divergence_error()
             records.append(record)
         return records
 
@@ -297,8 +301,8 @@ class AdaptiveBatchTrainer:
     def _divergence_hint(self) -> str:
         return "try a lower --lr" + ", or --dtype bfloat16" * (self._config.dtype == "float16")
 
-    def _make_divergence_error(self, split: str) -> DivergenceError:
-        return DivergenceError(f"the {split} loss is not finite", self._divergence_hint)
+    def _make_divergence_error(self) -> DivergenceError:
+        return DivergenceError("the training loss is not finite", self._divergence_hint)
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Log the unread steps, and return the tensors and JSON state needed to resume training.
@@ -307,7 +311,7 @@ class AdaptiveBatchTrainer:
             DivergenceError: The loss of an unread step is not finite.
         """
         self._write(self._read_steps())
-        tensors = collect_training_state(self._parameters, self._optimizer)
+        tensors = collect_training_state(self._parameters, self._optimizer.optimizer)
         tensors |= collect_buffers(self.model) | get_rng_states(self._device)
         tensors["changes"] = self._augment_rng.get_state()
         state = {
@@ -321,7 +325,7 @@ class AdaptiveBatchTrainer:
 
     def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
         """Restore the training state from a checkpoint, whose tensors are copied."""
-        load_training_state(self._parameters, self._optimizer, tensors)
+        load_training_state(self._parameters, self._optimizer.optimizer, tensors)
         load_buffers(self.model, tensors, self._device)
         self._augment_rng.set_state(tensors["changes"])
         if "dropout" in tensors:  # the CPU generator's key in checkpoints of earlier versions
@@ -348,8 +352,5 @@ def make_optimizer(config: TrainConfig, task: TrainingTask, parameters: list[Any
     """Create the task's own optimizer if it has one, or the SGD or AdamW of the config."""
     if (optimizer := task.make_optimizer(parameters, config.lr)) is not None:
         return optimizer
-    if config.optimizer == "adamw":
-        return eager.AdamW(parameters, lr=config.lr, weight_decay=config.weight_decay)
-    return eager.SGD(
-        parameters, lr=config.lr, momentum=config.momentum, weight_decay=config.weight_decay
-    )
+    options = {"lr": config.lr, "momentum": config.momentum, "weight_decay": config.weight_decay}
+    return build_optimizer(config.optimizer, parameters, **options)

@@ -7,6 +7,8 @@ import reprlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.results import is_finite_number
+
 if TYPE_CHECKING:
     from mlscale.core.gates.declarations import ConditionSource, MetricSet
 
@@ -26,7 +28,22 @@ def find_mismatches(
                 break
         if value != baseline_value:
             mismatches.append(f"{label}: {_describe_mismatch(value, baseline_value)}")
+    if not mismatches and (difference := _compare_test_sets(document, baseline)):
+        mismatches.append(f"test set: {difference}")
     return mismatches
+
+
+def _compare_test_sets(document: Mapping[str, Any], baseline: Mapping[str, Any]) -> str:
+    """Describe how the test examples differ, if both results record them and they do."""
+    own, other = document.get("test_set"), baseline.get("test_set")
+    if not (own and other and isinstance(own, Mapping) and isinstance(other, Mapping)):
+        return ""
+    for key in ("selection", "examples"):
+        if own.get(key) != other.get(key):
+            return f"{key} {_describe_mismatch(own.get(key), other.get(key))}"
+    numbers = [own.get("checksum", 0), other.get("checksum", 0), own.get("tolerance", 0)]
+    is_close = all(map(is_finite_number, numbers)) and abs(numbers[0] - numbers[1]) <= numbers[2]
+    return "" if is_close and own.get("hash") == other.get("hash") else "the examples differ"
 
 
 def _read(source: ConditionSource, document: Mapping[str, Any]) -> Any:

@@ -14,6 +14,9 @@ Direction: TypeAlias = Literal["higher", "lower", "neither"]
 ConditionSource: TypeAlias = str | Callable[[Mapping[str, Any]], Any]
 """A dotted path into a result document, or a function of the document."""
 
+ALL_METRICS = ("{metric}",)
+"""Patterns that match every metric."""
+
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 
 
@@ -29,6 +32,8 @@ class MetricSet:
         neither: Counts and diagnostics, which a baseline check skips by default.
         timings: Metrics that depend on the machine's speed, which it also skips by default.
         counts: Metrics that count successes among `n` samples, and are compared as rates.
+        worst_values: The worst possible value of each metric that has one, e.g. 0 for accuracy.
+        over_seeds: Metrics whose `n` counts the completed seeds, out of the config's `seeds`.
         placeholders: Maps a JSON config to the values of the placeholders that it determines.
         task_metrics: Names of a custom task's own metrics, with the placeholder "{metric}".
         conditions: What two runs must share to be comparable, by label. Of several sources, the
@@ -40,6 +45,8 @@ class MetricSet:
     neither: tuple[str, ...] = ()
     timings: tuple[str, ...] = ()
     counts: tuple[str, ...] = ()
+    worst_values: Mapping[str, float] = field(default_factory=dict)
+    over_seeds: tuple[str, ...] = ()
     placeholders: Callable[[Mapping[str, Any]], Mapping[str, Iterable[object]]] | None = None
     task_metrics: str = ""
     conditions: Mapping[str, ConditionSource | tuple[ConditionSource, ...]] = field(
@@ -57,8 +64,28 @@ class MetricSet:
             return name
         return next((pattern for pattern in self.patterns if match_pattern(pattern, name)), None)
 
-    def get_direction(self, name: str) -> Direction:
-        """Return the direction of a metric. An undeclared metric has the direction "neither"."""
+    def is_task_metric(self, name: str) -> bool:
+        """Return whether a result's metric is one that a custom task defines."""
+        pattern = self.find_pattern(name)
+        return pattern.endswith("{task_metric}") if pattern else bool(self.task_metrics)
+
+    def get_worst_value(self, name: str) -> float | None:
+        """Return the worst possible value of a metric, or None if it is unbounded or unknown."""
+        matches = (value for key, value in self.worst_values.items() if match_pattern(key, name))
+        return next(matches, None)
+
+    def count_failed_seeds(self, config: Mapping[str, Any], name: str, num_completed: Any) -> int:
+        """Return how many seeds a metric with the sample size `num_completed` omits."""
+        num_seeds = config.get("seeds")
+        if not isinstance(num_seeds, int) or not isinstance(num_completed, int):
+            return 0
+        is_over_seeds = any(match_pattern(pattern, name) for pattern in self.over_seeds)
+        return max(0, num_seeds - num_completed) if is_over_seeds else 0
+
+    def get_direction(self, name: str, metric: Mapping[str, Any] | None = None) -> Direction:
+        """Return the direction that a stored metric records, or else the declared one, if any."""
+        if metric and isinstance(metric.get("higher_is_better"), bool):
+            return "higher" if metric["higher_is_better"] else "lower"
         pattern = self.find_pattern(name)
         if pattern in self.higher:
             return "higher"
@@ -91,6 +118,11 @@ def match_pattern(pattern: str, name: str) -> re.Match[str] | None:
 def prefix_names(prefix: str, *names: str) -> tuple[str, ...]:
     """Return the names with a common prefix, e.g. "{agent}/"."""
     return tuple(prefix + name for name in names)
+
+
+def at_least_zero(*names: str) -> dict[str, float]:
+    """Declare the worst values of scores that cannot be negative."""
+    return dict.fromkeys(names, 0.0)
 
 
 def read_conditions(section: str, *keys: str) -> dict[str, ConditionSource]:

@@ -60,6 +60,19 @@ class Tolerance:
             raise UserError("--tolerance is too large")
         return limit
 
+    def check_can_fail(
+        self, name: str, baseline: float, direction: Direction, worst: float
+    ) -> None:
+        """Raise `UserError` if the tolerance would accept the worst possible value of a metric."""
+        limit = self.compute_limit(baseline, direction)
+        accepts_worst = limit <= worst if direction == "higher" else limit >= worst
+        if accepts_worst and baseline != worst:  # no tolerance lets the worst baseline fail
+            raise UserError(
+                f"no run could exceed --tolerance: it accepts any value of {name}, which is "
+                f"{baseline:.4g} in the baseline and {worst:g} at worst",
+                "use a smaller tolerance, e.g. 2% or 0.02, or select other metrics with --only",
+            )
+
 
 def align_names(
     metric_set: MetricSet, names: Iterable[str], baseline_names: Iterable[str]
@@ -91,49 +104,90 @@ def _find_methods(metric_set: MetricSet, names: Iterable[str]) -> dict[str, str]
     return methods
 
 
+def resolve_directions(
+    metric_set: MetricSet, metrics: Mapping[str, Any], selectors: Sequence[str]
+) -> dict[str, Direction | None]:
+    """Return each metric's direction, which is None for a task's metric that has none.
+
+    Args:
+        metric_set: The command's declaration.
+        metrics: The stored metrics by name.
+        selectors: Names or `*` patterns, each followed by ":higher", ":lower" or ":neither".
+
+    Raises:
+        UserError: If a selector has no direction, or matches no metric.
+    """
+    directions: dict[str, Direction | None] = {}
+    for name, metric in metrics.items():
+        direction = metric_set.get_direction(name, metric)
+        is_unknown = direction == "neither" and metric_set.is_task_metric(name)
+        directions[name] = None if is_unknown else direction
+    for selector in selectors:
+        glob, given_direction = _parse_selector(selector)
+        if given_direction is None:
+            raise UserError(
+                f"--direction {selector!r} must end with :higher, :lower or :neither",
+                f"e.g. --direction {selector + ':higher'!r}",
+            )
+        directions |= dict.fromkeys(_match_names(glob, list(metrics)), given_direction)
+    return directions
+
+
 def select_metrics(
-    metric_set: MetricSet, names: Sequence[str], selectors: Sequence[str]
+    metric_set: MetricSet, directions: Mapping[str, Direction | None], selectors: Sequence[str]
 ) -> dict[str, Direction]:
     """Return the metrics to compare, with their directions.
 
     Args:
         metric_set: The command's declaration.
-        names: The available metrics.
+        directions: The available metrics, from `resolve_directions`.
         selectors: Names or `*` patterns, each optionally followed by ":higher" or ":lower".
             Without selectors, every metric with a direction is selected, except for timings.
 
     Raises:
-        UserError: If a selector matches no metric, or none with a known direction.
+        UserError: If a selector matches no metric, or none with a known direction, or if a task's
+            own metric would be skipped because its direction is unknown.
     """
-    if not selectors:
-        return {
-            name: direction
-            for name in names
-            if (direction := metric_set.get_direction(name)) != "neither"
-            and metric_set.find_pattern(name) not in metric_set.timings
-        }
-    selected: dict[str, Direction] = {}
+    selected = {
+        name: direction
+        for name, direction in directions.items()
+        if not selectors and metric_set.find_pattern(name) not in metric_set.timings
+    }
     for selector in selectors:
         glob, given_direction = _parse_selector(selector)
-        regex = ".*".join(map(re.escape, glob.split("*")))
-        matches = [glob] if glob in names else [name for name in names if re.fullmatch(regex, name)]
-        if not matches:
-            raise make_unknown_metric_error(glob, names)
-        directions = {name: given_direction or metric_set.get_direction(name) for name in matches}
-        if set(directions.values()) == {"neither"}:
+        names = _match_names(glob, list(directions))
+        matches = {
+            name: given_direction or selected.get(name) or directions[name] for name in names
+        }
+        if given_direction is None and set(matches.values()) == {"neither"}:
             raise UserError(
                 f"it is not known whether higher or lower values of {glob!r} are better",
                 f"use --only {glob + ':higher'!r} or --only {glob + ':lower'!r}",
             )
-        selected |= {name: value for name, value in directions.items() if value != "neither"}
-    return selected
+        selected |= matches
+    if unknown := [name for name, direction in selected.items() if direction is None]:
+        _, slash, name = unknown[0].rpartition("/")
+        glob = f"*/{name}" if slash else name
+        raise UserError(
+            f"it is not known whether higher or lower values of {name!r} are better",
+            f"pass --direction {glob + ':higher'!r}, or use :lower, or :neither to skip it",
+        )
+    return {name: value for name, value in selected.items() if value and value != "neither"}
+
+
+def _match_names(glob: str, names: Sequence[str]) -> list[str]:
+    regex = ".*".join(map(re.escape, glob.split("*")))
+    matches = [glob] if glob in names else [name for name in names if re.fullmatch(regex, name)]
+    if not matches:
+        raise make_unknown_metric_error(glob, names)
+    return matches
 
 
 def _parse_selector(selector: str) -> tuple[str, Direction | None]:
-    if selector.endswith(":higher"):
-        return selector.removesuffix(":higher"), "higher"
-    if selector.endswith(":lower"):
-        return selector.removesuffix(":lower"), "lower"
+    direction: Direction
+    for direction in ("higher", "lower", "neither"):
+        if selector.endswith(f":{direction}"):
+            return selector.removesuffix(f":{direction}"), direction
     return selector, None
 
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import re
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from xml.etree import ElementTree as ET
 
@@ -106,6 +110,21 @@ def to_junit(suite_name: str, gates: Sequence[GateOutcome], error: str = "") -> 
     ET.indent(root)
     xml: bytes = ET.tostring(root, encoding="utf-8", xml_declaration=True)
     return xml + b"\n"
+
+
+def discard_junit_report(path: object) -> None:
+    """Remove a JUnit report, so that CI cannot publish it as the result of a check that failed.
+
+    Any other file is left alone.
+    """
+    if not isinstance(path, str | os.PathLike):
+        return
+    with contextlib.suppress(OSError, ValueError):
+        if (file := Path(path).resolve()).is_file():
+            with file.open("rb") as stream:
+                is_report = re.match(rb"\s*(<\?xml[^>]*>\s*)?<testsuite", stream.read(1_024))
+            if is_report:
+                file.unlink()
 
 
 def _describe_gate(gate: GateOutcome) -> str:

@@ -10,7 +10,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.report.numbers import format_headline, format_magnitude
+from mlscale.core.report.numbers import format_count, format_headline, format_magnitude
 from mlscale.core.results import is_finite_number
 from mlscale.core.summary import to_plain_text
 
@@ -103,6 +103,8 @@ def evaluate_gate(gate: Gate, metrics: Mapping[str, Any], status: str) -> GateOu
         reason = "the metric is missing"
     elif not is_finite_number(value):
         reason = "the metric has no finite value"
+    elif num_failed := metric.get("failed_seeds"):
+        reason = f"{format_count(num_failed, 'seed')} diverged or gave no result"
     elif not OPERATORS[gate.operator](value, gate.threshold):
         shown, required = format_distinct(value, gate.threshold)
         reason = f"{shown} is not {gate.operator} {required}"

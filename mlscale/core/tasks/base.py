@@ -20,8 +20,7 @@ from mlscale.core.inputs import pause_file_tracking
 from mlscale.core.seeding import derive_seed, make_rng, seed_global_rngs
 from mlscale.core.tasks.batch import Batch
 from mlscale.core.tasks.objective import Objective, upcast
-from mlscale.core.training.optimizers import LR_RATIO_KEY, set_learning_rate
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.tasks.user_optimizer import build_user_optimizer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -80,7 +79,7 @@ class TrainingTask:
         augment: Random data augmentation for training inputs.
         derived: Computes additional metrics from the mean loss, e.g. bits per byte.
         objective: Computes the loss.
-        metrics: The user's test metrics, as functions of raw outputs and targets.
+        metrics: The user's test metrics: functions of outputs and targets, or stateful objects.
         optimizer: The user's optimizer factory. Callers should use `make_optimizer`.
         lr: The learning rate that the user's optimizer factory sets.
         layers: Maps a model to its sequential layers, for pipelines.
@@ -90,6 +89,7 @@ class TrainingTask:
         has_slow_dataset: Whether loading a batch may take long enough to need worker processes.
         outputs_per_example: Number of logits per example. Default: C per target.
         max_eval_batch_size: Maximum batch size for evaluation.
+        test_selection: For `--model`, how the test examples are taken from the data files.
         notes: Remarks on the task for the user.
         reload: Picklable function that loads the task again in another process.
     """
@@ -104,7 +104,7 @@ class TrainingTask:
     augment: Augment = no_augmentation
     derived: Derive = no_derived_metrics
     objective: Objective = field(default_factory=Objective)
-    metrics: Mapping[str, Callable[[Any, Any], Any]] = field(default_factory=dict)
+    metrics: Mapping[str, Any] = field(default_factory=dict)
     optimizer: Callable[[list[Any]], Optimizer] | None = None
     lr: float | None = None
     layers: Callable[[Any], Sequence[nn.Module]] | None = None
@@ -114,6 +114,7 @@ class TrainingTask:
     has_slow_dataset: bool = False
     outputs_per_example: int | None = None
     max_eval_batch_size: int = MAX_EVAL_BATCH_SIZE
+    test_selection: str | None = None
     notes: tuple[str, ...] = ()
     reload: Callable[[], TrainingTask] | None = None
 
@@ -158,14 +159,7 @@ class TrainingTask:
         """
         if self.optimizer is None:
             return None
-        with translate_user_errors("Task.optimizer"):
-            optimizer = self.optimizer(list(params))
-        _check_optimizer(optimizer)
-        base_lr = float(optimizer.param_groups[0]["lr"])
-        for group in optimizer.param_groups:
-            group[LR_RATIO_KEY] = float(group["lr"]) / base_lr
-        set_learning_rate(optimizer, base_lr if lr is None else lr)
-        return optimizer
+        return build_user_optimizer(self.optimizer, list(params), lr)
 
     def get_batch(self, indices: NDArray[np.int64], seed: int = 0, split: Split = "train") -> Batch:
         """Load a batch on the CPU. It depends only on the arguments.
@@ -185,15 +179,12 @@ class TrainingTask:
         # Fingerprinting every file that a dataset opens would double the cost of reading it.
         with seed_global_rngs(seed), pause_file_tracking():
             inputs, targets = dataset.take(indices)
-        return Batch(inputs, targets, size, self.objective.count_targets(targets, size))
+        return self.objective.make_batch(inputs, targets, size)
 
     def split_batch(self, batch: Batch, size: int) -> list[Batch]:
         """Split a batch into micro-batches of at most `size` examples."""
         parts = [batch.select(slice(start, start + size)) for start in range(0, batch.size, size)]
-        return [
-            replace(part, num_targets=self.objective.count_targets(part.targets, part.size))
-            for part in parts
-        ]
+        return [self.objective.make_batch(part.inputs, part.targets, part.size) for part in parts]
 
     def augment_batch(self, batch: Batch, rng: torch.Generator) -> Batch:
         """Apply a built-in task's data augmentation, on the device of the batch."""
@@ -222,21 +213,6 @@ class TrainingTask:
                 "pass Task(loss=...) with a function of the logits and the targets",
             )
         return self.objective.logits_loss(upcast(logits), targets)
-
-
-def _check_optimizer(optimizer: object) -> None:
-    if not isinstance(optimizer, torch.optim.Optimizer):
-        raise UserError(
-            f"Task.optimizer must return a torch optimizer, got {type(optimizer).__name__}",
-            "e.g. optimizer=lambda params: torch.optim.AdamW(params, lr=3e-4)",
-        )
-    if isinstance(optimizer, torch.optim.LBFGS | torch.optim.SparseAdam):
-        raise UserError(
-            f"Task.optimizer returned {type(optimizer).__name__}, which is not supported",
-            "use an optimizer for dense gradients that needs no closure, such as AdamW",
-        )
-    if not optimizer.param_groups[0].get("lr"):
-        raise UserError("Task.optimizer must set a positive learning rate for its first group")
 
 
 def sample_subset_indices(

@@ -28,14 +28,15 @@ class Batch:
         inputs: A tensor, a tuple of positional arguments or a dict of keyword arguments.
         targets: Usually a tensor. None if the model computes its loss from the inputs only.
         size: Number of examples.
-        num_targets: Number of terms in the mean loss, which is the batch's weight when losses or
-            gradients are accumulated. Labels of -100 do not count, so it may be 0.
+        num_targets: The denominator of the mean loss, which is the batch's weight when losses or
+            gradients are accumulated: usually the number of labels other than -100, which may be
+            0, or the sum of their class weights.
     """
 
     inputs: Any
     targets: Any
     size: int
-    num_targets: int
+    num_targets: float
 
     def map(self, function: Callable[[Tensor], Tensor]) -> Batch:
         """Return a batch in which `function` has been applied to every tensor."""

@@ -22,30 +22,35 @@ from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
 from mlscale.core.tasks.batch import Batch, describe_shapes, list_tensors
 from mlscale.core.tasks.datasets import CollatedDataset, InputFormat, collate_examples
 from mlscale.core.tasks.definition import Task
-from mlscale.core.tasks.model_calls import find_model_call
-from mlscale.core.tasks.model_factory import ModelFactory
-from mlscale.core.tasks.objective import IGNORE_INDEX, get_logits
+from mlscale.core.tasks.model_factory import ModelFactory, list_eval_modules
+from mlscale.core.tasks.objective import IGNORE_INDEX, DeclaredWeight, get_logits
 from mlscale.core.tasks.objective_detection import (
-    adapt_to_outputs,
     check_labels,
-    detect_averaging,
-    detect_objective,
+    detect_model_objective,
+    list_untrained_losses,
 )
-from mlscale.core.tasks.user_metrics import check_metric_names, convert_metric_value
+from mlscale.core.tasks.user_metrics import check_metric_names, is_stateful_metric
+from mlscale.core.tasks.user_optimizer import describe_user_optimizer
+from mlscale.core.tasks.validation import (
+    NUM_COLLATED_EXAMPLES,
+    NUM_FORWARD_EXAMPLES,
+    check_metrics,
+    find_updated_buffers,
+    spread_indices,
+    verify_loss_weights,
+)
+from mlscale.core.training.modes import evaluation_mode
 from mlscale.core.transformers_models import quiet_transformers_if_imported
 from mlscale.core.user_code import load_user_function, translate_user_errors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from numpy.typing import NDArray
-
 DEFINITION_SEED = 0
 """Seed of the global generators in the task's function. It is independent of `--seed`, so that a
 random split of the data is the same in every process and for every seed."""
-NUM_FORWARD_EXAMPLES = 3
-NUM_COLLATED_EXAMPLES = 64
 NUM_HASHED_VALUES = 16
+MAX_LISTED_MODULES = 3
 
 
 def load_custom_task(reference: str, *, max_train: int | None, seed: int) -> TrainingTask:
@@ -83,7 +88,7 @@ def prepare_task(
     _check_field_types(definition)
     factory = ModelFactory(definition.model)
     with seed_global_rngs(DEFINITION_SEED), torch.enable_grad():
-        model = factory().eval()
+        model = factory()
         train, test = (_wrap_dataset(definition, split, model) for split in ("train", "test"))
         digest, is_reproducible = _hash_examples(train, test)
         source = DataSource(
@@ -95,8 +100,11 @@ def prepare_task(
             hashed="dataset sizes and the leading values of a few examples",
         )
         with quiet_transformers_if_imported():
-            task = _validate_on_examples(definition, model, train, test, factory, source)
-    notes = [*task.notes]
+            with evaluation_mode([model]):
+                task = _validate_on_examples(definition, model, train, test, factory, source)
+            example = task.get_batch(spread_indices(len(train), NUM_FORWARD_EXAMPLES))
+            notes = [*task.notes, *find_updated_buffers(task.objective, model, example)]
+    notes += _describe_modes(model, factory)
     if factory.has_half_weights:
         notes.append("half-precision weights are trained in float32; --dtype enables autocast")
     if not is_reproducible:
@@ -109,6 +117,34 @@ def prepare_task(
     return replace(task, train=subset, notes=tuple(notes))
 
 
+def _describe_modes(model: nn.Module, factory: ModelFactory) -> Iterator[str]:
+    if factory.was_in_eval_mode:
+        yield (
+            "Task.model returned the whole model in eval mode, so it is switched to training mode; "
+            "to keep submodules in eval mode, call eval() on them only"
+        )
+    if names := list_eval_modules(model):
+        num_more = len(names) - MAX_LISTED_MODULES
+        more = f" and {num_more} more" if num_more > 0 else ""
+        listed = ", ".join(names[:MAX_LISTED_MODULES])
+        yield f"these modules stay in eval mode during training: {listed}{more}"
+
+
+def _get_metrics(definition: Task) -> dict[str, Any]:
+    """Return the metrics of a dict, or of a TorchMetrics `MetricCollection`."""
+    metrics: Any = {} if definition.metrics is None else definition.metrics
+    is_mapping = isinstance(metrics, Mapping | nn.ModuleDict)
+    named = dict(metrics.items()) if is_mapping else {}
+    if not is_mapping or not all(callable(m) or is_stateful_metric(m) for m in named.values()):
+        raise UserError(
+            "Task.metrics must be a dict of functions or TorchMetrics objects, got "
+            f"{type(metrics).__name__}",
+            'e.g. metrics={"mae": torch.nn.functional.l1_loss}',
+        )
+    check_metric_names(named)
+    return named
+
+
 def _check_field_types(definition: Task) -> None:
     if isinstance(definition.model, nn.Module) or not callable(definition.model):
         raise UserError(
@@ -116,7 +152,7 @@ def _check_field_types(definition: Task) -> None:
             f"{type(definition.model).__name__}",
             "e.g. model=lambda: MyModel(...)",
         )
-    for name in ("loss", "collate", "optimizer", "layers", "head"):
+    for name in ("loss", "collate", "optimizer", "layers", "head", "loss_denominator"):
         value = getattr(definition, name)
         is_module = isinstance(value, nn.Module) and name != "loss"
         if value is not None and (is_module or not callable(value)):
@@ -127,14 +163,6 @@ def _check_field_types(definition: Task) -> None:
             "Task.loss has trainable parameters, which would not be trained",
             "move them into the model",
         )
-    metrics = definition.metrics
-    if metrics is not None:
-        if not isinstance(metrics, Mapping) or not all(map(callable, metrics.values())):
-            raise UserError(
-                f"Task.metrics must be a dict of functions, got {type(metrics).__name__}",
-                'e.g. metrics={"mae": torch.nn.functional.l1_loss}',
-            )
-        check_metric_names(metrics)
 
 
 def _wrap_dataset(definition: Task, split: str, model: nn.Module) -> CollatedDataset:
@@ -160,17 +188,13 @@ def _wrap_dataset(definition: Task, split: str, model: nn.Module) -> CollatedDat
     )
 
 
-def _spread_indices(size: int, count: int) -> NDArray[np.int64]:
-    return np.linspace(0, size - 1, min(size, count)).astype(np.int64)
-
-
 def _hash_examples(*datasets: CollatedDataset) -> tuple[str, bool]:
     """Return a digest of the datasets, and whether reading an example twice gives equal values."""
 
     def describe_examples() -> Iterator[str]:
         for dataset in datasets:
             with seed_global_rngs(DEFINITION_SEED):
-                batch = dataset.take(_spread_indices(len(dataset), NUM_FORWARD_EXAMPLES))
+                batch = dataset.take(spread_indices(len(dataset), NUM_FORWARD_EXAMPLES))
             for tensor in list_tensors(batch):
                 # Rounding tolerates the floating-point differences between machines.
                 values = tensor.to_dense().flatten()[:NUM_HASHED_VALUES].tolist()
@@ -183,8 +207,10 @@ def _hash_examples(*datasets: CollatedDataset) -> tuple[str, bool]:
 
 def _take_example(dataset: CollatedDataset) -> tuple[Any, Any, int]:
     """Return the inputs, targets and size of a small batch, preferably one that has labels."""
-    candidates = _spread_indices(len(dataset), NUM_COLLATED_EXAMPLES)
-    for chunk in np.array_split(candidates, -(-len(candidates) // NUM_FORWARD_EXAMPLES)):
+    candidates = spread_indices(len(dataset), NUM_COLLATED_EXAMPLES)
+    num_chunks = -(-len(candidates) // NUM_FORWARD_EXAMPLES)
+    for start in range(num_chunks):
+        chunk = candidates[start::num_chunks]  # from all parts of a sorted dataset
         inputs, targets = dataset.take(chunk)
         if not isinstance(targets, torch.Tensor) or (targets.flatten()[1:] != IGNORE_INDEX).any():
             break
@@ -201,8 +227,9 @@ def _validate_on_examples(
 ) -> TrainingTask:
     """Run the model, loss, metrics and optimizer factory once, and build the task."""
     inputs, targets, size = _take_example(train)
-    call = find_model_call(model, inputs, targets, has_loss=definition.loss is not None)
-    objective = detect_objective(call, targets, definition.loss)
+    call, objective = detect_model_objective(model, inputs, targets, definition.loss)
+    if definition.loss_denominator is not None:
+        objective = replace(objective, denominator=DeclaredWeight(definition.loss_denominator))
     num_labels = check_labels(objective, call.outputs, targets)
     train, test = (
         replace(dataset, input_format=call.input_format, num_classes=num_labels)
@@ -214,29 +241,24 @@ def _validate_on_examples(
         if unused:
             notes.append(f"the model does not take these batch keys: {', '.join(unused)}")
     example = Batch(call.input_format.apply(inputs), targets, size, size)
-    averaged = detect_averaging(objective, model, example)
-    if averaged is None:
-        notes.append(
-            "the loss is not a mean over examples or labels, so it depends on how a batch is "
-            "divided into micro-batches and replicas"
-        )
-    objective = averaged or objective
     with translate_user_errors("the backward pass"):
-        objective.compute_loss(call.outputs, example).backward()  # type: ignore[no-untyped-call]
+        loss = objective.compute_loss(call.outputs, example)
+        if untrained := list_untrained_losses(call.outputs, loss):
+            notes.append(
+                f"the loss does not include the model's {', '.join(untrained)}; to train on that, "
+                "add it in Task.loss"
+            )
+        loss.backward()  # type: ignore[no-untyped-call]
     model.zero_grad()
+    objective, loss_notes = verify_loss_weights(objective, model, train, call.outputs)
+    notes += loss_notes
 
-    for dataset in (train, test):
-        dataset.take(_spread_indices(len(dataset), NUM_COLLATED_EXAMPLES))
+    test.take(spread_indices(len(test), NUM_COLLATED_EXAMPLES))
     test_example = Batch(*_take_example(test), 1)
     action = f"evaluating Task.test on a batch of {describe_shapes(test_example.inputs)}"
     with translate_user_errors(action), torch.no_grad():
         outputs = objective.forward(model, test_example)
         objective.compute_loss(outputs, test_example)
-    metrics = {}
-    for name, function in (definition.metrics or {}).items():
-        label = f"Task.metrics[{name!r}]"
-        metrics[name], value = adapt_to_outputs(function, label, outputs, test_example.targets)
-        convert_metric_value(name, value)
 
     logits = get_logits(call.outputs)
     class_dim = objective.labels.class_dim if objective.labels else -1
@@ -249,20 +271,17 @@ def _validate_on_examples(
         build=factory,
         vmap_safe=False,
         objective=objective,
-        metrics=metrics,
+        metrics=_get_metrics(definition),
         optimizer=definition.optimizer,
         layers=definition.layers,
         head=definition.head,
         is_custom=True,
         has_slow_dataset=True,
         outputs_per_example=math.ceil(logits.numel() / size) if logits is not None else 1,
-        notes=tuple(notes),
     )
-    optimizer = task.make_optimizer([param for param in model.parameters() if param.requires_grad])
-    if optimizer is None:
-        return task
-    lr = optimizer.param_groups[0]["lr"]
-    note = (
-        f"the task's optimizer replaces --optimizer: {type(optimizer).__name__}, default lr {lr:g}"
-    )
-    return replace(task, lr=lr, notes=(*task.notes, note))
+    notes += check_metrics(task, model, outputs, test_example.targets)
+    trainable = [(name, param) for name, param in model.named_parameters() if param.requires_grad]
+    if (optimizer := task.make_optimizer(param for _, param in trainable)) is not None:
+        notes += describe_user_optimizer(optimizer, trainable)
+        task = replace(task, lr=optimizer.param_groups[0]["lr"])
+    return replace(task, notes=tuple(notes))

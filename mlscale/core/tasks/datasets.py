@@ -136,10 +136,22 @@ class CollatedDataset:
         Raises:
             UserError: The dataset or the collate function raised, or a label is out of range.
         """
+        return self.collate_batch(self.fetch(index))
+
+    def fetch_each(self, index: NDArray[np.int64]) -> list[Any]:
+        """Return the examples at `index` (B,) one by one, even if the dataset batches them."""
+        with translate_user_errors(f"reading {self.name}"):
+            return [self.dataset[i] for i in self.indices[index].tolist()]
+
+    def fetch(self, index: NDArray[np.int64]) -> Any:
+        """Return the examples at `index` (B,), before they are collated."""
         indices = self.indices[index].tolist()
         with translate_user_errors(f"reading {self.name}"):
             get_items = getattr(self.dataset, "__getitems__", None)
-            examples = get_items(indices) if get_items else [self.dataset[i] for i in indices]
+            return get_items(indices) if get_items else [self.dataset[i] for i in indices]
+
+    def collate_batch(self, examples: Any) -> tuple[Any, Any]:
+        """Merge the result of `fetch` into inputs and targets."""
         with translate_user_errors("Task.collate"):
             inputs, targets = split_targets(self.collate(examples))
         if self.num_classes is not None:

@@ -23,12 +23,16 @@ class Task:
         loss: Maps the model's outputs and the targets to the mean loss of a batch. Default: the
             loss that the model returns if it accepts the labels, and otherwise cross-entropy.
         collate: Merges a list of examples into a batch, like a DataLoader's `collate_fn`.
-        metrics: Test metrics by name. Each maps outputs and targets to a number.
+        metrics: Test metrics by name. Each is a function from the outputs and targets of the whole
+            test set to a number, or has the `update` and `compute` methods of TorchMetrics. Its
+            attribute `higher_is_better`, if any, gives baseline checks the direction.
         optimizer: Builds an optimizer from a list of parameters, in place of `--optimizer`. Its
             learning rate is the default of `--lr`.
         layers: Maps a model to the modules that it applies in sequence, for pipeline parallelism.
             Not needed for `nn.Sequential` and supported Transformers models.
         head: Builds a pipeline stage's auxiliary head, given an example of the stage's output.
+        loss_denominator: Maps a batch's targets, or its inputs if it has none, to the number that
+            the summed loss is divided by. Default: inferred from the loss, and verified.
     """
 
     model: Callable[[], nn.Module]
@@ -36,7 +40,8 @@ class Task:
     test: Dataset[Any] | Sequence[Any]
     loss: Callable[[Any, Any], Tensor] | None = None
     collate: Callable[[list[Any]], Any] | None = None
-    metrics: Mapping[str, Callable[[Any, Any], Tensor | float]] | None = None
+    metrics: Mapping[str, Callable[[Any, Any], Tensor | float] | Any] | None = None
     optimizer: Callable[[list[nn.Parameter]], Optimizer] | None = None
     layers: Callable[[Any], Sequence[nn.Module]] | None = None
     head: Callable[[Tensor], nn.Module] | None = None
+    loss_denominator: Callable[[Any], Tensor | float] | None = None

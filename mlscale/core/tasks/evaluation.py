@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from mlscale.core.errors import UserError
+from mlscale.core.errors import DivergenceError, UserError
 from mlscale.core.seeding import derive_seed
-from mlscale.core.tasks.objective import get_logits
-from mlscale.core.tasks.user_metrics import MAX_STORED_OUTPUTS, MetricAccumulator
+from mlscale.core.tasks.metric_accumulator import MAX_STORED_OUTPUTS, MetricAccumulator
+from mlscale.core.tasks.objective import IGNORE_INDEX, get_logits
 from mlscale.core.training.loader import BatchLoader, BatchRequest
 from mlscale.core.training.precision import autocast
 
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.tasks.base import TrainingTask
     from mlscale.core.tasks.batch import Batch
+    from mlscale.core.tasks.objective import Objective
 
 MAX_EVAL_LOGITS = 1 << 25
 """Maximum number of logits per evaluation batch, which bounds memory for large vocabularies."""
@@ -36,6 +37,7 @@ def evaluate(
     *,
     dtype: str = "float32",
     loader_workers: int | None = 0,
+    is_final: bool = True,
     on_batch: Callable[[], None] | None = None,
 ) -> list[dict[str, float]]:
     """Evaluate several models on the test set, reading it once.
@@ -46,6 +48,8 @@ def evaluate(
         device: Device to evaluate on.
         dtype: Autocast dtype.
         loader_workers: Number of data loading processes, or None for the default.
+        is_final: Whether non-finite outputs are an error. Otherwise all of the model's metrics are
+            NaN, since training can recover, e.g. from early batch norm statistics in float16.
         on_batch: Called after each batch.
 
     Returns:
@@ -53,8 +57,11 @@ def evaluate(
 
     Raises:
         UserError: The test set cannot be read, or all its labels are ignored.
+        DivergenceError: With `is_final`, a model's loss or outputs are not finite.
     """
-    steps = iter_evaluation(task, models, device, dtype=dtype, loader_workers=loader_workers)
+    steps = iter_evaluation(
+        task, models, device, dtype=dtype, loader_workers=loader_workers, is_final=is_final
+    )
     while True:
         try:
             next(steps)
@@ -72,6 +79,7 @@ def iter_evaluation(
     *,
     dtype: str = "float32",
     loader_workers: int | None = 0,
+    is_final: bool = True,
 ) -> Generator[None, None, list[dict[str, float]]]:
     """Like `evaluate`, but yield after each batch, so that a worker can send heartbeats."""
     if not models:
@@ -89,7 +97,7 @@ def iter_evaluation(
                 with torch.no_grad(), autocast(dtype, device):
                     model_scores.update(task.forward(model, batch), batch)
             yield
-    return [model_scores.compute() for model_scores in scores]
+    return [model_scores.compute(is_final=is_final) for model_scores in scores]
 
 
 def _choose_batch_size(task: TrainingTask) -> int:
@@ -99,32 +107,75 @@ def _choose_batch_size(task: TrainingTask) -> int:
     return max(1, min(task.max_eval_batch_size, MAX_EVAL_LOGITS // num_outputs))
 
 
-class _ModelScores:
-    """One model's per-batch scores, which stay on the device until all batches are done."""
+class LossAccumulator:
+    """The loss and accuracy over several batches, which stay on the device until they are read."""
 
-    def __init__(self, task: TrainingTask, max_stored: int) -> None:
-        self._task, self._metrics = task, MetricAccumulator(task.metrics, max_stored)
+    def __init__(self, objective: Objective) -> None:
+        self._objective = objective
         self._losses: list[Tensor] = []
-        self._weights: list[int] = []
+        self._weights: list[float] = []
         self._label_counts: list[Tensor] = []
 
-    def update(self, outputs: Any, batch: Batch) -> None:
-        objective = self._task.objective
-        self._losses.append(objective.compute_loss(outputs, batch))
-        self._weights.append(batch.num_targets)
-        self._metrics.update(outputs, batch)
-        if objective.labels is not None and (logits := get_logits(outputs)) is not None:
-            num_correct = objective.labels.count_correct(logits, batch.targets)
-            num_labels = objective.labels.count_labels(batch.targets)
-            self._label_counts.append(torch.stack([num_correct, num_labels]))
+    def update(self, loss: Tensor, logits: Tensor | None, targets: Any, weight: float) -> None:
+        """Add a batch's mean loss, given its denominator. NaN predictions make the loss NaN."""
+        layout, loss = self._objective.labels, loss.float()
+        if logits is not None and not self._objective.is_cross_entropy:  # which propagates them
+            is_nan = logits.isnan()
+            if layout is not None:
+                is_nan = is_nan.any(layout.class_dim).flatten()
+                is_nan &= layout.align(targets).flatten() != IGNORE_INDEX
+            loss = loss.masked_fill(is_nan.any(), math.nan)
+        self._losses.append(loss)
+        self._weights.append(weight)
+        if layout is not None and logits is not None:
+            counts = layout.count_correct(logits, targets), layout.count_labels(targets)
+            self._label_counts.append(torch.stack(counts))
 
     def compute(self) -> dict[str, float]:
+        """Return `test_loss`, and `accuracy` if any, which is NaN if the loss is not finite.
+
+        The result is empty if no batch had a target.
+        """
         if not sum(self._weights):
-            raise UserError("the test set has no labels: all of them are -100")
-        losses = torch.stack([loss.float() for loss in self._losses]).tolist()
+            return {}
+        losses = torch.stack(self._losses).tolist()
         total = sum(loss * weight for loss, weight in zip(losses, self._weights, strict=True))
         metrics = {"test_loss": total / sum(self._weights)}
         if self._label_counts:
             num_correct, num_labels = torch.stack(self._label_counts).sum(0).tolist()
-            metrics["accuracy"] = num_correct / num_labels if num_labels else math.nan
+            is_valid = num_labels and math.isfinite(total)
+            metrics["accuracy"] = num_correct / num_labels if is_valid else math.nan
+        return metrics
+
+
+class _ModelScores:
+    """One model's loss and metrics."""
+
+    def __init__(self, task: TrainingTask, max_stored: int) -> None:
+        self._task, self._losses = task, LossAccumulator(task.objective)
+        self._metrics = MetricAccumulator(task.metrics, task.objective.labels, max_stored)
+        self._metric_error: UserError | None = None
+
+    def update(self, outputs: Any, batch: Batch) -> None:
+        loss = self._task.objective.compute_loss(outputs, batch)
+        self._losses.update(loss, get_logits(outputs), batch.targets, batch.num_targets)
+        if self._metric_error is None:
+            try:
+                self._metrics.update(outputs, batch)
+            except UserError as error:  # non-finite outputs may be the cause
+                self._metric_error = error
+
+    def compute(self, *, is_final: bool) -> dict[str, float]:
+        metrics = self._losses.compute()
+        if not metrics:
+            raise UserError("the test set has no labels: all of them are -100")
+        if not math.isfinite(loss := metrics["test_loss"]):
+            if is_final:
+                raise DivergenceError(
+                    f"training diverged: the test loss is {loss}",
+                    "try a lower --lr, and check the test set for NaN values",
+                )
+            return dict.fromkeys(self._task.metric_names, math.nan)
+        if self._metric_error is not None:
+            raise self._metric_error
         return metrics | self._metrics.compute()

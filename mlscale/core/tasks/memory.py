@@ -112,7 +112,7 @@ def _measure_example_bytes(task: TrainingTask, model: nn.Module) -> int:
     candidates = np.linspace(0, len(task.train) - 1, NUM_CANDIDATE_EXAMPLES, dtype=np.int64)
     index = sorted(candidates.tolist(), key=count_input_bytes)[NUM_CANDIDATE_EXAMPLES // 2]
     smaller, larger = (
-        _measure_saved_bytes(task, model.train(), [index] * size)
+        _measure_saved_bytes(task, model, [index] * size)
         for size in (MIN_MEASURED_BATCH_SIZE - 1, MIN_MEASURED_BATCH_SIZE)
     )
     return max(0, larger - smaller)

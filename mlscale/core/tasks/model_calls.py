@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.batch import call_model, describe_shapes, list_tensors
 from mlscale.core.tasks.datasets import LABEL_KEYS, InputFormat
+from mlscale.core.tasks.denominator import CrossEntropyObserver, CrossEntropyOptions
 from mlscale.core.user_code import translate_user_errors
 
 if TYPE_CHECKING:
@@ -21,11 +23,13 @@ class ModelCall(NamedTuple):
         input_format: How the inputs were passed.
         label_key: The keyword under which the targets were passed, or None.
         outputs: What the model returned.
+        loss_options: The options of the cross-entropy that the model computed, if any.
     """
 
     input_format: InputFormat
     label_key: str | None
     outputs: Any
+    loss_options: CrossEntropyOptions | None = None
 
 
 def find_model_call(model: nn.Module, inputs: Any, targets: Any, *, has_loss: bool) -> ModelCall:
@@ -51,15 +55,17 @@ def find_model_call(model: nn.Module, inputs: Any, targets: Any, *, has_loss: bo
         for label_key in label_keys:
             labels = {} if label_key is None else {label_key: targets}
             action = f"calling the model on a batch of {describe_shapes(inputs)}"
+            observer = CrossEntropyObserver()
+            may_compute_loss = label_key or targets is None
             try:
-                with translate_user_errors(action):
+                with translate_user_errors(action), observer if may_compute_loss else nullcontext():
                     outputs = call_model(model, input_format.apply(inputs), **labels)
             except UserError as error:
                 errors.append(error)
                 if _is_call_valid(model, input_format.apply(inputs), labels) and label_key:
                     raise errors[0] from error  # do not replace the model's loss with another
             else:
-                return ModelCall(input_format, label_key, outputs)
+                return ModelCall(input_format, label_key, outputs, observer.options)
     raise errors[0]
 
 

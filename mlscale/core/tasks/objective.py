@@ -5,18 +5,18 @@ Shape letters: B batch size; C classes or vocabulary size.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from mlscale.core.tasks.batch import call_model, list_tensors
-
-if TYPE_CHECKING:
-    from mlscale.core.tasks.batch import Batch
+from mlscale.core.errors import UserError
+from mlscale.core.tasks.batch import Batch, call_model, list_tensors
+from mlscale.core.user_code import translate_user_errors
 
 IGNORE_INDEX = -100
 """The label of positions that do not contribute to the loss, as in PyTorch and Transformers."""
@@ -43,10 +43,20 @@ class LabelLayout:
             labels = labels.masked_fill(labels == self.ignore_index, IGNORE_INDEX)
         return F.pad(labels[..., 1:], (0, 1), value=IGNORE_INDEX) if self.shift else labels
 
-    def cross_entropy(self, logits: Tensor, labels: Tensor) -> Tensor:
+    def cross_entropy(
+        self,
+        logits: Tensor,
+        labels: Tensor,
+        weight: Tensor | None = None,
+        label_smoothing: float = 0.0,
+    ) -> Tensor:
         """Compute the mean cross-entropy over the labels that are not ignored, in nats."""
-        logits_NC = logits.movedim(self.class_dim, -1).flatten(0, -2)
-        return F.cross_entropy(logits_NC, self.align(labels).flatten())
+        return F.cross_entropy(
+            logits.movedim(self.class_dim, -1).flatten(0, -2),
+            self.align(labels).flatten(),
+            weight=None if weight is None else weight.to(logits),
+            label_smoothing=label_smoothing,
+        )
 
     def count_correct(self, logits: Tensor, labels: Tensor) -> Tensor:
         """Count the correct top-1 predictions, as a scalar tensor."""
@@ -60,6 +70,59 @@ class LabelLayout:
 
 CLASSES_LAST = LabelLayout()
 
+Denominator = Callable[[Any, Any, int], float]
+"""Maps a batch's inputs, targets and size to the number that its summed loss is divided by."""
+
+
+def count_examples(inputs: Any, targets: Any, size: int) -> float:
+    """Return the denominator of a mean over examples."""
+    return size
+
+
+def count_values(inputs: Any, targets: Tensor, size: int) -> float:
+    """Return the denominator of a mean over the target values that are not NaN."""
+    return int((~targets.isnan()).sum())
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class LabelWeight:
+    """The denominator of a mean over class labels: their number, or the sum of their weights.
+
+    Args:
+        layout: Determines the labels that count.
+        weights_C: (C,) class weights on the CPU, or None.
+    """
+
+    layout: LabelLayout = CLASSES_LAST
+    weights_C: Tensor | None = None
+
+    def __call__(self, inputs: Any, targets: Tensor, size: int) -> float:
+        """Return the total weight of a batch's labels."""
+        if self.weights_C is None:
+            return int(self.layout.count_labels(targets))
+        labels = self.layout.align(targets).cpu()
+        classes = labels[labels != IGNORE_INDEX].clamp(0, len(self.weights_C) - 1)
+        return float(self.weights_C[classes].sum(dtype=torch.float64))
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredWeight:
+    """The denominator that `Task.loss_denominator` computes."""
+
+    function: Callable[[Any], Any]
+
+    def __call__(self, inputs: Any, targets: Any, size: int) -> float:
+        """Call the function on the targets, or on the inputs if there are none.
+
+        Raises:
+            UserError: The function raises, or does not return a nonnegative number.
+        """
+        with translate_user_errors("Task.loss_denominator"):
+            weight = float(self.function(inputs if targets is None else targets))
+        if not 0 <= weight < math.inf:
+            raise UserError(f"Task.loss_denominator must be finite and nonnegative, got {weight}")
+        return weight
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Objective:
@@ -70,14 +133,14 @@ class Objective:
         outputs_loss: Maps raw outputs and targets to the loss. None if it equals `logits_loss`.
         logits_loss: Computes the same loss from the logits only. None if that is impossible.
         labels: The alignment of class labels, or None if the task is not classification.
-        averages_labels: Whether the loss is a mean over integer labels, rather than over examples.
+        denominator: What the loss is the mean of.
     """
 
     label_key: str | None = None
     outputs_loss: Callable[[Any, Any], Tensor] | None = None
     logits_loss: Callable[[Tensor, Any], Tensor] | None = CLASSES_LAST.cross_entropy
     labels: LabelLayout | None = CLASSES_LAST
-    averages_labels: bool = True
+    denominator: Denominator = LabelWeight()
 
     @property
     def is_cross_entropy(self) -> bool:
@@ -103,11 +166,9 @@ class Objective:
         assert self.logits_loss is not None  # noqa: S101
         return self.logits_loss(upcast(logits), batch.targets)
 
-    def count_targets(self, targets: Any, size: int) -> int:
-        """Return the number of terms in the mean loss of a batch of `size` examples."""
-        if not self.averages_labels:
-            return size
-        return int((self.labels or CLASSES_LAST).count_labels(targets))
+    def make_batch(self, inputs: Any, targets: Any, size: int) -> Batch:
+        """Return a batch of `size` examples with the weight that its loss has."""
+        return Batch(inputs, targets, size, self.denominator(inputs, targets, size))
 
 
 def upcast(tensor: Tensor) -> Tensor:
@@ -132,10 +193,24 @@ def get_model_loss(outputs: Any) -> Tensor | None:
     loss = _get_field(outputs, "loss")
     if isinstance(loss, Tensor):
         return loss
+    scalars = find_scalars(outputs)
     if isinstance(outputs, Mapping):
-        return None
-    scalars = [tensor for tensor in list_tensors(outputs) if not tensor.ndim]
-    return scalars[0] if len(scalars) == 1 else None
+        scalars = {name: value for name, value in scalars.items() if "loss" in name.lower()}
+    return next(iter(scalars.values())) if len(scalars) == 1 else None
+
+
+def find_scalars(outputs: Any, name: str = "outputs") -> dict[str, Tensor]:
+    """Return the scalar tensors among a model's outputs, by names such as "outputs['loss']"."""
+    if isinstance(outputs, Tensor):
+        return {} if outputs.ndim else {name: outputs}
+    items: Any = ()
+    if isinstance(outputs, Mapping | tuple | list):
+        items = outputs.items() if isinstance(outputs, Mapping) else enumerate(outputs)
+    return {
+        path: scalar
+        for key, item in items
+        for path, scalar in find_scalars(item, f"{name}[{key!r}]").items()
+    }
 
 
 def _get_field(outputs: Any, name: str) -> Any:

@@ -15,12 +15,18 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.batch import describe_shapes, list_tensors, map_tensors
+from mlscale.core.tasks.batch import describe_shapes, list_tensors
 from mlscale.core.tasks.datasets import check_label_range, is_integer_tensor
+from mlscale.core.tasks.denominator import CrossEntropyObserver, CrossEntropyOptions
+from mlscale.core.tasks.model_calls import find_model_call
 from mlscale.core.tasks.objective import (
+    CLASSES_LAST,
     IGNORE_INDEX,
     LabelLayout,
+    LabelWeight,
     Objective,
+    count_examples,
+    find_scalars,
     get_logits,
     get_model_loss,
     upcast,
@@ -30,7 +36,6 @@ from mlscale.core.user_code import translate_user_errors
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.core.tasks.batch import Batch
     from mlscale.core.tasks.model_calls import ModelCall
 
     Loss = Callable[[Any, Any], Tensor]
@@ -38,45 +43,93 @@ if TYPE_CHECKING:
 COMMON_IGNORE_INDICES = (0, 1, 255, -1)
 """Usual IDs of padding tokens and void pixels."""
 SAME_LOSS_TOLERANCE = 1e-5
-MEAN_LOSS_TOLERANCE = 1e-4
-"""Relative tolerance between a batch's loss and the weighted mean of the losses of its parts."""
+PLAIN_OPTIONS = CrossEntropyOptions()
+LOSS_HINT = "pass Task(loss=lambda outputs, targets: ...), which combines the model's losses"
 
 
-def detect_objective(call: ModelCall, targets: Any, loss: Loss | None) -> Objective:
-    """Determine the objective from the model's outputs on an example batch.
+def detect_model_objective(
+    model: nn.Module, inputs: Any, targets: Any, loss: Loss | None
+) -> tuple[ModelCall, Objective]:
+    """Call the model on an example batch, and determine the objective from its outputs.
 
     Args:
-        call: The model's call on the example batch.
+        model: The user's model.
+        inputs: Collated inputs of an example batch.
         targets: The batch's targets, or None.
         loss: `Task.loss`.
 
     Raises:
-        UserError: The outputs, targets and loss do not fit together.
+        UserError: The model, the batch and the loss do not fit together.
     """
+    call = find_model_call(model, inputs, targets, has_loss=loss is not None)
+    try:
+        return call, _detect_objective(call, targets, loss)
+    except UserError:
+        if loss is not None and call.label_key is None:  # it may combine the model's own losses
+            with contextlib.suppress(UserError):
+                call = find_model_call(model, inputs, targets, has_loss=False)
+                return call, _detect_objective(call, targets, loss)
+        raise
+
+
+def list_untrained_losses(outputs: Any, loss: Tensor) -> list[str]:
+    """Return the names of the differentiable scalar outputs that do not contribute to `loss`."""
+    names = []
+    for name, scalar in _find_differentiable_scalars(outputs).items():
+        with contextlib.suppress(RuntimeError):
+            if torch.autograd.grad(loss, scalar, retain_graph=True, allow_unused=True)[0] is None:
+                names.append(name)
+    return names
+
+
+def _find_differentiable_scalars(outputs: Any) -> dict[str, Tensor]:
+    return {name: value for name, value in find_scalars(outputs).items() if value.requires_grad}
+
+
+def _detect_objective(call: ModelCall, targets: Any, loss: Loss | None) -> Objective:
     outputs, logits = call.outputs, get_logits(call.outputs)
     layout = _find_label_layout(logits, targets)
-    objective = Objective(
-        label_key=call.label_key, labels=layout, averages_labels=is_integer_tensor(targets)
-    )
-    if loss is None and (call.label_key or targets is None) and get_model_loss(outputs) is not None:
-        return _use_model_loss(objective, outputs, targets)
+    objective = Objective(label_key=call.label_key, labels=layout)
+    if loss is None and (call.label_key or targets is None):
+        if get_model_loss(outputs) is not None:
+            objective = _use_model_loss(objective, outputs, targets, call.loss_options)
+            return _add_denominator(objective, targets, call.loss_options)
+        if len(scalars := _find_differentiable_scalars(outputs)) > 1:
+            raise UserError(
+                f"the model returns several losses, and no total: {', '.join(scalars)}",
+                'return their total under the key "loss", or ' + LOSS_HINT,
+            )
     if targets is None:
         raise UserError(
             "the task's examples have no target, and the model does not return a loss",
             'return (inputs, target) pairs, or dicts with the target under "labels"',
         )
     if loss is not None:
-        return _use_custom_loss(objective, loss, outputs, targets)
+        objective, options = _use_custom_loss(objective, loss, outputs, targets)
+        return _add_denominator(objective, targets, options or call.loss_options)
     if layout is not None:
-        return replace(objective, logits_loss=layout.cross_entropy)
+        return replace(objective, logits_loss=layout.cross_entropy, denominator=LabelWeight(layout))
     if _are_class_probabilities(logits, targets):
-        return replace(objective, logits_loss=F.cross_entropy)
+        return replace(objective, logits_loss=F.cross_entropy, denominator=count_examples)
     raise UserError(
         f"the default loss, cross-entropy, cannot compare outputs of {describe_shapes(outputs)} "
         f"with targets of {describe_shapes(targets)}",
         "it needs logits (batch, ..., classes) and integer labels (batch, ...); for regression, "
         "pass Task(loss=torch.nn.functional.mse_loss)",
     )
+
+
+def _add_denominator(
+    objective: Objective, targets: Any, options: CrossEntropyOptions | None
+) -> Objective:
+    """Set the most likely denominator, given the options of any cross-entropy in the loss."""
+    if not is_integer_tensor(targets):
+        return replace(objective, denominator=count_examples)
+    layout, weight = objective.labels or CLASSES_LAST, options.weight if options else None
+    if options is not None and options.ignore_index != IGNORE_INDEX:
+        layout = replace(layout, ignore_index=options.ignore_index)
+    denominator = LabelWeight(layout, None if weight is None else weight.detach().cpu().clone())
+    return replace(objective, labels=objective.labels and layout, denominator=denominator)
 
 
 def _find_label_layout(logits: Tensor | None, targets: Any) -> LabelLayout | None:
@@ -98,16 +151,17 @@ def _are_class_probabilities(logits: Tensor | None, targets: Any) -> bool:
     return bool((targets >= 0).all() and ((targets.sum(1) - 1).abs() < 1e-3).all())
 
 
-def _use_model_loss(objective: Objective, outputs: Any, targets: Any) -> Objective:
+def _use_model_loss(
+    objective: Objective, outputs: Any, targets: Any, options: CrossEntropyOptions | None
+) -> Objective:
     """Use the model's own loss, and find the standard loss of its logits that equals it."""
     model_loss = _check_scalar(get_model_loss(outputs), "the model's loss")
     logits, layout = get_logits(outputs), objective.labels
     candidates: list[tuple[Loss, LabelLayout | None]] = []
     if layout is not None:
-        candidates.append((layout.cross_entropy, layout))
-        if targets.ndim > 1:
-            shifted = replace(layout, shift=True)
-            candidates.append((shifted.cross_entropy, shifted))
+        layout = replace(layout, ignore_index=options.ignore_index) if options else layout
+        layouts = (layout, replace(layout, shift=True))[: 1 + (targets.ndim > 1)]
+        candidates = [(_make_cross_entropy(candidate, options), candidate) for candidate in layouts]
     elif logits is not None and isinstance(targets, Tensor) and logits.numel() == targets.numel():
         candidates = [(_mse_loss, None), (_binary_cross_entropy, None)]
     objective = replace(objective, outputs_loss=_read_model_loss, logits_loss=None)
@@ -120,6 +174,15 @@ def _use_model_loss(objective: Objective, outputs: Any, targets: Any) -> Objecti
             return objective
         return replace(objective, labels=_infer_shift(layout, outputs, targets))
     return replace(objective, logits_loss=logits_loss, labels=layout)
+
+
+def _make_cross_entropy(layout: LabelLayout, options: CrossEntropyOptions | None) -> Loss:
+    if options is None or (options.weight is None and options[1:] == PLAIN_OPTIONS[1:]):
+        return layout.cross_entropy
+    weight = None if options.weight is None else options.weight.detach().clone()
+    return functools.partial(
+        layout.cross_entropy, weight=weight, label_smoothing=options.label_smoothing
+    )
 
 
 def _infer_shift(layout: LabelLayout, outputs: Any, labels: Tensor) -> LabelLayout | None:
@@ -147,10 +210,8 @@ def _binary_cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
     return F.binary_cross_entropy_with_logits(logits.reshape(targets.shape), targets)
 
 
-def adapt_to_outputs(
-    function: Callable[[Any, Any], Any], name: str, outputs: Any, targets: Any
-) -> tuple[Callable[[Any, Any], Any], Any]:
-    """Return a loss or metric as a function of raw outputs, and its value on the example batch.
+def _adapt_to_outputs(function: Loss, outputs: Any, targets: Any) -> tuple[Loss, Any]:
+    """Return `Task.loss` as a function of raw outputs, and its value on the example batch.
 
     The function is given the raw outputs if it accepts them, and otherwise their logits.
 
@@ -158,7 +219,8 @@ def adapt_to_outputs(
         UserError: The function raises, or it broadcasts the outputs against the targets.
     """
     action = (
-        f"{name} on outputs of {describe_shapes(outputs)} and targets of {describe_shapes(targets)}"
+        f"Task.loss on outputs of {describe_shapes(outputs)} and targets of "
+        f"{describe_shapes(targets)}"
     )
     with translate_user_errors(action), warnings.catch_warnings():
         warnings.filterwarnings("error", message="Using a target size")
@@ -180,10 +242,14 @@ def _call_on_logits(function: Callable[[Any, Any], Any], outputs: Any, targets: 
     return _call_on_outputs(function, get_logits(outputs), targets)
 
 
-def _use_custom_loss(objective: Objective, loss: Loss, outputs: Any, targets: Any) -> Objective:
+def _use_custom_loss(
+    objective: Objective, loss: Loss, outputs: Any, targets: Any
+) -> tuple[Objective, CrossEntropyOptions | None]:
     if isinstance(loss, nn.Module) and loss.state_dict():
         loss = functools.partial(_call_on_same_device, loss)
-    outputs_loss, example_loss = adapt_to_outputs(loss, "Task.loss", outputs, targets)
+    observer = CrossEntropyObserver()
+    with observer:
+        outputs_loss, example_loss = _adapt_to_outputs(loss, outputs, targets)
     value = _check_scalar(example_loss, "Task.loss")
     candidates: list[Loss] = [outputs_loss]
     if isinstance(outputs, Mapping):
@@ -195,8 +261,11 @@ def _use_custom_loss(objective: Objective, loss: Loss, outputs: Any, targets: An
     layout = objective.labels
     if logits is not None and logits_loss is not None:
         _check_no_broadcast(logits_loss, logits, targets)
-        layout = layout and _confirm_label_layout(layout, logits_loss, logits, targets)
-    return replace(objective, outputs_loss=outputs_loss, logits_loss=logits_loss, labels=layout)
+        layout = layout and _confirm_label_layout(
+            layout, logits_loss, logits, targets, observer.options
+        )
+    changes: dict[str, Any] = {"outputs_loss": outputs_loss, "logits_loss": logits_loss}
+    return replace(objective, labels=layout, **changes), observer.options
 
 
 def _call_on_same_device(loss: nn.Module, outputs: Any, targets: Any) -> Any:
@@ -205,7 +274,11 @@ def _call_on_same_device(loss: nn.Module, outputs: Any, targets: Any) -> Any:
 
 
 def _confirm_label_layout(
-    layout: LabelLayout, loss: Loss, logits: Tensor, labels: Tensor
+    layout: LabelLayout,
+    loss: Loss,
+    logits: Tensor,
+    labels: Tensor,
+    options: CrossEntropyOptions | None,
 ) -> LabelLayout | None:
     """Return the alignment under which a loss rewards the labeled class most, if there is one.
 
@@ -213,6 +286,11 @@ def _confirm_label_layout(
     """
     generator = torch.Generator().manual_seed(0)
     scores = torch.rand(logits.shape, generator=generator, dtype=logits.dtype).requires_grad_()
+    for shift in (False, True):
+        exact = replace(layout, shift=shift, ignore_index=(options or PLAIN_OPTIONS).ignore_index)
+        value = _try_loss(_make_cross_entropy(exact, options), scores, labels)
+        if math.isfinite(value) and _is_same(value, _try_loss(loss, scores, labels)):
+            return exact
     try:
         (gradient,) = torch.autograd.grad(loss(scores, labels), scores)
     except Exception:  # noqa: BLE001 - the loss needs outputs in a specific range
@@ -288,37 +366,3 @@ def check_labels(objective: Objective, outputs: Any, targets: Any) -> int | None
         return None
     check_label_range(targets, logits.shape[layout.class_dim], "Task.train")
     return logits.shape[layout.class_dim]
-
-
-def detect_averaging(objective: Objective, model: nn.Module, batch: Batch) -> Objective | None:
-    """Determine whether a loss is a mean over labels or over examples.
-
-    Returns:
-        The objective with which the losses of a batch's parts average to its loss, or None if
-        there is none, e.g. for a sum or a contrastive loss.
-    """
-    if objective.outputs_loss is None or batch.size < 2:
-        return objective
-    parts = [_slice_batch(batch, 0, 1), _slice_batch(batch, 1, batch.size)]
-    try:
-        with torch.no_grad():
-            whole, *losses = (
-                float(objective.outputs_loss(objective.forward(model, part), part.targets))
-                for part in (batch, *parts)
-            )
-    except Exception:  # noqa: BLE001 - not every batch can be sliced, e.g. a batch of graphs
-        return objective
-    for candidate in (objective, replace(objective, averages_labels=False)):
-        weights = [candidate.count_targets(part.targets, part.size) for part in parts]
-        total = sum(weight * loss for weight, loss in zip(weights, losses, strict=True) if weight)
-        if math.isclose(total, whole * sum(weights), rel_tol=MEAN_LOSS_TOLERANCE, abs_tol=1e-7):
-            return candidate
-    return None
-
-
-def _slice_batch(batch: Batch, start: int, end: int) -> Batch:
-    def select(tensor: Tensor) -> Tensor:
-        return tensor[start:end] if tensor.ndim and len(tensor) == batch.size else tensor
-
-    inputs, targets = map_tensors(select, (batch.inputs, batch.targets))
-    return replace(batch, inputs=inputs, targets=targets, size=end - start)

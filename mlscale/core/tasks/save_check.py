@@ -10,6 +10,7 @@ import torch
 
 from mlscale.core.errors import summarize_error
 from mlscale.core.seeding import seed_global_rngs
+from mlscale.core.training.modes import evaluation_mode
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -72,10 +73,5 @@ def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
 def _compute_loss(task: TrainingTask, model: nn.Module) -> float:
     indices = np.arange(min(NUM_CHECKED_EXAMPLES, len(task.test)))
     batch = task.get_batch(indices, split="test").to(next(model.parameters()).device)
-    modes = [(module, module.training) for module in model.modules()]
-    model.eval()
-    with torch.no_grad():
-        loss = float(task.compute_loss(model, batch))
-    for module, is_training in modes:
-        module.training = is_training
-    return loss
+    with evaluation_mode([model]), torch.no_grad():
+        return float(task.compute_loss(model, batch))

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 MAX_BATCH_METRICS, MAX_BATCH_PARAMS = 1000, 100
 MAX_KEY_LENGTH, MAX_VALUE_LENGTH = 250, 6000
 RUN_STATUSES = {"complete": "FINISHED", "interrupted": "KILLED", "unfinished": "KILLED"}
+COMMAND_TAG = "mlscale_command"
 RETRIES_ENV_VAR = "MLFLOW_HTTP_REQUEST_MAX_RETRIES"
 
 
@@ -58,25 +59,37 @@ class MlflowTracker:
         self._next_position = self._last_step = self._timestamp_ms = 0
 
     def _open_run(self, info: RunInfo) -> Any:
-        """Return the earlier attempts' run, or a new one if the store does not have it."""
-        from mlflow.exceptions import MlflowException
+        """Return the earlier attempts' run, the run of `MLFLOW_RUN_ID`, or a new one.
 
+        If the run of `MLFLOW_RUN_ID` is already in use, the new run becomes its child.
+        """
         state_file = Path(info.path, TRACKER_STATE_DIR, "mlflow.json")
-        run = None
-        if run_id := read_state(state_file).get("id") or os.environ.get("MLFLOW_RUN_ID"):
-            try:
-                run = self._client.get_run(run_id)
-            except MlflowException as error:
-                if error.error_code != "RESOURCE_DOES_NOT_EXIST":
-                    raise
-        if run is None or run.info.lifecycle_stage != "active":
-            run = self._client.create_run(
-                self._get_experiment_id(),
-                run_name=Path(info.path).name,
-                tags={"mlscale_command": info.study, "mlscale_run_dir": info.path},
-            )
+        tags = {COMMAND_TAG: info.study, "mlscale_run_dir": info.path}
+        run, name = self._get_active_run(read_state(state_file).get("id")), Path(info.path).name
+        if run is None and (preset := self._get_active_run(os.environ.get("MLFLOW_RUN_ID"))):
+            if COMMAND_TAG in preset.data.tags or preset.data.metrics:
+                tags["mlflow.parentRunId"] = preset.info.run_id
+                run = self._client.create_run(preset.info.experiment_id, run_name=name, tags=tags)
+            else:
+                run = preset
+                for key, value in tags.items():
+                    self._client.set_tag(run.info.run_id, key, value)
+        if run is None:
+            run = self._client.create_run(self._get_experiment_id(), run_name=name, tags=tags)
         write_state(state_file, {"id": run.info.run_id})
         return run
+
+    def _get_active_run(self, run_id: str | None) -> Any:
+        """Return a run, or None if it does not exist or has been deleted."""
+        from mlflow.exceptions import MlflowException
+
+        try:
+            run = self._client.get_run(run_id) if run_id else None
+        except MlflowException as error:
+            if error.error_code != "RESOURCE_DOES_NOT_EXIST":
+                raise
+            return None
+        return run if run is not None and run.info.lifecycle_stage == "active" else None
 
     def _get_experiment_id(self) -> str:
         from mlflow.exceptions import MlflowException

@@ -91,6 +91,8 @@ def _open_job_run(config: TrainConfig, directory: str | None, reporter: _RecordS
 class PerTensorEvaluator(EpochEvaluator):
     """An observer that also logs each parameter tensor's dispersion, e.g. as "gini/NAME"."""
 
+    rejects_any_divergence = True
+
     def compute_tensor_metrics(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
         """Return each dispersion metric of each parameter tensor."""
         return {

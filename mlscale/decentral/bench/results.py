@@ -103,7 +103,11 @@ def compare_training_runs(
             if summary is not None:
                 unit = BENCH_METRIC_UNITS.get(name, "mean model")
                 metrics[f"{row['algorithm']}/{row['label']}/n{row['n']}/{name}"] = Metric(
-                    summary["mean"], unit, len(row["seeds"]), summary["ci95"]
+                    summary["mean"],
+                    unit,
+                    len(row["seeds"]),
+                    summary["ci95"],
+                    failed_seeds=len(row["diverged"]),
                 )
     return Result(
         study=study,

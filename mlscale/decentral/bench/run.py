@@ -24,6 +24,7 @@ from mlscale.core.size_checks import fit_sweep, override
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
 from mlscale.core.tasks.baselines import compute_trivial_baseline
+from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.report import write_report
@@ -68,8 +69,7 @@ def run(config: BenchConfig, run: Run) -> Result:
     """
     task = load_task(config)
     config = apply_task_lr(config, task)
-    for note in task.notes:
-        run.note(note)
+    report_task(run, task)
 
     # Equalize the examples seen across world sizes, and skip unsupported topologies.
     scales = {n: compute_training_length(config, task, n) for n in config.n}

@@ -39,9 +39,9 @@ class GlobalBatchAllReduce(AllReduce):
 
     def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         super().__init__(x, mixer)
-        self._num_targets: Sequence[int] = ()
+        self._num_targets: Sequence[float] = ()
 
-    def set_num_targets(self, num_targets: Sequence[int]) -> None:
+    def set_num_targets(self, num_targets: Sequence[float]) -> None:
         """Start a step, given the number of targets of each replica in this process."""
         self._num_targets = num_targets
 
@@ -90,7 +90,7 @@ class BucketedAllReduce(GlobalBatchAllReduce):
         self._total_work: dist.Work | None = None
         replicas.members[0].on_gradient = self._on_gradient
 
-    def set_num_targets(self, num_targets: Sequence[int]) -> None:
+    def set_num_targets(self, num_targets: Sequence[float]) -> None:
         """Start a step, and sum the target counts while the forward pass runs."""
         super().set_num_targets(num_targets)
         self._num_missing = [len(bucket.tensors) for bucket in self._buckets]

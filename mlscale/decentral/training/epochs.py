@@ -6,7 +6,7 @@ Shape letters: N replicas in this process; K parameter tensors; S steps per epoc
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -129,13 +129,16 @@ class EpochLoop:
         if setup.mean_model_equals_replicas:
             due.clear()
         indices = [index for index, rank in enumerate(self._ranks) if rank in due]
-        with seed_model_rngs(derive_seed(config.seed, "evaluation"), self._device):
+        needed = {key: value for key, value in setup.task.metrics.items() if key == setup.score_key}
+        seed = derive_seed(config.seed, "evaluation")
+        with seed_model_rngs(seed, self._device), self.trainer.evaluation():
             metrics = yield from iter_evaluation(
-                setup.task,
+                replace(setup.task, metrics=needed),
                 [self.trainer.replicas.get_eval_model(index) for index in indices],
                 self._device,
                 dtype=config.dtype,
                 loader_workers=config.loader_workers,
+                is_final=False,  # the mean model decides whether the run has failed
             )
         scores = {k: values[setup.score_key] for k, values in zip(indices, metrics, strict=True)}
         traffic = self.trainer.algorithm.mixer.traffic

@@ -106,9 +106,10 @@ def _build_trainer(setup: TrainingSetup, replicas: Replicas, algorithm: Algorith
         ReplicaOptimizer(
             parameters,
             setup.task.make_optimizer(parameters, config.lr) or make_optimizer(config, parameters),
+            model,
             config.dtype,
         )
-        for parameters in replicas.get_parameter_sets()
+        for model, parameters in replicas.get_parameter_sets()
     ]
     return_freed_memory()  # the parameters' original storage
     seed = derive_seed(config.seed, "optimizer")

@@ -12,29 +12,29 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
-from torch import nn
 
 from mlscale.core.checkpoints import CHECKPOINT_TENSORS_FILE
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.core.training.loader import BatchLoader, BatchRequest
+from mlscale.core.training.modes import BATCH_NORM_TYPES, TrainingModes
 from mlscale.core.training.precision import autocast
 from mlscale.decentral.exchange.flat import FlatModel, upcast_half
 from mlscale.decentral.training.randomness import seed_model_rngs
 from mlscale.decentral.training.replica import set_buffer
+from mlscale.decentral.training.trainer import EVAL_PARAMETERS_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
     from pathlib import Path
 
     from numpy.typing import NDArray
-    from torch import Tensor
+    from torch import Tensor, nn
 
     from mlscale.decentral.training.setup import TrainingSetup
     from mlscale.decentral.training.trainer import Replicas
 
-BATCH_NORM_TYPES = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 BATCH_NORM_CALIBRATION_EXAMPLES = 2_000
 BATCH_NORM_CALIBRATION_BATCH_SIZE = 200
 """For built-in tasks. Other models use the training batch size, which is known to fit in memory."""
@@ -95,7 +95,7 @@ class CheckpointStates:
 
     def read_parameters(self, part: slice) -> Tensor:
         """Return a slice (N, C) of the flat parameters."""
-        return torch.stack(self.read("x", part))
+        return torch.stack(self.read(EVAL_PARAMETERS_KEY, part) or self.read("x", part))
 
     def read_buffer(self, name: str) -> Sequence[Tensor]:
         """Return each replica's value of a buffer."""
@@ -166,6 +166,7 @@ class MeanModel:
     def __init__(self, setup: TrainingSetup, model: nn.Module, device: str = "cpu") -> None:
         self._setup, self._device = setup, device
         self.model = model.to(device)
+        self._modes = TrainingModes([model])
         flat = FlatModel(self.model)
         self.layout, self._x_P, self._parameters = flat.layout, flat.x, flat.parameters
 
@@ -189,9 +190,10 @@ class MeanModel:
     def recompute_statistics(self) -> Iterator[None]:
         """Recompute the batch norm statistics if that is needed, yielding after each batch."""
         setup, model = self._setup, self.model
+        self._modes.train()
         norms = [
             module
-            for module in model.train().modules()
+            for module in model.modules()
             if isinstance(module, BATCH_NORM_TYPES)
             and module.training
             and module.track_running_stats
@@ -215,8 +217,8 @@ class MeanModel:
         for name, buffer in others.items():
             set_buffer(model, name, buffer)
 
-    def evaluate(self) -> Generator[None, None, dict[str, float]]:
-        """Return the test metrics, yielding after each batch."""
+    def evaluate(self, *, is_final: bool) -> Generator[None, None, dict[str, float]]:
+        """Return the test metrics, yielding after each batch. See `iter_evaluation`."""
         config = self._setup.config
         with seed_model_rngs(derive_seed(config.seed, "evaluation"), self._device):
             (metrics,) = yield from iter_evaluation(
@@ -225,6 +227,7 @@ class MeanModel:
                 self._device,
                 dtype=config.dtype,
                 loader_workers=config.loader_workers,
+                is_final=is_final,
             )
         return metrics
 

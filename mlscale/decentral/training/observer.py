@@ -42,7 +42,10 @@ class EpochEvaluator:
 
     Attributes:
         mean_model: The average of the replicas in the last logged epoch.
+        rejects_any_divergence: Whether non-finite outputs also end the run before the last epoch.
     """
+
+    rejects_any_divergence = False
 
     def __init__(self, setup: TrainingSetup, run: Run, model: nn.Module) -> None:
         self._setup, self._run = setup, run
@@ -66,13 +69,18 @@ class EpochEvaluator:
             norms_NK: (N, K) tensor norms before the last gossip round.
         """
         distance = self.run_with_progress(epoch, self.mean_model.load(states))
-        metrics = self.run_with_progress(epoch, self.evaluate_mean_model())
+        metrics = self.run_with_progress(epoch, self.evaluate_mean_model(epoch))
         return self.write_record(epoch, reports, metrics, distance, norms_NK)
 
-    def evaluate_mean_model(self) -> Generator[None, None, dict[str, float]]:
-        """Return the test metrics of the loaded mean model, yielding after each batch."""
+    def evaluate_mean_model(self, epoch: int) -> Generator[None, None, dict[str, float]]:
+        """Return the test metrics of the loaded mean model, yielding after each batch.
+
+        Raises:
+            DivergenceError: Its outputs are not finite after the last epoch.
+        """
+        is_final = self.rejects_any_divergence or epoch + 1 == self._setup.config.epochs
         yield from self.mean_model.recompute_statistics()
-        metrics = yield from self.mean_model.evaluate()
+        metrics = yield from self.mean_model.evaluate(is_final=is_final)
         return_freed_memory()
         return metrics
 

@@ -63,8 +63,7 @@ class Replica:
                 parameter.data = view.copy_(parameter.detach())
 
     def start_step(self) -> None:
-        """Switch to training mode, and direct the gradients to the flat tensor."""
-        self.model.train()
+        """Direct the gradients to the flat tensor."""
         self.gradient_counts = [0] * len(self.parameters)
         for parameter, view in zip(self.parameters, self._gradients, strict=True):
             parameter.grad = view
@@ -117,9 +116,9 @@ class ModuleReplicas:
         self.members = [Replica(*items) for items in zip(models, x_NP, g_NP, strict=True)]
         self._frozen_sums = self._sum_frozen_parameters()
 
-    def get_parameter_sets(self) -> list[list[Tensor]]:
-        """Return each replica's parameters, which get an optimizer of their own."""
-        return [replica.parameters for replica in self.members]
+    def get_parameter_sets(self) -> list[tuple[nn.Module, list[Tensor]]]:
+        """Return each replica's model and parameters, which get an optimizer of their own."""
+        return [(replica.model, replica.parameters) for replica in self.members]
 
     def forward_backward(
         self, batches: Sequence[Batch], step: int, backward: BackwardPass
@@ -141,7 +140,7 @@ class ModuleReplicas:
             with autocast(self._dtype, str(self.x.device)):
                 loss = self._compute_loss(self.members[index].model, part)
             if part is not batch:
-                loss = loss * (part.num_targets / max(1, batch.num_targets))
+                loss = loss * (part.num_targets / (batch.num_targets or 1))
             losses.append(backward(index, loss))
         return functools.reduce(torch.add, losses)
 
@@ -167,8 +166,8 @@ class ModuleReplicas:
                 )
 
     def get_eval_model(self, index: int) -> nn.Module:
-        """Return a replica in eval mode."""
-        return self.members[index].model.eval()
+        """Return a replica's model."""
+        return self.members[index].model
 
     def buffers(self) -> dict[str, Tensor]:
         """Return the dense model buffers, such as batch norm statistics."""

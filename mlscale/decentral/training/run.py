@@ -11,6 +11,7 @@ from mlscale.core.devices import describe_compute_setup, resolve_device, set_tor
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.size_checks import check_sizes
+from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.precision import check_dtype_supported
@@ -75,9 +76,9 @@ def run(config: TrainConfig, run: Run) -> Result:
             if world is None or world.rank == 0:
                 check_sizes(config, make_replica_estimator(setup, run.device))
                 observer = EpochEvaluator(setup, run, build_checked_model(setup, run.device))
+                report_task(run, setup.task)
         for note in (
             *setup.warnings,
-            *setup.task.notes,
             setup.task.source.format_summary(),
             *_generate_notes(config, run.device),
         ):

@@ -86,16 +86,15 @@ class StackedReplicas:
         loss: Tensor = self._loss(functional_call(self.model, parameters, (x_B,)), y_B)
         return loss
 
-    def get_parameter_sets(self) -> list[list[Tensor]]:
-        """Return the stacked parameters, which share one optimizer."""
-        return [self.parameters]
+    def get_parameter_sets(self) -> list[tuple[nn.Module, list[Tensor]]]:
+        """Return the model and the stacked parameters, which share one optimizer."""
+        return [(self.model, self.parameters)]
 
     def forward_backward(
         self, batches: Sequence[Batch], step: int, backward: BackwardPass
     ) -> Tensor:
         """Write each replica's batch gradient to `g`, and return the losses (N,)."""
         del step, backward  # there is no dropout to seed, and no loss to weight or scale
-        self.model.train()
         x_NB = torch.stack([cast("Tensor", batch.inputs) for batch in batches])
         y_NB = torch.stack([cast("Tensor", batch.targets) for batch in batches])
         return self._forward_backward(x_NB, y_NB)
@@ -140,8 +139,7 @@ class StackedReplicas:
         """Do nothing, because built-in models have no frozen parameters."""
 
     def get_eval_model(self, index: int) -> Callable[[Tensor], Tensor]:
-        """Return the eval-mode forward function of a replica."""
-        self.model.eval()
+        """Return the forward function of a replica."""
         state = self.layout.named_views(self.x[index].detach()) | self._get_replica_buffers(index)
         return lambda x_B: functional_call(self.model, state, (x_B,))
 

@@ -5,6 +5,7 @@ Shape letters: N replicas in this process; P parameters; K parameter tensors.
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
@@ -18,14 +19,17 @@ from mlscale.decentral.training.all_reduce import GlobalBatchAllReduce
 from mlscale.decentral.training.randomness import seed_model_rngs
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from torch import Tensor
+    from torch import Tensor, nn
 
     from mlscale.core.tasks.batch import Batch
     from mlscale.decentral.exchange.flat import ParameterLayout
     from mlscale.decentral.training.optimizer import ReplicaOptimizer
     from mlscale.decentral.training.replica import BackwardPass
+
+EVAL_PARAMETERS_KEY = "x_eval"
+"""The checkpoint key of the parameters for evaluation, if they differ from the trained ones."""
 
 
 class Replicas(Protocol):
@@ -41,8 +45,8 @@ class Replicas(Protocol):
     x: Tensor
     g: Tensor
 
-    def get_parameter_sets(self) -> list[list[Tensor]]:
-        """Return the K tensors that each optimizer updates."""
+    def get_parameter_sets(self) -> list[tuple[nn.Module, list[Tensor]]]:
+        """Return the model and the K tensors of each optimizer."""
 
     def forward_backward(
         self, batches: Sequence[Batch], step: int, backward: BackwardPass
@@ -59,7 +63,7 @@ class Replicas(Protocol):
         """Raise `UserError` if a frozen parameter has changed."""
 
     def get_eval_model(self, index: int) -> Callable[..., Any]:
-        """Return the eval-mode forward function of a replica."""
+        """Return the forward function of a replica, for use in `Trainer.evaluation`."""
 
     def buffers(self) -> dict[str, Tensor]:
         """Return the model buffers, such as batch norm statistics."""
@@ -141,11 +145,22 @@ class Trainer:
             algorithm.before_step()
             for optimizer, indices in zip(self._optimizers, skipped, strict=True):
                 with seed_model_rngs(derive_seed(self._seed, step), str(replicas.x.device)):
-                    optimizer.step(lr, indices)
+                    optimizer.skip(indices)
+                    optimizer.step(lr)
             replicas.restore_views()
             norms = replicas.layout.compute_norms(replicas.x.detach()) if compute_norms else None
             algorithm.after_step(lr)
         return StepOutput(loss, norms)
+
+    @contextlib.contextmanager
+    def evaluation(self) -> Iterator[None]:
+        """Switch the replicas and their optimizers to evaluation inside the block."""
+        with contextlib.ExitStack() as stack:
+            stack.callback(self.replicas.restore_views)
+            for optimizer in self._optimizers:
+                stack.enter_context(optimizer.evaluation())
+            self.replicas.restore_views()
+            yield
 
     def check_state(self) -> None:
         """Check that the state is worth saving. This synchronizes the device.
@@ -174,6 +189,9 @@ class Trainer:
             for prefix, group in groups.items()
             for name, tensor in group.items()
         }
+        if self._optimizers[0].has_modes:
+            with self.evaluation():
+                tensors[EVAL_PARAMETERS_KEY] = self.replicas.x.detach().clone()
         scalers = [optimizer.scaler.state_dict() for optimizer in self._optimizers]
         return tensors, {"step": self.step_number, "scalers": scalers}
 

@@ -159,7 +159,7 @@ def measure_costs(config: BenchConfig, pipeline: PipelineSetup) -> list[Strategy
             period *= RECOMPUTE_TIME_FACTOR
             for stage, indices in zip(stages, pipeline.layer_ranges, strict=True):
                 layers = (CheckpointedLayer(network.layers[index]) for index in indices)
-                stage.body = nn.Sequential(*layers).train()
+                stage.body = nn.Sequential(*layers)
         order: Schedule = make_1f1b_schedule(config.stages, num_micro_batches)
         if reach < config.stages:
             timeline = simulate_pipeline(

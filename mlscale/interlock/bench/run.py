@@ -24,6 +24,7 @@ from mlscale.core.size_checks import check_sizes, fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
 from mlscale.core.tasks.baselines import compute_trivial_baseline
+from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.core.tasks.saving import serialize_model
 from mlscale.core.training.precision import check_dtype_supported
@@ -35,7 +36,6 @@ from mlscale.interlock.training.learner import build_stage_trainers, check_stage
 from mlscale.interlock.training.loop import SingleProcessRunner, train_steps
 from mlscale.interlock.training.memory import estimate_stages, make_pipeline_estimator
 from mlscale.interlock.training.observer import (
-    check_test_loss,
     copy_trained_weights,
     evaluate_network,
     summarize_activations,
@@ -105,8 +105,7 @@ def run(config: BenchConfig, run: Run) -> Result:
 
 def _check_strategies(config: BenchConfig, pipeline: PipelineSetup, run: Run) -> None:
     """Validate the stages of each strategy before any job starts, and report the notes."""
-    for note in pipeline.task.notes:
-        run.note(note)
+    report_task(run, pipeline.task)
     for strategy in config.strategies:
         settings = config.training(strategy, config.lrs[0], config.seed)
         for note in check_stages(pipeline._replace(config=settings)):
@@ -139,7 +138,6 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
             if event.reports is not None and event.epoch >= len(finished):
                 copy_trained_weights(evaluated, learners)
                 metrics = yield from evaluate_network(pipeline, evaluated, device)
-                check_test_loss(metrics)
                 record = {**job_fields, "epoch": event.epoch + 1, **metrics}
                 record |= summarize_activations(event.reports)
                 if event.num_steps == pipeline.num_steps:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import sys
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -12,6 +11,8 @@ from torch import Tensor, nn
 
 from mlscale.core.tasks.batch import call_model, map_tensors
 from mlscale.core.tasks.objective import get_logits
+from mlscale.core.training.modes import preserve_buffers
+from mlscale.core.transformers_models import is_transformers_model
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -35,12 +36,6 @@ def compute_logits(model: nn.Module, inputs: Any) -> Any:
     return outputs if logits is None else logits
 
 
-def is_transformers_model(module: nn.Module) -> bool:
-    """Return whether a module is a `PreTrainedModel`, without importing Transformers."""
-    modeling = sys.modules.get("transformers.modeling_utils")
-    return modeling is not None and isinstance(module, modeling.PreTrainedModel)
-
-
 def has_parameters(module: nn.Module) -> bool:
     """Return whether a module has any parameter, trainable or frozen."""
     return next(module.parameters(), None) is not None
@@ -60,13 +55,10 @@ def dry_run(modules: Iterable[nn.Module], *, training: bool = False) -> Iterator
     """
     root = nn.ModuleList(modules)
     modes = [(module, module.training) for module in root.modules()]
-    buffers = [
-        (module, name, buffer, buffer.clone())
-        for module in (root.modules() if training else ())
-        for name, buffer in module.named_buffers(recurse=False)
-    ]
     devices = {tensor.device for tensor in itertools.chain(root.parameters(), root.buffers())}
     with contextlib.ExitStack() as stack:
+        if training:
+            stack.enter_context(preserve_buffers(root))
         stack.enter_context(torch.random.fork_rng(devices=[]))
         for device in devices:
             if device.type not in ("cpu", "meta"):
@@ -84,9 +76,6 @@ def dry_run(modules: Iterable[nn.Module], *, training: bool = False) -> Iterator
         finally:
             for module, mode in modes:
                 module.training = mode
-            for module, name, buffer, saved in buffers:
-                buffer.detach().copy_(saved)
-                setattr(module, name, buffer)
 
 
 def _discard(_: Any) -> Any:

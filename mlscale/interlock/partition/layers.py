@@ -13,13 +13,13 @@ from mlscale.core.errors import UserError
 from mlscale.core.tasks.batch import call_model
 from mlscale.core.tasks.text_models import ByteGPT
 from mlscale.core.tensor_ops import get_version
+from mlscale.core.transformers_models import is_transformers_model
 from mlscale.core.user_code import translate_user_errors
 from mlscale.interlock.partition.inspection import (
     clone_tensors,
     dry_run,
     get_hidden_state,
     has_parameters,
-    is_transformers_model,
 )
 from mlscale.interlock.partition.transformer import TransformerSlice, split_transformer
 from mlscale.interlock.partition.verification import (

@@ -19,12 +19,12 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.batch import DictArgument
+from mlscale.core.transformers_models import is_transformers_model
 from mlscale.interlock.partition.inspection import (
     compute_logits,
     dry_run,
     get_hidden_state,
     has_parameters,
-    is_transformers_model,
 )
 from mlscale.interlock.partition.verification import SplitError, compute_reference
 

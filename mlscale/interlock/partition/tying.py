@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.interlock.partition.inspection import is_transformers_model
+from mlscale.core.transformers_models import is_transformers_model
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

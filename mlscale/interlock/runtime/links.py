@@ -93,7 +93,7 @@ class StageLinks:
             yield arrival.result
             block = False
 
-    def send_activations(self, micro_batch: int, num_targets: list[int], payload: Any) -> None:
+    def send_activations(self, micro_batch: int, num_targets: list[float], payload: Any) -> None:
         """Send activations downstream. `num_targets` has one entry per micro-batch of the batch."""
         meta = {"micro_batch": micro_batch, "loss": ACTIVATIONS, "num_targets": num_targets}
         self._sends += self._transport.post_send(self._rank + 1, STREAM_TAG, meta, payload)

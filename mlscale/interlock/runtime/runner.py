@@ -62,7 +62,7 @@ class PipelineRunner:
         self.set_routes(routes)
         # The state of the current batch.
         self._queue = StageQueue(stage.route)
-        self._num_targets: list[int] = []
+        self._num_targets: list[float] = []
         self._received: dict[StageTask, Message | Batch] = {}
         self._targets: dict[int, Any] = {}
         self._deferred: dict[int, StageTask] = {}
@@ -111,7 +111,7 @@ class PipelineRunner:
         if stage.number:
             self._enqueue_received()
         elif micro_batches:
-            self._num_targets = [int(batch.num_targets) for batch in micro_batches]
+            self._num_targets = [float(batch.num_targets) for batch in micro_batches]
             for index, batch in enumerate(micro_batches):
                 self._enqueue(make_forward_task(0, index), batch)
         else:

@@ -66,7 +66,7 @@ class BaselineRunner(PipelineRunner):
         # The schedule splits these into micro-batches, in place of the inputs and the targets.
         self._placeholders = torch.zeros(config.micro_batches, device=stage.device)
         self._micro_batches: Sequence[Batch] = ()
-        self._labels: Sequence[tuple[Any, int]] = ()
+        self._labels: Sequence[tuple[Any, float]] = ()
         self._indices = itertools.count()
         self._sends: list[PendingSend] = []
 

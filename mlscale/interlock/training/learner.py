@@ -8,15 +8,17 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.seeding import derive_seed, get_rng_states, set_rng_states
+from mlscale.core.tasks.user_optimizer import restrict_optimizer
 from mlscale.core.training.divergence import LossMonitor
+from mlscale.core.training.modes import TrainingModes
 from mlscale.core.training.optimizers import (
     PARAMETER_KEY_PREFIX,
     collect_training_state,
     load_training_state,
-    set_learning_rate,
 )
 from mlscale.core.training.precision import make_grad_scaler
 from mlscale.core.training.schedules import compute_warmup_decay_factor
+from mlscale.core.training.step import ManagedOptimizer, build_optimizer, list_optimized_parameters
 from mlscale.interlock.stage import PipelineStage
 
 if TYPE_CHECKING:
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
     from mlscale.interlock.training.setup import PartitionedNetwork, PipelineSetup
 
 BUFFER_KEY_PREFIX = "buffer"
+EVAL_KEY_PREFIX = "eval:"
+"""Marks the weights for evaluation in a checkpoint, if they differ from the trained ones."""
 
 
 @dataclass(slots=True)
@@ -60,15 +64,18 @@ class StageTrainer:
         device: str = "cpu",
     ) -> None:
         config, self._pipeline = pipeline.config, pipeline
+        modes = TrainingModes([network.model])
         body = network.bodies[stage_index].train().to(device)
-        network.model.train()  # an override may keep some modules in evaluation mode
+        modes.train()
         self._modules = {"body": body} | ({} if head is None else {"head": head.train().to(device)})
         self._parameters = {
             f"{prefix}.{name}": param
             for prefix, module in self._modules.items()
             for name, param in module.named_parameters()
         }
-        trainable = [param for param in self._parameters.values() if param.requires_grad]
+        optimizer = _make_optimizer(pipeline, network.model, body, head)
+        self._optimizer = None if optimizer is None else ManagedOptimizer(optimizer)
+        # The stage unscales its gradients itself, because it relays them to other stages.
         self._scaler = make_grad_scaler(config.dtype, device)
         self.stage = PipelineStage(
             stage_index,
@@ -77,7 +84,6 @@ class StageTrainer:
             head,
             pipeline.task.loss,
             config.micro_batches,
-            _make_optimizer(pipeline, trainable) if trainable else None,
             device=device,
             dtype=config.dtype,
             scaler=self._scaler,
@@ -95,13 +101,14 @@ class StageTrainer:
             DivergenceError: The loss of this or an earlier step is NaN or infinite.
         """
         config, stage = self._pipeline.config, self.stage
-        if stage.optimizer is not None:
+        if self._optimizer is not None:
             progress = (step + 0.5) / self._pipeline.num_steps
             factor = compute_warmup_decay_factor(
                 progress, warmup=config.warmup, decay=config.schedule
             )
-            set_learning_rate(stage.optimizer, config.lr * factor)
-        stage.step_optimizer()
+            self._optimizer.step(config.lr * factor)
+        for param in self._parameters.values():
+            param.grad = None
         if (loss := stage.pop_loss()) is not None:
             self._unread_losses.append(loss)
             self._monitor.update(loss, step + 1)
@@ -117,12 +124,23 @@ class StageTrainer:
         for loss in torch.stack(losses).tolist() if losses else ():
             self.totals.loss += loss
 
+    def get_eval_weights(self) -> dict[str, Tensor]:
+        """Return the body's weights for evaluation, by checkpoint key."""
+        modules = {"body": self.stage.body}
+        if self._optimizer is None or not self._optimizer.has_modes:
+            return get_checkpoint_weights(modules)
+        with self._optimizer.evaluation():
+            return {key: value.clone() for key, value in get_checkpoint_weights(modules).items()}
+
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the tensors and the JSON state of a checkpoint. Call `read_losses` first."""
         stage = self.stage
         tensors = get_checkpoint_weights(self._modules) | get_rng_states(stage.device)
-        if stage.optimizer is not None:
-            tensors |= collect_training_state(self._parameters, stage.optimizer)
+        if self._optimizer is not None:
+            if self._optimizer.has_modes:
+                weights = self.get_eval_weights()
+                tensors |= {EVAL_KEY_PREFIX + key: value for key, value in weights.items()}
+            tensors |= collect_training_state(self._parameters, self._optimizer.optimizer)
         state = {
             "totals": asdict(self.totals),
             "scaler": self._scaler.state_dict(),
@@ -134,8 +152,8 @@ class StageTrainer:
         """Restore a checkpoint. Older checkpoints have only the weights and the optimizer state."""
         stage = self.stage
         load_checkpoint_weights(self._modules, tensors)
-        if stage.optimizer is not None:
-            load_training_state(self._parameters, stage.optimizer, tensors)
+        if self._optimizer is not None:
+            load_training_state(self._parameters, self._optimizer.optimizer, tensors)
         set_rng_states(tensors, stage.device)
         if "totals" in state:
             self.totals = EpochTotals(**state["totals"])
@@ -178,7 +196,14 @@ def check_stages(pipeline: PipelineSetup) -> list[str]:
     network = pipeline.build_network()
     for index in range(pipeline.config.stages):
         StageTrainer(pipeline, network, index, pipeline.build_head(network, index))
-    return network.notes
+    optimizer = pipeline.task.make_optimizer(_list_trainable(network.model))
+    if optimizer is None or type(optimizer).__module__.startswith("torch.optim."):
+        return network.notes
+    note = (
+        f"each stage has its own {type(optimizer).__name__}; that differs from a single optimizer "
+        "if it combines statistics of several parameters, such as a global gradient norm"
+    )
+    return [*network.notes, note]
 
 
 def get_checkpoint_weights(modules: Mapping[str, nn.Module]) -> dict[str, Tensor]:
@@ -202,13 +227,27 @@ def load_checkpoint_weights(
         tensor.copy_(tensors[key])
 
 
-def _make_optimizer(pipeline: PipelineSetup, parameters: list[Any]) -> Optimizer:
-    """Build the task's optimizer, or one from `eager`, which avoids importing `torch._dynamo`."""
-    from mlscale.core.training import eager
+def load_eval_weights(body: nn.Module, tensors: Mapping[str, Tensor]) -> None:
+    """Copy the weights for evaluation from a stage's checkpoint into its body."""
+    for key, tensor in get_checkpoint_weights({"body": body}).items():
+        tensor.copy_(tensors.get(EVAL_KEY_PREFIX + key, tensors[key]))
 
-    config = pipeline.config
-    if (optimizer := pipeline.task.make_optimizer(parameters, config.lr)) is not None:
-        return optimizer
-    if config.optimizer == "adamw":
-        return eager.AdamW(parameters, lr=config.lr, weight_decay=config.weight_decay)
-    return eager.SGD(parameters, lr=config.lr, momentum=0.9, weight_decay=config.weight_decay)
+
+def _make_optimizer(
+    pipeline: PipelineSetup, model: nn.Module, body: nn.Module, head: nn.Module | None
+) -> Optimizer | None:
+    """Build a stage's optimizer, or return None if it has nothing to train."""
+    config, task = pipeline.config, pipeline.task
+    body_params, head_params = _list_trainable(body), [] if head is None else _list_trainable(head)
+    if not body_params and not head_params:
+        return None
+    model_params = _list_trainable(model)
+    if (optimizer := task.make_optimizer(model_params, config.lr)) is None:
+        options = {"lr": config.lr, "momentum": 0.9, "weight_decay": config.weight_decay}
+        return build_optimizer(config.optimizer, [*body_params, *head_params], **options)
+    restrict_optimizer(optimizer, model_params, body_params, head_params)
+    return optimizer if list_optimized_parameters(optimizer) else None
+
+
+def _list_trainable(module: nn.Module) -> list[Tensor]:
+    return [param for param in module.parameters() if param.requires_grad]

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import functools
-import math
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from mlscale.core.checkpoints import load_checkpoint
-from mlscale.core.errors import DivergenceError
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.interlock.runtime.activations import describe_activation_growth
-from mlscale.interlock.training.learner import get_checkpoint_weights, load_checkpoint_weights
+from mlscale.interlock.training.learner import load_eval_weights
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
@@ -66,7 +64,7 @@ class PipelineEvaluator:
         num_steps = epochs * self._pipeline.num_batches
         for stage_index, body in enumerate(self.network.bodies):
             tensors, _ = load_checkpoint(*self.checkpoints.locate(stage_index, num_steps))
-            load_checkpoint_weights({"body": body}, tensors)
+            load_eval_weights(body, tensors)
 
     def log_epoch(self, epoch: int, reports: Reports) -> None:
         """Evaluate the network on the test set, and log a zero-based epoch."""
@@ -81,9 +79,7 @@ class PipelineEvaluator:
         """
         pipeline = self._pipeline
         self.show_progress((epoch + 1) * pipeline.num_batches, "evaluating")
-        metrics = yield from self._evaluate()
-        if epoch + 1 == pipeline.config.epochs:
-            check_test_loss(metrics)
+        metrics = yield from self._evaluate(is_final=epoch + 1 == pipeline.config.epochs)
         record = {"epoch": epoch + 1, "loss": reports[-1]["loss"]}
         if reports[-1]["seconds"] is not None:
             record["seconds"] = max(report["seconds"] for report in reports)
@@ -106,18 +102,21 @@ class PipelineEvaluator:
                 f"{suggest_remedy(self._pipeline.config)}"
             )
 
-    def _evaluate(self) -> Generator[None, None, dict[str, float]]:
+    def _evaluate(self, *, is_final: bool) -> Generator[None, None, dict[str, float]]:
         """Evaluate on the first stage's device, or on the CPU if the network does not fit there."""
+        evaluate = functools.partial(
+            evaluate_network, self._pipeline, self.network, is_final=is_final
+        )
         try:
-            return (yield from evaluate_network(self._pipeline, self.network, self._device))
+            return (yield from evaluate(self._device))
         except torch.OutOfMemoryError:
             self._run.note(f"evaluating on the CPU: the full model does not fit on {self._device}")
         self._device = "cpu"
-        return (yield from evaluate_network(self._pipeline, self.network, "cpu"))
+        return (yield from evaluate("cpu"))
 
 
 def evaluate_network(
-    pipeline: PipelineSetup, network: PartitionedNetwork, device: str
+    pipeline: PipelineSetup, network: PartitionedNetwork, device: str, *, is_final: bool = True
 ) -> Generator[None, None, dict[str, float]]:
     """Return the test metrics of a network on the CPU, yielding after each batch on `device`."""
     config = pipeline.config
@@ -128,6 +127,7 @@ def evaluate_network(
             device,
             dtype=config.dtype,
             loader_workers=config.loader_workers,
+            is_final=is_final,
         )
     finally:
         network.model.to("cpu")
@@ -137,14 +137,7 @@ def evaluate_network(
 def copy_trained_weights(network: PartitionedNetwork, learners: Sequence[StageTrainer]) -> None:
     """Copy the weights of some stages into another network."""
     for learner in learners:
-        weights = get_checkpoint_weights({"body": learner.stage.body})
-        load_checkpoint_weights({"body": network.bodies[learner.stage.number]}, weights)
-
-
-def check_test_loss(metrics: Mapping[str, float]) -> None:
-    """Raise `DivergenceError` if the test loss is NaN or infinite."""
-    if not math.isfinite(loss := metrics["test_loss"]):
-        raise DivergenceError(f"training diverged: the test loss is {loss}", "try a lower --lr")
+        load_eval_weights(network.bodies[learner.stage.number], learner.get_eval_weights())
 
 
 def list_activation_warnings(reports: Reports) -> list[str]:

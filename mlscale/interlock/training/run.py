@@ -21,6 +21,7 @@ from mlscale.core.interrupts import defer_interrupts
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed
 from mlscale.core.size_checks import check_sizes
+from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
@@ -148,7 +149,8 @@ def prepare_pipeline(config: TrainConfig, run: Run, directory: Path) -> tuple[Pi
         from mlscale.interlock.training.baselines import check_fixed_shapes
 
         check_fixed_shapes(pipeline)
-    for note in (*pipeline.task.notes, *check_stages(pipeline)):
+    report_task(run, task)
+    for note in check_stages(pipeline):
         run.note(note)
     if config.local_loss_weight and not config.supports_local_loss:
         run.note(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import itertools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -18,16 +18,24 @@ from mlscale.core.tasks.datasets import (
     is_integer_tensor,
     split_targets,
 )
-from mlscale.core.tasks.model_calls import find_model_call
-from mlscale.core.tasks.objective import IGNORE_INDEX, Objective, upcast
-from mlscale.core.tasks.objective_detection import check_labels, detect_averaging, detect_objective
+from mlscale.core.tasks.denominator import (
+    choose_denominator,
+    slice_batch,
+    split_on_model,
+    split_on_random_logits,
+)
+from mlscale.core.tasks.objective import IGNORE_INDEX, Objective, get_logits, upcast
+from mlscale.core.tasks.objective_detection import check_labels, detect_model_objective
+from mlscale.core.training.modes import evaluation_mode
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable
 
 
 NUM_EXAMPLES = 2
 """Number of examples on which the model is split and its loss is detected."""
+NUM_CHECKED_EXAMPLES = 32
+"""They are repeated to a batch of this size, on which the loss is verified to be a mean."""
 BATCH_HINT = 'a batch is an (inputs, targets) pair, or a dict with the targets under "labels"'
 
 
@@ -68,10 +76,9 @@ class BatchFormat:
         micro_batches = []
         for start, end in itertools.pairwise(size * index // count for index in range(count + 1)):
             micro_inputs, micro_targets = _select((inputs, targets), size, slice(start, end))
-            num_targets = (
-                self.objective.count_targets(micro_targets, end - start) if needs_targets else 0
-            )
-            micro_batch = Batch(micro_inputs, micro_targets, end - start, num_targets)
+            micro_batch = Batch(micro_inputs, micro_targets, end - start, 0)
+            if needs_targets:
+                micro_batch = self.objective.make_batch(micro_inputs, micro_targets, end - start)
             micro_batches.append(micro_batch.to(device))
         return micro_batches
 
@@ -105,8 +112,7 @@ def detect_batch_format(
     size = len(list_tensors(targets)[0])
     with evaluation_mode([model]), torch.enable_grad():
         copied_inputs = map_tensors(Tensor.clone, inputs)
-        call = find_model_call(model, copied_inputs, targets, has_loss=loss is not None)
-        objective = detect_objective(call, targets, loss)
+        call, objective = detect_model_objective(model, copied_inputs, targets, loss)
         if objective.logits_loss is None:
             raise UserError(
                 "the loss cannot be computed from the model's logits only, as a pipeline requires",
@@ -114,21 +120,15 @@ def detect_batch_format(
             )
         num_classes = check_labels(objective, call.outputs, targets)
         example = Batch(call.input_format.apply(copied_inputs), targets, size, size)
-        averaged = detect_averaging(objective, model, example)
+        repeated = _select(targets, size, torch.arange(NUM_CHECKED_EXAMPLES) % size)
+        full_batch = Batch(None, repeated, NUM_CHECKED_EXAMPLES, NUM_CHECKED_EXAMPLES)
+        splits = []
+        if not objective.is_cross_entropy:
+            splits = split_on_random_logits(objective, get_logits(call.outputs), full_batch)
+            get_part = functools.partial(slice_batch, example)
+            splits = splits or split_on_model(objective, model, get_part, size)
+        averaged = choose_denominator(objective, splits)
     return BatchFormat(call.input_format, averaged or objective, num_classes, averaged is not None)
-
-
-@contextlib.contextmanager
-def evaluation_mode(modules: Iterable[nn.Module]) -> Iterator[None]:
-    """Put modules in evaluation mode inside the block, then restore each submodule's own mode."""
-    root = nn.ModuleList(modules)
-    modes = [(module, module.training) for module in root.modules()]
-    root.eval()
-    try:
-        yield
-    finally:
-        for module, is_training in modes:
-            module.training = is_training
 
 
 def _unpack(batch: Any, *, needs_targets: bool) -> tuple[Any, Any, int]:

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.tasks.batch import map_tensors
+from mlscale.core.tasks.evaluation import LossAccumulator
+from mlscale.core.training.modes import evaluation_mode
 from mlscale.core.training.precision import autocast
-from mlscale.interlock.user_loop.batches import evaluation_mode
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -25,7 +26,7 @@ def run_forward_passes(
     stage: PipelineStage,
     transport: Transport,
     micro_batches: Iterable[Batch],
-    on_outputs: Callable[[Tensor, Any, int], object],
+    on_outputs: Callable[[Tensor, Any, float], object],
 ) -> None:
     """Stream the first stage's micro-batches through all stages, in evaluation mode.
 
@@ -60,23 +61,13 @@ class EvaluationTotals:
     """Accumulates the loss, and the accuracy of a classifier, on the device."""
 
     def __init__(self, batch_format: BatchFormat) -> None:
-        self._format, self._num_targets = batch_format, 0
-        self._sums: dict[str, Tensor | int] = {"loss": 0, "correct": 0, "labels": 0}
+        self._format, self._losses = batch_format, LossAccumulator(batch_format.objective)
 
-    def update(self, logits: Tensor, targets: Any, num_targets: int) -> None:
+    def update(self, logits: Tensor, targets: Any, num_targets: float) -> None:
         """Add one micro-batch."""
-        if not num_targets:
-            return
-        self._num_targets += num_targets
-        self._sums["loss"] += self._format.compute_loss(logits, targets) * num_targets
-        if (labels := self._format.objective.labels) is not None:
-            self._sums["correct"] += labels.count_correct(logits, targets)
-            self._sums["labels"] += labels.count_labels(targets)
+        loss = self._format.compute_loss(logits, targets) if num_targets else logits.new_zeros(())
+        self._losses.update(loss, logits, targets, num_targets)
 
     def compute(self) -> dict[str, float]:
         """Return the means over all targets, or an empty dict if there were none."""
-        if not self._num_targets:
-            return {}
-        loss, num_correct, num_labels = map(float, self._sums.values())
-        accuracy = {"accuracy": num_correct / num_labels} if num_labels else {}
-        return {"loss": loss / self._num_targets, **accuracy}
+        return {key.removeprefix("test_"): value for key, value in self._losses.compute().items()}

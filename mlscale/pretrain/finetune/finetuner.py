@@ -16,7 +16,6 @@ from torch.nn import functional as F
 
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed, make_rng
-from mlscale.core.training import eager
 from mlscale.core.training.optimizers import (
     PARAMETER_KEY_PREFIX,
     build_weight_decay_groups,
@@ -24,6 +23,7 @@ from mlscale.core.training.optimizers import (
     load_training_state,
 )
 from mlscale.core.training.schedules import compute_warmup_decay_factor
+from mlscale.core.training.step import ManagedOptimizer, build_optimizer
 from mlscale.pretrain.data.model_inputs import IntArray, TokenizedInput
 from mlscale.pretrain.finetune.model import get_task_head, make_task_model, save_finetuned_model
 
@@ -142,11 +142,9 @@ class Finetuner:
         self._batches: dict[int, list[IntArray]] = {}  # for the current epoch only
         self._parameters = list(self.model.parameters())
         self._best_weights: dict[str, Tensor] = {}
-        self._optimizer = eager.AdamW(
-            build_weight_decay_groups(self._parameters, config.weight_decay),
-            lr=self._lr,
-            fused=True,
-        )
+        groups = build_weight_decay_groups(self._parameters, config.weight_decay)
+        optimizer = build_optimizer("adamw", groups, lr=self._lr, fused=True)
+        self._optimizer = ManagedOptimizer(optimizer, [self.model.train()])
 
     def advance(self) -> float:
         """Take one optimizer step and return its mean loss, which may be NaN or infinite."""
@@ -154,18 +152,16 @@ class Finetuner:
         if epoch not in self._batches:
             self._batches = {epoch: self._make_epoch_batches(epoch)}
         torch.manual_seed(derive_seed(self._seed, "dropout", self.step))
-        self.model.train()
+        self._optimizer.train()
         loss = self._loss(self._batches[epoch][batch_index])
         torch.autograd.backward(loss)
-        torch.nn.utils.clip_grad_norm_(self._parameters, self._config.max_grad_norm)
+        self._optimizer.unscale_and_clip(self._config.max_grad_norm, self._parameters)
         self.step += 1
         # The decay reaches zero one step after the last, so that the last step still updates.
         end, warmup = self._total + 1, self._config.warmup_frac * self._total / (self._total + 1)
         lr = self._lr * compute_warmup_decay_factor(self.step / end, warmup=warmup, decay="linear")
-        for group in self._optimizer.param_groups:
-            group["lr"] = lr
-        self._optimizer.step()
-        self._optimizer.zero_grad(set_to_none=True)
+        self._optimizer.step(lr)
+        self._optimizer.zero_grad()
         return float(loss.detach())
 
     def _make_epoch_batches(self, epoch: int) -> list[IntArray]:
@@ -280,7 +276,9 @@ class Finetuner:
         best_weights = {
             f"{BEST_WEIGHTS_PREFIX}/{name}": tensor for name, tensor in self._best_weights.items()
         }
-        tensors = collect_training_state(dict(self.model.named_parameters()), self._optimizer)
+        tensors = collect_training_state(
+            dict(self.model.named_parameters()), self._optimizer.optimizer
+        )
         save_checkpoint(directory, self.step, best_weights | tensors, state)
 
     def load_checkpoint(self, directory: Path) -> dict[str, Any] | None:
@@ -299,7 +297,7 @@ class Finetuner:
         }
         load_training_state(
             parameters,
-            self._optimizer,
+            self._optimizer.optimizer,
             {key: tensor for key, tensor in tensors.items() if key not in best_weights},
         )
         self._best_weights = {

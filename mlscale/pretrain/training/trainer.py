@@ -17,9 +17,9 @@ from torch import nn
 
 from mlscale.core.errors import DivergenceError
 from mlscale.core.seeding import derive_seed
-from mlscale.core.training import eager
 from mlscale.core.training.optimizers import build_weight_decay_groups, collect_training_state
 from mlscale.core.training.schedules import compute_warmup_decay_factor
+from mlscale.core.training.step import ManagedOptimizer, build_optimizer
 from mlscale.pretrain.model.objective import move_batch_to_device
 
 if TYPE_CHECKING:
@@ -154,13 +154,15 @@ class MaskedLMTrainer:
         self._flop_counter = FlopCounter(objective.model)
         self._wrapped: Any = group.wrap(objective)
         self._parameters = dict(objective.named_parameters())
-        self._optimizer = eager.AdamW(
+        optimizer = build_optimizer(
+            "adamw",
             build_weight_decay_groups(self._parameters.values(), config.weight_decay),
             lr=0.0,
             betas=(config.beta1, config.beta2),
             eps=config.eps,
             fused=True,
         )
+        self._optimizer = ManagedOptimizer(optimizer, [objective.train()])
         self._dtype = dtype
 
     def autocast(self) -> contextlib.AbstractContextManager[Any]:
@@ -186,7 +188,7 @@ class MaskedLMTrainer:
         # Compute this rank's gradients and reduce the statistics.
         step = self._steps.load_step(self.step, rank=self.group.rank, world_size=self.group.size)
         torch.manual_seed(derive_seed(self._config.seed, "dropout", self.step, self.group.rank))
-        self.objective.train()
+        self._optimizer.train()
         with self.group.translate_comm_errors():
             sums = self._accumulate_gradients(step)
             loss_sum, num_correct, flops, num_saving, num_stopped = self.group.all_reduce(
@@ -200,10 +202,8 @@ class MaskedLMTrainer:
                     f"training diverged: the {name} became {value}", "try a lower --lr"
                 )
         lr = compute_learning_rate(self._config, (self.step + 1) / (self._steps.total + 1))
-        for param_group in self._optimizer.param_groups:
-            param_group["lr"] = lr
-        self._optimizer.step()
-        self._optimizer.zero_grad(set_to_none=True)
+        self._optimizer.step(lr)
+        self._optimizer.zero_grad()
         self.step += 1
         return StepStats(
             loss_sum=loss_sum,
@@ -221,7 +221,7 @@ class MaskedLMTrainer:
     def _clip_gradients(self) -> float:
         """Clip the gradients and return their global norm before clipping."""
         parameters, max_norm = self._parameters.values(), self._config.max_grad_norm
-        return float(self.group.full_tensor(torch.nn.utils.clip_grad_norm_(parameters, max_norm)))
+        return float(self.group.full_tensor(self._optimizer.unscale_and_clip(max_norm, parameters)))
 
     def _accumulate_gradients(self, step: StepBatches) -> list[float]:
         """Accumulate gradients and return this rank's loss sum, correct count and FLOPs."""
@@ -252,7 +252,9 @@ class MaskedLMTrainer:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the parameters and the optimizer state. All ranks must call this together."""
-        return collect_training_state(self._parameters, self._optimizer, self.group.full_tensor)
+        return collect_training_state(
+            self._parameters, self._optimizer.optimizer, self.group.full_tensor
+        )
 
     @torch.no_grad()
     def load_state_dict(self, tensors: Mapping[str, Tensor] | None, step: int) -> None:
@@ -271,7 +273,7 @@ class MaskedLMTrainer:
                     is_unused = key != "parameter" and f"step/{name}" not in tensors
                     value = value.zero_() if is_unused else value.copy_(tensors[f"{key}/{name}"])
                 self.group.load_tensor(target, value)
-            self._optimizer.state[parameter] = state
+            self._optimizer.optimizer.state[parameter] = state
         self.step = step
 
     def sum_across_ranks(self, number: int) -> int:

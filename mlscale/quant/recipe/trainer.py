@@ -17,12 +17,12 @@ from torch.nn import functional as F
 from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.errors import DivergenceError
 from mlscale.core.seeding import derive_seed
-from mlscale.core.training import eager
 from mlscale.core.training.optimizers import (
     build_weight_decay_groups,
     collect_training_state,
     load_training_state,
 )
+from mlscale.core.training.step import ManagedOptimizer, build_optimizer
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.recipe.model import (
     MasterWeights,
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.config import RecipeConfig
     from mlscale.quant.recipe.text import TokenizedCorpus
 
-MIN_LOSS_SCALE = 2.0**-10
-"""Training has diverged if float16 gradients still overflow at this loss scale."""
 ADAMW_BETA1 = 0.9
 
 
@@ -90,16 +88,17 @@ class RecipeTrainer:
         model = self._build_model()
         self._master = MasterWeights(model, condition.number_format)
         self._parameters = list(self._master.parameters.values())
-        self._optimizer = eager.AdamW(
+        optimizer = build_optimizer(
+            "adamw",
             build_weight_decay_groups(self._parameters, condition.weight_decay),
             lr=config.lr,
             betas=(ADAMW_BETA1, config.beta2),
             fused=True,
         )
-        device_type = device.partition(":")[0]
-        self._scaler = torch.amp.GradScaler(
-            device_type, enabled=condition.number_format == "float16"
+        self._optimizer = ManagedOptimizer(
+            optimizer, [self._master.model.train()], condition.number_format
         )
+        self._scaler = self._optimizer.scaler
 
     def _build_model(self) -> nn.Module:
         with quiet_transformers():
@@ -121,7 +120,7 @@ class RecipeTrainer:
         )
         ids_BT = torch.from_numpy(ids).to(self._device)
         torch.manual_seed(derive_seed(self._seed, "dropout", self.step))
-        self._master.model.train()
+        self._optimizer.train()
         loss = 0.0
         for micro_batch_BT in torch.split(ids_BT, config.micro_batch or config.batch):
             loss_weight = len(micro_batch_BT) / len(ids_BT)
@@ -142,22 +141,16 @@ class RecipeTrainer:
 
     def _check_divergence(self, loss: float) -> None:
         if self._scaler.is_enabled():
-            if self._scaler.get_scale() < MIN_LOSS_SCALE:
-                raise DivergenceError("float16 gradients overflow at every loss scale")
+            self._optimizer.check_loss_scale()
         elif not math.isfinite(loss):
             raise DivergenceError(f"the training loss is {loss}")
 
     def _optimizer_step(self) -> float | None:
         """Step the optimizer unless the gradients overflowed, and return the gradient norm."""
-        for group in self._optimizer.param_groups:
-            group["lr"] = compute_learning_rate(self._config, self.step)
-        self._scaler.unscale_(self._optimizer)
-        norm = float(
-            torch.nn.utils.clip_grad_norm_(self._parameters, self._condition.clip or math.inf)
-        )
-        self._scaler.step(self._optimizer)
-        self._scaler.update()
-        self._optimizer.zero_grad(set_to_none=True)
+        max_norm = self._condition.clip or math.inf
+        norm = float(self._optimizer.unscale_and_clip(max_norm, self._parameters))
+        self._optimizer.step(compute_learning_rate(self._config, self.step))
+        self._optimizer.zero_grad()
         self._master.sync_model()
         return norm if math.isfinite(norm) else None
 
@@ -175,7 +168,7 @@ class RecipeTrainer:
 
     def save(self, directory: Path, records: Sequence[Record]) -> None:
         """Save a checkpoint that includes the log records so far."""
-        tensors = collect_training_state(self._master.parameters, self._optimizer)
+        tensors = collect_training_state(self._master.parameters, self._optimizer.optimizer)
         state = {"scaler": self._scaler.state_dict(), "records": list(records)}
         save_checkpoint(directory, self.step, tensors, state)
 
@@ -185,7 +178,7 @@ class RecipeTrainer:
         if not steps:
             return []
         tensors, state = load_checkpoint(directory, steps[-1])
-        load_training_state(self._master.parameters, self._optimizer, tensors)
+        load_training_state(self._master.parameters, self._optimizer.optimizer, tensors)
         self._scaler.load_state_dict(state["scaler"])
         self._master.sync_model()
         self.step = steps[-1]

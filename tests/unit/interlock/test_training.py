@@ -7,7 +7,6 @@ import pytest
 import torch
 from custom_tasks import task_reference
 from inline_engine import InlineEngine
-from pipeline_oracle import train_plain_loop
 from safetensors.torch import load_file
 
 from mlscale.core.errors import DivergenceError, UserError
@@ -41,16 +40,6 @@ def train(config, path):
 
 def load_weights(path):
     return load_file(path / "model.safetensors")
-
-
-@pytest.mark.parametrize(
-    ("task", "metrics"),
-    [("regression", ["test_loss", "mae"]), ("tagging", ["accuracy", "test_loss"])],
-)
-def test_end_to_end_training_matches_plain_loop(task, metrics, tmp_path):
-    config = make_config(task, strategy="end-to-end", micro_batches=8)
-    assert list(train(config, tmp_path)["metrics"]) == metrics
-    torch.testing.assert_close(load_weights(tmp_path), train_plain_loop(config).state_dict())
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float16"])

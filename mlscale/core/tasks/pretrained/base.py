@@ -23,12 +23,14 @@ class PretrainedTask(NamedTuple):
         processor: The tokenizer or image processor to save with the model.
         source: Provenance of the data.
         notes: Messages about how the data was read and split.
+        test_selection: Any setting, besides the data, that the choice of test examples depends on.
     """
 
     definition: Task
     processor: Any
     source: DataSource
     notes: list[str]
+    test_selection: str = "default"
 
 
 def describe_data(

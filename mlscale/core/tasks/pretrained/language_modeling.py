@@ -25,11 +25,11 @@ from mlscale.core.data.splits import DatasetFiles
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import make_rng
 from mlscale.core.size_checks import check_sizes, override
-from mlscale.core.tasks.custom import NUM_FORWARD_EXAMPLES
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import HELD_OUT_FRACTION, PretrainedTask, describe_data
 from mlscale.core.tasks.pretrained.tokens import open_text, tokenize_corpus
+from mlscale.core.tasks.validation import NUM_FORWARD_EXAMPLES
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -132,10 +132,8 @@ def build_language_modeling_task(
     read = functools.partial(tokenize_corpus, tokenizer=tokenizer, end_id=end_id)
     corpus, test_corpus = _open_corpora(data, options)
 
-    max_tokens = None
-    if max_train is not None:
-        fraction = 0.0 if test_corpus else HELD_OUT_FRACTION
-        max_tokens = stride * math.ceil(max_train / (1 - fraction))
+    fraction = 0.0 if test_corpus else HELD_OUT_FRACTION
+    max_tokens = None if max_train is None else stride * math.ceil(max_train / (1 - fraction))
     train_P, digest, notes = read(corpus, max_tokens=max_tokens)
     _check_length(train_P, data, stride, min_sequences=1 if test_corpus else 2)
     if test_corpus:
@@ -163,7 +161,10 @@ def build_language_modeling_task(
         files, corpus.describe_usage()["columns"], {"train": len(train), "test": len(test)}
     )
     source = describe_data(data, [digest], "the token IDs of the text", usage)
-    return PretrainedTask(definition, tokenizer, source, notes)
+    selection = (
+        f"the text after {max_train} training sequences" if max_train and fraction else "default"
+    )
+    return PretrainedTask(definition, tokenizer, source, notes, selection)
 
 
 def _open_corpora(data: str, options: TaskOptions) -> tuple[Corpus, Corpus | None]:

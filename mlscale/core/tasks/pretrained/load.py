@@ -75,6 +75,7 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
         task,
         source=built.source,
         processor=built.processor,
+        test_selection=built.test_selection,
         derived=compute_perplexity if objective == "causal-lm" else task.derived,
         notes=(*notes, *model.notes, *task.notes),
     )

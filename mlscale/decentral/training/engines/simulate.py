@@ -53,7 +53,8 @@ def train_simulated(setup: TrainingSetup, run: Run, observer: EpochEvaluator) ->
                 )
                 continue
             reports = observer.run_with_progress(event.epoch, loop.evaluate(event))
-            states = SimulatedStates(trainer.replicas)
-            observer.log_epoch(event.epoch, reports, states, event.norms.cpu().numpy())
+            with trainer.evaluation():
+                states = SimulatedStates(trainer.replicas)
+                observer.log_epoch(event.epoch, reports, states, event.norms.cpu().numpy())
             loop.save_epoch(event)
     remove_step_checkpoints(run, None)

@@ -159,13 +159,14 @@ def _finish_epoch(
     loop.save_epoch(trained)
     norms = gather_tensors(trained.norms, world)
     reports = gather_reports(asdict(report), world)
-    states = GatheredStates(loop.trainer.replicas, world)
-    if observer is None:
-        states.send(buffer_names)
-        run_until_all_finish((), world, timeout_s)
-        return
-    distance = observer.run_with_progress(trained.epoch, observer.mean_model.load(states))
-    work = observer.show_evaluation(trained.epoch, observer.evaluate_mean_model())
+    with loop.trainer.evaluation():
+        states = GatheredStates(loop.trainer.replicas, world)
+        if observer is None:
+            states.send(buffer_names)
+            run_until_all_finish((), world, timeout_s)
+            return
+        distance = observer.run_with_progress(trained.epoch, observer.mean_model.load(states))
+    work = observer.show_evaluation(trained.epoch, observer.evaluate_mean_model(trained.epoch))
     observer.write_record(
         trained.epoch,
         [ReplicaEpochReport(**values | {"rank": rank}) for rank, values in enumerate(reports)],

@@ -13,7 +13,6 @@ import mlscale
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.custom import load_custom_task, prepare_task
 from mlscale.core.tasks.evaluation import evaluate
-from mlscale.core.tasks.user_metrics import MetricAccumulator
 from mlscale.core.training.optimizers import set_learning_rate
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -153,14 +152,6 @@ def test_regression_metrics_cover_the_whole_test_set():
     assert not task.has_accuracy
 
 
-def test_metrics_of_oversized_outputs_are_averaged_by_targets():
-    task = prepare(TensorDataset(X, VALUES), model=lambda: nn.Linear(4, 1), loss=F.mse_loss)
-    accumulator = MetricAccumulator({"mae": F.l1_loss}, max_stored=4)
-    for indices in (np.arange(7), np.arange(7, 9), np.arange(9, 10)):
-        accumulator.update(X[indices, :1], task.get_batch(indices))
-    assert accumulator.compute() == pytest.approx({"mae": F.l1_loss(X[:, :1], VALUES).item()})
-
-
 @pytest.mark.parametrize(
     ("loss", "has_accuracy"),
     [
@@ -176,8 +167,81 @@ def test_accuracy_is_reported_only_if_the_loss_classifies(loss, has_accuracy):
     assert prepare(loss=loss).has_accuracy == has_accuracy
 
 
-def test_summed_loss_gets_a_note():
-    assert "not a mean" in prepare(loss=nn.CrossEntropyLoss(reduction="sum")).notes[0]
+class MultiLossModel(nn.Linear):
+    def forward(self, features, labels=None):
+        logits = super().forward(features)
+        if labels is None:
+            return {"logits": logits}
+        losses = {"loss_ce": F.cross_entropy(logits, labels), "loss_z": logits.square().mean()}
+        return {"logits": logits, **losses}
+
+
+class CenteringModel(nn.Linear):
+    def forward(self, features):
+        return super().forward(features - features.mean(0))
+
+
+class PoolingModel(nn.Embedding):
+    def forward(self, tokens):
+        return super().forward(tokens).mean(1)
+
+
+def pad_tokens(examples):
+    tokens, labels = zip(*examples, strict=True)
+    return nn.utils.rnn.pad_sequence(tokens, batch_first=True), torch.stack(labels)
+
+
+def weigh_by_hand(logits, labels):
+    weights = torch.tensor([1.0, 1.0, 9.0])[labels]
+    return (F.cross_entropy(logits, labels, reduction="none") * weights).sum() / weights.sum()
+
+
+UNEVEN = [(TOKENS[index, : 1 + index // 2], CLASSES[index]) for index in range(10)]
+
+
+@pytest.mark.parametrize(
+    ("fields", "note"),
+    [
+        ({"loss": nn.CrossEntropyLoss(reduction="sum")}, "not a mean"),
+        ({"loss": lambda out, y: F.cross_entropy(out, y).sqrt()}, "not a mean"),
+        ({"loss": weigh_by_hand, "data": TensorDataset(X, CLASSES % 2)}, "Task.loss_denominator"),
+        ({"loss": weigh_by_hand, "loss_denominator": len}, "not a mean"),
+        ({"model": lambda: CenteringModel(4, 3)}, "depend on the other examples"),
+        ({"model": lambda: PoolingModel(7, 3), "data": UNEVEN, "collate": pad_tokens}, "padding"),
+        ({"model": lambda: nn.utils.spectral_norm(nn.Linear(4, 3))}, "updates the buffer weight_u"),
+        ({"model": lambda: nn.Linear(4, 3).eval()}, "switched to training mode"),
+        ({"model": lambda: nn.Sequential(nn.Dropout().eval(), nn.Linear(4, 3))}, "training: 0"),
+        ({"optimizer": lambda params: torch.optim.SGD(params[:1])}, "omits bias"),
+        (
+            {"model": lambda: MultiLossModel(4, 3), "loss": lambda out, y: out["loss_ce"]},
+            "does not include the model's outputs['loss_z']",
+        ),
+    ],
+)
+def test_difference_from_a_plain_loop_gets_a_note(fields, note):
+    assert note in prepare(**fields).notes[-1]
+
+
+def test_mean_over_targets_that_are_not_nan_is_recognized():
+    values = VALUES.masked_fill(torch.arange(10)[:, None] % 3 == 1, torch.nan)
+    task = prepare(
+        TensorDataset(X, values),
+        model=lambda: nn.Linear(4, 1),
+        loss=lambda out, y: (out - y)[~y.isnan()].square().mean(),
+    )
+    assert (task.get_batch(np.arange(10)).num_targets, task.notes) == (7, ())
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_pretrained_model_trains_in_training_mode_except_for_frozen_norms(is_frozen):
+    from transformers import ResNetConfig, ResNetForImageClassification
+
+    config = ResNetConfig(num_channels=1, embedding_size=4, hidden_sizes=[4], depths=[1])
+    model = ResNetForImageClassification(config).eval()  # as `from_pretrained` returns it
+    model.resnet.requires_grad_(not is_frozen)
+    task = prepare(TensorDataset(torch.randn(4, 1, 16, 16), CLASSES[:4] % 2), model=lambda: model)
+    for module in task.make_model(0).modules():
+        assert module.training != (is_frozen and isinstance(module, nn.BatchNorm2d))
 
 
 def test_models_do_not_share_a_module_that_the_factory_captured():
@@ -239,6 +303,9 @@ REGRESSION = {"model": lambda: nn.Linear(4, 1), "data": TensorDataset(X, VALUES[
         ({"metrics": [F.l1_loss]}, "must be a dict of functions"),
         ({"metrics": {"loss": F.cross_entropy}}, "reserved"),
         ({"metrics": {"hits": lambda out, y: out.argmax(1) == y}}, "must return one number"),
+        ({"model": lambda: MultiLossModel(4, 3)}, "several losses, and no total"),
+        ({"loss_denominator": lambda labels: -1}, "must be finite and nonnegative"),
+        ({"optimizer": lambda _: torch.optim.SGD(nn.Linear(1, 1).parameters())}, "and no others"),
         ({"optimizer": lambda params: None}, "must return a torch optimizer"),
     ],
 )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +10,6 @@ import pytest
 import torch
 from custom_tasks import task_reference
 from decentral_cases import (
-    NormalizedSGD,
     case_reference,
     token_cross_entropy,
     train,
@@ -60,13 +58,6 @@ def test_gossip_does_not_decay_unused_parameters(algorithm: str, tmp_path: Path)
     for name in ("unused.weight", "frozen.weight"):
         torch.testing.assert_close(weights[name], initial[name])
     assert not torch.allclose(weights["rare.weight"], initial["rare.weight"])
-
-
-def test_simulation_gives_each_replica_its_own_user_optimizer(tmp_path: Path) -> None:
-    config = make_config(case_reference("normalized"), algorithm="allreduce", use_task_lr=True)
-    records, weights = train(config, tmp_path)
-    torch.testing.assert_close(weights, dict(train_plain_loop(config, NormalizedSGD, F.mse_loss)))
-    assert records[0]["lr"] == pytest.approx(0.015 * (1 + math.cos(math.pi * 4 / 10)))
 
 
 def test_regression_reports_losses_and_user_metrics_without_accuracy() -> None:

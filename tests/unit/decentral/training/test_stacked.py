@@ -97,6 +97,7 @@ def test_stacked_replicas_match_separate_models_in_eval_mode() -> None:
         reference(x_B)
         reference.eval()
     expected = [reference(x_NB[0]) for reference in models]
+    stack.model.eval()
     for index, output in enumerate(expected):
         assert torch.allclose(stack.get_eval_model(index)(x_NB[0]), output)
 

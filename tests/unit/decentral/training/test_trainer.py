@@ -98,7 +98,7 @@ def test_trainer_loads_optimizer_state_in_released_format() -> None:
     first, second = build_simulated_trainer(setup), build_simulated_trainer(setup)
     run_steps(setup, first, 0, 1)
     tensors = {k: v.clone() for k, v in first.state_dict()[0].items() if "optimizer" not in k}
-    for index, state in first._optimizers[0]._optimizer.state_dict()["state"].items():
+    for index, state in first._optimizers[0].optimizer.state_dict()["state"].items():
         tensors |= {f"optimizer/{index}/{name}": value for name, value in state.items()}
     second.load_state_dict(tensors, {"step": 1, "optimizer": {}})
     assert run_steps(setup, second, 1, 2) == run_steps(setup, first, 1, 2)

@@ -158,7 +158,7 @@ def test_finetuner_lr_has_linear_warmup_and_decay(
     lrs = []
     for _ in range(8):
         finetuner.advance()
-        lrs.append(finetuner._optimizer.param_groups[0]["lr"])
+        lrs.append(finetuner._optimizer.optimizer.param_groups[0]["lr"])
     assert lrs == pytest.approx([1 / 2, 1, 6 / 7, 5 / 7, 4 / 7, 3 / 7, 2 / 7, 1 / 7])
 
 
