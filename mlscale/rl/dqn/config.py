@@ -127,7 +127,9 @@ class RolloutConfig:
     max_grad_norm: float | None = opt(
         10.0, help="Maximum global L2 norm for gradient clipping.", gt=0
     )
-    discount: float = opt(0.99, help="Discount factor (gamma) of the PQN returns.", ge=0, le=1)
+    discount: float = opt(
+        0.997, help="Discount factor (gamma) of the PQN returns.", ge=0, le=1, legacy=0.99
+    )
     trace: float = opt(
         0.8, help="Lambda of the Q(lambda) returns; 0 gives one-step targets.", ge=0, le=1
     )

@@ -6,6 +6,7 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
+from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.devices import (
     describe_compute_setup,
     resolve_device,
@@ -47,6 +48,7 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     """
     from threadpoolctl import threadpool_limits
 
+    config = apply_legacy_values(config, to_dict(run.config))
     games = parse_games(config.game)
     if len(games) != 1:
         study = format_shell_command(["mlscale", "atari", "study", "--games", config.game])
