@@ -18,6 +18,7 @@ from mlscale.core.gates.regression import (
     Tolerance,
     align_names,
     evaluate_regression,
+    is_within_tolerance,
     rescale_count,
     resolve_directions,
     select_metrics,
@@ -66,7 +67,7 @@ class CheckConfig(SeededConfig):
             (),
             help="Which values of a task's own metric are better, as METRIC:higher, METRIC:lower "
             "or METRIC:neither (repeatable; * matches any text).",
-            metavar="METRIC:DIRECTION",
+            metavar="METRIC",
         )
     )
     junit: Path | None = opt(None, help="Write a JUnit XML report to this file.", metavar="FILE")
@@ -210,6 +211,17 @@ def _compare(
     names = list(references | metrics)
     stored = {name: {**references.get(name, {}), **metrics.get(name, {})} for name in names}
     directions = resolve_directions(metric_set, stored, config.direction)
+    if unchanged := [
+        name
+        for name, direction in directions.items()
+        if direction is None
+        and is_within_tolerance(name, document, references.get(name, {}), tolerance)
+    ]:
+        directions |= dict.fromkeys(unchanged, "neither")
+        run.note(
+            f"within the tolerance in both directions: {', '.join(unchanged)}; "
+            "a larger change requires --direction"
+        )
     available = {name: directions[name] for name in (names if config.only else references)}
     selected = select_metrics(metric_set, available, config.only)
     if not selected:
@@ -217,7 +229,8 @@ def _compare(
             "the baseline has no metric for which higher or lower values are known to be better",
             "choose one with --only METRIC:higher or --only METRIC:lower",
         )
-    if not config.only and (skipped := [name for name in names if name not in selected]):
+    skipped = [name for name in names if name not in selected and name not in unchanged]
+    if skipped and not config.only:
         run.note(f"not compared (no direction, timing, or no baseline): {', '.join(skipped)}")
     outcomes = []
     for name, direction in selected.items():

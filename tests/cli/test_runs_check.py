@@ -76,6 +76,8 @@ def test_baseline_gate_follows_direction_and_tolerance(metric, baseline, value, 
     [
         (None, "", 2),
         (None, "--only *", 2),
+        (None, "--tolerance 0.6", 2),
+        (None, "--tolerance 0.8", 0),
         (None, "--only accuracy", 0),
         (None, "--only * --only recall:higher", 3),
         (None, "--direction recall:higher", 3),

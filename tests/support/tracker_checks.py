@@ -81,13 +81,14 @@ def check_mlflow(curve: list[tuple[int, float]], result: dict[str, Any]) -> None
 
 def check_preset_mlflow_run() -> None:
     """The first command logs to the run of `MLFLOW_RUN_ID`, and the second to a child run."""
-    from mlscale.core.trackers.base import Point, RunInfo
+    from mlscale.core.trackers.base import TRACKER_STATE_DIR, Point, RunInfo
     from mlscale.core.trackers.mlflow import MlflowTracker
 
     client = importlib.import_module("mlflow").MlflowClient()
     experiment = client.create_experiment("preset")
     os.environ["MLFLOW_RUN_ID"] = parent = client.create_run(experiment).info.run_id
     for seed in (0, 1, 1):
+        Path(f"seed{seed}", TRACKER_STATE_DIR).mkdir(parents=True, exist_ok=True)
         tracker = MlflowTracker(RunInfo(str(Path(f"seed{seed}").resolve()), "test", {"seed": seed}))
         tracker.log([Point(0, "", 1, {"loss": float(seed)})])
     runs = client.search_runs([experiment])

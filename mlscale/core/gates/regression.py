@@ -219,3 +219,13 @@ def evaluate_regression(
         outcome["threshold"], outcome["passed"] = None, False
         outcome["reason"] = "the baseline has no finite value"
     return outcome
+
+
+def is_within_tolerance(
+    name: str, document: Mapping[str, Any], baseline_metric: Mapping[str, Any], tolerance: Tolerance
+) -> bool:
+    """Return whether a metric passes its regression gate whichever direction is better."""
+    return all(
+        evaluate_regression(name, direction, document, baseline_metric, tolerance)["passed"]
+        for direction in ("higher", "lower")
+    )
