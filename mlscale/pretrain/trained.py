@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 from transformers import AutoModel, PreTrainedModel
 
-from mlscale.core.data.hub_models import parse_hub_model_id, resolve_model_path
+from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.data.model_names import parse_hub_model_id
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tokenizer_files import (
     get_tokenizer_notes,

@@ -13,7 +13,8 @@ from mlscale.core.data.conversations import (
     find_record_columns,
     parse_record,
 )
-from mlscale.core.data.hub import HUB_PREFIX, load_hub_split, parse_dataset_spec
+from mlscale.core.data.hub import load_hub_split, parse_dataset_spec
+from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import resolve_dataset, track_dataset
 from mlscale.core.data.splits import DatasetFiles, SplitName, select_named_splits
 from mlscale.core.data.tables import open_table

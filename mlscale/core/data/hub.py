@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.data.images import LabeledImages
+from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
 
-HUB_PREFIX = "hf:"
 DATA_DIR_HINT = "pass a local copy of the dataset with --data-dir DIR"
 SPLIT_NAME_PATTERN = re.compile(
     r"(train|test|valid|val|validation|dev|eval|all|unsupervised)([_+\[].*)?"
@@ -106,7 +106,13 @@ def translate_hub_errors(repository: str, hint: str) -> Iterator[None]:
     Raises:
         UserError: The Hub is unreachable, the repository does not exist, or access is denied.
     """
-    from huggingface_hub.errors import HfHubHTTPError
+    from huggingface_hub.errors import (
+        GatedRepoError,
+        HfHubHTTPError,
+        LocalEntryNotFoundError,
+        RepositoryNotFoundError,
+        RevisionNotFoundError,
+    )
 
     http_error: Any = HfHubHTTPError.__mro__[1]  # The HTTP client's base error.
     try:
@@ -114,11 +120,19 @@ def translate_hub_errors(repository: str, hint: str) -> Iterator[None]:
     except (OSError, ValueError, http_error) as error:
         cause = summarize_error(error)
         has_response = isinstance(error, HfHubHTTPError) or not isinstance(error, http_error)
-        if not has_response or "LocalEntryNotFound" in cause or "Couldn't reach" in cause:
+        is_offline = not has_response or isinstance(error, LocalEntryNotFoundError)
+        if isinstance(error, GatedRepoError):
+            message = f"{repository} is a gated repository on the Hugging Face Hub"
+            hint = "request access on its page, and then run `hf auth login`"
+        elif isinstance(error, RevisionNotFoundError):
+            message = f"the revision of {repository} was not found on the Hugging Face Hub"
+            hint = "pass a branch, a tag or a commit of that repository"
+        elif is_offline or "LocalEntryNotFound" in cause or "Couldn't reach" in cause:
+            # `datasets` keeps only the text of the errors that it wraps.
             message = (
                 f"{repository} is not in the cache, and the Hugging Face Hub cannot be reached"
             )
-        elif cause.startswith(("DatasetNotFoundError", "RepositoryNotFoundError")):
+        elif isinstance(error, RepositoryNotFoundError) or cause.startswith("DatasetNotFoundError"):
             message = (
                 f"{repository} was not found on the Hugging Face Hub, or requires authorization"
             )

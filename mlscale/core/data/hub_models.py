@@ -2,55 +2,29 @@
 
 from __future__ import annotations
 
-import re
+import glob
+from logging import ERROR
 from pathlib import Path
 
-from mlscale.core.data.hub import HUB_PREFIX, translate_hub_errors
+from mlscale.core.data.hub import translate_hub_errors
+from mlscale.core.data.model_files import (
+    ADAPTER_CONFIG_FILE,
+    ADAPTER_WEIGHT_FILES,
+    WEIGHT_FILES,
+    find_snapshot,
+    list_module_directories,
+    read_weight_map,
+)
+from mlscale.core.data.model_names import HubModel, parse_hub_model
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_input, track_inputs
 
-_HUB_ID_PATTERN = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
-_MODEL_FILE_PATTERN = re.compile(
-    r".*\.(pt|pth|bin|ckpt|safetensors|gguf|onnx|npz|zip|tar|gz|json|model|txt)"
-)
-TOKENIZER_FILE_PATTERNS = ("*.json", "*.txt", "*.model", "*.tiktoken", "chat_template.jinja")
-"""Configs, vocabularies, merges and the chat template. Python code is never downloaded."""
-SAFETENSORS_WEIGHT_PATTERNS = (
-    "model.safetensors",
-    "model-*.safetensors",
-    "model.safetensors.index.json",
-    "adapter_model.safetensors",
-)
-PYTORCH_WEIGHT_PATTERNS = (
-    "pytorch_model.bin",
-    "pytorch_model-*.bin",
-    "pytorch_model.bin.index.json",
-    "adapter_model.bin",
-)
 CONFIG_SUFFIXES = (".json", ".txt", ".model", ".tiktoken")
+METADATA_SUFFIXES = (*CONFIG_SUFFIXES, ".jinja", ".spm", ".codes")
+"""Configs, vocabularies, merges and chat templates. Python code is never downloaded."""
 MODEL_SIDECAR_FILES = ("adapter_config.json", "config.json", "preprocessor_config.json")
 TOKENIZER_SIDECAR_FILES = ("special_tokens_map.json", "tokenizer.json", "tokenizer_config.json")
 """Files that are read along with a weights or tokenizer file in the same directory."""
-
-
-def parse_hub_model_id(name: Path | str) -> str | None:
-    """Return the Hub model ID that `name` refers to, or None if `name` is a local path.
-
-    `hf:OWNER/NAME` is always a Hub ID. `OWNER/NAME` is a Hub ID only if no such path exists.
-    """
-    text = str(name)
-    if text.startswith(HUB_PREFIX):
-        repository = text.removeprefix(HUB_PREFIX)
-        if not _HUB_ID_PATTERN.fullmatch(repository):
-            raise UserError(
-                f"invalid Hugging Face Hub model ID: {text}",
-                "expected hf:OWNER/NAME, e.g. hf:openai-community/gpt2",
-            )
-        return repository
-    is_path = (
-        Path(text).exists() or Path(text).parent.is_dir() or _MODEL_FILE_PATTERN.fullmatch(text)
-    )
-    return text if _HUB_ID_PATTERN.fullmatch(text) and not is_path else None
 
 
 def resolve_model_path(name: Path | str, *, weights: bool = True) -> Path:
@@ -59,46 +33,110 @@ def resolve_model_path(name: Path | str, *, weights: bool = True) -> Path:
     Safetensors weights are preferred when the repository has them. Code is never downloaded.
 
     Args:
-        name: A local path, which is returned unchanged, or `OWNER/NAME` or `hf:OWNER/NAME`.
+        name: A local path, which is returned unchanged, or a name that `parse_hub_model` accepts.
         weights: Pass False to download only the tokenizer and config files.
 
     Raises:
         UserError: The model does not exist on the Hub, or the Hub cannot be reached.
     """
-    repository = parse_hub_model_id(name)
-    if repository is None:
+    model = parse_hub_model(name)
+    if model is None:
         track_model(Path(name), weights=weights)
         return Path(name)
-    return download_hub_model(repository, weights=weights)
+    return download_hub_model(model, weights=weights)
 
 
-def download_hub_model(repository: str, *, weights: bool = True) -> Path:
-    """Download a model by its Hub ID, and return its directory. See `resolve_model_path`."""
-    directory = download_hub_files(
-        repository, (*TOKENIZER_FILE_PATTERNS, *(SAFETENSORS_WEIGHT_PATTERNS if weights else ()))
-    )
-    if weights and not any(directory.glob("*.safetensors")):
-        directory = download_hub_files(
-            repository, (*TOKENIZER_FILE_PATTERNS, *PYTORCH_WEIGHT_PATTERNS)
+def download_hub_model(model: HubModel, *, weights: bool = True) -> Path:
+    """Download a Hub model, and return its directory. See `resolve_model_path`."""
+    download = _Download(model)
+    directory = download.fetch([f"*{suffix}" for suffix in METADATA_SUFFIXES], recursive=False)
+    if not directory.is_dir():
+        raise UserError(
+            f"{model.label} has no model in the subfolder {model.subfolder!r}",
+            "check --subfolder, and the network access if the files are not cached",
         )
+    patterns = ["additional_chat_templates/*.jinja"]
+    if weights:
+        for name in list_module_directories(directory):
+            suffixes = (*METADATA_SUFFIXES, ".safetensors", ".bin")
+            patterns += [f"{glob.escape(name)}/*{suffix}" for suffix in suffixes]
+    download.fetch(patterns)
+    if weights:
+        _download_weights(download, directory)
     return directory
 
 
-def download_hub_files(repository: str, patterns: tuple[str, ...]) -> Path:
-    """Download the files of a Hub repository that match `patterns`, and return their directory.
+def download_hub_files(model: HubModel, patterns: tuple[str, ...]) -> Path:
+    """Download the files of a Hub model that match `patterns`, and return their directory.
 
     Raises:
         UserError: The repository does not exist, or the Hub cannot be reached.
     """
-    from huggingface_hub import snapshot_download
-    from huggingface_hub.utils.tqdm import disable_progress_bars
+    return _Download(model).fetch(list(patterns))
 
-    disable_progress_bars()
-    hint = f"check the model ID, or run `hf download {repository}` with network access"
-    with translate_hub_errors(repository, f"{hint}, or pass a local directory"):
-        directory = Path(snapshot_download(repository, allow_patterns=list(patterns)))
-    track_model(directory)
-    return directory
+
+def _download_weights(download: _Download, directory: Path) -> None:
+    """Download the weights in the first format that is available, and an adapter's weights."""
+    is_adapter = (directory / ADAPTER_CONFIG_FILE).is_file()
+    for candidates in (WEIGHT_FILES, ADAPTER_WEIGHT_FILES if is_adapter else ()):
+        for name in candidates:
+            if not (directory / name).is_file():
+                download.fetch([name])
+            if not (directory / name).is_file():
+                continue
+            shards = set()
+            if name.endswith(".index.json"):
+                shards = set(read_weight_map(directory / name).values())
+                download.fetch([glob.escape(shard) for shard in sorted(shards)])
+            if all((directory / shard).is_file() for shard in shards):
+                break
+
+
+class _Download:
+    """Downloads files from one commit of a model. Offline, it returns those that are cached."""
+
+    def __init__(self, model: HubModel) -> None:
+        self._model = model
+        self._snapshot: Path | None = None
+        self._is_offline = False
+
+    def fetch(self, patterns: list[str], *, recursive: bool = True) -> Path:
+        from huggingface_hub import snapshot_download
+        from huggingface_hub.errors import LocalEntryNotFoundError
+        from huggingface_hub.utils import logging
+        from huggingface_hub.utils.tqdm import disable_progress_bars
+
+        model = self._model
+        if self._snapshot and self._is_offline:
+            return self._snapshot / model.subfolder
+        prefix = f"{glob.escape(model.subfolder)}/" if model.subfolder else ""
+        revision = self._snapshot.name if self._snapshot else model.revision or None
+        hint = f"check the model ID, or run `hf download {model.repository}` with network access"
+        disable_progress_bars()
+        verbosity = logging.get_verbosity()
+        logging.set_verbosity(max(verbosity, ERROR))  # most patterns are optional
+        try:
+            with translate_hub_errors(model.label, f"{hint}, or pass a local directory"):
+                try:
+                    snapshot = snapshot_download(
+                        model.repository,
+                        revision=revision,
+                        allow_patterns=[prefix + pattern for pattern in patterns],
+                        ignore_patterns=None if recursive else [f"{prefix}*/*"],
+                    )
+                except LocalEntryNotFoundError:  # `from_pretrained` caches only what it needs
+                    self._is_offline = True
+                    snapshot = snapshot_download(
+                        model.repository,
+                        revision=revision,
+                        allow_patterns=[],
+                        local_files_only=True,
+                    )
+        finally:
+            logging.set_verbosity(verbosity)
+        self._snapshot = Path(snapshot)
+        track_digest(f"the Hub revision of {model.label}", self._snapshot.name)
+        return self._snapshot / model.subfolder
 
 
 def track_model(path: Path, *, weights: bool = True) -> None:
@@ -108,10 +146,9 @@ def track_model(path: Path, *, weights: bool = True) -> None:
         path: A file, a model directory, a training run, or a snapshot in the Hub cache.
         weights: Whether the weights are read.
     """
-    repository = path.parent.parent.name
-    if path.parent.name == "snapshots" and repository.startswith("models--"):
-        name = repository.removeprefix("models--").replace("--", "/")
-        track_digest(f"the Hub revision of {name}", path.name)
+    if not path.is_file() and (snapshot := find_snapshot(path)):
+        name = snapshot.parent.parent.name.removeprefix("models--").replace("--", "/")
+        track_digest(f"the Hub revision of {name}", snapshot.name)
     elif path.is_dir():
         for directory in filter(Path.is_dir, (path, path / "model")):
             track_input(directory, CONFIG_SUFFIXES, recursive=False)

@@ -8,6 +8,7 @@ from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import get_display_name, opt
+from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ PRETRAINED_TASK_NAME = "transformers"
 LORA_LR_FACTOR = 4
 PRETRAINED_SECTION = "Transformers model"
 PRETRAINED_FIELDS = (
+    "revision",
+    "subfolder",
     "data",
     "test_data",
     "objective",
@@ -54,6 +57,8 @@ class TaskOptions:
         metavar="ID_OR_DIR",
         section=PRETRAINED_SECTION,
     )
+    revision: str = revision_option("--model", PRETRAINED_SECTION)
+    subfolder: str = subfolder_option("--model", PRETRAINED_SECTION)
     data: str | None = opt(
         None,
         help="Text file, table, directory of texts or images, or Hub dataset (hf:ID).",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from mlscale.core.config import opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
+from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 from mlscale.core.trackers.options import TrackerNames, log_to_option
@@ -96,6 +97,8 @@ class RunConfig(CorpusConfig):
         metavar="MODEL",
         section="Model",
     )
+    revision: str = revision_option("--init-from", "Model")
+    subfolder: str = subfolder_option("--init-from", "Model")
     tokenizer: Path | None = opt(
         None,
         help=(
@@ -317,6 +320,8 @@ class RunConfig(CorpusConfig):
                 )
         if self.init_from is not None and not self.init_from.strip():
             raise UserError("--init-from is empty", "pass a Hugging Face Hub ID or a directory")
+        if self.init_from is None and (self.revision or self.subfolder):
+            raise UserError("--revision and --subfolder require --init-from")
         if self.step_chars < 2 * self.passage_chars:
             raise UserError(
                 f"--batch-chars {self.step_chars:,} is smaller than two documents of "

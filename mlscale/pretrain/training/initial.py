@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +13,7 @@ import transformers
 import xxhash
 
 from mlscale.core.data.hub_models import download_hub_model, resolve_model_path
+from mlscale.core.data.model_names import BARE_ID_PATTERN, HubModel, qualify_model_name
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.seeding import derive_seed
 from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, quiet_transformers
@@ -53,7 +53,7 @@ def load_initial_encoder(config: RunConfig, run: Run) -> LoadedEncoder:
     Raises:
         UserError: The model cannot be loaded, is not an encoder, or conflicts with an option.
     """
-    name = str(config.init_from)
+    name = qualify_model_name(str(config.init_from), config.revision, config.subfolder)
     if run.path and Path(name).resolve() in (
         run.path.resolve(),
         run.path.resolve() / MODEL_DIR_NAME,
@@ -106,10 +106,10 @@ def hash_weights(model: PreTrainedModel) -> str:
 
 def _resolve_source(name: str, *, weights: bool) -> Path:
     """Return the local path of `--init-from`, which may also be a Hub ID without an owner."""
-    if Path(name).exists() or not re.fullmatch(r"[A-Za-z0-9][\w.-]*", name):
+    if Path(name).exists() or not BARE_ID_PATTERN.fullmatch(name):
         return resolve_model_path(name, weights=weights)
     try:
-        return download_hub_model(name, weights=weights)
+        return download_hub_model(HubModel(name), weights=weights)
     except UserError as error:
         raise UserError(
             f"{name} is not a local directory; {error.message}", INIT_FROM_HINT

@@ -39,7 +39,7 @@ def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBa
         UserError: The factory fails or returns something else, or the weights do not fit.
     """
     factory = load_user_function(config.model_factory, MODEL_FACTORY_FLAG)
-    source = locate_checkpoint(config.ckpt, run)
+    source = locate_checkpoint(config.ckpt, run, config.revision, config.subfolder)
     if source.format == "gguf":
         raise UserError(
             f"{MODEL_FACTORY_FLAG} cannot load the GGUF file {source.file}",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import transformers
 
-from mlscale.core.data.hub_models import parse_hub_model_id
+from mlscale.core.data.model_names import parse_hub_model_id
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.adapters import merge_adapter, overlay_weights
 from mlscale.quant.loading.configs import find_config

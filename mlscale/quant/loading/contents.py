@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.data.model_files import find_snapshot
+from mlscale.core.data.model_names import qualify_model_name
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import ModelBuildResult, build_model
 from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, RawWeights
@@ -91,11 +93,13 @@ class CheckpointContents:
         return replace(self, tensors=replace(self.tensors, weights=weights))
 
 
-def locate_checkpoint(name: Path, run: Run) -> WeightsFile:
+def locate_checkpoint(name: Path, run: Run, revision: str = "", subfolder: str = "") -> WeightsFile:
     """Like `locate_weights`, but also accept a Hub ID, whose weights are downloaded."""
-    path = resolve_model_path(name)
-    if path != name:
-        run.note(f"{name} from the Hugging Face Hub, commit {path.name[:12]}")
+    qualified = Path(qualify_model_name(name, revision, subfolder))
+    path = resolve_model_path(qualified)
+    if path != qualified:
+        commit = (find_snapshot(path) or path).name
+        run.note(f"{name} from the Hugging Face Hub, commit {commit[:12]}")
     return locate_weights(path)
 
 

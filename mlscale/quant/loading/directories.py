@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, WEIGHT_FILES
 from mlscale.core.errors import UserError
 from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.file_formats import make_read_error
@@ -17,15 +18,8 @@ if TYPE_CHECKING:
 
     from mlscale.quant.loading.unsupported_formats import UnsupportedFormat
 
-STANDARD_WEIGHT_FILES = (
-    "model.safetensors",
-    "model.safetensors.index.json",
-    "pytorch_model.bin",
-    "pytorch_model.bin.index.json",
-    "consolidated.safetensors",
-)
+STANDARD_WEIGHT_FILES = (*WEIGHT_FILES, "consolidated.safetensors")
 """Standard weight file names in order of preference. Safetensors files cannot execute code."""
-ADAPTER_WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin")
 WEIGHT_FILE_SUFFIXES = (".safetensors", ".gguf", ".bin", ".pt", ".pth", ".ckpt")
 AUXILIARY_FILE_PATTERN = re.compile(
     r"training_args\.bin|optimizer.*|scheduler.*|scaler.*|rng_state.*|trainer_state.*|random_states.*"

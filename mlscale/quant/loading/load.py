@@ -58,7 +58,7 @@ def read_checkpoint(
     Raises:
         UserError: The checkpoint cannot be read, or a flag contradicts it.
     """
-    source = locate_checkpoint(config.ckpt, run)
+    source = locate_checkpoint(config.ckpt, run, config.revision, config.subfolder)
     overrides = ModelOverrides(
         model_config=config.model_config,
         heads=config.heads,

@@ -5,13 +5,12 @@ Tensors are memory-mapped and loaded on first use. With `lazy`, they are read on
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
-from pathlib import PurePosixPath, PureWindowsPath
 from typing import TYPE_CHECKING, Any
 
 from safetensors import safe_open
 
+from mlscale.core.data.model_files import find_snapshot, is_plain_file_name, read_weight_map
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.report.numbers import format_count
 from mlscale.quant.loading.checkpoint import RawWeights
@@ -56,7 +55,7 @@ def read_sharded_checkpoint(path: Path, *, trust: bool, lazy: bool = False) -> R
     Raises:
         UserError: A shard is missing, corrupt, outside the directory, or lacks a tensor.
     """
-    weight_map = _read_weight_map(path)
+    weight_map = read_weight_map(path)
     shards = {name: _resolve_shard_path(path, name) for name in sorted(set(weight_map.values()))}
     if absent := [name for name, shard in shards.items() if not shard.exists()]:
         raise UserError(
@@ -89,20 +88,8 @@ def read_sharded_checkpoint(path: Path, *, trust: bool, lazy: bool = False) -> R
 
 def count_shard_bytes(path: Path) -> int:
     """Return the total size of the shards that a checkpoint index lists, ignoring missing ones."""
-    shards = [_resolve_shard_path(path, name) for name in set(_read_weight_map(path).values())]
+    shards = [_resolve_shard_path(path, name) for name in set(read_weight_map(path).values())]
     return sum(shard.stat().st_size for shard in shards if shard.is_file())
-
-
-def _read_weight_map(path: Path) -> dict[str, str]:
-    try:
-        weight_map = json.loads(path.read_text(encoding="utf-8-sig"))["weight_map"]
-    except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
-        raise UserError(f"{path} is not a valid shard index: {summarize_error(error)}") from None
-    if not isinstance(weight_map, dict) or not weight_map:
-        raise UserError(f"{path} lists no tensors under 'weight_map'")
-    if invalid := [name for name, shard in weight_map.items() if not isinstance(shard, str)]:
-        raise UserError(f"{path} has no valid shard file name for {format_name_list(invalid)}")
-    return weight_map
 
 
 def _resolve_shard_path(index: Path, name: str) -> Path:
@@ -113,19 +100,20 @@ def _resolve_shard_path(index: Path, name: str) -> Path:
     Raises:
         UserError: The shard is outside the directory.
     """
-    parts = {*PurePosixPath(name).parts, *PureWindowsPath(name).parts}
     outside = UserError(
         f"{index} refers to a shard outside its directory: {sanitize_for_display(name)}",
         "shards must be next to their index; do not use this checkpoint unless you trust its "
         "source",
     )
-    if len(parts) != 1 or parts & {"..", "/", "\\", "."} or "\x00" in name or ":" in name:
+    if not is_plain_file_name(name):
         raise outside
     directory = index.parent.resolve()
     shard = (index.parent / name).resolve()
     allowed_roots = [directory]
     if directory.parent.name == "snapshots":
         allowed_roots.append(directory.parent.parent / "blobs")
+    if snapshot := find_snapshot(directory):  # the repository's blobs, or those of the whole cache
+        allowed_roots += [(parent / "blobs").resolve() for parent in snapshot.parents[1:3]]
     if not any(shard.is_relative_to(root) for root in allowed_roots):
         raise outside
     return index.parent / name

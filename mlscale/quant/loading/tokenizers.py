@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.model_files import PROCESSOR_FILES, TOKENIZER_MAIN_FILES
 from mlscale.core.errors import summarize_error
 from mlscale.core.tokenizer_files import load_transformers_tokenizer
 from mlscale.core.transformers_models import quiet_transformers
@@ -14,18 +15,6 @@ from mlscale.quant.loading.formatting import sanitize_for_display
 if TYPE_CHECKING:
     from pathlib import Path
 
-TOKENIZER_FILES = (
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "tokenizer.model",
-    "spiece.model",
-    "sentencepiece.bpe.model",
-    "vocab.json",
-    "vocab.txt",
-    "tekken.json",
-)
-PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
-"""Files that define how a vision-language model preprocesses images."""
 BERT_MASK_SYMBOL = "[MASK]"
 BERT_SPECIAL_TOKEN_PATTERN = re.compile(r"\[(?:MASK|CLS|SEP|PAD|UNK|BOS|EOS|unused\d+)\]")
 """BERT-style special tokens. They are listed explicitly because SMILES atoms also use brackets."""
@@ -37,7 +26,7 @@ class UnusableTokenizerError(Exception):
 
 def has_tokenizer(directory: Path) -> bool:
     """Return whether a directory contains any tokenizer file."""
-    return any((directory / name).is_file() for name in TOKENIZER_FILES)
+    return any((directory / name).is_file() for name in TOKENIZER_MAIN_FILES)
 
 
 def has_processor(directory: Path) -> bool:

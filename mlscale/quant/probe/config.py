@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import get_display_name, opt, validate_fields
+from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
 from mlscale.quant.options import ModelExecutionConfig
 
@@ -103,6 +104,8 @@ class ProbeConfig(ModelExecutionConfig):
         cli_name="min-sqnr-db",
         section=ANALYSIS_HELP_SECTION,
     )
+    revision: str = revision_option("--ckpt", MODEL_HELP_SECTION)
+    subfolder: str = subfolder_option("--ckpt", MODEL_HELP_SECTION)
     like: str = opt(
         "",
         help="Base model whose config and tokenizer to use. Default: inferred from the weights.",

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import opt, validate_fields
+from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
 from mlscale.quant.options import ModelExecutionConfig
 
@@ -128,6 +129,8 @@ class QuantizeConfig(ModelExecutionConfig):
     shard_gb: float = opt(
         4.0, help="Maximum size of a weight shard in GB.", gt=0, metavar="GB", section="Export"
     )
+    revision: str = revision_option("--ckpt", "Model")
+    subfolder: str = subfolder_option("--ckpt", "Model")
     like: str = opt(
         "",
         help="Base model whose config and tokenizer to use. Default: inferred from the weights.",

@@ -28,8 +28,8 @@ from mlscale.core.data.corpus.records import (
     iter_utf8_chunks,
 )
 from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.hub import HUB_PREFIX
 from mlscale.core.data.json_records import iter_json_lines
+from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.source import DataSource, describe_usage
 from mlscale.core.data.splits import DatasetFiles
 from mlscale.core.data.tables import open_table

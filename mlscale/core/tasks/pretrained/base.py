@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.source import DataSource, hash_texts
+from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
 
 HELD_OUT_FRACTION = 0.1
 """Fraction of the data that is used for testing if it has no test split."""
+MAX_LISTED_CLASSES = 5
 
 
 class PretrainedTask(NamedTuple):
@@ -46,3 +48,27 @@ def describe_data(
         hashed=hashed,
         usage=usage,
     )
+
+
+def check_test_classes(train: Iterable[str], test: Iterable[str]) -> list[str]:
+    """Return a note if the test data has classes that the training data lacks.
+
+    Raises:
+        UserError: The two have no class in common, so the test metrics would be meaningless.
+    """
+    known, tested = set(train), set(test)
+    unseen = tested - known
+    if not unseen:
+        return []
+    if unseen == tested:
+        raise UserError(
+            f"no test label occurs in the training data: the test data has {_quote(unseen)}, and "
+            f"the training data has {_quote(known)}",
+            "use the same class names in both",
+        )
+    return [f"classes that occur only in the test data cannot be learned: {_quote(unseen)}"]
+
+
+def _quote(names: set[str]) -> str:
+    listed = ", ".join(repr(name[:40]) for name in sorted(names)[:MAX_LISTED_CLASSES])
+    return listed + (", ..." if len(names) > MAX_LISTED_CLASSES else "")

@@ -15,9 +15,10 @@ from PIL.Image import Image
 from torch.utils.data import Subset
 
 from mlscale.core.data.binary_tables import read_arrow_schema
-from mlscale.core.data.hub import HUB_PREFIX, load_hub_split, parse_dataset_spec
+from mlscale.core.data.hub import load_hub_split, parse_dataset_spec
 from mlscale.core.data.image_folder import list_images, read_rgb_image
 from mlscale.core.data.labeled.files import find_split_directories
+from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import check_disjoint, resolve_dataset
 from mlscale.core.data.saved_datasets import is_dataset_dict, is_saved_dataset, list_saved_shards
 from mlscale.core.data.splits import SPLIT_ALIASES
@@ -25,7 +26,12 @@ from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
 from mlscale.core.seeding import make_rng
 from mlscale.core.tasks.definition import Task
-from mlscale.core.tasks.pretrained.base import HELD_OUT_FRACTION, PretrainedTask, describe_data
+from mlscale.core.tasks.pretrained.base import (
+    HELD_OUT_FRACTION,
+    PretrainedTask,
+    check_test_classes,
+    describe_data,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -87,6 +93,7 @@ def build_image_classification_task(
     classes = list(dict.fromkeys(name for split in splits for name in split.classes))
     if len(classes) < 2:
         raise UserError(f"{data} has only one class of images", HUB_OFFLINE_HINT)
+    notes = [] if test_split is None else check_test_classes(train_split.labels, test_split.labels)
     model.config.problem_type = "single_label_classification"
     class_ids, processor = model.set_classes(classes), model.load_image_processor()
     train: Any = ProcessedImages(train_split, processor, class_ids)
@@ -101,7 +108,7 @@ def build_image_classification_task(
     labels = (label for split in splits for label in split.labels)
     note = f"{len(train):,} training and {len(test):,} test images with {len(classes):,} classes"
     source = describe_data(data, labels, "the class of each image; no pixels")
-    return PretrainedTask(definition, processor, source, [note])
+    return PretrainedTask(definition, processor, source, [*notes, note])
 
 
 def _open_test_data(data: str, test_data: str, label_column: str | None) -> ImageSplit:

@@ -18,7 +18,8 @@ from mlscale.core.allocations import (
     LOGIT_COPIES,
     Allocation,
 )
-from mlscale.core.data.hub import HUB_PREFIX, parse_dataset_spec
+from mlscale.core.data.hub import parse_dataset_spec
+from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import check_disjoint
 from mlscale.core.data.source import describe_usage
 from mlscale.core.data.splits import DatasetFiles

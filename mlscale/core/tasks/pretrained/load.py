@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.hub import HUB_PREFIX, parse_dataset_spec
-from mlscale.core.data.hub_models import parse_hub_model_id
+from mlscale.core.data.hub import parse_dataset_spec
+from mlscale.core.data.model_names import HUB_PREFIX, parse_hub_model_id, qualify_model_name
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.custom import prepare_task
 from mlscale.core.tasks.pretrained.chat import build_chat_task
@@ -60,7 +60,9 @@ def load_pretrained_task(options: TaskOptions, *, max_train: int | None, seed: i
         ):
             raise UserError(f"--test-data {data} is also the training data", "name another split")
     with quiet_transformers():
-        model = open_pretrained_model(name, options.lora_rank)
+        model = open_pretrained_model(
+            qualify_model_name(name, options.revision, options.subfolder), options.lora_rank
+        )
         try:
             objective, has_records = choose_objective(model, data, options)
             build = build_chat_task if has_records else TASK_BUILDERS[objective]

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import warnings
 from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.model_names import parse_hub_model, qualify_model_name
 from mlscale.core.errors import UserError, summarize_error
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from torch import nn
 
 ADAPTER_CONFIG_FILE = "adapter_config.json"
@@ -36,12 +36,13 @@ def read_base_model_name(adapter: Path) -> str:
         base, revision = config["base_model_name_or_path"], config.get("revision")
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise UserError(f"cannot read {file}: {summarize_error(error)}") from None
-    if not base or revision not in (None, "main"):
-        problem = f"revision {revision} of its base model" if base else "no base model"
+    if not base:
         raise UserError(
-            f"{file} names {problem}", "set base_model_name_or_path to the base model's directory"
+            f"{file} names no base model",
+            "set base_model_name_or_path to the base model's directory",
         )
-    return str(base)
+    is_local = Path(str(base)).exists()  # Transformers then ignores the revision
+    return qualify_model_name(str(base), "" if is_local else str(revision or ""), "")
 
 
 def add_adapter(model: Any, base_name: str, adapter: Path | None, rank: int | None) -> nn.Module:
@@ -58,6 +59,8 @@ def add_adapter(model: Any, base_name: str, adapter: Path | None, rank: int | No
     """
     import peft
 
+    hub_model = parse_hub_model(base_name)
+    base_name = hub_model.repository if hub_model else base_name
     model.name_or_path = base_name
     wrapped: Any
     try:
@@ -82,5 +85,6 @@ def add_adapter(model: Any, base_name: str, adapter: Path | None, rank: int | No
             f"cannot add the adapter to {base_name}: {summarize_error(error)}"
         ) from error
     wrapped.active_peft_config.base_model_name_or_path = base_name
+    wrapped.active_peft_config.revision = (hub_model and hub_model.revision) or None
     adapted: nn.Module = wrapped
     return adapted

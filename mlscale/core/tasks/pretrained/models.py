@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,8 +10,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 import transformers
 
-from mlscale.core.data.hub import HUB_PREFIX
-from mlscale.core.data.hub_models import download_hub_model, parse_hub_model_id, resolve_model_path
+from mlscale.core.data.hub_models import download_hub_model, resolve_model_path
+from mlscale.core.data.model_names import (
+    BARE_ID_PATTERN,
+    HubModel,
+    parse_hub_model,
+    parse_hub_model_id,
+)
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tasks.pretrained.lora import (
     ADAPTER_CONFIG_FILE,
@@ -211,17 +215,17 @@ def open_pretrained_model(name: str, lora_rank: int | None = None) -> Pretrained
     config = _load_component(name, directory, "configuration", transformers.AutoConfig)
     if getattr(config, "quantization_config", None):
         raise UserError(f"{name} is quantized, so it cannot be trained", "use the original model")
-    base_name = (
-        str(directory.resolve()) if Path(base_name).is_dir() else base_name.removeprefix(HUB_PREFIX)
-    )
+    hub_model = parse_hub_model(base_name)
+    if Path(base_name).is_dir() or (hub_model and hub_model.subfolder):  # PEFT has no subfolders
+        base_name = str(directory.resolve())
     return PretrainedModel(name, directory, config, base_name, adapter, lora_rank)
 
 
 def _find_directory(name: str) -> Path:
     if Path(name).is_dir() or parse_hub_model_id(name) is not None:
         directory = resolve_model_path(name)
-    elif re.fullmatch(r"[A-Za-z0-9][\w.-]*", name) and not Path(name).exists():
-        directory = download_hub_model(name)  # an ID without an owner, such as distilgpt2
+    elif BARE_ID_PATTERN.fullmatch(name) and not Path(name).exists():
+        directory = download_hub_model(HubModel(name))
     else:
         raise UserError(
             f"--model {name} is not a directory or a Hugging Face Hub model ID",

@@ -18,7 +18,7 @@ from mlscale.core.data.source import describe_usage
 from mlscale.core.data.splits import HELD_OUT_SPLITS
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.definition import Task
-from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data
+from mlscale.core.tasks.pretrained.base import PretrainedTask, check_test_classes, describe_data
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -98,6 +98,9 @@ def build_text_classification_task(
             "for token classification, use --task FILE.py:FUNCTION",
         )
     train, test, notes = _choose_splits(dataset, options.test_data, columns)
+
+    if dataset.kind != "number":
+        notes += check_test_classes(_list_labels(dataset, train), _list_labels(dataset, test))
 
     model.config.problem_type = PROBLEM_TYPES[dataset.kind]
     class_ids = model.set_classes(_list_classes(dataset, test))
@@ -185,10 +188,15 @@ def _list_classes(dataset: LabeledDataset, test: Sequence[Example]) -> list[str]
     """Return the class names, including those that occur only in the test set."""
     if dataset.kind == "number":
         return ["value"]
-    labels = [example.label for example in (*dataset.source_splits["train"], *test)]
-    if dataset.kind == "labels":
-        labels = [name for label in labels for name in label.split(MULTILABEL_SEPARATOR) if name]
+    labels = _list_labels(dataset, (*dataset.source_splits["train"], *test))
     return [*dataset.labels, *sorted(set(labels) - set(dataset.labels))]
+
+
+def _list_labels(dataset: LabeledDataset, examples: Sequence[Example]) -> list[str]:
+    labels = [example.label for example in examples]
+    if dataset.kind == "labels":
+        return [name for label in labels for name in label.split(MULTILABEL_SEPARATOR) if name]
+    return labels
 
 
 def _ensure_pad_token(model: PretrainedModel, tokenizer: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import posixpath
 import shutil
 import tempfile
 from pathlib import Path
@@ -11,29 +12,28 @@ from typing import TYPE_CHECKING
 
 import huggingface_hub
 
-from mlscale.core.data.hub_models import download_hub_files, parse_hub_model_id
+from mlscale.core.data.hub_models import download_hub_files
+from mlscale.core.data.model_files import (
+    CHAT_TEMPLATE_PATTERNS,
+    GENERATION_CONFIG_FILE,
+    PROCESSOR_FILES,
+    TOKENIZER_FILES,
+    find_files,
+)
+from mlscale.core.data.model_names import HubModel, parse_hub_model
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.identify.catalog import find_base_model_by_name
-from mlscale.quant.loading.tokenizers import PROCESSOR_FILES, TOKENIZER_FILES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 PREPROCESSOR_FILE = "preprocessor_config.json"
-ALL_TOKENIZER_FILES = (
-    *TOKENIZER_FILES,
-    "merges.txt",
-    "special_tokens_map.json",
-    "added_tokens.json",
-)
 HUB_METADATA_FILES = (
     "config.json",
-    "generation_config.json",
+    GENERATION_CONFIG_FILE,
     *PROCESSOR_FILES,
-    "video_preprocessor_config.json",
-    *ALL_TOKENIZER_FILES,
-    "chat_template.jinja",
-    "chat_template.json",
+    *TOKENIZER_FILES,
+    *CHAT_TEMPLATE_PATTERNS,
 )
 
 
@@ -48,13 +48,13 @@ class HubFiles:
         self.note = note
         self._unavailable: set[str] = set()
 
-    def fetch(self, repo: str) -> Path:
+    def fetch(self, model: HubModel) -> Path:
         """Return the directory with a repository's config and tokenizer or preprocessor.
 
         Raises:
             UserError: They are neither cached nor available for download.
         """
-        cached = _find_in_cache(repo)
+        repo, cached = model.label, _find_in_cache(model)
         if cached is not None and _is_complete(cached):
             return cached
         if huggingface_hub.is_offline_mode():
@@ -68,13 +68,13 @@ class HubFiles:
             f"downloading the config and the tokenizer or preprocessor of {repo} from the "
             "Hugging Face Hub (no weights; HF_HUB_OFFLINE=1 prevents this)"
         )
-        return download_hub_files(repo, HUB_METADATA_FILES)
+        return download_hub_files(model, HUB_METADATA_FILES)
 
     def try_fetch(self, repo: str) -> Path | None:
         """Like `fetch`, but report a failure as a note and return None."""
         if repo not in self._unavailable:
             try:
-                return self.fetch(repo)
+                return self.fetch(HubModel(repo))
             except UserError as error:
                 self._unavailable.add(repo)
                 self.note(error.message)
@@ -92,22 +92,26 @@ class HubFiles:
         if path.is_file():
             return path.parent if path.name in HUB_METADATA_FILES else _isolate_tokenizer_file(path)
         base = find_base_model_by_name(name)
-        repo = base.repo if base else parse_hub_model_id(name)
-        if repo is None:
+        model = HubModel(base.repo) if base else parse_hub_model(name)
+        if model is None:
             raise UserError(
                 f"{flag} {name} is neither an existing path nor a Hugging Face Hub ID",
                 "Hub IDs have the form OWNER/NAME, e.g. openai-community/gpt2",
             )
         try:
-            return self.fetch(repo)
+            return self.fetch(model)
         except UserError as error:
             raise UserError(f"{flag}: {error.message}", "pass a local directory instead") from None
 
 
-def _find_in_cache(repo: str) -> Path | None:
+def _find_in_cache(model: HubModel) -> Path | None:
     for name in ("config.json", "tokenizer_config.json"):
         with contextlib.suppress(OSError, ValueError):
-            path = huggingface_hub.try_to_load_from_cache(repo, name)
+            path = huggingface_hub.try_to_load_from_cache(
+                model.repository,
+                posixpath.join(model.subfolder, name),
+                revision=model.revision or None,
+            )
             if isinstance(path, str):
                 return Path(path).parent
     return None
@@ -131,12 +135,13 @@ def merge_processor_files(tokenizer_dir: Path, processor_dir: Path) -> Path:
         UserError: A file cannot be copied.
     """
     directory = _make_temporary_dir()
-    for name in HUB_METADATA_FILES:
-        sources = [tokenizer_dir] if name in ALL_TOKENIZER_FILES else [processor_dir, tokenizer_dir]
-        if name == "tokenizer_config.json":  # it names the image tokens that the processor needs
-            sources = [processor_dir, tokenizer_dir]
-        if paths := [source / name for source in sources if (source / name).is_file()]:
-            _copy_file(paths[0], directory / name)
+    files = find_files(tokenizer_dir, HUB_METADATA_FILES)
+    for name, path in find_files(processor_dir, HUB_METADATA_FILES).items():
+        # The tokenizer config names the image tokens that the processor needs.
+        if name not in TOKENIZER_FILES or name == "tokenizer_config.json":
+            files[name] = path
+    for name, path in files.items():
+        _copy_file(path, directory / name)
     return directory
 
 
@@ -155,6 +160,7 @@ def _make_temporary_dir() -> Path:
 
 def _copy_file(source: Path, destination: Path) -> None:
     try:
+        destination.parent.mkdir(exist_ok=True)
         shutil.copyfile(source, destination)
     except OSError as error:
         raise UserError(f"cannot read {source}: {error.strerror}") from None

@@ -6,7 +6,7 @@ import pytest
 from huggingface_hub.errors import HfHubHTTPError
 
 from mlscale.core.data.hub import HubDatasetSpec, parse_dataset_spec, translate_hub_errors
-from mlscale.core.data.hub_models import parse_hub_model_id
+from mlscale.core.data.model_names import parse_hub_model_id
 from mlscale.core.errors import UserError
 
 GLUE = "nyu-mll/glue"

@@ -148,6 +148,10 @@ def test_labeled_table_variants_splits_and_numeric_labels(load):
     write_table("other.csv", [*rows[:19], ("a plot", "neutral")])
     task = load("bert", "reviews.csv", test_data="other.csv")
     assert (len(task.train), len(task.test), task.num_classes) == (60, 20, 3)
+    assert any(note.endswith("cannot be learned: 'neutral'") for note in task.notes)
+    write_table("ids.csv", [(line, int(label == "pos")) for line, label in rows[:20]])
+    with pytest.raises(UserError, match=r"test data has '0', '1', and .* has 'neg', 'pos'"):
+        load("bert", "reviews.csv", test_data="ids.csv")
     write_table("scores.csv", [(line, index / 7) for index, line in enumerate(LINES)])
     task = load("bert", "scores.csv")
     assert (task.metric_names, task.has_output_loss) == (("test_loss",), True)

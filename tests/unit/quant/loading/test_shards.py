@@ -138,7 +138,7 @@ def test_sharded_checkpoint_notes_tensors_missing_from_index(tmp_path: Path) -> 
         ("[" * 100_000, "not a valid shard index"),
         ('{"weight_map": {}}', "lists no tensors"),
         ('{"weight_map": 3}', "lists no tensors"),
-        ('{"weight_map": {"a": 3}}', "no valid shard file name for a"),
+        ('{"weight_map": {"a": 3}}', "no valid shard file name for 'a'"),
         ("[]", "not a valid shard index"),
     ],
 )

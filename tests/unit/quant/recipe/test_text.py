@@ -93,7 +93,7 @@ def test_load_tokens_downloads_hub_tokenizer(
 ) -> None:
     make_tokenizer(tmp_path / "fetched")
 
-    def fetch(repository: str, allow_patterns: list[str]) -> str:
+    def fetch(repository: str, allow_patterns: list[str], **options) -> str:
         assert repository == "owner/words"
         assert not any("safetensors" in pattern for pattern in allow_patterns)
         return str(tmp_path / "fetched")

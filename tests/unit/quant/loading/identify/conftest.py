@@ -74,7 +74,8 @@ class MockHub:
         self.entries.append(catalog.BaseModelEntry(repo, config))
         return folder
 
-    def download(self, repo, patterns):
+    def download(self, model, patterns):
+        repo = model.repository
         self.events.append(("download", repo))
         remote = self.root / "remote" / repo
         if not remote.is_dir():
