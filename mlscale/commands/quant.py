@@ -63,7 +63,11 @@ PROBE_METRICS = MetricSet(
     worst_values=at_least_zero("top1", "coverage"),
 )
 QUANTIZE_METRICS = MetricSet(
-    higher=("top1", "hidden_sqnr_db", "task_accuracy", "task_accuracy_change"),
+    higher=(
+        "top1",
+        "hidden_sqnr_db",
+        *("task_accuracy", "task_accuracy_change", "task_correlation", "task_correlation_change"),
+    ),
     lower=(
         *("bytes", "kl", "perplexity_change", "score_error", "box_error"),
         *("task_perplexity", "task_perplexity_change", "output_bytes", "size_ratio"),

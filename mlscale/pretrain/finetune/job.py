@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
-from mlscale.core.data.hub import HUB_PREFIX as HUB
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
 from mlscale.core.data.labeled.stratify import sample_stratified, stratify_dataset
+from mlscale.core.data.model_names import HUB_PREFIX as HUB
 from mlscale.core.data.model_names import parse_hub_model_id
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.job_files import read_directory

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from mlscale.core.data.resolve import resolve_dataset
 from mlscale.core.data.source import DataSource, describe_usage
 from mlscale.core.data.splits import DatasetFiles
@@ -15,6 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.data.tables import InputTable
+    from mlscale.quant.calibration.examples import ModelInputs
 
 
 class DatasetReader:
@@ -61,6 +64,20 @@ class DatasetReader:
             longer = tokenizer(full, truncation=True, max_length=length + 1)["input_ids"]
             self._counts["truncated"] += sum(len(row) > length for row in longer)
         return ids
+
+    def encode(
+        self, rows: Sequence[tuple[str, ...]], tokenizer: Any, length: int
+    ) -> tuple[ModelInputs, ...]:
+        """Like `tokenize`, but return the model inputs of each text or pair of texts."""
+        inputs = []
+        for row in rows:
+            encoded = tokenizer(*row, truncation=True, max_length=length + 1)
+            if len(encoded["input_ids"]) > length:
+                encoded = tokenizer(*row, truncation=True, max_length=length)
+                self._counts["truncated"] += 1
+            keys = ("input_ids", "token_type_ids")[: len(row)]
+            inputs.append({key: torch.tensor(encoded[key]) for key in keys if key in encoded})
+        return tuple(inputs)
 
     def list_notes(self) -> tuple[str, ...]:
         """Return notes on the format, and on the files, columns and rows that were not used."""

@@ -11,7 +11,7 @@ from mlscale.quant.calibration.decoder_targets import add_generated_targets, is_
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
 from mlscale.quant.calibration.image_text import load_image_text_examples
 from mlscale.quant.calibration.images import load_calibration_images
-from mlscale.quant.calibration.pairs import load_text_pairs
+from mlscale.quant.calibration.pairs import load_sentence_pairs, load_text_pairs
 from mlscale.quant.calibration.sequences import load_text_calibration_data
 from mlscale.quant.multimodal import is_vision_language_model
 
@@ -36,12 +36,17 @@ LANGUAGE_MODEL_ONLY_NOTE = (
 
 
 def load_calibration_data(
-    config: ProbeConfig | QuantizeConfig, checkpoint: Checkpoint, reporter: Reporter | None = None
+    config: ProbeConfig | QuantizeConfig,
+    checkpoint: Checkpoint,
+    reporter: Reporter | None = None,
+    *,
+    mixed: bool = False,
 ) -> CalibrationData:
     """Load the calibration inputs and targets for a checkpoint's model.
 
     Encoder-decoder models use the targets in a `--text` table if there are any, and generate their
-    own otherwise. Vision-language models run on text only, unless `--images` is given.
+    own otherwise. Vision-language models run on text only, unless `--images` is given. With
+    `mixed`, the default text is that of `load_mixed_text`.
 
     Raises:
         UserError: The data is invalid, or its modality does not match the model.
@@ -61,7 +66,7 @@ def load_calibration_data(
     if is_multimodal and config.images:
         return load_image_text_examples(config.images, config, checkpoint, reporter)
     if is_multimodal:
-        examples = load_text_calibration_data(config, checkpoint, reporter)
+        examples = load_text_calibration_data(config, checkpoint, reporter, mixed=mixed)
         return replace(examples, notes=(LANGUAGE_MODEL_ONLY_NOTE, *examples.notes))
     needs_targets = is_encoder_decoder(model)
     if modality == "images":
@@ -74,6 +79,10 @@ def load_calibration_data(
         pairs := load_text_pairs(config.text, checkpoint, config.length, config.sequences)
     ):
         return pairs
+    elif type(model).__name__.endswith("ForSequenceClassification") and (
+        pairs := load_sentence_pairs(config.text, checkpoint, config.length, config.sequences)
+    ):
+        examples = pairs
     else:
-        examples = load_text_calibration_data(config, checkpoint, reporter)
+        examples = load_text_calibration_data(config, checkpoint, reporter, mixed=mixed)
     return add_generated_targets(examples, model) if needs_targets else examples

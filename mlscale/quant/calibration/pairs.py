@@ -1,4 +1,4 @@
-"""Source and target text pairs for encoder-decoder models, read from a table.
+"""Pairs of texts from a table: sources and targets, or the sentence pairs of a classifier.
 
 Shape letters: N tokens.
 """
@@ -16,8 +16,13 @@ from mlscale.quant.calibration.dataset_reader import DatasetReader
 from mlscale.quant.calibration.decoder_targets import attach_decoder_targets
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.calibration.images import describe_too_few_examples
-from mlscale.quant.calibration.sequences import ids_to_inputs
-from mlscale.quant.calibration.text import TEXT_COLUMN_NAMES, is_table_file
+from mlscale.quant.calibration.sequences import get_max_length, ids_to_inputs
+from mlscale.quant.calibration.text import (
+    KNOWN_COLUMN_NAMES,
+    TEXT_COLUMN_NAMES,
+    find_text_columns,
+    is_table_file,
+)
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
@@ -79,3 +84,32 @@ def load_text_pairs(
         inputs=ids_to_inputs(texts), source=source, kind="text", notes=tuple(notes)
     )
     return attach_decoder_targets(examples, targets, checkpoint.model)
+
+
+def load_sentence_pairs(
+    text: str, checkpoint: Checkpoint, length: int, num_examples: int
+) -> CalibrationData | None:
+    """Load one example per sentence pair, or return None if `text` is not a table of pairs.
+
+    Raises:
+        UserError: The table cannot be read.
+    """
+    path, tokenizer = Path(text), checkpoint.tokenizer
+    if tokenizer is None or not text or not path.exists():
+        return None
+    reader, pairs = DatasetReader(path), []
+    for shard in reader.shards:
+        if not is_table_file(shard):
+            return None
+        with open_table(shard, known=KNOWN_COLUMN_NAMES) as table:
+            if len(columns := find_text_columns(table)) < 2:
+                return None
+            rows = reader.iter_rows(table, columns, list(columns))
+            pairs += [(str(cells["text"]), str(cells["pair"])) for _, cells in rows]
+    if not (selected := pairs[:num_examples]):
+        return None
+    inputs = reader.encode(selected, tokenizer, min(length, get_max_length(checkpoint)))
+    digest = hash_texts(part for pair in selected for part in pair)
+    notes = [*reader.list_notes(), *describe_too_few_examples(len(pairs), num_examples, "pair")]
+    source = reader.make_source(digest, "the texts, line by line")
+    return CalibrationData(inputs=inputs, source=source, kind="text", notes=tuple(notes))

@@ -23,6 +23,7 @@ from mlscale.core.report.numbers import format_count
 from mlscale.core.size_checks import check_sizes
 from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, infer_context_length
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY, CalibrationData
+from mlscale.quant.calibration.mixed_text import load_mixed_text
 from mlscale.quant.calibration.sampling import is_causal_lm, sample_sequences
 from mlscale.quant.calibration.text import (
     describe_text_option,
@@ -55,9 +56,15 @@ MASKED_LM_SUFFIXES = ("ForMaskedLM", "ForPreTraining")
 
 
 def load_text_calibration_data(
-    config: ProbeConfig | QuantizeConfig, checkpoint: Checkpoint, reporter: Reporter | None = None
+    config: ProbeConfig | QuantizeConfig,
+    checkpoint: Checkpoint,
+    reporter: Reporter | None = None,
+    *,
+    mixed: bool = False,
 ) -> CalibrationData:
     """Load the calibration sequences for a text model, masked if it is a masked language model.
+
+    With `mixed`, the default text is that of `load_mixed_text`.
 
     Raises:
         UserError: The calibration text is invalid.
@@ -72,6 +79,9 @@ def load_text_calibration_data(
         sequences = sample_sequences(
             checkpoint.model, config.sequences, length, seed=config.seed, reporter=reporter
         )
+    if tokenizer is not None and not config.text and mixed:
+        sequences = _split_text("", (*load_mixed_text(), ()), tokenizer, length, config.sequences)
+        _check_ids(sequences, get_vocab_size(checkpoint))
     sequences = sequences or load_sequences(
         config.text,
         tokenizer=tokenizer,
@@ -143,7 +153,8 @@ def load_sequences(
     elif tokenizer is None:
         sequences = _sample_random_tokens(text, vocabulary, length, num_sequences, seed)
     else:
-        sequences = _from_text(text, tokenizer, length, num_sequences)
+        content = read_calibration_text(text, tokenizer)
+        sequences = _split_text(text, content, tokenizer, length, num_sequences)
     _check_ids(sequences, vocabulary)
     return sequences
 
@@ -178,8 +189,14 @@ def clear_targets(sequences: CalibrationData, note: str) -> CalibrationData:
     return replace(sequences, targets=targets, notes=(*sequences.notes, note))
 
 
-def _from_text(text: str, tokenizer: Any, length: int, num_sequences: int) -> CalibrationData:
-    characters, source, source_notes = read_calibration_text(text)
+def _split_text(
+    text: str,
+    content: tuple[str, DataSource, tuple[str, ...]],
+    tokenizer: Any,
+    length: int,
+    num_sequences: int,
+) -> CalibrationData:
+    characters, source, source_notes = content
     prefix, suffix = get_special_token_ids(tokenizer)
     content_length = length - len(prefix) - len(suffix)
     if content_length < 1:

@@ -10,22 +10,35 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.conversations import RECORD_COLUMNS
 from mlscale.core.data.hub import load_hub_split, parse_dataset_spec
+from mlscale.core.data.labeled.columns import TEXT_PAIR_COLUMNS
 from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.source import DataSource
 from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
 from mlscale.core.data.text_files import read_text_file as read_text_file
 from mlscale.core.errors import UserError
+from mlscale.quant.calibration.conversations import (
+    describe_rendering,
+    find_conversation_columns,
+    iter_rendered_records,
+    render_record,
+)
 from mlscale.quant.calibration.dataset_reader import DatasetReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from mlscale.core.data.tables import InputTable
+
 
 TEXT_OPTION_HINT = "--text takes a file, hf:NAME or ids.npy"
 TEXT_COLUMN_NAMES = ("text", "content", "sentence", "document", "passage", "article", "body")
 """Recognized names of the text column, in order of preference."""
+SENTENCE_PAIR_COLUMNS = (("text", "text_pair"), ("text_a", "text_b"), *TEXT_PAIR_COLUMNS)
+KNOWN_COLUMN_NAMES = (*TEXT_COLUMN_NAMES, *itertools.chain(*SENTENCE_PAIR_COLUMNS))
+MAX_RENDERED_RECORDS = 20_000
 COLUMN_DETECTION_ROWS = 100
 """Number of rows inspected to find the text column if none has a recognized name."""
 MAX_HUB_ROWS = 20_000
@@ -36,10 +49,13 @@ TOKENIZE_MARGIN_TOKENS = 16
 """Extra tokens to encode so that the last requested token is not from a truncated word."""
 
 
-def read_calibration_text(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
+def read_calibration_text(
+    text: str, tokenizer: Any = None
+) -> tuple[str, DataSource, tuple[str, ...]]:
     """Read the text that a `--text` value refers to, and return it with its source and notes.
 
-    For a table, this is the content of its text column.
+    For a table, this is the content of its text columns, or its conversations, rendered with the
+    chat template of `tokenizer`.
 
     Raises:
         UserError: The text is unreadable, binary or empty.
@@ -47,11 +63,11 @@ def read_calibration_text(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
     if not text:
         return *load_default_text(), ()
     if text.startswith("hf:"):
-        return _from_hub(text)
+        return _from_hub(text, tokenizer)
     path = Path(text)
     try:
         reader = DatasetReader(path)
-        parts = [_read_file(shard, reader) for shard in reader.shards]
+        parts = [_read_file(shard, reader, tokenizer) for shard in reader.shards]
     except UserError as error:
         raise UserError(error.message, error.hint or TEXT_OPTION_HINT) from error
     except UnicodeDecodeError:
@@ -63,14 +79,17 @@ def read_calibration_text(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
     return characters, reader.make_source(_hash(characters), "the text in UTF-8"), tuple(notes)
 
 
-def _read_file(path: Path, reader: DatasetReader) -> tuple[str, tuple[str, ...]]:
+def _read_file(path: Path, reader: DatasetReader, tokenizer: Any) -> tuple[str, tuple[str, ...]]:
     """Return the text of a plain or tabular file, and notes on any assumptions."""
     if not is_table_file(path):
         return read_text_file(path)
+    records = {}
     try:
+        if records := find_table_records(path):
+            return _read_records(path, records, reader, tokenizer)
         return _read_text_column(path, reader)
     except UserError:
-        if ".json" not in path.suffixes:
+        if records or ".json" not in path.suffixes:
             raise
         characters, notes = read_text_file(path)  # JSON is valid text for code models
         return characters, (
@@ -89,19 +108,49 @@ def is_table_file(path: Path) -> bool:
     return bool(suffixes) and suffixes[-1] in TABLE_SUFFIXES - {".txt"}
 
 
+def find_text_columns(table: InputTable) -> dict[str, int]:
+    """Return the index of the "text" column, and of the "pair" column of sentence pairs."""
+    for first, second in SENTENCE_PAIR_COLUMNS:
+        if len(columns := table.find_columns({"text": [first], "pair": [second]})) == 2:
+            return columns
+    return table.find_columns({"text": TEXT_COLUMN_NAMES})
+
+
+def find_table_records(path: Path) -> dict[str, int]:
+    """Return the columns of a table's fine-tuning records, or {} if it has a text column."""
+    with open_table(path, known=(*KNOWN_COLUMN_NAMES, *RECORD_COLUMNS)) as table:
+        if find_text_columns(table):
+            return {}
+        first_row = next((row for _, row in table.rows()), ())
+        return find_conversation_columns(table.names, first_row)
+
+
+def _read_records(
+    path: Path, columns: Mapping[str, int], reader: DatasetReader, tokenizer: Any
+) -> tuple[str, tuple[str, ...]]:
+    with open_table(path, known=(*KNOWN_COLUMN_NAMES, *RECORD_COLUMNS)) as table:
+        texts = iter_rendered_records(table, columns, reader, tokenizer)
+        characters = "\n\n".join(itertools.islice(texts, MAX_RENDERED_RECORDS))
+        return characters, (describe_rendering(columns, table.names, tokenizer),)
+
+
 def _read_text_column(path: Path, reader: DatasetReader) -> tuple[str, tuple[str, ...]]:
-    """Return a table's text column joined by blank lines, and notes that name the column."""
-    with open_table(path, known=TEXT_COLUMN_NAMES) as table:
-        column = table.find_columns({"text": TEXT_COLUMN_NAMES}).get("text")
-        if column is None:
+    """Return a table's texts joined by blank lines, and notes that name their columns."""
+    with open_table(path, known=KNOWN_COLUMN_NAMES) as table:
+        columns = find_text_columns(table)
+        if not columns:
             column = _find_wordiest_column(
                 row for _, row in itertools.islice(table.rows(), COLUMN_DETECTION_ROWS)
             )
-        if column is None:
-            raise table.error("no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}")
-        rows = reader.iter_rows(table, {"text": column}, ["text"])
-        characters = "\n\n".join(str(cells["text"]) for _, cells in rows)
-        return characters, (f"reading text from column {table.names[column]!r}",)
+            if column is None:
+                raise table.error(
+                    "no text column found", f"name the column {TEXT_COLUMN_NAMES[0]!r}"
+                )
+            columns = {"text": column}
+        rows = reader.iter_rows(table, columns, list(columns))
+        characters = "\n\n".join(str(cell) for _, cells in rows for cell in cells.values())
+        names = " and ".join(f"column {table.names[index]!r}" for index in columns.values())
+        return characters, (f"reading text from {names}",)
 
 
 def _find_wordiest_column(rows: Iterable[Sequence[Any]]) -> int | None:
@@ -114,7 +163,7 @@ def _find_wordiest_column(rows: Iterable[Sequence[Any]]) -> int | None:
     return column if num_words else None
 
 
-def _from_hub(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
+def _from_hub(text: str, tokenizer: Any) -> tuple[str, DataSource, tuple[str, ...]]:
     dataset = parse_dataset_spec(text)
     name = dataset.repository
     try:
@@ -122,8 +171,21 @@ def _from_hub(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
     except UserError as error:
         raise UserError(error.message, "pass a local file with --text FILE") from error
     rows = list(itertools.islice(split, COLUMN_DETECTION_ROWS))
-    column = _select_hub_column(rows, dataset.column)
-    lines = [row[column] or "" for row in itertools.islice(split, MAX_HUB_ROWS)] if column else []
+    names = list(rows[0]) if rows else []
+    records = {}
+    if rows and not set(TEXT_COLUMN_NAMES) & {dataset.column or "", *names}:
+        records = find_conversation_columns(names, list(rows[0].values()))
+    if records and dataset.column in (None, *(names[index] for index in records.values())):
+        used = [names[index] for index in records.values()]
+        lines = [
+            render_record({role: row[names[index]] for role, index in records.items()}, tokenizer)
+            for row in itertools.islice(split, MAX_HUB_ROWS)
+        ]
+    else:
+        pairs = (pair for pair in SENTENCE_PAIR_COLUMNS if set(pair) <= set(names))
+        pair = None if dataset.column else next(pairs, None)
+        used = list(pair or filter(None, [_select_hub_column(rows, dataset.column)]))
+        lines = [row[key] or "" for row in itertools.islice(split, MAX_HUB_ROWS) for key in used]
     characters = "\n\n".join(line for line in lines if line.strip())
     if not characters:
         raise UserError(f"dataset {name} contains no text", "choose a dataset with a text column")
@@ -135,11 +197,11 @@ def _from_hub(text: str) -> tuple[str, DataSource, tuple[str, ...]]:
         sha256=_hash(characters),
         hashed="the text in UTF-8",
     )
-    unused = ", ".join(repr(other) for other in rows[0] if other != column)
+    unused = ", ".join(repr(other) for other in names if other not in used)
     return (
         characters,
         source,
-        (f"{name}: reading {column!r}; unused columns: {unused}",) * bool(unused),
+        (f"{name}: reading {', '.join(map(repr, used))}; unused columns: {unused}",) * bool(unused),
     )
 
 

@@ -6,11 +6,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 import transformers
 
-from mlscale.core.data.model_names import parse_hub_model_id
+from mlscale.core.data.model_names import parse_hub_model_id, qualify_model_name
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.adapters import merge_adapter, overlay_weights
+from mlscale.core.transformers_models import quiet_transformers
+from mlscale.quant.loading.adapter_merge import BASE_MODEL_HINT, merge_adapter
+from mlscale.quant.loading.adapters import complete_base_weights
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.contents import locate_checkpoint, read_weights, validate_weights
 from mlscale.quant.loading.formatting import sanitize_for_display
@@ -19,7 +22,12 @@ from mlscale.quant.loading.identify.hub_files import HubFiles
 from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
 from mlscale.quant.loading.identify.resolve import identify_model
 from mlscale.quant.loading.identify.task_heads import build_from_base_config
-from mlscale.quant.loading.model_classes import ConfigMismatchError, NoModelClassError, make_config
+from mlscale.quant.loading.model_classes import (
+    ConfigMismatchError,
+    NoModelClassError,
+    list_candidate_classes,
+    make_config,
+)
 from mlscale.quant.loading.tokenizers import has_tokenizer
 
 if TYPE_CHECKING:
@@ -38,7 +46,6 @@ PEFT_TASK_MAPPINGS = {
     "FEATURE_EXTRACTION": "MODEL_MAPPING",
 }
 """The Transformers mapping for each of PEFT's task types."""
-BASE_MODEL_HINT = "pass the adapter's base model to --base-model"
 
 
 def load_with_adapter(
@@ -55,7 +62,7 @@ def load_with_adapter(
         UserError: The base model is not available, or the adapter does not fit it.
     """
     if adapter.includes_base:
-        contents = validate_weights(source, replace(weights, state=adapter.full))
+        contents = validate_weights(source, replace(weights, state=adapter.full_tensors))
         return merge_adapter(identify_model(contents, overrides, run.note), adapter)
 
     # Load the base model's weights and config.
@@ -75,11 +82,19 @@ def load_with_adapter(
 
     # Build the model class for the adapter's task, including the adapter's full tensors.
     try:
-        model_class = _get_task_class(adapter, config.settings)
-        state = overlay_weights(base_weights.state, adapter, model_class.base_model_prefix)
-        contents = validate_weights(base, replace(base_weights, state=state)).to_float32()
-        has_task = adapter.settings.get("task_type") in PEFT_TASK_MAPPINGS
-        checkpoint = build_from_base_config(contents, config, model_class if has_task else None)
+        model_class = _find_model_class(adapter, config.settings)
+        model_config = make_config(config.settings)
+        with torch.device("meta"), quiet_transformers():
+            skeleton: Any = (model_class or list_candidate_classes(model_config)[0])(model_config)
+        contents = validate_weights(base, base_weights)
+        state = complete_base_weights(
+            contents.tensors.weights,
+            adapter,
+            skeleton.base_model_prefix,
+            skeleton.all_tied_weights_keys,
+        )
+        contents = replace(contents, tensors=replace(contents.tensors, weights=state)).to_float32()
+        checkpoint = build_from_base_config(contents, config, model_class)
     except (NoModelClassError, ConfigMismatchError) as error:
         raise UserError(
             f"{source.path} is incompatible with the base model {sanitize_for_display(name)}: "
@@ -93,7 +108,7 @@ def load_with_adapter(
         tokenizer = str(source.folder)
     method = "given by --base-model" if overrides.like else "named by the adapter"
     checkpoint = checkpoint.with_identification(base_model=name, base_model_method=method)
-    checkpoint = merge_adapter(checkpoint, adapter)
+    checkpoint = merge_adapter(replace(checkpoint, base_folder=base.folder), adapter)
     return PreprocessorResolver(HubFiles(run.note), contents, tokenizer, "", None).attach(
         checkpoint
     )
@@ -104,19 +119,44 @@ def _get_base_name(source: WeightsFile, adapter: LoraAdapter, like: str) -> str:
     name = like or adapter.settings.get("base_model_name_or_path")
     if not isinstance(name, str) or not name:
         raise UserError(f"the adapter {source.path} does not name its base model", BASE_MODEL_HINT)
-    if Path(name).exists() or parse_hub_model_id(name):
+    if Path(name).exists():  # Transformers then ignores the revision
         return name
-    if known := find_base_model_by_name(name):
-        return known.repo
-    raise UserError(
-        f"the base model {sanitize_for_display(name)} of {source.path} was not found",
-        BASE_MODEL_HINT,
+    if parse_hub_model_id(name):
+        repository = name
+    elif known := find_base_model_by_name(name):
+        repository = known.repo
+    else:
+        raise UserError(
+            f"the base model {sanitize_for_display(name)} of {source.path} was not found",
+            BASE_MODEL_HINT,
+        )
+    revision = "" if like else str(adapter.settings.get("revision") or "")
+    return qualify_model_name(repository, revision, "")
+
+
+def _find_model_class(adapter: LoraAdapter, settings: Any) -> Any:
+    """Return the class that the adapter was trained with, or None if its config does not say."""
+    task, mapping = adapter.settings.get("task_type"), adapter.settings.get("auto_mapping")
+    if task in PEFT_TASK_MAPPINGS:
+        return _get_task_class(task, settings)
+    if not isinstance(mapping, dict) or not mapping.get("base_model_class"):
+        return None
+    name, library = str(mapping["base_model_class"]), str(mapping.get("parent_library"))
+    model_class = getattr(transformers, name, None)
+    is_model = isinstance(model_class, type) and issubclass(
+        model_class, transformers.PreTrainedModel
     )
+    # The custom code of an older model has the same class name as its port to Transformers.
+    if not is_model or not library.startswith("transformers"):
+        raise NoModelClassError(
+            f"it was trained with {sanitize_for_display(f'{library}.{name}')}, which is not a "
+            "Transformers model"
+        )
+    return model_class
 
 
-def _get_task_class(adapter: LoraAdapter, settings: Any) -> Any:
-    task = adapter.settings.get("task_type")
-    mapping: Any = getattr(transformers, PEFT_TASK_MAPPINGS.get(str(task), "MODEL_MAPPING"))
+def _get_task_class(task: str, settings: Any) -> Any:
+    mapping: Any = getattr(transformers, PEFT_TASK_MAPPINGS[task])
     model_class = mapping.get(type(make_config(settings)), None)
     if model_class is None:
         raise NoModelClassError(f"Transformers has no {task} class for {settings['model_type']}")

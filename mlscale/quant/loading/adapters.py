@@ -1,61 +1,80 @@
-"""Merge a LoRA adapter into its base model with PEFT.
+"""Read a LoRA adapter.
 
-An adapter is either the output of PEFT's `save_pretrained`, or the full state dict of a
-`PeftModel`. Both need `adapter_config.json`, which holds the scaling factor.
+An adapter is either the output of PEFT's `save_pretrained`, or the state dict of a `PeftModel`.
+Both need `adapter_config.json`, which holds the scaling factor. PEFT interprets the config and the
+tensors; their names are read here only to build a base model with the right shapes.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import re
-from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor, nn
+import torch
+from torch import Tensor
 
-from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.data.model_files import ADAPTER_CONFIG_FILE
+from mlscale.core.errors import UserError
 from mlscale.quant.loading.checks import check_finite
 from mlscale.quant.loading.configs import read_config
-from mlscale.quant.loading.contents import drop_tied_weights
 from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
-from mlscale.quant.streaming.tensor import LazyTensor, defer_operations, to_lazy
+from mlscale.quant.streaming.tensor import defer_operations
 
 if TYPE_CHECKING:
-    from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.loading.contents import WeightsFile
 
-ADAPTER_CONFIG_FILE = "adapter_config.json"
 PEFT_PREFIX = "base_model.model."
-LORA_TENSOR_PATTERN = re.compile(r"(.*\.lora_(?:embedding_)?[AB]|.*\.lora_magnitude_vector)(\..*)?")
-SAVED_MODULE_PATTERN = re.compile(r"\.modules_to_save\.[^.]+")
+LORA_TENSOR_PATTERN = re.compile(
+    r"(?P<layer>.*)\.(?:lora_(?:embedding_)?[AB]|lora_magnitude_vector|trainable_tokens_delta)"
+    r"(?:\.(?!(?:weight|bias)$)(?P<adapter>[^.]+))?(?:\.weight|\.bias)?"
+)
+_WRAPPER_PATTERN = re.compile(r"\.(?:base_layer|original_module|token_adapter)(?=\.|$)")
+_IGNORED_KEY_PATTERN = re.compile(r"merge_weights|.+_version")
+"""Config keys that the installed PEFT may not know, and that do not affect the weights."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class LoraAdapter:
     """A LoRA adapter.
 
     Args:
         path: The file or directory that the user named.
         settings: The content of `adapter_config.json`.
-        lora: The low-rank tensors, named as `save_pretrained` names them, without PEFT's prefix.
-        full: Complete tensors, e.g. a classifier, named as in the base model.
-        includes_base: Whether `full` contains the whole base model.
+        state: The tensors as stored, without PEFT's prefix.
+        name: The adapter's name in the keys of `state`; "" after `save_pretrained`.
     """
 
     path: Path
     settings: Mapping[str, Any]
-    lora: Mapping[str, Tensor]
-    full: Mapping[str, Tensor]
-    includes_base: bool
+    state: Mapping[str, Tensor]
+    name: str
 
     @property
     def targets(self) -> list[str]:
-        """Names of the adapted layers."""
-        return list(dict.fromkeys(name.partition(".lora_")[0] for name in self.lora))
+        """Names of the adapted layers in the base model."""
+        matches = filter(None, map(LORA_TENSOR_PATTERN.fullmatch, self.state))
+        return list(dict.fromkeys(_WRAPPER_PATTERN.sub("", match["layer"]) for match in matches))
+
+    @property
+    def full_tensors(self) -> dict[str, Tensor]:
+        """The tensors that are not updates, e.g. a classifier, named as in the base model."""
+        names = [name for name in self.state if not LORA_TENSOR_PATTERN.fullmatch(name)]
+        # If a module is stored both before and after training, the base model gets the former.
+        names.sort(key=lambda name: (".original_module." in name, ".modules_to_save." not in name))
+        saved = f".modules_to_save.{self.name}." if self.name else ".modules_to_save."
+        return {
+            _WRAPPER_PATTERN.sub("", name.replace(saved, ".")): self.state[name] for name in names
+        }
+
+    @property
+    def includes_base(self) -> bool:
+        """Whether `state` also contains the base model."""
+        layers = {name.rpartition(".")[0] for name in self.full_tensors}
+        return bool(self.name) and layers.issuperset(self.targets)
 
 
 def find_adapter(source: WeightsFile, state: Mapping[str, Tensor]) -> LoraAdapter | None:
@@ -64,35 +83,24 @@ def find_adapter(source: WeightsFile, state: Mapping[str, Tensor]) -> LoraAdapte
     Raises:
         UserError: The adapter is not LoRA, its config is missing, or PEFT is not installed.
     """
-    has_lora = any(LORA_TENSOR_PATTERN.fullmatch(name) for name in state)
-    if not has_lora and not source.file.name.startswith("adapter_model."):
+    matches = {name: match for name in state if (match := LORA_TENSOR_PATTERN.fullmatch(name))}
+    if not matches and not source.file.name.startswith("adapter_model."):
         return None
     settings = _read_settings(source)
-    if not has_lora:
+    if not matches:
         raise UserError(f"{source.file} contains no LoRA weights")
-    lora, full, adapter_names = {}, {}, set[str]()
-    for name, tensor in state.items():
-        base_name = name.partition(PEFT_PREFIX)[2] or name
-        if match := LORA_TENSOR_PATTERN.fullmatch(base_name):
-            parts = (match[2] or "").split(".")[1:]
-            adapter_names.update(part for part in parts if part not in ("weight", "bias"))
-            suffixes = [
-                part for part in parts if part in ("weight", "bias") and "vector" not in base_name
-            ]
-            lora[".".join([match[1], *suffixes])] = tensor
-        elif ".original_module." not in base_name:
-            full[SAVED_MODULE_PATTERN.sub("", base_name).replace(".base_layer.", ".")] = tensor
+    adapter_names = sorted({match["adapter"] or "" for match in matches.values()})
     if len(adapter_names) > 1:
         raise UserError(
-            f"{source.file} contains several adapters: {format_name_list(sorted(adapter_names))}",
+            f"{source.file} contains several adapters: {format_name_list(adapter_names)}",
             "save the one to use with save_pretrained",
         )
-    check_finite(lora, source.file)
-    # The state dict of a PeftModel has the adapter's name in its keys; save_pretrained removes it.
-    targets = {name.partition(".lora_")[0] for name in lora}
-    includes_base = bool(adapter_names) and all(f"{target}.weight" in full for target in targets)
+    check_finite({name: state[name] for name in matches}, source.file)
     return LoraAdapter(
-        path=source.path, settings=settings, lora=lora, full=full, includes_base=includes_base
+        path=source.path,
+        settings=settings,
+        state={name.partition(PEFT_PREFIX)[2] or name: tensor for name, tensor in state.items()},
+        name=adapter_names[0],
     )
 
 
@@ -114,92 +122,51 @@ def _read_settings(source: WeightsFile) -> Mapping[str, Any]:
         )
     if find_spec("peft") is None:
         raise UserError("merging a LoRA adapter requires PEFT", "pip install 'mlscale[lora]'")
+    import peft
+
+    known = {field.name for field in dataclasses.fields(peft.LoraConfig)}
+    if unknown := [
+        key
+        for key, value in settings.items()
+        if value and key not in known and not _IGNORED_KEY_PATTERN.fullmatch(key)
+    ]:
+        raise UserError(
+            f"{path} has settings that PEFT {peft.__version__} does not know: "
+            f"{format_name_list(unknown)}",
+            "upgrade PEFT, or merge the adapter with the library that trained it",
+        )
     return settings
 
 
-def overlay_weights(
-    base: Mapping[str, Tensor], adapter: LoraAdapter, prefix: str
+def complete_base_weights(
+    base: Mapping[str, Tensor], adapter: LoraAdapter, prefix: str, tied: Mapping[str, str]
 ) -> Mapping[str, Tensor]:
-    """Return a base model's state dict, overridden by the adapter's full tensors.
+    """Return a base model's state dict with the heads and rows that fine-tuning added.
 
     Args:
         base: State dict of the base model.
-        adapter: Adapter whose full tensors take precedence.
+        adapter: The adapter. PEFT later loads its values into the layers that they belong to.
         prefix: The model's `base_model_prefix`, which either set of names may lack.
+        tied: The source of each tied weight. These stay tied, as they were before training.
     """
-    replaced = {name.removeprefix(f"{prefix}.") for name in adapter.full}
-    base_tensors = {
-        name: tensor
-        for name, tensor in base.items()
-        if name.removeprefix(f"{prefix}.") not in replaced
+    base_names = {name.removeprefix(f"{prefix}."): name for name in base}
+
+    def get_base_name(name: str) -> str:
+        return base_names.get(name.removeprefix(f"{prefix}."), name)
+
+    aliases = {
+        target
+        for target, source in (map(get_base_name, pair) for pair in tied.items())
+        if source in base and (target not in base or torch.equal(base[target], base[source]))
     }
-    return {**base_tensors, **adapter.full}
-
-
-def merge_adapter(checkpoint: Checkpoint, adapter: LoraAdapter) -> Checkpoint:
-    """Add an adapter's low-rank updates to the weights of a checkpoint's model.
-
-    Raises:
-        UserError: No model could be built, or the adapter is incompatible with it.
-    """
-    hint = "pass the adapter's base model to --base-model"
-    model: Any = checkpoint.model
-    if model is None:
-        raise UserError(f"cannot merge {adapter.path}: {checkpoint.why_no_model}", hint)
-    # An adapter that was trained without a task head names modules relative to the backbone.
-    root = model if adapter.targets[0] in dict(model.named_modules()) else model.base_model
-    try:
-        with quiet_transformers():
-            _untie_targets(model, root, adapter)
-            _merge(root, adapter)
-    except Exception as error:  # noqa: BLE001 - PEFT raises many types for a bad config
-        reason = sanitize_for_display(" ".join(str(error).split()) or summarize_error(error), 240)
-        raise UserError(
-            f"the adapter {adapter.path} does not fit {type(model).__name__}: {reason}", hint
-        ) from None
-    model.eval().requires_grad_()
-    state, _ = drop_tied_weights(model.state_dict())
-    note = f"merged the LoRA adapter into {len(adapter.targets)} layers of {type(model).__name__}"
-    merged = replace(checkpoint, path=adapter.path, kind="lora adapter", state=state)
-    return replace(merged, preprocessing_folder=checkpoint.folder).with_notes(note)
-
-
-def _untie_targets(model: Any, root: Any, adapter: LoraAdapter) -> None:
-    """Give adapted layers their own weight, since an update must not reach a tied layer."""
-    uses = Counter(param.data_ptr() for _, param in model.named_parameters(remove_duplicate=False))
-    for name in adapter.targets:
-        module = root.get_submodule(name)
-        if uses[module.weight.data_ptr()] > 1:
-            with defer_operations():
-                module.weight = nn.Parameter(module.weight.detach().clone())
-            model.config.tie_word_embeddings = False
-            model.all_tied_weights_keys = {}
-
-
-def _merge(model: Any, adapter: LoraAdapter) -> None:
-    import peft
-
-    # Complete tensors are already in the model, so PEFT only has to handle the low-rank ones.
-    overrides: dict[str, Any] = {"task_type": None, "modules_to_save": None, "bias": "none"}
-    if adapter.includes_base:  # initializations such as PiSSA have already changed these weights
-        overrides["init_lora_weights"] = True
-    config = peft.LoraConfig.from_peft_type(**{**adapter.settings, **overrides})
-    wrapped = peft.get_peft_model(model, config)
-    state = {f"{PEFT_PREFIX}{name}": tensor.float() for name, tensor in adapter.lora.items()}
-    report: Any = peft.set_peft_model_state_dict(wrapped, state)
-    if report.unexpected_keys:
-        raise ValueError(
-            "the model has no layer for the adapter weights "
-            f"{format_name_list(report.unexpected_keys, 2)}"
-        )
-    if missing := [name for name in report.missing_keys if LORA_TENSOR_PATTERN.fullmatch(name)]:
-        raise ValueError(f"the adapter is missing the LoRA weights {format_name_list(missing, 2)}")
-    if any(isinstance(param, LazyTensor) for param in wrapped.parameters()):
-        # Lazy factors make their product lazy, so no update of a whole weight stays in memory.
-        for name, param in list(wrapped.named_parameters()):
-            if LORA_TENSOR_PATTERN.fullmatch(name):
-                owner, _, attribute = name.rpartition(".")
-                lazy_param = nn.Parameter(to_lazy(param), requires_grad=False)
-                wrapped.get_submodule(owner).register_parameter(attribute, lazy_param)
-    with defer_operations():
-        wrapped.merge_and_unload(safe_merge=True)
+    state = {name: tensor for name, tensor in base.items() if name not in aliases}
+    for stored_name, tensor in adapter.full_tensors.items():
+        if (name := get_base_name(stored_name)) in aliases:
+            continue
+        with defer_operations():
+            if name not in state:
+                state[name] = tensor.clone()
+            elif state[name].shape != tensor.shape and state[name].shape[1:] == tensor.shape[1:]:
+                added_rows = tensor[len(state[name]) :].to(state[name].dtype)
+                state[name] = torch.cat([state[name][: len(tensor)], added_rows])
+    return state

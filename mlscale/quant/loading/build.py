@@ -28,8 +28,10 @@ from mlscale.quant.loading.model_classes import (
     make_config,
     make_missing_library_error,
 )
+from mlscale.quant.loading.model_copies import describe_copies
 from mlscale.quant.loading.tensor_names import (
     describe_shape_mismatch,
+    find_model_prefixes,
     find_shape_mismatch,
     strip_wrapper_prefix,
 )
@@ -56,12 +58,14 @@ class ModelBuildResult:
         failure_reason: Why the model could not be built; "" on success.
         notes: Notes on unused tensors and fallback classes.
         has_foreign_config: Whether the config next to the weights belongs to another model.
+        unused_tensors: Names of the tensors that are not part of the model.
     """
 
     model: PreTrainedModel | None
     failure_reason: str = ""
     notes: tuple[str, ...] = ()
     has_foreign_config: bool = False
+    unused_tensors: tuple[str, ...] = ()
 
 
 def build_model(architecture: Architecture, path: Path) -> ModelBuildResult:
@@ -116,13 +120,17 @@ def _build_first_matching_class(architecture: Architecture) -> ModelBuildResult:
         notes = []
         if index and first_error:
             notes.append(f"loaded as {cls.__name__}, since {first_error}")
+        expected = model.state_dict()
+        used, *others = find_model_prefixes(architecture.tensors, expected, cls.base_model_prefix)
+        if others:
+            notes.append(f"WARNING: {describe_copies([used], others)}")
         if unused:
             notes.append(
                 f"{format_count(len(unused), 'tensor')} in the checkpoint not used by "
                 f"{cls.__name__}: "
                 f"{format_name_list(unused)}"
             )
-        return ModelBuildResult(model=model, notes=tuple(notes))
+        return ModelBuildResult(model=model, notes=tuple(notes), unused_tensors=tuple(unused))
     raise first_error or NoModelClassError(
         f"Transformers has no model class for {config.model_type}"
     )

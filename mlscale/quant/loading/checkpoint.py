@@ -68,6 +68,9 @@ class Checkpoint:
         preprocessing_folder: Directory with the tokenizer or preprocessor files, if they are not
             next to the weights.
         has_foreign_config: Whether the config file next to the weights belongs to another model.
+        base_folder: Directory of the base model, if the checkpoint has no config of its own.
+        dtype: The dtype in which Transformers would load the checkpoint, e.g. "bfloat16".
+        unused_tensors: Names of the stored tensors that are not part of `model`.
     """
 
     path: Path
@@ -83,6 +86,9 @@ class Checkpoint:
     identification: ModelIdentification = ModelIdentification()
     preprocessing_folder: Path | None = None
     has_foreign_config: bool = False
+    base_folder: Path | None = None
+    dtype: str = "float32"
+    unused_tensors: tuple[str, ...] = ()
 
     @property
     def folder(self) -> Path:

@@ -132,6 +132,14 @@ def demote_script_arguments(config: ModelConfigInfo) -> ModelConfigInfo:
     return replace(config, settings=hints, is_config=False)
 
 
+def read_adjacent_settings(directory: Path) -> dict[str, Any]:
+    """Return a directory's `config.json` with all its keys; empty if missing or unreadable."""
+    try:
+        return _read_json_object(directory / "config.json")
+    except UserError:
+        return {}
+
+
 def _find_adjacent_config(path: Path) -> ModelConfigInfo | None:
     """Return the config file next to a checkpoint, ignoring unrelated files of the same name."""
     directory = path if path.is_dir() else path.parent

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,6 +20,8 @@ from mlscale.quant.loading.checks import (
     deduplicate_tied_weights,
     partition_tensors,
 )
+from mlscale.quant.loading.compressed_config import find_compressed_config
+from mlscale.quant.loading.configs import read_adjacent_settings
 from mlscale.quant.loading.dequantize import dequantize_state_dict, is_compressed_tensors
 from mlscale.quant.loading.directories import resolve_run_model_dir, select_weights_file
 from mlscale.quant.loading.file_formats import FileFormat, detect_file_format
@@ -30,13 +33,14 @@ from mlscale.quant.loading.shards import (
     read_sharded_checkpoint,
 )
 from mlscale.quant.loading.unwrap import strip_wrapper_names
-from mlscale.quant.streaming.tensor import defer_operations
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
     from mlscale.quant.loading.configs import ModelConfigInfo
+
+MODEL_DTYPES = ("float32", "bfloat16", "float16")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +80,7 @@ class CheckpointContents:
         settings: Hyperparameters stored inside the file.
         weights_note: How the weights were dequantized; empty if they were not.
         notes: Notes on reading the file.
+        dtype: The dtype of the model, as in `Checkpoint`.
     """
 
     path: Path
@@ -84,6 +89,7 @@ class CheckpointContents:
     settings: Mapping[str, Any]
     weights_note: str
     notes: tuple[str, ...]
+    dtype: str = "float32"
 
     def to_float32(self) -> CheckpointContents:
         """Return the contents in float32, so that models built from them share their memory."""
@@ -151,9 +157,10 @@ def validate_weights(source: WeightsFile, weights: RawWeights) -> CheckpointCont
         UserError: The weights are not dense, finite floating-point tensors.
     """
     state, weights_note = weights.state, ""
+    settings = read_adjacent_settings(source.folder)
+    compressed_config = find_compressed_config(settings, source.file)
     if is_compressed_tensors(state):
-        with defer_operations():
-            state, weights_note = dequantize_state_dict(state, source.file)
+        state, weights_note = dequantize_state_dict(state, source.file, compressed_config)
     tensors = partition_tensors(state, source.file)
     check_finite(tensors.weights, source.file)
     is_hugging_face = source.path.is_dir() and (source.path / "config.json").is_file()
@@ -164,7 +171,20 @@ def validate_weights(source: WeightsFile, weights: RawWeights) -> CheckpointCont
         settings=weights.settings,
         weights_note=weights_note,
         notes=(*weights.notes, *tensors.notes),
+        dtype=_find_dtype(settings if is_hugging_face else {}, weights.state),
     )
+
+
+def _find_dtype(settings: Mapping[str, Any], state: Mapping[str, Tensor]) -> str:
+    """Return the dtype that a config declares, or else that of most of the weights."""
+    declared = settings.get("dtype") or settings.get("torch_dtype")
+    if declared in MODEL_DTYPES:
+        return str(declared)
+    num_elements: Counter[str] = Counter()
+    for name, tensor in state.items():
+        if not name.endswith("_scale"):
+            num_elements[str(tensor.dtype).removeprefix("torch.")] += tensor.numel()
+    return max(MODEL_DTYPES, key=num_elements.__getitem__)
 
 
 def build_checkpoint(
@@ -211,6 +231,8 @@ def build_checkpoint(
             config_source=architecture.source if built.model else None
         ),
         has_foreign_config=built.has_foreign_config,
+        dtype=contents.dtype,
+        unused_tensors=built.unused_tensors,
     )
 
 

@@ -58,7 +58,14 @@ def select_weights_file(directory: Path) -> WeightsFileChoice:
     names = {entry.name for entry in entries}
     if standard := [name for name in STANDARD_WEIGHT_FILES if name in names]:
         note = f"{directory} also contains {format_name_list(standard[1:])}; using {standard[0]}"
-        return WeightsFileChoice(directory / standard[0], (note,) if standard[1:] else ())
+        notes = [note] if standard[1:] else []
+        notes += [
+            f"WARNING: {directory} also contains an adapter, which is not applied; to merge it, "
+            f"pass {directory / name}"
+            for name in ADAPTER_WEIGHT_FILES
+            if name in names
+        ]
+        return WeightsFileChoice(directory / standard[0], tuple(notes))
     if adapters := [name for name in ADAPTER_WEIGHT_FILES if name in names]:
         return WeightsFileChoice(directory / adapters[0])
     if unsupported := _detect_unsupported_directory(names):

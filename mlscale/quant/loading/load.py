@@ -27,6 +27,7 @@ from mlscale.quant.loading.contents import (
 )
 from mlscale.quant.loading.gguf import read_gguf
 from mlscale.quant.loading.identify.resolve import ModelOverrides, identify_model
+from mlscale.quant.loading.model_copies import drop_model_copies
 from mlscale.quant.loading.tokenizers import read_tokenizer
 
 if TYPE_CHECKING:
@@ -69,6 +70,7 @@ def read_checkpoint(
         checkpoint = _load_gguf(source, overrides, max_eager_bytes, config.max_memory)
     else:
         weights = read_weights(source, trust=config.trust, max_eager_bytes=max_eager_bytes)
+        weights = drop_model_copies(weights)
         if adapter := find_adapter(source, weights.state):
             checkpoint = load_with_adapter(
                 source, weights, adapter, overrides, run, max_eager_bytes

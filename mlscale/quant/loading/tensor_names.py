@@ -13,30 +13,49 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-def strip_wrapper_prefix(
+def find_model_prefixes(
     tensors: Mapping[str, Tensor], expected: Mapping[str, Tensor], base: str
-) -> Mapping[str, Tensor]:
-    """Strip the wrapper prefix under which most of the expected tensor names are found.
+) -> list[str]:
+    """Return the wrapper prefix of each model of a class in a checkpoint, the best match first.
 
     Args:
         tensors: Tensors under their names in the checkpoint.
         expected: Tensors that the model class expects.
         base: The class's `base_model_prefix`, which the names may or may not have.
     """
-    expected_names = {_strip_base_prefix(name, base) for name in expected}
-    counts: Counter[str] = Counter()
-    for name in tensors:
+    shapes = {_strip_base_prefix(name, base): tensor.shape for name, tensor in expected.items()}
+    num_names: Counter[str] = Counter()
+    num_shapes: Counter[str] = Counter()
+    for name, tensor in tensors.items():
         for prefix in _list_prefixes(name):
-            if name[len(prefix) :] in expected_names:
-                counts[prefix] += 1
-    if not counts:
+            if (shape := shapes.get(name[len(prefix) :])) is not None:
+                num_names[prefix] += 1
+                num_shapes[prefix] += shape == tensor.shape
+    max_count = max(num_names.values(), default=0)
+    prefixes = [prefix for prefix, count in num_names.items() if 2 * count > max_count]
+    prefixes.sort(key=lambda prefix: (-num_shapes[prefix], -num_names[prefix], len(prefix)))
+    wrappers = (
+        prefix[: -len(base) - 1] if base and f".{prefix}".endswith(f".{base}.") else prefix
+        for prefix in prefixes
+    )
+    return list(dict.fromkeys(wrappers)) or [""]
+
+
+def strip_wrapper_prefix(
+    tensors: Mapping[str, Tensor], expected: Mapping[str, Tensor], base: str
+) -> Mapping[str, Tensor]:
+    """Strip the first prefix of `find_model_prefixes`, and drop the tensors of the other models."""
+    prefixes = find_model_prefixes(tensors, expected, base)
+    if prefixes == [""]:
         return tensors
-    max_count = max(counts.values())
-    prefix = min((candidate for candidate, count in counts.items() if count == max_count), key=len)
-    outer = prefix[: -len(base) - 1] if base and f".{prefix}".endswith(f".{base}.") else prefix
-    if not outer:
-        return tensors
-    return {name.removeprefix(outer): tensor for name, tensor in tensors.items()}
+    wrapper, outside, inside = prefixes[0], {}, {}
+    for name, tensor in tensors.items():
+        owner = max(filter(name.startswith, prefixes), key=len, default=None)
+        if owner is None:
+            outside[name] = tensor
+        elif owner == wrapper:
+            inside[name.removeprefix(wrapper)] = tensor
+    return inside | {name: tensor for name, tensor in outside.items() if name not in inside}
 
 
 def find_shape_mismatch(

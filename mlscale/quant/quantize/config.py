@@ -96,8 +96,7 @@ class QuantizeConfig(ModelExecutionConfig):
         None,
         help=(
             "Dataset file with texts for evaluating the model before and after quantization. "
-            "Reports "
-            "accuracy for classifiers and perplexity otherwise."
+            "Reports accuracy, correlation or perplexity, depending on the model's head."
         ),
         metavar="FILE",
         section="Evaluation",

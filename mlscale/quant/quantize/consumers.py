@@ -148,7 +148,7 @@ def _get_loading_class(directory: Path) -> Any:
 
 def _load_compressed(directory: Path) -> nn.Module:
     model: nn.Module = _get_loading_class(directory).from_pretrained(
-        directory, local_files_only=True, trust_remote_code=False
+        directory, local_files_only=True, trust_remote_code=False, dtype=torch.float32
     )
     return model
 
@@ -175,7 +175,10 @@ def _stream_compressed(directory: Path) -> nn.Module:
     config = transformers.AutoConfig.from_pretrained(directory, trust_remote_code=False)
     with defer_operations(), _LazyExpertBuffers():
         model: Any = getattr(transformers, config.architectures[0]).from_pretrained(
-            None, config=config, state_dict=read_stored_tensors(directory, lazy=True)
+            None,
+            config=config,
+            state_dict=read_stored_tensors(directory, lazy=True),
+            dtype=torch.float32,
         )
         if quantizer := getattr(model, "hf_quantizer", None):  # None if it dequantized on loading
             quantizer.compressor.decompress_model(model)

@@ -5,10 +5,13 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.model_files import find_files
 from mlscale.core.errors import WorkFailed
 from mlscale.core.files import translate_write_errors
 from mlscale.core.results import Result
 from mlscale.core.tokenizer_files import align_auto_tokenizer
+from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.quantize.auxiliary_files import AUXILIARY_PATTERNS, copy_auxiliary_files
 from mlscale.quant.quantize.consumers import find_vllm_incompatibility
 from mlscale.quant.quantize.gguf import verify_gguf, write_gguf
 from mlscale.quant.quantize.results import get_scheme_name
@@ -19,7 +22,6 @@ from mlscale.quant.runtime.save import (
     QUANT_METADATA_FILE,
     REMOTE_CODE_MODULE,
     WEIGHT_FILE_STEMS,
-    copy_auxiliary_files,
     save_quantized,
 )
 from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
@@ -80,6 +82,11 @@ def export_model(
         names = _publish(staging, directory)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+    if checkpoint.unused_tensors:
+        run.note(
+            f"WARNING: the export lacks the tensors that {type(checkpoint.model).__name__} does "
+            f"not use: {format_name_list(checkpoint.unused_tensors)}"
+        )
     run.artifacts += [f"{MODEL_SUBDIR}/{name}" for name in names]
     return verification
 
@@ -111,6 +118,7 @@ def _write_export(
         "group": DEFAULT_GROUP_SIZE if config.scheme in ("w4-group", "gptq") else None,
         "source": {"kind": checkpoint.kind, "weights": checkpoint.weights_note},
         "transposed": [layer.name for layer in summary.replaced if layer.is_transposed],
+        "dtype": checkpoint.dtype,
         "mlscale": __version__,
         "kept": list(summary.kept),
         "heads": list(summary.heads),
@@ -120,7 +128,7 @@ def _write_export(
     save_quantized(
         directory, model, description, shard_bytes=shard_bytes, export_format=summary.export_format
     )
-    copy_auxiliary_files(checkpoint.folder, directory)
+    copy_auxiliary_files(checkpoint, directory)
     if checkpoint.kind == "gguf" and tokenizer is not None:
         with translate_write_errors(directory):
             tokenizer.save_pretrained(directory)
@@ -180,20 +188,21 @@ def _remove_earlier_export(directory: Path) -> None:
     """Delete the model files of an earlier run, which may differ in format or sharding."""
     weights = [f"{stem}*.safetensors*" for stem in WEIGHT_FILE_STEMS.values()]
     with translate_write_errors(directory):
-        for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *EXPORT_MARKER_FILES):
+        is_export = any((directory / name).is_file() for name in EXPORT_MARKER_FILES)
+        others = AUXILIARY_PATTERNS if is_export else ()
+        for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *others, *EXPORT_MARKER_FILES):
             for path in directory.glob(pattern):
                 path.unlink()
 
 
 def _publish(staging: Path, directory: Path) -> list[str]:
     """Move the verified files into the destination, the marker file last; return their names."""
-    paths = sorted(
-        staging.iterdir(), key=lambda path: (path.name in EXPORT_MARKER_FILES, path.name)
-    )
+    names = sorted(find_files(staging, ("**/*",)), key=lambda name: name in EXPORT_MARKER_FILES)
     with translate_write_errors(directory):
         if directory.exists():
-            for path in paths:
-                shutil.move(path, directory / path.name)
+            for name in names:
+                (directory / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.move(staging / name, directory / name)
         else:
             staging.rename(directory)
-    return [path.name for path in paths]
+    return names

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.task import EvalTask
+    from mlscale.quant.quantize.task_tables import EvalTask
 
 HALF_PRECISION_BYTES = 2
 NUM_CACHED_BLOCKS = 2

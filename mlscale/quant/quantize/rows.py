@@ -8,7 +8,7 @@ from typing import Any, Literal, NotRequired, TypedDict
 class TaskMetricRow(TypedDict):
     """A task metric before and after quantization, evaluated on `texts` examples.
 
-    `change` is a difference for accuracy and a relative change for perplexity. `ci95` is its 95%
+    `change` is a relative change for perplexity, and otherwise a difference. `ci95` is its 95%
     confidence interval.
     """
 

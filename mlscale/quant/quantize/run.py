@@ -29,7 +29,8 @@ from mlscale.quant.quantize.results import (
     compute_model_bytes,
     measure_input_bytes,
 )
-from mlscale.quant.quantize.task import TaskEvaluator, read_eval_task
+from mlscale.quant.quantize.task import TaskEvaluator
+from mlscale.quant.quantize.task_tables import read_eval_task
 from mlscale.quant.quantize.unfuse import (
     unfuse_experts,
 )
@@ -156,6 +157,10 @@ def _load_examples(
     for note in examples.notes:
         run.note(note)
     eval_examples, calibration = examples.split(config.check_sequences)
+    uses_gptq = config.scheme == "gptq" or config.target_kl or config.target_mb
+    if uses_gptq and not config.text and examples.kind == "text":
+        # GPTQ fits its calibration domain, so text from the same source would understate its error
+        return eval_examples, load_calibration_data(config, checkpoint, run.reporter, mixed=True)
     if calibration.inputs:
         return eval_examples, calibration
     if config.scheme in CALIBRATED_SCHEMES:

@@ -15,7 +15,6 @@ import functools
 import inspect
 import json
 import re
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -73,14 +72,6 @@ LAYER_KIND_NAMES: dict[type[nn.Module], str] = {
     Int4Linear: "int4 grouped",
 }
 """Value of "kind" in the metadata file, by layer class."""
-AUXILIARY_FILES = (
-    "tokenizer.json", "tokenizer_config.json", "tokenizer.model", "special_tokens_map.json",
-    "added_tokens.json", "vocab.json", "vocab.txt", "merges.txt", "spiece.model",
-    "sentencepiece.bpe.model", "tekken.json", "chat_template.jinja", "generation_config.json",
-    "preprocessor_config.json", "processor_config.json", "chat_template.json",
-    "video_preprocessor_config.json",
-)  # fmt: skip
-"""Tokenizer, generation and preprocessor files that are copied from the source checkpoint."""
 
 
 def save_quantized(
@@ -98,6 +89,7 @@ def save_quantized(
             first.
         model: A Transformers model with quantized layers.
         metadata: JSON-serializable metadata. The fields needed for loading are added to it.
+            Transformers loads a compressed-tensors export in its "dtype".
         shard_bytes: Maximum shard size, unless a single tensor is larger.
         export_format: "mlscale", or "compressed-tensors" if that supports all layers.
 
@@ -126,6 +118,7 @@ def save_quantized(
             tensors, model_config = _convert_to_compressed_format(
                 model, layers, layouts, tensors, model_config
             )
+        _set_dtype(model_config, metadata.get("dtype", "float32"))
     else:
         loader = f"{REMOTE_CODE_MODULE}.{QuantisedModel.__name__}"
         model_config["auto_map"] = dict.fromkeys(find_auto_classes(type(model).__name__), loader)
@@ -146,6 +139,14 @@ def save_quantized(
     }
     write_atomic(directory / QUANT_METADATA_FILE, to_json(full_metadata) + "\n")
     return [*names, "config.json", QUANT_METADATA_FILE]
+
+
+def _set_dtype(model_config: dict[str, Any], dtype: str) -> None:
+    """Set the dtype of a config and of its sub-configs, e.g. that of a vision tower."""
+    model_config["dtype"] = dtype
+    for value in model_config.values():
+        if isinstance(value, dict) and "dtype" in value:
+            _set_dtype(value, dtype)
 
 
 @functools.cache
@@ -190,7 +191,6 @@ def _convert_to_compressed_format(
     if can_export_as_opt(model):
         opt_names = map_gpt2_to_opt_names(model_config)
         tensors, model_config = to_opt_state_dict(tensors, opt_names), to_opt_config(model_config)
-    model_config["dtype"] = "float32"  # compute in float32, as in the evaluation
     model_config["quantization_config"] = build_quantization_config(
         {
             export_name: layer
@@ -235,15 +235,6 @@ def _rename_quantized_tensors(
         converted = to_compressed_tensors(layers[owner], layer_tensors)
         renamed |= {f"{owner}.{part}": tensor for part, tensor in converted.items()}
     return renamed
-
-
-def copy_auxiliary_files(source: Path, directory: Path) -> list[str]:
-    """Copy a checkpoint's tokenizer, generation and preprocessor files; return their names."""
-    names = [name for name in AUXILIARY_FILES if (source / name).is_file()]
-    for name in names:
-        with translate_write_errors(directory / name):
-            shutil.copyfile(source / name, directory / name)
-    return names
 
 
 def _iter_quantized_layers(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:

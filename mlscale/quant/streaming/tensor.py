@@ -117,6 +117,14 @@ class LazyTensor(Tensor):
         """Describe the tensor without reading it."""
         return f"LazyTensor(shape={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
+        """Return a lazy copy, which is a parameter if this tensor is one."""
+        with defer_operations():
+            values = self.detach().clone()
+        if isinstance(self, torch.nn.Parameter):
+            return torch.nn.Parameter(values, requires_grad=self.requires_grad)
+        return values
+
     def data_ptr(self) -> int:
         """Return a number that identifies the first element, as its address would."""
         return self.lazy_storage.address + int(self.storage_offset()) * self.element_size()

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.data.binary_tables import is_arrow, is_parquet, is_workbook
 from mlscale.core.data.header import normalize_column_name
-from mlscale.core.data.hub import HUB_PREFIX as HUB
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.json_records import is_json
 from mlscale.core.data.labeled.brown import (
@@ -31,6 +30,7 @@ from mlscale.core.data.labeled.lines import (
 )
 from mlscale.core.data.labeled.movies import load_movie_sentiment, load_rotten_tomatoes
 from mlscale.core.data.labeled.tables import load_table_task
+from mlscale.core.data.model_names import HUB_PREFIX as HUB
 from mlscale.core.data.resolve import resolve_dataset, track_dataset
 from mlscale.core.data.source import describe_usage
 from mlscale.core.data.splits import DatasetFiles

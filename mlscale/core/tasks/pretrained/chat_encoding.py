@@ -35,7 +35,7 @@ def encode_record(
     if isinstance(record, Completion):
         input_ids, is_target = _encode_completion(record, tokenizer)
     else:
-        input_ids = _tokenize(tokenizer, _render(tokenizer, record.messages, record.tools))
+        input_ids = _tokenize(tokenizer, render_messages(tokenizer, record.messages, record.tools))
         is_target = [] if train_on_all else _mark_assistant_turns(record, tokenizer, input_ids)
     return EncodedRecord(input_ids, [True] * len(input_ids) if train_on_all else is_target)
 
@@ -65,12 +65,12 @@ def _encode_completion(record: Completion, tokenizer: Any) -> EncodedRecord:
 def _mark_assistant_turns(record: Conversation, tokenizer: Any, input_ids: list[int]) -> list[bool]:
     """Mark the tokens from each generation prompt to the end of the assistant's turn."""
     messages, tools = record.messages, record.tools
-    text, is_target = _render(tokenizer, messages, tools), [False] * len(input_ids)
+    text, is_target = render_messages(tokenizer, messages, tools), [False] * len(input_ids)
     for index in range(max(1, record.num_prompt_messages), len(messages)):
         if messages[index]["role"] != "assistant":
             continue
-        prompt = _render(tokenizer, messages[:index], tools, add_generation_prompt=True)
-        turn = _render(tokenizer, messages[: index + 1], tools)
+        prompt = render_messages(tokenizer, messages[:index], tools, add_generation_prompt=True)
+        turn = render_messages(tokenizer, messages[: index + 1], tools)
         if not text.startswith(prompt):
             raise UserError(
                 "cannot locate the assistant's turns: the chat template renders the start of a "
@@ -95,7 +95,8 @@ def _find_end_of_turn(text: str, start: int, eos_token: str | None) -> str:
     return text[: position + len(eos_token)]
 
 
-def _render(tokenizer: Any, messages: list[Message], tools: Any, **options: bool) -> str:
+def render_messages(tokenizer: Any, messages: list[Message], tools: Any, **options: bool) -> str:
+    """Apply the chat template to messages. Raises `UserError` if it rejects them."""
     try:
         text: str = tokenizer.apply_chat_template(messages, tools=tools, tokenize=False, **options)
     except Exception as error:  # a template can raise anything

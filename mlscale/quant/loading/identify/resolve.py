@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -137,7 +137,7 @@ class _Resolver:
             raise UserError(
                 f"--base-model {name} does not fit {self._contents.path}: {error}", hint
             ) from None
-        checkpoint = checkpoint.with_identification(
+        checkpoint = replace(checkpoint, base_folder=directory).with_identification(
             base_model=name, base_model_method="given by --base-model"
         )
         checkpoint = self._preprocessing.attach(checkpoint)
@@ -235,7 +235,7 @@ class _Resolver:
             config = read_config(directory / "config.json", f"the config of {base.repo}")
             with contextlib.suppress(ConfigMismatchError):
                 checkpoint = build_from_base_config(self._contents, config)
-        checkpoint = checkpoint.with_identification(
+        checkpoint = replace(checkpoint, base_folder=directory).with_identification(
             base_model=base.repo, base_model_method="matched by tensor names and shapes"
         )
         return self._preprocessing.attach(checkpoint, base)

@@ -68,11 +68,20 @@ def build_from_base_config(
     settings = _resize_outputs(config.settings, contents.tensors.weights)
     try:
         with quiet_transformers():
-            model_class = _select_class(contents, replace(config, settings=settings), model_class)
+            model_class, *others = _select_classes(
+                contents, replace(config, settings=settings), model_class
+            )
     except NoModelClassError as error:
         raise ConfigMismatchError(str(error)) from None
     settings["architectures"] = [model_class.__name__]
-    return build_checkpoint(contents, replace(config, settings=settings), None)
+    checkpoint = build_checkpoint(contents, replace(config, settings=settings), None)
+    if not others:
+        return checkpoint
+    return checkpoint.with_notes(
+        f"WARNING: loaded as {model_class.__name__}, but the weights also fit "
+        f"{others[0].__name__}; to use that class, pass --model-config FILE with its name in "
+        "'architectures'"
+    )
 
 
 def _resize_outputs(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) -> dict[str, Any]:
@@ -97,10 +106,15 @@ def _resize_outputs(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) 
     return resized
 
 
-def _select_class(
+def _select_classes(
     contents: CheckpointContents, config: ModelConfigInfo, required: type[PreTrainedModel] | None
-) -> type[PreTrainedModel]:
-    """Return the first class that has all its weights and leaves the fewest tensors unused."""
+) -> list[type[PreTrainedModel]]:
+    """Return the first class that has all its weights and leaves the fewest tensors unused.
+
+    A sequence classifier that the config does not name is followed by the token classifier, if that
+    fits too.
+    """
+    declared = config.settings.get("architectures") or ()
     architecture = find_architecture(config, contents.tensors, None)
     model_config = make_config(config.settings)
     num_unused: dict[type[PreTrainedModel], int] = {}
@@ -112,11 +126,23 @@ def _select_class(
             errors.append(error)
             continue
         num_unused[model_class] = sum(not POOLER_PATTERN.fullmatch(name) for name in unused)
-        if not num_unused[model_class]:
+        name = model_class.__name__
+        is_ambiguous = name.endswith("ForSequenceClassification") and name not in declared
+        if not num_unused[model_class] and not is_ambiguous:
             break
     if not num_unused:
         raise errors[0]
-    return min(num_unused, key=num_unused.__getitem__)
+    best = min(num_unused, key=num_unused.__getitem__)
+    return [
+        best,
+        *(
+            model_class
+            for model_class, count in num_unused.items()
+            if model_class is not best
+            and model_class.__name__.endswith("ForTokenClassification")
+            and count == num_unused[best]
+        ),
+    ]
 
 
 def _list_classes(config: PreTrainedConfig) -> list[type[PreTrainedModel]]:

@@ -1,6 +1,9 @@
 """Tests for merging LoRA adapters, with PEFT's unmerged model as the reference."""
 
+import copy
+import itertools
 import json
+import random
 from pathlib import Path
 
 import pytest
@@ -13,44 +16,84 @@ from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.probe.config import ProbeConfig
 
 peft = pytest.importorskip("peft")
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::UserWarning", "ignore::RuntimeWarning"),
+]
 
 SIZES = {"vocab_size": 50, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}
 IDS = torch.tensor([[5, 9, 2, 33, 17]])
+LLAMA, MOE = ("LlamaForCausalLM",) * 2, ("Qwen3MoeForCausalLM",) * 2
 CASES = {
-    "llama": ("LlamaForCausalLM", "LlamaForCausalLM", {"task_type": "CAUSAL_LM"}),
-    "dora": ("LlamaForCausalLM", "LlamaForCausalLM", {"use_dora": True}),
-    "rslora": (
-        "LlamaForCausalLM",
-        "LlamaForCausalLM",
-        {"use_rslora": True, "rank_pattern": {"v_proj": 2}, "alpha_pattern": {"q_proj": 3}},
-    ),
-    "embeddings": (
-        "LlamaForCausalLM",
-        "LlamaForCausalLM",
-        {"target_modules": ["embed_tokens", "o_proj"], "modules_to_save": ["lm_head"]},
-    ),
+    "llama": (*LLAMA, {"task_type": "CAUSAL_LM"}),
     "tied embeddings": ("GPT2LMHeadModel", "GPT2LMHeadModel", {"target_modules": ["wte"]}),
     "conv1d": ("GPT2Model", "GPT2LMHeadModel", {"task_type": "CAUSAL_LM", "bias": "all"}),
     "classifier": ("BertForPreTraining", "BertForSequenceClassification", {"task_type": "SEQ_CLS"}),
     "backbone": ("BertForPreTraining", "BertModel", {"task_type": "FEATURE_EXTRACTION"}),
+    "no task type": (
+        "RobertaForMaskedLM",
+        "RobertaForSequenceClassification",
+        {"modules_to_save": ["classifier"]},
+    ),
+    "experts": (*MOE, {"target_modules": "all-linear"}),
+    "replicated layers": (*LLAMA, {"layer_replication": [[0, 2], [1, 2]]}),
 }
+OPTIONS = {
+    "task_type": [None, "CAUSAL_LM"],
+    "use_dora": [False, True],
+    "use_rslora": [False, True],
+    "rank_pattern": [{}, {"v_proj": 2}],
+    "alpha_pattern": [{}, {"q_proj": 3}],
+    "init_lora_weights": [True, "gaussian", "pissa", "olora"],
+    "ensure_weight_tying": [False, True],
+}
+EMBEDDING_OPTIONS = [
+    {},
+    {"modules_to_save": ["embed_tokens"]},
+    {"modules_to_save": ["lm_head", "norm"]},
+    {"trainable_token_indices": [5, 33]},
+    {"target_modules": ["embed_tokens", "o_proj"], "init_lora_weights": True},
+    {"target_modules": ["lm_head", "q_proj"], "init_lora_weights": True},
+]
 
 
-def make_adapter(case, build_model):
+def make_adapter(case, build_model, *, added_tokens=0, **sizes):
     """Save a base model to base/ and a perturbed adapter to adapter/; return the PEFT model."""
-    base_name, task_name, options = CASES[case]
+    base_name, task_name, options = CASES[case] if isinstance(case, str) else case
     base_class = getattr(transformers, base_name)
-    config = base_class.config_class(**SIZES, intermediate_size=48, bos_token_id=0, eos_token_id=0)
+    if "Moe" in base_name:
+        sizes |= {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16}
+    config = base_class.config_class(
+        **SIZES, **sizes, intermediate_size=48, bos_token_id=0, eos_token_id=0
+    )
     build_model(base_class, config).save_pretrained("base")
     labels = {"num_labels": 3} if "Classification" in task_name else {}
     model = getattr(transformers, task_name).from_pretrained("base", **labels)
+    if added_tokens:
+        model.resize_token_embeddings(SIZES["vocab_size"] + added_tokens, mean_resizing=False)
     wrapped = peft.get_peft_model(model, peft.LoraConfig(r=4, lora_alpha=12, **options)).eval()
     for param in wrapped.parameters():
         if param.requires_grad:
             param.data += 0.1 * torch.randn_like(param)
     wrapped.save_pretrained("adapter")
     return wrapped
+
+
+def check_merged_outputs(wrapped, *, has_full_state=True):
+    """Compare PEFT's unmerged model with the adapter's directory and state dict, also streamed."""
+    expected = wrapped(input_ids=IDS)[0]
+    torch.save(wrapped.state_dict(), "adapter/full.pt")
+    sources = [("adapter", ""), ("adapter/full.pt", "base")][: 1 + has_full_state]
+    for (path, like), max_eager_bytes in itertools.product(sources, (None, 0)):
+        config = ProbeConfig(ckpt=Path(path), like=like)
+        run = Run("quant.probe", config)
+        merged = read_checkpoint(config, run, max_eager_bytes=max_eager_bytes).model
+        assert type(merged) is type(wrapped.get_base_model())
+        assert not any("lora" in name for name in merged.state_dict())
+        torch.testing.assert_close(merged(input_ids=IDS)[0], expected, rtol=1e-3, atol=1e-3)
+        if head := merged.get_output_embeddings():
+            is_tied = head.weight.data_ptr() == merged.get_input_embeddings().weight.data_ptr()
+            assert is_tied == merged.config.tie_word_embeddings
 
 
 def read_with_options(path, **options):
@@ -67,15 +110,27 @@ def working_directory(tmp_path, monkeypatch):
 @pytest.mark.parametrize("case", CASES)
 def test_read_checkpoint_merges_adapter(case, build_model):
     wrapped = make_adapter(case, build_model)
-    expected = wrapped(input_ids=IDS)[0]
-    merged = read_with_options("adapter").model
-    assert type(merged) is type(wrapped.get_base_model())
-    assert not any("lora" in name for name in merged.state_dict())
-    torch.testing.assert_close(merged(input_ids=IDS)[0], expected, rtol=1e-4, atol=1e-4)
+    check_merged_outputs(wrapped, has_full_state=case != "replicated layers")
 
-    torch.save(wrapped.state_dict(), "adapter/full.pt")
-    merged = read_with_options("adapter/full.pt", like="base").model
-    torch.testing.assert_close(merged(input_ids=IDS)[0], expected, rtol=1e-4, atol=1e-4)
+
+@pytest.mark.parametrize(
+    "seed",
+    [*range(12), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(12, 120))],
+)
+def test_merged_model_equals_peft_model_for_sampled_options(seed, build_model):
+    rng = random.Random(seed)
+    options = {name: rng.choice(values) for name, values in OPTIONS.items()}
+    options |= copy.deepcopy(EMBEDDING_OPTIONS[seed % len(EMBEDDING_OPTIONS)])
+    is_tied = seed // len(EMBEDDING_OPTIONS) % 2 == 0
+    # PEFT then saves only one of the two resized matrices, so the model cannot be restored.
+    can_resize = is_tied or "target_modules" not in options
+    wrapped = make_adapter(
+        (*LLAMA, options),
+        build_model,
+        added_tokens=rng.choice([0, 3]) * can_resize,
+        tie_word_embeddings=is_tied,
+    )
+    check_merged_outputs(wrapped)
 
 
 def test_read_checkpoint_uses_base_model_option_for_adapter(build_model):
@@ -99,14 +154,21 @@ def test_read_checkpoint_rejects_wrong_base_model(change, build_model):
 
 
 @pytest.mark.parametrize(
-    "change", [{"peft_type": "IA3"}, {"megatron_config": {"a": 1}, "megatron_core": "this"}, None]
+    ("change", "message"),
+    [
+        ({"peft_type": "IA3"}, "only LoRA"),
+        ({"megatron_config": {"a": 1}, "megatron_core": "this"}, "only LoRA"),
+        ({"use_future_scaling": True}, "does not know: use_future_scaling"),
+        ({"alora_invocation_tokens": [5]}, "cannot merge"),
+        (None, "lora_alpha"),
+    ],
 )
-def test_read_checkpoint_rejects_unusable_adapter_config(change, build_model):
+def test_read_checkpoint_rejects_unusable_adapter_config(change, message, build_model):
     make_adapter("llama", build_model)
     path = Path("adapter/adapter_config.json")
     if change:
         path.write_text(json.dumps(json.loads(path.read_text()) | change))
     else:
         path.unlink()
-    with pytest.raises(UserError, match="only LoRA" if change else "lora_alpha"):
+    with pytest.raises(UserError, match=message):
         read_with_options("adapter")

@@ -7,13 +7,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 import torch
+import transformers
 
 from mlscale.core.errors import UserError
+from mlscale.quant.loading import dequantize
+from mlscale.quant.loading.compressed_config import find_compressed_config
 from mlscale.quant.loading.dequantize import (
     dequantize_state_dict,
     is_compressed_tensors,
     unpack_int32_words,
 )
+from mlscale.quant.loading.load import load_checkpoint
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -37,8 +41,8 @@ def random_codes(low: int, high: int, *shape: int) -> Tensor:
     return torch.randint(low, high, shape, generator=rng, dtype=torch.int8)
 
 
-def dequantize_single_weight(state: dict[str, Tensor]) -> tuple[Tensor, str]:
-    result, note = dequantize_state_dict({**state, "norm.weight": torch.ones(3)}, PATH)
+def dequantize_single_weight(state: dict[str, Tensor], config=None) -> tuple[Tensor, str]:
+    result, note = dequantize_state_dict({**state, "norm.weight": torch.ones(3)}, PATH, config)
     assert result.keys() == {"a.weight", "norm.weight"}
     return result["a.weight"], note
 
@@ -81,15 +85,33 @@ def test_dequantize_int8_per_tensor_and_per_channel(scale: Tensor) -> None:
     torch.testing.assert_close(weight, codes * scale)
 
 
-def test_dequantize_fp8_with_block_scales() -> None:
-    codes = torch.randn(5, 7).to(torch.float8_e4m3fn)
-    scale = torch.rand(2, 3)
-    weight, note = dequantize_single_weight(
-        {"a.weight": codes, "a.weight_scale": scale, "a.input_scale": torch.ones(1)}
-    )
-    blocks = scale.repeat_interleave(3, dim=0)[:5].repeat_interleave(3, dim=1)[:, :7]
+def test_block_size_is_read_from_the_config(monkeypatch) -> None:
+    monkeypatch.setattr(dequantize, "find_spec", lambda name: None)
+    codes, scale = torch.randn(6, 6).to(torch.float8_e4m3fn), torch.rand(2, 2)
+    state = {"a.weight": codes, "a.weight_scale": scale, "a.input_scale": torch.ones(1)}
+    args = {"type": "float", "num_bits": 8, "block_structure": [4, 4]}
+    config = {"config_groups": {"all": {"targets": ["Linear"], "weights": args}}}
+    weight, note = dequantize_single_weight(state, config)
+    blocks = scale[[0, 0, 0, 0, 1, 1]][:, [0, 0, 0, 0, 1, 1]]
     torch.testing.assert_close(weight, codes.float() * blocks)
     assert "FP8" in note
+    with pytest.raises(UserError, match="block size"):
+        dequantize_single_weight(state)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"future_rotation": {"kind": "hadamard"}},
+        {"sparsity_config": {"format": "sparse-24-bitmask"}},
+        {"transform_config": {"config_groups": {"v": {"apply": [{"location": "input"}]}}}},
+        {"config_groups": {"all": {"targets": ["re:("]}}},
+    ],
+)
+def test_settings_that_change_the_weights_are_rejected(settings) -> None:
+    config = {"quantization_config": {"quant_method": "compressed-tensors", **settings}}
+    with pytest.raises(UserError, match="unsupported"):
+        find_compressed_config(config, PATH)
 
 
 def test_dequantize_rejects_unsupported_compressed_tensors_schemes() -> None:
@@ -103,9 +125,9 @@ def test_dequantize_rejects_unsupported_compressed_tensors_schemes() -> None:
         "a.weight_shape": torch.tensor([4, 32]),
     }
     assert is_compressed_tensors(three)
-    with pytest.raises(UserError, match="3 packed words for 32 features"):
+    with pytest.raises(UserError, match="without its config"):
         dequantize_state_dict(three, PATH)
-    with pytest.raises(UserError, match="4-bit floating point"):
+    with pytest.raises(UserError, match="without its config"):
         dequantize_state_dict({**three, "a.weight_global_scale": torch.ones(1)}, PATH)
 
 
@@ -115,3 +137,51 @@ def test_unpack_int32_words_matches_compressed_tensors_packing(bits: int) -> Non
     packer = pytest.importorskip("compressed_tensors.compressors.pack_quantized.helpers")
     codes = random_codes(-7, 7, 5, 21)
     assert torch.equal(unpack_int32_words(packer.pack_to_int32(codes, bits), bits)[:, :21], codes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "presets",
+    [
+        "W4A16_ASYM W8A8", "W8A16 FP8_DYNAMIC", "FP8_BLOCK FP8", "MXFP8 MXFP8", "MXFP4 W4A16",
+        "NVFP4A16 W3A16",
+    ],
+)  # fmt: skip
+def test_loaded_weights_equal_those_of_compressed_tensors(presets, tmp_path, monkeypatch) -> None:
+    library = pytest.importorskip("compressed_tensors.quantization")
+    compressors = pytest.importorskip("compressed_tensors.compressors")
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 128, "intermediate_size": 192 if "BLOCK" in presets else 256}
+    model = transformers.LlamaForCausalLM(
+        transformers.LlamaConfig(**sizes, vocab_size=50, num_hidden_layers=1, num_attention_heads=2)
+    )
+    groups = {
+        target: library.preset_name_to_scheme(preset, [target])
+        for preset, target in zip(presets.split(), ("Linear", "re:.*self_attn.*proj"), strict=True)
+    }
+    config = library.QuantizationConfig(config_groups=groups, ignore=["lm_head"])
+    library.apply_quantization_config(model, config)
+    for name, param in model.named_parameters():
+        if name.endswith("_scale"):
+            param.data = (2.0 ** torch.randint(-9, -6, param.shape)).to(param.dtype)
+        elif name.endswith("zero_point") and "ASYM" in presets and ".mlp." in name:
+            param.data = torch.randint(-2, 3, param.shape).to(param.dtype)
+    compressor = compressors.ModelCompressor.from_pretrained_model(model)
+    compressor.compress_model(model)
+    model.save_pretrained(tmp_path)
+    compressor.update_config(tmp_path)
+    compressor.decompress_model(model)
+    expected = model.state_dict()
+
+    def check(**options):
+        for name, tensor in load_checkpoint(tmp_path, **options).model.state_dict().items():
+            assert torch.equal(tensor, expected[name].float()), name
+
+    check()
+    check(max_eager_bytes=0)
+    monkeypatch.setattr(dequantize, "find_spec", lambda name: None)
+    if "MX" in presets or "NV" in presets:
+        with pytest.raises(UserError, match="requires compressed-tensors"):
+            check()
+    else:
+        check()

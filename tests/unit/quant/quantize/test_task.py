@@ -14,7 +14,8 @@ from mlscale.core.errors import UserError
 from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.calibration.text import read_calibration_text
-from mlscale.quant.quantize.task import TaskEvaluator, build_task_metrics, read_eval_task
+from mlscale.quant.quantize.task import TaskEvaluator, build_task_metrics
+from mlscale.quant.quantize.task_tables import read_eval_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable

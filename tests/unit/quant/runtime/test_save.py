@@ -20,7 +20,7 @@ from mlscale.quant.runtime.restore import (
     load_quantized,
     read_quantized_state_dict,
 )
-from mlscale.quant.runtime.save import copy_auxiliary_files, save_quantized
+from mlscale.quant.runtime.save import save_quantized
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -155,17 +155,6 @@ def test_load_quantized_accepts_run_directory(saved_dir: Path, ids: torch.Tensor
         compute_outputs(load_quantized(saved_dir.parent), ids),
         compute_outputs(load_quantized(saved_dir), ids),
     )
-
-
-def test_copy_auxiliary_files_copies_tokenizer_but_not_weights(tmp_path: Path) -> None:
-    source, target = tmp_path / "a", tmp_path / "b"
-    source.mkdir()
-    target.mkdir()
-    for name in ("tokenizer.json", "vocab.txt", "pytorch_model.bin"):
-        (source / name).write_text(name)
-    assert copy_auxiliary_files(source, target) == ["tokenizer.json", "vocab.txt"]
-    assert (target / "vocab.txt").read_text() == "vocab.txt"
-    assert not (target / "pytorch_model.bin").exists()
 
 
 def get_load_error(directory: Path) -> str:

@@ -1,0 +1,76 @@
+"""Copy the files that an exported model needs besides its weights and its config."""
+
+from __future__ import annotations
+
+import shutil
+from typing import TYPE_CHECKING
+
+from mlscale.core.data.model_files import (
+    CHAT_TEMPLATE_PATTERNS,
+    GENERATION_CONFIG_FILE,
+    PROCESSOR_FILES,
+    SENTENCE_TRANSFORMERS_PATTERNS,
+    TOKENIZER_FILES,
+    find_files,
+    list_module_directories,
+)
+from mlscale.core.files import translate_write_errors
+from mlscale.quant.loading.checkpoint import takes_text
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from mlscale.quant.loading.checkpoint import Checkpoint
+
+AUXILIARY_PATTERNS = (
+    *TOKENIZER_FILES,
+    *CHAT_TEMPLATE_PATTERNS,
+    *PROCESSOR_FILES,
+    GENERATION_CONFIG_FILE,
+    *SENTENCE_TRANSFORMERS_PATTERNS,
+)
+_LICENSE_PATTERNS = ("LICENSE*", "NOTICE*", "USE_POLICY*")
+
+
+def find_auxiliary_files(checkpoint: Checkpoint) -> dict[str, Path]:
+    """Return the files to copy, by their names in the export.
+
+    The tokenizer's files all come from one directory. Each other kind of file comes from the first
+    of the checkpoint's directory and its base model's that has one.
+    """
+    tokenizer = checkpoint.tokenizer
+    own = checkpoint.path if checkpoint.path.is_dir() else checkpoint.path.parent
+    # The files next to a weights file without its own config may belong to another model.
+    is_own = checkpoint.path.is_dir() or checkpoint.identification.config_source == "config.json"
+    folders = [own if is_own else None, checkpoint.base_folder, checkpoint.folder]
+    directories = [folder for folder in folders if folder is not None]
+    vocab_files = tuple(getattr(tokenizer, "vocab_files_names", {}).values())
+    files = find_files(checkpoint.folder, (*TOKENIZER_FILES, *vocab_files))
+    has_template = getattr(tokenizer, "chat_template", None) or not takes_text(checkpoint.model)
+    template_sources = [checkpoint.folder, *([] if has_template else directories)]
+    files |= _find_first(template_sources, CHAT_TEMPLATE_PATTERNS)
+    for name in PROCESSOR_FILES:
+        files |= _find_first([checkpoint.folder, *directories], (name,))
+    files |= _find_first(directories, (GENERATION_CONFIG_FILE,))
+    files |= _find_first(directories, _LICENSE_PATTERNS)
+    # A task head that was trained on top of an embedding model replaces its pooling.
+    is_backbone = getattr(checkpoint.model, "base_model", None) is checkpoint.model
+    for directory in directories if is_backbone else [own] if is_own else []:
+        if modules := find_files(directory, SENTENCE_TRANSFORMERS_PATTERNS):
+            for name in list_module_directories(directory):
+                found = find_files(directory / name, ("**/*",))
+                modules |= {f"{name}/{file}": path for file, path in found.items()}
+            return files | modules
+    return files
+
+
+def _find_first(directories: list[Path], patterns: tuple[str, ...]) -> dict[str, Path]:
+    return next(filter(None, (find_files(directory, patterns) for directory in directories)), {})
+
+
+def copy_auxiliary_files(checkpoint: Checkpoint, directory: Path) -> None:
+    """Copy the files of `find_auxiliary_files` to an export's directory."""
+    for name, source in find_auxiliary_files(checkpoint).items():
+        with translate_write_errors(directory / name):
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(source, directory / name)
