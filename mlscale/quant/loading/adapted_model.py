@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch
 import transformers
 
 from mlscale.core.data.model_names import parse_hub_model_id, qualify_model_name
@@ -25,6 +24,7 @@ from mlscale.quant.loading.identify.task_heads import build_from_base_config
 from mlscale.quant.loading.model_classes import (
     ConfigMismatchError,
     NoModelClassError,
+    build_meta_model,
     list_candidate_classes,
     make_config,
 )
@@ -84,8 +84,10 @@ def load_with_adapter(
     try:
         model_class = _find_model_class(adapter, config.settings)
         model_config = make_config(config.settings)
-        with torch.device("meta"), quiet_transformers():
-            skeleton: Any = (model_class or list_candidate_classes(model_config)[0])(model_config)
+        with quiet_transformers():
+            skeleton = build_meta_model(
+                model_class or list_candidate_classes(model_config)[0], model_config
+            )
         contents = validate_weights(base, base_weights)
         state = complete_base_weights(
             contents.tensors.weights,

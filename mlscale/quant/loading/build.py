@@ -22,7 +22,7 @@ from mlscale.quant.loading.formatting import format_name_list, sanitize_for_disp
 from mlscale.quant.loading.model_classes import (
     ConfigMismatchError,
     NoModelClassError,
-    build_meta_state_dict,
+    build_meta_model,
     check_parameter_count,
     list_candidate_classes,
     make_config,
@@ -144,7 +144,7 @@ def load_model_as_class(
     Raises:
         ConfigMismatchError: A tensor is missing or has the wrong shape.
     """
-    expected = build_meta_state_dict(cls, config)
+    expected = build_meta_model(cls, config).state_dict()
     tensors = strip_wrapper_prefix(architecture.tensors, expected, cls.base_model_prefix)
     if mismatch := find_shape_mismatch(tensors, expected, cls.base_model_prefix):
         raise ConfigMismatchError(mismatch)

@@ -24,7 +24,7 @@ from mlscale.quant.loading.gguf_tensors import count_gguf_bytes, read_gguf_tenso
 from mlscale.quant.loading.gguf_vocabulary import build_tokenizer, read_vocabulary
 from mlscale.quant.loading.model_classes import (
     ConfigMismatchError,
-    build_meta_state_dict,
+    build_meta_model,
     check_layer_count,
     check_parameter_count,
 )
@@ -180,7 +180,7 @@ def _read_model(
         restored_settings = restore_gguf_config_values(config, header)
         cls: Any = transformers.MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
         _check_layer_count(config, header)
-        expected = build_meta_state_dict(cls, config)
+        expected = build_meta_model(cls, config).state_dict()
         check_parameter_count(expected, sum(header.numel_by_type.values()))
         options = {"config": config, "dtype": torch.float32, "output_loading_info": True}
         if lazy:

@@ -209,17 +209,15 @@ def check_parameter_count(expected: Mapping[str, Tensor], num_stored: int) -> No
         )
 
 
-def build_meta_state_dict(
-    cls: type[PreTrainedModel], config: PreTrainedConfig
-) -> dict[str, Tensor]:
-    """Return the state dict of a model class on the meta device, without allocating weights.
+def build_meta_model(cls: type[PreTrainedModel], config: PreTrainedConfig) -> Any:
+    """Return the model without allocating its tensors.
 
     Raises:
         ConfigMismatchError: The model cannot be built from the config.
     """
     try:
         with torch.device("meta"):
-            return dict(cls(config).state_dict())
+            return cls(config)
     except ImportError as error:
         raise make_missing_library_error(error) from None
     except Exception as error:  # noqa: BLE001 - an invalid config can raise any exception

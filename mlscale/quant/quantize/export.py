@@ -188,9 +188,7 @@ def _remove_earlier_export(directory: Path) -> None:
     """Delete the model files of an earlier run, which may differ in format or sharding."""
     weights = [f"{stem}*.safetensors*" for stem in WEIGHT_FILE_STEMS.values()]
     with translate_write_errors(directory):
-        is_export = any((directory / name).is_file() for name in EXPORT_MARKER_FILES)
-        others = AUXILIARY_PATTERNS if is_export else ()
-        for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *others, *EXPORT_MARKER_FILES):
+        for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *EXPORT_MARKER_FILES):
             for path in directory.glob(pattern):
                 path.unlink()
 
@@ -200,6 +198,8 @@ def _publish(staging: Path, directory: Path) -> list[str]:
     names = sorted(find_files(staging, ("**/*",)), key=lambda name: name in EXPORT_MARKER_FILES)
     with translate_write_errors(directory):
         if directory.exists():
+            for path in find_files(directory, AUXILIARY_PATTERNS).values():  # of an earlier model
+                path.unlink()
             for name in names:
                 (directory / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.move(staging / name, directory / name)

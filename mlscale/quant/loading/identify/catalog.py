@@ -19,7 +19,7 @@ from mlscale.quant.loading.checkpoint import EMBEDDING_WEIGHT_SUFFIXES, find_emb
 from mlscale.quant.loading.model_classes import (
     ConfigMismatchError,
     NoModelClassError,
-    build_meta_state_dict,
+    build_meta_model,
     make_config,
 )
 
@@ -130,7 +130,7 @@ def _list_required_shapes(base: BaseModelEntry) -> Counter[tuple[int, ...]]:
         with quiet_transformers():
             config = make_config(base.config)
             backbone: Any = transformers.MODEL_MAPPING[type(config)]
-            expected = build_meta_state_dict(backbone, config)
+            expected = build_meta_model(backbone, config).state_dict()
     except (
         NoModelClassError,
         ConfigMismatchError,

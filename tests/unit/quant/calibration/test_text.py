@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from mlscale.core.errors import UserError
+from mlscale.quant.calibration.mixed_text import load_mixed_text
 from mlscale.quant.calibration.text import extract_prose_paragraphs, load_default_text
 
 SENTENCES = 'The *first* word of this "paragraph" is followed by many others. ' * 4
@@ -51,3 +52,10 @@ def test_default_text_fails_without_pydoc_data(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setitem(sys.modules, "pydoc_data.topics", None)
     with pytest.raises(UserError, match="pydoc_data"):
         load_default_text()
+
+
+def test_mixed_text_shares_no_paragraph_with_the_default_text() -> None:
+    text, source = load_mixed_text()
+    assert (text, source) == load_mixed_text()
+    assert len(text) > 200_000
+    assert not set(text.split("\n\n")) & set(load_default_text()[0].split("\n\n"))

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import pytest
 import torch
+import transformers
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from mlscale.core.errors import UserError
 from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.quant.analysis.forward import make_forward
+from mlscale.quant.calibration.pairs import load_sentence_pairs
 from mlscale.quant.calibration.text import read_calibration_text
 from mlscale.quant.quantize.task import TaskEvaluator, build_task_metrics
 from mlscale.quant.quantize.task_tables import read_eval_task
@@ -29,7 +33,9 @@ def make_checkpoint(model: Any, path: Path) -> Any:
     plain = Tokenizer(models.WordLevel(words, unk_token="w3"))
     plain.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=plain, unk_token="w3")
-    return SimpleNamespace(model=model, tokenizer=tokenizer, path=path)
+    return SimpleNamespace(
+        model=model, tokenizer=tokenizer, path=path, config=model.config.to_dict()
+    )
 
 
 def write_table(tmp_path: Path, text: str) -> Path:
@@ -120,3 +126,77 @@ def test_task_and_text_read_their_splits_of_a_sharded_directory(make_model, tmp_
     text, _, notes = read_calibration_text(str(tmp_path))
     assert text == "w1\n\nw2"
     assert "test-10.csv" in " ".join(notes)
+
+
+def make_bert_checkpoint(make_model, path, head, **settings):
+    config = transformers.BertConfig.from_dict(make_model("bert").config.to_dict(), **settings)
+    config.initializer_range = 0.5
+    model = getattr(transformers, f"Bert{head}")(config).eval().requires_grad_(requires_grad=False)
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "a", "b", "c", "##c"]
+    checkpoint = make_checkpoint(model, path)
+    checkpoint.tokenizer = transformers.BertTokenizer(vocab={w: i for i, w in enumerate(words)})
+    return checkpoint
+
+
+def evaluate_rows(checkpoint, rows):
+    path = checkpoint.path / "task.jsonl"
+    path.write_text("\n".join(map(json.dumps, rows)))
+    task = read_eval_task(path, checkpoint, 64)
+    row = TaskEvaluator(task, make_forward(checkpoint.model)).compare()
+    assert row["change"] == 0
+    return row["measured"], row["before"]
+
+
+def test_regression_model_gets_whole_pairs(make_model, tmp_path):
+    checkpoint = make_bert_checkpoint(
+        make_model, tmp_path, "ForSequenceClassification", num_labels=1
+    )
+    pairs = [("a", "b c"), ("a", "c"), ("b b", "a"), ("c", "a a b")]
+    inputs = [checkpoint.tokenizer(*pair, return_tensors="pt") for pair in pairs]
+    scores = [float(checkpoint.model(**encoded).logits) for encoded in inputs]
+    rows = [{"sentence1": a, "sentence2": b, "score": i / 2} for i, (a, b) in enumerate(pairs)]
+    expected = pytest.approx(np.corrcoef(scores, range(4))[0, 1], abs=1e-4)
+    assert evaluate_rows(checkpoint, rows) == ("correlation", expected)
+    calibration = load_sentence_pairs(str(tmp_path / "task.jsonl"), checkpoint, 64, 1)
+    assert calibration.inputs[0]["token_type_ids"].tolist() == [0, 0, 0, 1, 1, 1]
+
+
+def test_taggers_and_multi_label_classifiers_are_scored_per_label(make_model, tmp_path):
+    def predict_second_class(head, **settings):
+        checkpoint = make_bert_checkpoint(make_model, tmp_path, head, **settings)
+        checkpoint.model.classifier.weight.zero_()
+        checkpoint.model.classifier.bias.copy_(torch.tensor([-1.0, 1.0, -1.0]))
+        return checkpoint
+
+    tagger = predict_second_class("ForTokenClassification")
+    rows = [{"tokens": ["acc", "b", "c"], "tags": [1, 0, 2]}, {"tokens": ["a"], "tags": [1]}]
+    assert evaluate_rows(tagger, rows) == ("accuracy", 2 / 4)
+    classifier = predict_second_class(
+        "ForSequenceClassification", problem_type="multi_label_classification"
+    )
+    rows = [{"text": "a", "labels": labels} for labels in (["LABEL_1", "LABEL_2"], [1, 0, 0], [1])]
+    assert evaluate_rows(classifier, rows) == ("accuracy", pytest.approx((2 + 1 + 3) / 9))
+
+
+def test_masked_lm_is_scored_on_masked_tokens_and_a_backbone_is_rejected(make_model, tmp_path):
+    checkpoint = make_bert_checkpoint(make_model, tmp_path, "ForMaskedLM")
+    _, perplexity = evaluate_rows(checkpoint, [{"text": "a b c " * 15}])
+    examples = read_eval_task(tmp_path / "task.jsonl", checkpoint, 64).examples
+    assert checkpoint.tokenizer.mask_token_id in examples.ids[0]
+    loss = checkpoint.model(examples.ids[0][None], labels=examples.targets[0][None]).loss
+    assert perplexity == pytest.approx(float(loss.exp()), rel=1e-4)
+    with pytest.raises(UserError, match="classification head"):
+        evaluate_rows(make_bert_checkpoint(make_model, tmp_path, "Model"), [{"text": "a"}])
+
+
+def test_conversations_are_rendered_with_the_chat_template(make_model, tmp_path):
+    checkpoint = make_checkpoint(make_model("llama"), tmp_path)
+    messages = [{"role": "user", "content": "w5"}, {"role": "assistant", "content": "w6"}]
+    path = tmp_path / "chats.jsonl"
+    path.write_text(json.dumps({"source": "a long description of it", "messages": messages}))
+    assert read_calibration_text(str(path), checkpoint.tokenizer)[0].split() == ["w5", "w6"]
+    checkpoint.tokenizer.chat_template = "{% for m in messages %}w1 {{ m.content }} {% endfor %}"
+    text, _, notes = read_calibration_text(str(path), checkpoint.tokenizer)
+    assert text == "w1 w5 w1 w6 "
+    assert "unused columns: 'source'" in " ".join(notes)
+    assert read_eval_task(path, checkpoint, 20).examples.ids[0].tolist() == [1, 5, 1, 6]

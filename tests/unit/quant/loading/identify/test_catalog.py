@@ -11,7 +11,7 @@ from mlscale.quant.loading.identify.catalog import (
     load_base_model_catalog,
 )
 from mlscale.quant.loading.model_classes import (
-    build_meta_state_dict,
+    build_meta_model,
     list_candidate_classes,
     make_config,
 )
@@ -29,7 +29,7 @@ def iter_catalog_params():
 @pytest.mark.parametrize("base", list(iter_catalog_params()), ids=lambda base: base.repo)
 def test_find_base_models_by_shapes_matches_every_entry(base):
     config = make_config(base.config)
-    state = build_meta_state_dict(list_candidate_classes(config)[0], config)
+    state = build_meta_model(list_candidate_classes(config)[0], config).state_dict()
     matches = find_base_models_by_shapes(state)
     assert base in matches
     assert {match.vocab_size for match in matches} == {base.vocab_size}

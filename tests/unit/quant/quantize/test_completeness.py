@@ -1,0 +1,90 @@
+"""Tests that an export keeps the files and the dtype of its input, and names what it lacks."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file, save_file
+
+from mlscale.core.runs import Run
+from mlscale.quant.loading.load import read_checkpoint
+from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
+from mlscale.quant.quantize.config import QuantizeConfig
+
+
+def write_files(directory, files):
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+def read(path, **options):
+    config = QuantizeConfig(ckpt=path, **options)
+    return read_checkpoint(config, Run("quant.quantize", config))
+
+
+def test_export_keeps_files_and_dtype(make_model, run_quantize, tmp_path):
+    files = {
+        "chat_template.jinja": "default",
+        "additional_chat_templates/tool_use.jinja": "tools",
+        "modules.json": json.dumps([{"path": ""}, {"path": "1_Pooling"}]),
+        "1_Pooling/config.json": "{}",
+        "LICENSE": "terms",
+    }
+    write_files(tmp_path / "llama", files | {"optimizer.pt": ""})
+    _, run = run_quantize(model=make_model("llama").bfloat16())
+    export = run.path / "model"
+    assert {name: (export / name).read_text() for name in files} == files
+    assert {f"model/{name}" for name in files} <= set(run.artifacts)
+    assert not (export / "optimizer.pt").exists()
+    assert json.loads((export / "config.json").read_text())["dtype"] == "bfloat16"
+
+
+def test_generation_config_comes_from_the_base_model(make_model, tmp_path):
+    model = make_model("llama")
+    model.save_pretrained(tmp_path / "base")
+    write_files(tmp_path, {"generation_config.json": "of another model"})
+    torch.save(model.state_dict(), tmp_path / "model.pt")
+    files = find_auxiliary_files(read(tmp_path / "model.pt", like=str(tmp_path / "base")))
+    assert files == {"generation_config.json": tmp_path / "base" / "generation_config.json"}
+
+
+def test_export_warns_about_the_tensors_that_it_lacks(make_model, run_quantize, monkeypatch):
+    model = make_model("llama")
+    save_pretrained = model.save_pretrained
+
+    def save_with_head(directory):
+        save_pretrained(directory)
+        state = load_file(file := Path(directory, "model.safetensors"))
+        state = {name: tensor.clone() for name, tensor in state.items()}
+        save_file(state | {"value_head.weight": torch.ones(1, 32)}, file)
+
+    monkeypatch.setattr(model, "save_pretrained", save_with_head)
+    _, run = run_quantize(model=model)
+    assert any("export lacks" in note and "value_head.weight" in note for note in run.notes)
+
+
+@pytest.mark.parametrize(
+    ("used", "other"),
+    [("model.", "ema."), ("", "teacher."), ("policy.", "ref_model."), ("query.", "passage.")],
+)
+def test_one_of_several_models_is_loaded_whole(used, other, make_model, tmp_path):
+    config = make_model("llama").config
+    first, second = (transformers.LlamaForSequenceClassification(config) for _ in range(2))
+    first.save_pretrained(tmp_path / "base")
+    state = second.state_dict(prefix=other) | first.state_dict(prefix=used)
+    torch.save(state, tmp_path / "model.pt")
+    checkpoint = read(tmp_path / "model.pt", like=str(tmp_path / "base"))
+    torch.testing.assert_close(checkpoint.model.state_dict(), first.state_dict(), rtol=0, atol=0)
+    assert any(f"and not {other[:-1]}" in note for note in checkpoint.notes)
+
+
+@pytest.mark.parametrize("base_class", ["BertForMaskedLM", "BertForSequenceClassification"])
+def test_ambiguous_head_is_reported(base_class, make_model, tmp_path):
+    model = make_model("bert")
+    getattr(transformers, base_class)(model.config).save_pretrained(tmp_path / "base")
+    torch.save(model.state_dict(), tmp_path / "model.pt")
+    notes = " ".join(read(tmp_path / "model.pt", like=str(tmp_path / "base")).notes)
+    assert ("also fit BertForTokenClassification" in notes) == (base_class == "BertForMaskedLM")
