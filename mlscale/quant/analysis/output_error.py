@@ -6,11 +6,14 @@ object queries of a detector.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, Protocol, TypeGuard, cast
 
 import torch
+from torch import nn
 from torch.nn import functional as F
 
+from mlscale.core.allocator import return_freed_memory
+from mlscale.quant.analysis.forward import LazyLogitsOutput
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
     SqnrAccumulator,
@@ -20,8 +23,12 @@ from mlscale.quant.metrics.outputs import (
     perplexity_change,
     top1_agreement_per_position,
 )
+from mlscale.quant.metrics.tiled_logits import PositionMetrics, compare_logits
+from mlscale.quant.streaming.tensor import LazyTensor
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from torch import Tensor
 
     from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
@@ -125,6 +132,15 @@ class LogitsComparison(KLDivergenceAccumulator):
             errors_BQ = (reference.boxes_BQ4 - quantized.boxes_BQ4).abs().mean(dim=2)
             self._box_errors.append(errors_BQ[is_object_BQ].cpu())
 
+    def add_positions(self, metrics: PositionMetrics, index: int, targets_BN: Tensor) -> None:
+        """Accumulate the metrics of model `index` on one batch, from `compare_logits`."""
+        kl_KBN, top_KBN, nll_KBN = (values.unflatten(1, targets_BN.shape) for values in metrics)
+        for row, has_target_N in enumerate(targets_BN != IGNORE_INDEX):
+            self._kl.append(kl_KBN[index, row])
+            self._agrees.append(top_KBN[index, row] == top_KBN[0, row])
+            self._reference_nll.append(nll_KBN[0, row, has_target_N])
+            self._nll.append(nll_KBN[index, row, has_target_N])
+
     def row(self) -> OutputMetrics:
         """Return the logit metrics as a row of the `model` table."""
         metrics = _make_empty_metrics()
@@ -209,6 +225,40 @@ NON_LOGIT_COMPARISONS: dict[OutputKind, type[HiddenStateComparison | ScoreCompar
     "scores": ScoreComparison,
 }
 """Comparison class for each kind of output that is not a distribution's logits."""
+
+
+def can_tile_logits(head: object) -> TypeGuard[nn.Linear]:
+    """Return whether `add_to_comparisons` computes the logits of an LM head only once."""
+    return (
+        type(head) is nn.Linear and head.weight.is_cpu and not isinstance(head.weight, LazyTensor)
+    )
+
+
+@torch.inference_mode()
+def add_to_comparisons(
+    comparisons: Sequence[OutputComparison],
+    batch: CalibrationBatch,
+    reference: ForwardOutput,
+    outputs: Iterable[ForwardOutput],
+) -> None:
+    """Add the output of each quantized model on one batch to its comparison."""
+    head = reference.head if isinstance(reference, LazyLogitsOutput) else None
+    if comparisons and can_tile_logits(head):
+        outputs = list(outputs)
+        hidden_KBNH = torch.stack([output.values for output in (reference, *outputs)])
+        targets_BN = batch.targets_BN
+        if targets_BN is None:
+            targets_BN = F.pad(batch.inputs[INPUT_IDS_KEY][:, 1:], (0, 1), value=IGNORE_INDEX)
+        if targets_BN.shape == hidden_KBNH.shape[1:3]:
+            metrics = compare_logits(head, hidden_KBNH.flatten(1, 2), targets_BN.flatten())
+            if bool(metrics.kl.isfinite().all()):
+                for index, comparison in enumerate(comparisons, 1):
+                    cast("LogitsComparison", comparison).add_positions(metrics, index, targets_BN)
+                return
+    remaining = iter(outputs)
+    for comparison in comparisons:  # each output is freed before the next one is computed
+        comparison.add(batch, reference, next(remaining))
+        return_freed_memory()
 
 
 def compute_example_nll(logits_NV: Tensor, batch: CalibrationBatch, index: int) -> Tensor:

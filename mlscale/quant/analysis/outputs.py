@@ -9,12 +9,15 @@ Shape letters: R rows; S sampled rows; T tokens; I input and O output features.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import torch
+from torch import Tensor
 
 from mlscale.quant.analysis.inputs import sample_rows_stratified
+from mlscale.quant.linears import Linear
 from mlscale.quant.metrics.outputs import power_ratio_db
 from mlscale.quant.runtime.kernels import dequantize_accumulators, int8_matmul, quantize_per_token
 from mlscale.quant.schemes.llm_int8 import (
@@ -35,12 +38,10 @@ from mlscale.quant.streaming.tensor import materialize
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from torch import Tensor
-
+    from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.inputs import InputStatistics
-    from mlscale.quant.analysis.intercept import MatmulCall
+    from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
     from mlscale.quant.analysis.wiring import LayerConnectivity
-    from mlscale.quant.linears import Linear
     from mlscale.quant.schemes.registry import QuantizationScheme
 
 
@@ -69,6 +70,72 @@ class OutputStatistics:
         return {name: power_ratio_db(self.signal, noise) for name, noise in self.noise.items()}
 
 
+@dataclass(frozen=True, slots=True)
+class SampledCall:
+    """What `OutputSqnrPass` needs from one call of a layer.
+
+    Args:
+        linear: The layer.
+        x_SI: (S, I) sampled input rows.
+        weight_S: (S,) number of rows that each sampled row represents.
+        maxima_I: (I,) feature maxima of all rows.
+    """
+
+    linear: Linear
+    x_SI: Tensor
+    weight_S: Tensor
+    maxima_I: Tensor
+
+
+def sample_call(product: MatmulCall, seed: int) -> SampledCall:
+    """Sample the input rows of a call."""
+    x_RI = product.rows
+    sample = sample_rows_stratified(x_RI, MAX_OUTPUT_SAMPLE_ROWS, seed)
+    return SampledCall(product.linear, x_RI[sample.index_S], sample.weight_S, absmax(x_RI, dim=0))
+
+
+class ReferenceCache:
+    """Matmul handler that keeps what the second pass needs from the unquantized model.
+
+    Args:
+        handler: The handler of the first pass, which returns the unquantized output.
+        max_bytes: Size above which everything is discarded, so that the model has to run again.
+
+    Attributes:
+        calls: The sampled rows of every call.
+        outputs: The model's output for each batch.
+    """
+
+    def __init__(self, handler: MatmulHandler, max_bytes: int) -> None:
+        self._handler, self._free_bytes = handler, max_bytes
+        self._num_calls: Counter[str] = Counter()
+        self.calls: list[SampledCall] = []
+        self.outputs: list[ForwardOutput] = []
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether everything fit."""
+        return self._free_bytes > 0
+
+    def __call__(self, product: MatmulCall) -> Tensor:
+        """Sample the layer's inputs, and call the handler."""
+        if self.is_complete and len(product.rows):
+            self.calls.append(sample_call(product, self._num_calls[product.linear.name]))
+            self._num_calls[product.linear.name] += 1
+            self._reserve(self.calls[-1].x_SI.nbytes)
+        return self._handler(product)
+
+    def add_output(self, output: ForwardOutput, *, is_reusable: bool) -> None:
+        """Keep the output of a batch. If it is not reusable, discard everything."""
+        self.outputs.append(output)
+        self._reserve(output.values.nbytes if is_reusable else self._free_bytes)
+
+    def _reserve(self, num_bytes: int) -> None:
+        self._free_bytes -= num_bytes
+        if not self.is_complete:
+            self.calls, self.outputs = [], []
+
+
 class OutputSqnrPass:
     """Matmul handler for the second pass, which measures each layer's output SQNR.
 
@@ -92,19 +159,21 @@ class OutputSqnrPass:
 
     def __call__(self, product: MatmulCall) -> Tensor:
         """Measure each scheme's error on sampled rows and return the unquantized output."""
-        name, x_RI = product.linear.name, product.rows
-        if not len(x_RI):  # an expert that received no tokens
-            return product.exact()
-        stats, w_OI = self.by_name[name], product.load_weight()
-        sample = sample_rows_stratified(x_RI, MAX_OUTPUT_SAMPLE_ROWS, stats.num_calls)
+        if len(product.rows):  # an expert may receive no tokens
+            self.add(sample_call(product, self.by_name[product.linear.name].num_calls))
+        return product.exact()
+
+    def add(self, call: SampledCall) -> None:
+        """Measure each scheme's error on the sampled rows of one call."""
+        name, x_SI, weight_S = call.linear.name, call.x_SI, call.weight_S
+        stats, w_OI = self.by_name[name], materialize(call.linear.weight).float()
         stats.num_calls += 1
-        stats.num_sampled += len(sample.index_S)
-        x_SI, weight_S = x_RI[sample.index_S], sample.weight_S
+        stats.num_sampled += len(x_SI)
         y_SO = x_SI @ w_OI.T
         stats.signal += _weighted_sum_of_squares(y_SO, weight_S)
         for scheme, quantized_SO in iter_quantized_outputs(
             x_SI,
-            absmax(x_RI, dim=0),
+            call.maxima_I,
             w_OI,
             schemes=self._schemes,
             maxima_I=self._inputs[name].maxima_I,
@@ -112,7 +181,6 @@ class OutputSqnrPass:
         ):
             noise = _weighted_sum_of_squares(quantized_SO - y_SO, weight_S)
             stats.noise[scheme] = stats.noise.get(scheme, 0.0) + noise
-        return product.exact()
 
 
 def compute_smoothing_scales(

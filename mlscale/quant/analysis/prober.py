@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
@@ -24,10 +24,16 @@ from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.quant.analysis.forward import make_forward, make_lazy_logits_forward
 from mlscale.quant.analysis.inputs import InputStatisticsPass, ResidualStreamMonitor
 from mlscale.quant.analysis.intercept import intercept_matmuls
-from mlscale.quant.analysis.output_error import make_error_accumulator, make_output_comparison
+from mlscale.quant.analysis.output_error import (
+    add_to_comparisons,
+    can_tile_logits,
+    make_error_accumulator,
+    make_output_comparison,
+)
 from mlscale.quant.analysis.outputs import (
     OutputSqnrPass,
     QuantizingHandler,
+    ReferenceCache,
     compute_smoothing_scales,
 )
 from mlscale.quant.analysis.sensitivity import SensitivityEstimator, select_gradient_inputs
@@ -37,7 +43,7 @@ from mlscale.quant.linears import find_linears
 from mlscale.quant.multimodal import exclude_vision_layers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
     from pathlib import Path
 
     from torch import nn
@@ -100,11 +106,13 @@ class CalibrationStats:
         inputs: Input statistics of the linear layers.
         residual: Statistics of the block outputs.
         scales: SmoothQuant scales (I,) by layer name.
+        cache: The unquantized model's outputs, if they were kept.
     """
 
     inputs: InputStatisticsPass
     residual: ResidualStreamMonitor
     scales: dict[str, Tensor]
+    cache: ReferenceCache | None = None
 
 
 class Prober:
@@ -168,13 +176,20 @@ class Prober:
             self.kind == "words" and dtype == "float32"
         ):  # Lazy logits are computed without autocast.
             self.lazy_logits_forward = make_lazy_logits_forward(model, self.forward, trace_inputs)
+        self._has_compact_outputs = self.kind != "words" or (
+            self.lazy_logits_forward is not self.forward
+            and can_tile_logits(cast("Any", model).get_output_embeddings())
+        )
 
     def num_batches(self) -> int:
         """Return the number of batches in one pass over the calibration data."""
         return sum(1 for _ in self.examples.batches(self._batch_tokens))
 
-    def calibrate(self) -> CalibrationStats:
+    def calibrate(self, *, cache_bytes: int = 0) -> CalibrationStats:
         """Run the first pass and return the input statistics of every layer.
+
+        Args:
+            cache_bytes: Memory for keeping what `measure` would otherwise compute again.
 
         Raises:
             WorkFailed: The unquantized model produces non-finite activations.
@@ -182,14 +197,15 @@ class Prober:
         features_in = {name: linear.weight.shape[1] for name, linear in self.linears.items()}
         inputs = InputStatisticsPass(self.wiring, features_in, self.device)
         residual = ResidualStreamMonitor(self.model, self.wiring.blocks)
+        cache = ReferenceCache(inputs, cache_bytes)
         for batch in self._batches():
             inputs.begin()
             with residual.record(batch.numbers):
-                self._run(batch, inputs)
+                cache.add_output(self._run(batch, cache), is_reusable=self._has_compact_outputs)
             self._on_progress("input statistics")
         _check_finite(inputs, self._dtype)
         scales = compute_smoothing_scales(self.linears, self.wiring, inputs.by_name)
-        return CalibrationStats(inputs, residual, scales)
+        return CalibrationStats(inputs, residual, scales, cache if cache.is_complete else None)
 
     def measure(
         self, calibration: CalibrationStats, *, schemes: Sequence[str], end_to_end: Sequence[str]
@@ -203,28 +219,32 @@ class Prober:
         """
         outputs = OutputSqnrPass(calibration.inputs.by_name, calibration.scales, schemes)
         comparisons = {name: make_output_comparison(self.kind) for name in end_to_end}
-        for batch in self._batches():
-            self._measure_batch(batch, calibration, outputs, comparisons)
+        cache = calibration.cache
+        with torch.inference_mode():
+            for call in cache.calls if cache else ():
+                outputs.add(call)
+        for index, batch in enumerate(self._batches()):
+            reference = cache.outputs[index] if cache else self._run_reference(batch, outputs)
+            self._on_progress("per-layer error")
+            quantized = self._iter_quantized_outputs(batch, calibration, end_to_end)
+            add_to_comparisons(list(comparisons.values()), batch, reference, quantized)
+            del reference  # before the next batch runs
         return outputs, comparisons
 
-    def _measure_batch(
-        self,
-        batch: CalibrationBatch,
-        calibration: CalibrationStats,
-        outputs: OutputSqnrPass,
-        comparisons: Mapping[str, OutputComparison],
-    ) -> None:
-        """Measure one batch. Its outputs are freed on return, before the next batch runs."""
-        with torch.inference_mode(), intercept_matmuls(self.model, self.coverage.linears, outputs):
-            reference = self.forward(batch.inputs)
+    def _run_reference(self, batch: CalibrationBatch, handler: MatmulHandler) -> ForwardOutput:
+        """Return the unquantized output in a form that is cheap to read several times."""
+        forward = self.lazy_logits_forward if self._has_compact_outputs else self.forward
+        with torch.inference_mode(), intercept_matmuls(self.model, self.coverage.linears, handler):
+            reference = forward(batch.inputs)
         return_freed_memory()
-        self._on_progress("per-layer error")
-        for name, comparison in comparisons.items():
-            comparison.add(
-                batch, reference, self._run(batch, self.make_quantizing_handler(calibration, name))
-            )
-            return_freed_memory()
+        return reference
+
+    def _iter_quantized_outputs(
+        self, batch: CalibrationBatch, calibration: CalibrationStats, schemes: Sequence[str]
+    ) -> Iterator[ForwardOutput]:
+        for name in schemes:
             self._on_progress(f"end-to-end error: {name}")
+            yield self._run(batch, self.make_quantizing_handler(calibration, name))
 
     def compare_outputs(self, calibration: CalibrationStats, scheme: str) -> OutputComparison:
         """Measure the end-to-end error of one scheme, without the per-layer SQNR of `measure`."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.allocator import get_resident_memory, reuse_large_allocations
 from mlscale.core.devices import describe_compute_setup
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
+from mlscale.core.resources import get_available_memory
 from mlscale.core.results import Result
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober, ProgressCounter
@@ -50,6 +52,8 @@ FULL_END_TO_END_SCHEMES = (
     "w4-group",
 )
 SQNR_RANKING_DESCRIPTION = "output SQNR under w8a8"
+REFERENCE_CACHE_BYTES = 2**28
+"""Memory that may be spent to run the unquantized model once instead of twice."""
 
 
 def run(config: ProbeConfig, run: Run) -> Result:
@@ -76,7 +80,11 @@ def _probe_checkpoint(config: ProbeConfig, run: Run, placement: Placement) -> Re
         return probe_weights(checkpoint, run, placement.device)
     track_digest("the probe data", examples.source.sha256)
     run.reporter.note(describe_compute_setup(config.dtype, run.device))
-    return probe_model(config, run, checkpoint, examples)
+    has_spare_memory = not config.max_memory and get_resident_memory() < get_available_memory() // 4
+    if placement.is_streaming or not has_spare_memory:
+        return probe_model(config, run, checkpoint, examples)
+    with reuse_large_allocations():
+        return probe_model(config, run, checkpoint, examples, cache_bytes=REFERENCE_CACHE_BYTES)
 
 
 def load_model_and_data(
@@ -127,7 +135,12 @@ def _describe_workload(
 
 
 def probe_model(
-    config: ProbeConfig, run: Run, checkpoint: Checkpoint, examples: CalibrationData
+    config: ProbeConfig,
+    run: Run,
+    checkpoint: Checkpoint,
+    examples: CalibrationData,
+    *,
+    cache_bytes: int = 0,
 ) -> Result:
     """Analyze the quantization error of a checkpoint's model on calibration data.
 
@@ -167,7 +180,7 @@ def probe_model(
 
     # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
     with steps.track_blocks(prober.model, prober.wiring.blocks):
-        calibration = prober.calibrate()
+        calibration = prober.calibrate(cache_bytes=cache_bytes)
         outputs, comparisons = prober.measure(
             calibration, schemes=(*schemes, BITSANDBYTES_SCHEME), end_to_end=end_to_end_schemes
         )

@@ -119,6 +119,20 @@ def test_prober_results_are_independent_of_batch_size(
         assert first == pytest.approx(second, rel=1e-4)
 
 
+def test_cached_and_tiled_results_equal_those_of_separate_passes(make_model, make_sequences):
+    prober = Prober(make_model("llama"), make_sequences(4, 48), batch_tokens=144)
+    tables = []
+    for cache_bytes in (0, 1000, 2**28):
+        calibration = prober.calibrate(cache_bytes=cache_bytes)
+        assert (calibration.cache is not None) == (cache_bytes == 2**28)
+        outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=("w4-group",))
+        tables.append((outputs.by_name, whole["w4-group"].row()))
+    assert tables[0] == tables[1] == tables[2]
+    expected = prober.compare_outputs(calibration, "w4-group").row()
+    for name in ("kl", "top1", "perplexity", "exact_perplexity"):
+        assert tables[0][1][name] == pytest.approx(expected[name], rel=1e-3)
+
+
 def test_prober_reports_progress_per_batch(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> None:

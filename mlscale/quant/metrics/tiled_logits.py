@@ -1,0 +1,71 @@
+"""Logit metrics computed from the hidden states, one tile of the vocabulary at a time.
+
+On a CPU, writing and rereading the logits of a large vocabulary takes as long as computing them.
+Here each tile is reduced while it is in the cache, with a running maximum as in online softmax.
+
+Shape letters: K models, of which the first is the reference; T positions; H hidden features; C
+vocabulary entries in a tile.
+
+Source: Milakov and Gimelshein 2018 (online softmax).
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+TILE_ENTRIES = 512
+TILE_ROWS = 4096
+
+
+class PositionMetrics(NamedTuple):
+    """Metrics (K, T) of each model at each position.
+
+    Attributes:
+        kl: KL divergence from the reference, in nats.
+        top_token: Index of the largest logit.
+        nll: Negative log-likelihood of the target; undefined where the target is negative.
+    """
+
+    kl: Tensor
+    top_token: Tensor
+    nll: Tensor
+
+
+def compare_logits(head: nn.Linear, hidden_KTH: Tensor, targets_T: Tensor) -> PositionMetrics:
+    """Compute the metrics of the logits `head(hidden_KTH)`, which must be finite."""
+    size = max(1, TILE_ROWS // len(hidden_KTH))
+    chunks = zip(torch.split(hidden_KTH, size, 1), torch.split(targets_T, size), strict=True)
+    parts = [_compare_chunk(head, hidden.contiguous(), targets) for hidden, targets in chunks]
+    return PositionMetrics(*(torch.cat(values, 1) for values in zip(*parts, strict=True)))
+
+
+def _compare_chunk(head: nn.Linear, hidden_KTH: Tensor, targets_T: Tensor) -> PositionMetrics:
+    shape = hidden_KTH.shape[:2]
+    max_KT, target_KT = torch.full(shape, -torch.inf), torch.zeros(shape)
+    top_KT = torch.zeros(shape, dtype=torch.int64)
+    sum_KT, gap_KT = torch.zeros((2, *shape), dtype=torch.float64)
+    for start in range(0, head.out_features, TILE_ENTRIES):
+        tile = slice(start, start + TILE_ENTRIES)
+        bias_C = None if head.bias is None else head.bias[tile]
+        logits_KTC = F.linear(hidden_KTH, head.weight[tile], bias_C)
+        (rows,) = ((targets_T >= tile.start) & (targets_T < tile.stop)).nonzero(as_tuple=True)
+        target_KT[:, rows] = logits_KTC[:, rows, targets_T[rows] - start]
+
+        # Update the maxima, and rescale the sums that are relative to them.
+        new_max_KT = torch.maximum(max_KT, logits_KTC.amax(2))
+        is_higher_KT = new_max_KT > max_KT
+        top_KT[is_higher_KT] = logits_KTC[is_higher_KT].argmax(1) + start
+        factor_KT = (max_KT.double() - new_max_KT).exp()
+        max_KT = new_max_KT
+
+        gaps_KTC = logits_KTC[0] - logits_KTC[1:]
+        weights_KTC = logits_KTC.sub_(max_KT[..., None]).exp_()
+        sum_KT.mul_(factor_KT).add_(weights_KTC.sum(2))
+        gap_KT[1:].mul_(factor_KT[0]).add_(gaps_KTC.mul_(weights_KTC[0]).sum(2))
+    log_partition_KT = max_KT + sum_KT.log()
+    kl_KT = gap_KT / sum_KT[0] + log_partition_KT - log_partition_KT[0]
+    return PositionMetrics(kl_KT.float(), top_KT, (log_partition_KT - target_KT).float())
