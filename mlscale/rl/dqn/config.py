@@ -163,6 +163,15 @@ class LearnConfig(LearnerConfig):
         ),
         flag=False,
     )
+    scale_inputs: bool = opt(
+        True,
+        help=(
+            "If the first observation has a norm above 2, learn as if all observations were "
+            "divided by that norm."
+        ),
+        legacy=False,
+        flag=False,
+    )
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
@@ -230,12 +239,14 @@ class MbeConfig:
     window: int = opt(
         50, help="Number of recent states to which the novelty Gaussian is fitted.", ge=2
     )
-    density: Literal["gaussian", "regularised"] = opt(
-        "regularised",
+    density: Literal["auto", "counts", "gaussian", "regularised"] = opt(
+        "auto",
         help=(
-            "Novelty score: Mahalanobis distance (gaussian), or negative log density with "
-            "a ridge term added to the covariance."
+            "Novelty score: visit counts, Mahalanobis distance (gaussian), or negative log density "
+            "with a ridge term added to the covariance. auto selects counts if observations repeat "
+            "exactly, and the last one otherwise."
         ),
+        legacy="regularised",
         flag=False,
     )
     relative_ridge: float = opt(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
@@ -23,12 +24,13 @@ from mlscale.rl.dqn.envs.inspection import (
     note_unknown_success,
 )
 from mlscale.rl.dqn.exploration.base import UniformExplorer
-from mlscale.rl.dqn.exploration.dynamics import ORACLE_ENV_ID, MountainCarDynamics, make_dynamics
+from mlscale.rl.dqn.exploration.dynamics import ORACLE_ENV_ID, MountainCarDynamics
 from mlscale.rl.dqn.exploration.mbe import ModelBasedExplorer
 from mlscale.rl.dqn.memory import estimate_exploration
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer, get_transition_bytes
-from mlscale.rl.dqn.training.components import VectorObsCollector
+from mlscale.rl.dqn.training.components import VectorObsCollector, make_model_based_explorer
 from mlscale.rl.dqn.training.environments import VectorEnv
+from mlscale.rl.dqn.training.episodes import describe_densities
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -57,6 +59,7 @@ def run(config: ExplorationConfig, run: Run) -> Result:
         WorkFailed: The environment failed.
     """
     set_torch_threads()
+    config = apply_legacy_values(config, to_dict(run.config))
     info = inspect_environment(config, run)
     check_sizes(config, lambda sizes: estimate_exploration(sizes, info.obs_dim))
     policies = select_policies(config, info, run)
@@ -115,7 +118,7 @@ def run_exploration_policy(
     Returns:
         `goals`, the number of successful episodes, or None if unknown; `first_goal`, the zero-based
         index of the first one, or None; `cells` and `is_discrete`, see `StateCoverage`; `capped`,
-        the number of episodes that `max_episode_steps` truncated.
+        the number of episodes that `max_episode_steps` truncated; `density`, that of the policy.
     """
     envs = VectorEnv(config, 1, seed, max_episode_steps=max_episode_steps)
     try:
@@ -127,8 +130,10 @@ def run_exploration_policy(
         outcomes: list[bool | None] = []
         step = num_capped = 0
         while len(outcomes) < config.episodes:
-            transition = experience.step(explorer.act(envs.s_LD))
+            a_L = explorer.act(envs.s_LD)
+            transition = experience.step(a_L)
             explorer.observe(transition.s_tm1_LD, transition.s_t_LD)
+            explorer.observe_actions(transition.s_tm1_LD, a_L, transition.s_t_LD)
             step += 1
             explorer.learn(experience.buffer, step)
             cells.add(transition.s_t_LD[0])
@@ -144,6 +149,7 @@ def run_exploration_policy(
         "cells": cells.count,
         "is_discrete": cells.is_discrete,
         "capped": num_capped,
+        "density": explorer.density,
     }
 
 
@@ -197,10 +203,8 @@ def _make_policy(
     if policy == "random":
         return UniformExplorer(num_actions, rng)
     if policy == "oracle":
-        dynamics: Any = MountainCarDynamics()
-    else:
-        dynamics = make_dynamics(obs_dim, num_actions, config.mbe, rng)
-    return ModelBasedExplorer(num_actions, obs_dim, dynamics, config.mbe, rng)
+        return ModelBasedExplorer(num_actions, obs_dim, MountainCarDynamics(), config.mbe, rng)
+    return make_model_based_explorer(num_actions, obs_dim, config.mbe, rng)
 
 
 def _build_result(
@@ -237,6 +241,7 @@ def _build_result(
             "episodes": config.episodes,
             "success": info.success.describe(is_known=is_known),
             "coverage": "observations" if is_discrete else "cells",
+            **describe_densities(run.records),
         },
         tables={"policies": rows},
     )

@@ -10,6 +10,7 @@ from mlscale.core.allocations import (
     Allocation,
     count_mlp_parameters,
 )
+from mlscale.rl.dqn.exploration.counts import MAX_TRANSITIONS, TRANSITION_BYTES
 from mlscale.rl.dqn.replay.buffer import get_transition_bytes
 
 if TYPE_CHECKING:
@@ -111,6 +112,9 @@ def _estimate_mbe(
         ),
         Allocation("the dynamics model", num_params * ADAM_BYTES_PER_PARAM, ("mbe.hidden",)),
     ]
+    if mbe.density in ("auto", "counts"):
+        num_bytes = min(num_steps, MAX_TRANSITIONS) * TRANSITION_BYTES
+        allocations.append(Allocation("the visit counts", num_bytes, ()))
     sample_bytes = get_transition_bytes(obs_dim) + FLOAT32_BYTES * max(mbe.hidden, default=0)
     gate_samples = 0 if mbe.gate_mse is None else mbe.gate_samples
     for key, size in (("mbe.batch", mbe.batch), ("mbe.gate_samples", gate_samples)):

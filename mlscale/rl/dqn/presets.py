@@ -41,6 +41,7 @@ def make_faithful_preset() -> PresetOverrides:
             time_limits="terminal",
             start_steps=16,
             target_every_steps=8,
+            scale_inputs=False,
         ),
         explore=ExploreConfig(baselines_too=False, decay_from="start"),
         mbe=FAITHFUL_MBE_CONFIG,

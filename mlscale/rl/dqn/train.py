@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.results import Result
 from mlscale.core.size_checks import check_sizes
@@ -40,6 +41,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             are kept.
     """
     set_torch_threads()
+    config = apply_legacy_values(config, to_dict(run.config))
     info = inspect_environment(config, run)
     check_sizes(config, lambda sizes: estimate_training(sizes, [config.agent], info.obs_dim))
     components = make_vector_obs_components(config, config.agent)
@@ -56,7 +58,10 @@ def run(config: TrainConfig, run: Run) -> Result:
 
     def make_result(status: RunStatus) -> Result:
         trained = budget.describe(trainer.step, config.steps)
-        return build_result(config, run, status, trained, info)
+        if warning := trainer.value_range.describe_divergence():
+            run.note(warning)
+        density = {"density": trainer.density} if trainer.density else {}
+        return build_result(config, run, status, {**trained, **density}, info)
 
     return train_agent(trainer, budget, run, make_result)
 
@@ -65,10 +70,10 @@ def build_result(
     config: TrainConfig,
     run: Run,
     status: RunStatus,
-    trained: Mapping[str, int],
+    trained: Mapping[str, object],
     info: EnvInfo,
 ) -> Result:
-    """Build the result from the logged episodes; `trained` describes the training length."""
+    """Build the result from the logged episodes; `trained` has further protocol entries."""
     metrics = compute_episode_metrics(run.records)
     if status == "complete" and not run.records and not info.has_time_limit:
         run.note(

@@ -20,7 +20,12 @@ CVT_SAMPLES_PER_CELL, MIN_CVT_SAMPLES = 5, 50_000
 KMEANS_ITERATIONS = 30
 """Number of k-means iterations for CVT fitting; centroids barely move after this many."""
 CELL_EDGE_EPSILON = 1e-6
-"""Added before flooring, as in pyribs, so that both assign edge descriptors to the same cell."""
+"""Added before flooring, as in pyribs, so that both assign edge descriptors to the same cell.
+
+It is in the descriptor's unit, so it shrinks for a range below 1.
+"""
+UNITS_KEY = "cell_units"
+"""Checkpoint key of the descriptors' units. States of earlier releases use units of 1."""
 MAX_DISTANCES_PER_CHUNK = 2**24
 
 
@@ -54,6 +59,15 @@ class GridCells(CellPartition):
         self.shape = tuple(shape)
         self.num_cells = math.prod(shape)
         self._axes = list(zip(shape, low_K.tolist(), (high_K - low_K).tolist(), strict=True))
+        self._units = [min(size, 1.0) for _, _, size in self._axes]
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the units of the edge tolerance for a checkpoint."""
+        return _save_units(self._units)
+
+    def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
+        """Restore the units, so that stored elites stay in their cells."""
+        self._units = _load_units(tensors, len(self._axes))
 
     def index(self, descriptors_BK: Tensor) -> Tensor:
         """Map finite descriptors to grid cell indices (B,)."""
@@ -64,10 +78,11 @@ class GridCells(CellPartition):
         columns: Any = descriptors_BK.numpy().T if is_cpu else descriptors_BK.T
         index_B: Any = 0
         with np.errstate(over="ignore"):
-            for column_B, (num, low, size) in zip(columns, self._axes, strict=True):
+            for column_B, axis, unit in zip(columns, self._axes, self._units, strict=True):
+                num, low, size = axis
                 # The operation order reproduces pyribs's rounding errors. Python scalars are faster
                 # than (K,) arrays here, because B is large and K is small.
-                position_B = ((column_B - low) * num + CELL_EDGE_EPSILON) / size
+                position_B = ((column_B - low) * num + CELL_EDGE_EPSILON * unit) / size
                 if is_cpu:  # `np.clip` is slower.
                     position_B = np.minimum(np.maximum(position_B, 0), num - 1).astype(np.int64)
                 else:
@@ -81,37 +96,51 @@ class CentroidCells(CellPartition):
 
     Unlike a grid, a CVT scales to any number of descriptors.
 
+    Args:
+        centroids_CK: (C, K) centroids.
+        units: Length along each descriptor that counts as a distance of 1. Default: 1.
+
     Source: Vassiliades et al. 2018, "Using Centroidal Voronoi Tessellations to Scale Up the
     Multidimensional Archive of Phenotypic Elites Algorithm".
     """
 
-    def __init__(self, centroids_CK: Tensor) -> None:
+    def __init__(self, centroids_CK: Tensor, units: Sequence[float] | None = None) -> None:
         self.num_cells = len(centroids_CK)
-        self._set_centroids(centroids_CK)
+        self._set_centroids(centroids_CK, list(units or [1.0] * centroids_CK.shape[1]))
 
-    def _set_centroids(self, centroids_CK: Tensor) -> None:
-        self.centroids_CK = centroids_CK.cpu()
-        self._tree = _build_kd_tree(self.centroids_CK)
+    def _set_centroids(self, centroids_CK: Tensor, units: list[float]) -> None:
+        self.centroids_CK, self._units = centroids_CK.cpu(), units
+        self._tree = _build_kd_tree(self._normalize(self.centroids_CK))
         self._device_centroids_CK: Tensor | None = None
 
+    def _normalize(self, points_NK: Tensor) -> Tensor:
+        if set(self._units) == {1.0}:
+            return points_NK
+        import torch
+
+        limit = torch.finfo(points_NK.dtype).max
+        return (points_NK / points_NK.new_tensor(self._units)).clamp_(-limit, limit)
+
     def state_dict(self) -> dict[str, Tensor]:
-        """Return the centroids for a checkpoint."""
-        return {"centres": self.centroids_CK.clone()}
+        """Return the centroids and the units for a checkpoint."""
+        return {"centres": self.centroids_CK.clone(), **_save_units(self._units)}
 
     def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
         """Restore the saved centroids, since refitting on another machine may differ slightly."""
-        self._set_centroids(tensors["centres"].clone())
+        self._set_centroids(tensors["centres"].clone(), _load_units(tensors, len(self._units)))
 
     def index(self, descriptors_BK: Tensor) -> Tensor:
         """Map finite descriptors to the indices (B,) of their nearest centroids."""
         import torch
 
+        descriptors_BK = self._normalize(descriptors_BK)
         if descriptors_BK.device.type == "cpu":
             nearest_B = torch.from_numpy(self._tree.query(descriptors_BK.numpy())[1]).long()
             return nearest_B.clamp_(max=self.num_cells - 1)  # if every distance overflows
         centroids_CK = self._device_centroids_CK
         if centroids_CK is None or centroids_CK.dtype != descriptors_BK.dtype:
-            centroids_CK = self.centroids_CK.to(descriptors_BK.dtype).to(descriptors_BK.device)
+            centroids_CK = self._normalize(self.centroids_CK).to(descriptors_BK.dtype)
+            centroids_CK = centroids_CK.to(descriptors_BK.device)
             self._device_centroids_CK = centroids_CK
         rows = max(1, MAX_DISTANCES_PER_CHUNK // self.num_cells)
         return torch.cat(
@@ -122,6 +151,16 @@ class CentroidCells(CellPartition):
                 for chunk_bK in torch.split(descriptors_BK, rows)
             ]
         )
+
+
+def _save_units(units: list[float]) -> dict[str, Tensor]:
+    import torch
+
+    return {} if set(units) == {1.0} else {UNITS_KEY: torch.tensor(units, dtype=torch.float64)}
+
+
+def _load_units(tensors: dict[str, Tensor], num_descriptors: int) -> list[float]:
+    return tensors[UNITS_KEY].tolist() if UNITS_KEY in tensors else [1.0] * num_descriptors
 
 
 def fit_cvt_centroids(num_cells: int, low_K: Tensor, high_K: Tensor, seed: int) -> Tensor:
@@ -201,5 +240,6 @@ def make_cell_partition(text: str, low_K: Tensor, high_K: Tensor, *, seed: int) 
     check_cells(text, len(low_K))
     spec = parse_cells(text)
     if isinstance(spec, int):
-        return CentroidCells(fit_cvt_centroids(spec, low_K, high_K, seed))
+        units_K = (high_K - low_K) / (high_K - low_K).max()
+        return CentroidCells(fit_cvt_centroids(spec, low_K, high_K, seed), units_K.tolist())
     return GridCells(spec, low_K, high_K)

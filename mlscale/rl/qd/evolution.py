@@ -41,6 +41,7 @@ def make_search(
         seed=config.seed,
         device=device,
         array_type="torch",
+        warn=False,
         **settings,
     )
 
@@ -103,7 +104,7 @@ class QdSearchLoop:
 
     def get_metrics(self) -> dict[str, Any]:
         """Return the progress counters, QD-score, coverage and maximum fitness."""
-        return self.search.get_metrics()
+        return self.search.state.get_metrics()
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the tensors and values needed to resume the search exactly."""

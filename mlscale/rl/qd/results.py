@@ -50,16 +50,16 @@ def build_search_result(state: SearchState, study: str, status: RunStatus = "com
 
 def generate_notes(state: SearchState) -> Iterator[str]:
     """Warn about dropped solutions, clipped descriptors, and unsuitable offsets or thresholds."""
-    offset = state.problem.offset
+    offset, total = state.problem.offset, state.step + state.num_added
     if state.num_dropped:
         yield (
-            f"{state.num_dropped:,} of {state.step:,} solutions were dropped because their fitness "
+            f"{state.num_dropped:,} of {total:,} solutions were dropped because their fitness "
             "or descriptors were not finite"
         )
     if state.num_outside:
-        hint = "; widen --bounds to distinguish them" if 2 * state.num_outside > state.step else ""
+        hint = "; widen --bounds to distinguish them" if 2 * state.num_outside > total else ""
         yield (
-            f"{state.num_outside:,} of {state.step:,} solutions had out-of-bounds descriptors and "
+            f"{state.num_outside:,} of {total:,} solutions had out-of-bounds descriptors and "
             f"were assigned to edge cells{hint}"
         )
     if num_below := int((state.archive.fitness_C[state.archive.filled_F] < offset).sum()):

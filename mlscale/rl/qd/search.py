@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -19,8 +20,10 @@ from mlscale.rl.qd.emitters.base import Feedback
 from mlscale.rl.qd.emitters.registry import check_num_genes, make_emitter
 from mlscale.rl.qd.initialization import InitialPopulation, convert_genomes
 from mlscale.rl.qd.memory import estimate_search
+from mlscale.rl.qd.results import generate_notes
 from mlscale.rl.qd.search_arguments import (
     DEFAULT_BATCH_SIZE,
+    flags_to_keywords,
     parse_search_arguments,
     use_keyword_names,
 )
@@ -93,6 +96,7 @@ class QdSearch:
         seed: Seed of the search's own random number generator.
         device: Device of the archive and the emitters.
         array_type: Whether to return "numpy" arrays, or "torch" tensors on `device`.
+        warn: Whether `tell` and `add` warn, once each, of dropped and out-of-bounds solutions.
 
     Raises:
         UserError: An argument is invalid, or the archive or a batch does not fit in memory.
@@ -117,6 +121,7 @@ class QdSearch:
         seed: int = 0,
         device: Any = "cpu",
         array_type: Literal["numpy", "torch"] = "numpy",
+        warn: bool = True,
     ) -> None:
         import torch
 
@@ -138,7 +143,8 @@ class QdSearch:
             seed=seed,
         )
         self.problem, self.config, self.device = problem, config, resolve_device(str(device))
-        self._array_type = array_type
+        self._array_type, self._warn = array_type, warn
+        self._warned: set[tuple[str, str]] = set()
         check_num_genes(config.search, problem)
         with use_keyword_names():
             check_sizes(config, lambda sizes: estimate_search(sizes, problem, self.device))
@@ -211,6 +217,7 @@ class QdSearch:
         if state.pending is None:
             raise UserError("tell() was called without a preceding ask()", "call ask() first")
         genomes_BD, is_initial = state.pending
+        counts = state.num_dropped, state.num_outside
         feedback = self._insert(genomes_BD, fitness, descriptors, "tell() received")
         if is_initial:
             state.initial.consume(len(genomes_BD))
@@ -221,10 +228,13 @@ class QdSearch:
         state.step += len(genomes_BD)
         state.generation += 1
         if state.history.is_due(state.generation):
-            state.history.append(self.get_metrics())
+            state.history.append(state.get_metrics())
+        self._warn_of_new_faults("tell", *counts)
 
     def add(self, genomes: Any, fitness: Any, descriptors: Any) -> None:
         """Insert solutions that were evaluated elsewhere. They do not count as evaluations.
+
+        Non-finite and out-of-bounds values are handled and counted as in `tell`.
 
         Raises:
             UserError: An argument has the wrong type or shape.
@@ -232,7 +242,23 @@ class QdSearch:
         genomes_BD = convert_genomes(genomes, self.problem.num_genes, self.device, "genomes")
         counts = self.state.num_dropped, self.state.num_outside
         self.state.emitter.observe(self._insert(genomes_BD, fitness, descriptors, "add() received"))
-        self.state.num_dropped, self.state.num_outside = counts
+        self.state.num_added += len(genomes_BD)
+        self._warn_of_new_faults("add", *counts)
+
+    def _warn_of_new_faults(self, method: str, num_dropped: int, num_outside: int) -> None:
+        dropped, outside = (
+            self.state.num_dropped - num_dropped,
+            self.state.num_outside - num_outside,
+        )
+        faults = {
+            "had a non-finite fitness or descriptor and were dropped": dropped,
+            "had out-of-bounds descriptors and were assigned to edge cells": outside,
+        }
+        for fault, count in faults.items():
+            if count and self._warn and (method, fault) not in self._warned:
+                self._warned.add((method, fault))
+                message = f"{method}(): {count:,} solutions {fault}; get_metrics() has the totals"
+                warnings.warn(message, RuntimeWarning, stacklevel=3)
 
     def _insert(self, genomes_BD: Tensor, fitness: Any, descriptors: Any, source: str) -> Feedback:
         evaluation = convert_outputs(
@@ -243,9 +269,8 @@ class QdSearch:
             device=self.device,
             source=source,
         )
-        fitness_B, descriptors_BK = (
-            evaluation if self.problem.always_in_bounds else self._mask_invalid(evaluation)
-        )
+        is_trusted = self.problem.always_in_bounds and not self._warn
+        fitness_B, descriptors_BK = evaluation if is_trusted else self._mask_invalid(evaluation)
         cell_B, previous_B = self.state.archive.add(genomes_BD, fitness_B, descriptors_BK)
         return Feedback(genomes_BD, fitness_B, cell_B, previous_B)
 
@@ -292,8 +317,17 @@ class QdSearch:
         return tensor if self._array_type == "torch" else tensor.cpu().numpy()
 
     def get_metrics(self) -> dict[str, Any]:
-        """Return `step` (evaluations), `generation`, `qd_score`, `coverage` and `max_fitness`."""
-        return self.state.get_metrics()
+        """Return `step` (evaluations), `generation`, `qd_score`, `coverage` and `max_fitness`.
+
+        `num_dropped` and `num_outside` count the non-finite and the out-of-bounds solutions.
+        """
+        state = self.state
+        counts = {"num_dropped": state.num_dropped, "num_outside": state.num_outside}
+        return state.get_metrics() | counts
+
+    def get_notes(self) -> list[str]:
+        """Return the notes that `mlscale qd run` would print, e.g. on an unsuitable offset."""
+        return [flags_to_keywords(note) for note in generate_notes(self.state)]
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return a snapshot for `torch.save` or safetensors, including a batch awaiting `tell`."""

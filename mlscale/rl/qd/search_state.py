@@ -61,6 +61,7 @@ class SearchState:
         generation: Number of completed generations.
         num_dropped: Number of solutions with a non-finite fitness or descriptor.
         num_outside: Number of solutions with an out-of-bounds descriptor.
+        num_added: Number of solutions that were evaluated elsewhere.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class SearchState:
         self.generator = generator
         self.history = MetricHistory()
         self.pending: PendingBatch | None = None
-        self.step = self.generation = self.num_dropped = self.num_outside = 0
+        self.step = self.generation = self.num_dropped = self.num_outside = self.num_added = 0
 
     def get_metrics(self) -> dict[str, Any]:
         """Return the progress counters, QD-score, coverage and maximum fitness."""
@@ -106,6 +107,8 @@ def save_search_state(state: SearchState, structure: Mapping[str, Any]) -> dict[
         shared["pending/is_initial"] = torch.tensor(state.pending.is_initial)
     if state.initial.queue_ND is not None:
         shared["initial_genomes"] = state.initial.queue_ND
+    if state.num_added:
+        shared["num_added"] = torch.tensor(state.num_added)
     tensors = {
         name: value.clone(memory_format=torch.contiguous_format) for name, value in shared.items()
     }
@@ -155,6 +158,7 @@ def load_search_state(
     state.initial.queue_ND = None if queue_ND is None else _copy_to(queue_ND, device)
     for name in COUNTER_NAMES:
         setattr(state, name, int(tensors[name]))
+    state.num_added = int(tensors.get("num_added", 0))
     history = _select(tensors, "history/")
     state.history = (
         MetricHistory(history["records"].tolist(), int(history["interval"]))

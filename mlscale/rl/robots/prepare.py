@@ -16,7 +16,7 @@ from mlscale.rl.robots.importer.actuators import PdGains, convert_actuators
 from mlscale.rl.robots.importer.anatomy import compute_geom_bottom, find_anatomy
 from mlscale.rl.robots.importer.collisions import build_shapes, measure_floor_contacts
 from mlscale.rl.robots.importer.differences import compare_models
-from mlscale.rl.robots.importer.mjcf import store_differences, write_mjcf
+from mlscale.rl.robots.importer.mjcf import move_base_frame, store_differences, write_mjcf
 from mlscale.rl.robots.importer.source import format_mujoco_error, format_names, load_source
 from mlscale.rl.robots.observations import FALLEN_TILT_THRESHOLD
 from mlscale.rl.robots.robot import CONTROL_STEP_S, parse_robot
@@ -45,6 +45,7 @@ def prepare_robot(
     feet: tuple[str, ...] = (),
     gains: PdGains | None = None,
     home_pose: tuple[float, ...] = (),
+    forward_axis: str = "auto",
 ) -> Robot:
     """Import a quadruped from an MJCF or URDF file.
 
@@ -54,6 +55,7 @@ def prepare_robot(
         gains: PD gains applied to all joints. Default: the file's, or derived from the mass.
         home_pose: Standing joint angles in radians, three for every leg or all twelve. Default:
             the file's `home` keyframe.
+        forward_axis: "x", "-x", "y" or "-y" of the file's base. Default: derived from the legs.
 
     Raises:
         UserError: The file cannot be loaded, is not a quadruped with 12 leg joints, has no home
@@ -67,17 +69,21 @@ def prepare_robot(
         raise UserError(f"robot file not found: {path}")
     mujoco.set_mju_user_warning(lambda _: None)  # avoids a log file in the working directory
     try:
-        return _import_robot(path, feet, gains or PdGains(), home_pose)
+        return _import_robot(path, feet, gains or PdGains(), home_pose, forward_axis)
     except UserError as error:
         raise UserError(f"{path}: {error.message}", error.hint) from None
 
 
 def _import_robot(
-    path: Path, feet: tuple[str, ...], gains: PdGains, home_pose: tuple[float, ...]
+    path: Path,
+    feet: tuple[str, ...],
+    gains: PdGains,
+    home_pose: tuple[float, ...],
+    forward_axis: str,
 ) -> Robot:
     source = load_source(path, feet)
     contacts = measure_floor_contacts(source.model, source.base, source.floor)
-    anatomy = find_anatomy(source, contacts, feet, home_pose)
+    anatomy = find_anatomy(source, contacts, feet, home_pose, forward_axis)
     drives, actuator_differences = convert_actuators(source, anatomy, gains)
     shapes, shape_differences = build_shapes(source, anatomy, contacts)
 
@@ -85,7 +91,8 @@ def _import_robot(
     substeps = math.ceil(CONTROL_STEP_S / max(source.model.opt.timestep, MIN_TIMESTEP_S) - 1e-9)
     for timestep in (TIMESTEP_S, min(TIMESTEP_S, CONTROL_STEP_S / substeps), MIN_TIMESTEP_S):
         try:
-            robot = parse_robot(write_mjcf(source, anatomy, shapes, drives, timestep))
+            xml = write_mjcf(source, anatomy, shapes, drives, timestep)
+            robot = parse_robot(move_base_frame(xml, anatomy))
         except ValueError as error:
             raise UserError(f"cannot convert the robot: {format_mujoco_error(error)}") from None
         data, is_stable = _hold_home_pose(robot)
@@ -97,7 +104,7 @@ def _import_robot(
         *anatomy.differences,
         *actuator_differences,
         *shape_differences,
-        *compare_models(source, anatomy, contacts, robot),
+        *compare_models(source, anatomy, contacts, robot if robot.xml == xml else parse_robot(xml)),
     ]
     return parse_robot(store_differences(robot.xml, differences))
 

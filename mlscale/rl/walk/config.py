@@ -18,6 +18,8 @@ EngineName = Literal["local", "ray"]
 ExportLayout = Literal["mlscale", "mjlab"]
 
 MAX_SCAN_GRID_SIDE = 64
+MAX_STEP_HEIGHT_M = 1
+TREAD_DEPTH_RANGE_M = (0.15, 2)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,13 +117,19 @@ class RewardConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroundConfig:
-    """Dimensions of the terrain and of the height scan, in meters."""
+    """Dimensions of the terrain and of the height scan, in meters; see `scaling`."""
 
     max_step_height: float = opt(
-        0.125, help="Height of stairs and obstacles at the top curriculum level.", gt=0, le=1
+        0.125,
+        help="Height of stairs and obstacles at the top curriculum level.",
+        gt=0,
+        le=MAX_STEP_HEIGHT_M,
     )
     tread_depth: float = opt(
-        0.31, help="Depth of a stair tread, and cell size of all terrains.", ge=0.15, le=2
+        0.31,
+        help="Depth of a stair tread, and cell size of all terrains.",
+        ge=TREAD_DEPTH_RANGE_M[0],
+        le=TREAD_DEPTH_RANGE_M[1],
     )
     height_scan: bool = opt(True, help="Whether the policy observes the terrain's heights.")
     scan_x: tuple[float, ...] = opt(
@@ -190,6 +198,16 @@ class LocomotionConfig(SeededConfig):
         help="Comma-separated domain randomizations: friction, mass, pushes, noise.",
         cli_name="randomize",
     )
+    robot_size: float | None = opt(
+        None,
+        help=(
+            "Size of the robot relative to the built-in one. It scales the default terrain and "
+            "height scan, and the commanded speeds. Default: the ratio of the standing heights."
+        ),
+        ge=0.05,
+        le=20,
+        legacy=1.0,
+    )
     learn: PpoConfig = opt(PpoConfig(), help="PPO hyperparameters.")
     reward: RewardConfig = opt(RewardConfig(), help="Weights of the reward terms.", flag=False)
     ground: GroundConfig = opt(GroundConfig(), help="Terrain dimensions.", flag=False)
@@ -235,6 +253,11 @@ class TrainConfig(LocomotionConfig):
             "Comma-separated joint angles of the standing pose, in radians: three for every leg, "
             "or all twelve. Default: the file's keyframe."
         ),
+        section="Custom robot",
+    )
+    forward_axis: Literal["auto", "x", "-x", "y", "-y"] = opt(
+        "auto",
+        help="Axis of the custom robot's base that points forward. auto derives it from the legs.",
         section="Custom robot",
     )
     stiffness: float | None = opt(
@@ -289,6 +312,8 @@ class TrainConfig(LocomotionConfig):
             raise UserError(
                 "--feet, --home-pose, --stiffness and --damping require a custom --robot"
             )
+        if self.robot is None and self.forward_axis != "auto":
+            raise UserError("--forward-axis requires a custom --robot")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -316,7 +341,10 @@ class EvalConfig(SeededConfig):
     )
     step_heights: tuple[float, ...] = opt(
         (0.025, 0.05, 0.075, 0.1),
-        help="Comma-separated step heights of the terrain evaluation, in meters.",
+        help=(
+            "Comma-separated step heights of the terrain evaluation, in meters. The default scales "
+            "with the robot's size."
+        ),
         gt=0,
         le=1,
     )

@@ -6,6 +6,7 @@ Shape suffix: T frames.
 from __future__ import annotations
 
 import math
+import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -16,6 +17,7 @@ from mlscale.rl.walk.curriculum import MAX_LEVEL
 from mlscale.rl.walk.metrics import TERRAIN_TITLES
 from mlscale.rl.walk.observations import ObservationLayout
 from mlscale.rl.walk.rollouts import VelocityCommand, follow_commands, spawn_robots
+from mlscale.rl.walk.scaling import get_speed_scale
 from mlscale.rl.walk.terrains import TERRAIN_PROPORTIONS, make_eval_terrain
 
 if TYPE_CHECKING:
@@ -119,6 +121,7 @@ def record_demo(
     robots = spawn_robots(robot, 1, [ground.slope], layout=layout, terrain=terrain, threads=1)
     positions, contacts, speeds, captions = [], [], [], []
     fall_time_s = None
+    commands = [_scale_command(command, get_speed_scale(config)) for command in commands]
     for step, command in enumerate(follow_commands(robots, policy, commands)):
         if fall_time_s is None and robots.fallen_N[0]:
             fall_time_s = round((step + 1) * CONTROL_STEP_S, 2)
@@ -136,6 +139,21 @@ def record_demo(
         fall_time_s=fall_time_s,
         tile=None if terrain is None else terrain.get_tile(0),
     )
+
+
+def _scale_command(command: VelocityCommand, scale: float) -> VelocityCommand:
+    """Adapt a command and the numbers in its caption to a robot of another size."""
+    if scale == 1:
+        return command
+    factors = {"m/s": scale, "rad/s": 1 / scale}
+    text = re.sub(
+        r"([\d.]+) (m/s|rad/s)",
+        lambda match: f"{float(match[1]) * factors[match[2]]:.2g} {match[2]}",
+        command.text,
+    )
+    forward, leftward, yaw_rate = command.velocity_3
+    velocity_3 = (scale * forward, scale * leftward, yaw_rate / scale)
+    return VelocityCommand(text=text, velocity_3=velocity_3, length_s=command.length_s)
 
 
 def record_motion(

@@ -25,6 +25,7 @@ from mlscale.rl.walk.curriculum import (
 )
 from mlscale.rl.walk.observations import ObservationLayout
 from mlscale.rl.walk.robot_batch import RobotBatch
+from mlscale.rl.walk.scaling import get_speed_scale
 from mlscale.rl.walk.terrains import make_training_terrain
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ class LocomotionEnv:
 
         num = config.robots
         self._config, self._randomized = config, set(config.randomise)
+        self._speed_scale = get_speed_scale(config)
         terrain = make_training_terrain(config, robot, device)
         layout = ObservationLayout.from_config(config)
         self.robots = RobotBatch(robot, num, threads, device, layout=layout, terrain=terrain)
@@ -122,6 +124,7 @@ class LocomotionEnv:
             **self._update_air_time(),
             **self._measure_gait(),
         )
+        step = rewards.to_built_in_size(step, self._speed_scale)
         terms = rewards.compute_reward_terms(step, self._config.reward)
         weighted_terms = rewards.scale_reward_terms(terms, self._config.reward, CONTROL_STEP_S)
         term_means = torch.stack([*terms.values()]).nan_to_num_(0.0, 0.0, 0.0).mean(dim=1)
@@ -240,6 +243,7 @@ class LocomotionEnv:
             commands_K3[:] = self._rng.uniform(-1, 1, (len(ids_K), 3)) * [1.0, 0.6, 1.0]
             stands_K = np.linalg.norm(commands_K3[:, :2], axis=1) < 0.2
             commands_K3[stands_K, :2] = 0
+        commands_K3 *= [self._speed_scale, self._speed_scale, 1 / self._speed_scale]
         robots, sampled_K3 = self.robots, torch.from_numpy(commands_K3).float()
         robots.commands_N3[robots.to_index_tensor(ids_K)] = sampled_K3.to(robots.device)
 
@@ -264,7 +268,7 @@ class LocomotionEnv:
             velocity_K2 = self._rng.uniform(
                 -MAX_PUSH_VELOCITY_M_S, MAX_PUSH_VELOCITY_M_S, (len(pushed_K), 2)
             )
-            self.robots.physics.push(pushed_K, velocity_K2)
+            self.robots.physics.push(pushed_K, self._speed_scale * velocity_K2)
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return the tensors and RNG state needed to resume the environment exactly."""

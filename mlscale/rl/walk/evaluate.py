@@ -141,7 +141,10 @@ def evaluate_terrains(
     config: EvalConfig, trained: TrainedPolicy, run: Run
 ) -> list[TerrainResultRow]:
     """Measure the success rate of each terrain type and step height."""
-    cases = list(itertools.product(STEPPED_TERRAIN_TYPES, sorted(set(config.step_heights))))
+    heights = config.step_heights
+    if heights == EvalConfig(run=config.run).step_heights:
+        heights = tuple(round(height * (trained.config.robot_size or 1), 6) for height in heights)
+    cases = list(itertools.product(STEPPED_TERRAIN_TYPES, sorted(set(heights))))
     rows = []
     for index, (terrain_type, step_height) in enumerate(cases):
         text = f"{TERRAIN_TITLES[terrain_type]}, {100 * step_height:g} cm"

@@ -52,6 +52,23 @@ class RewardInputs(NamedTuple):
     """Whether any part other than a foot touches the ground."""
 
 
+def to_built_in_size(step: RewardInputs, speed_scale: float) -> RewardInputs:
+    """Return the inputs that the same gait gives on the built-in robot; see `scaling`."""
+    if speed_scale == 1:
+        return step
+    body, factors = step.body_frame, [1 / speed_scale, 1 / speed_scale, speed_scale]
+    return step._replace(
+        body_frame=body._replace(
+            velocity_N3=body.velocity_N3 / speed_scale,
+            angular_velocity_N3=body.angular_velocity_N3 * speed_scale,
+        ),
+        commands_N3=step.commands_N3 * step.commands_N3.new_tensor(factors),
+        joint_accelerations_N12=step.joint_accelerations_N12 * speed_scale**2,
+        air_N4=step.air_N4 / speed_scale,
+        foot_speeds_N4=step.foot_speeds_N4 / speed_scale,
+    )
+
+
 def compute_tracking_reward(error_N: Tensor) -> Tensor:
     """Map a squared velocity error to exp(-error / 0.25), which is 1 for perfect tracking."""
     return (-error_N / TRACKING_SIGMA).exp()

@@ -24,6 +24,7 @@ from mlscale.rl.walk.rollouts import (
     evaluate_tracking,
     spawn_robots,
 )
+from mlscale.rl.walk.scaling import get_speed_scale, scale_to_robot
 from mlscale.rl.walk.terrains import TERRAIN_PROPORTIONS
 from mlscale.rl.walk.trained import ROBOT_FILE, TrainedPolicy, load_saved_robot
 from mlscale.rl.walk.trainer import PpoTrainer
@@ -63,6 +64,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     config = apply_legacy_values(config, to_dict(run.config))
     run.device = _select_device(config)
     robot = load_robot(config, run)
+    config = _adapt_config(config, robot, run)
     source = None
     if config.init_from is not None and not CheckpointManager(run).steps():
         if run.path is not None and config.init_from.resolve() == run.path.resolve():
@@ -80,8 +82,6 @@ def run(config: TrainConfig, run: Run) -> Result:
         run.reporter.progress(
             0, last_step, "compiling physics kernels (first run on this GPU only)"
         )
-    for difference in robot.differences:
-        run.reporter.note(f"robot import: {difference}")
     trainer = PpoTrainer(config, robot, run.log, config.threads, run.device)
     if source is not None:
         trainer.warm_start(source)
@@ -143,6 +143,19 @@ def evaluate_final_policy(trained: TrainedPolicy) -> dict[str, Metric]:
     }
 
 
+def _adapt_config(config: TrainConfig, robot: Robot, run: Run) -> TrainConfig:
+    """Scale the config to the robot, and note how the robot was imported and scaled."""
+    for difference in robot.differences:
+        run.reporter.note(f"robot import: {difference}")
+    config = scale_to_robot(config, robot)
+    if config.robot_size != 1:
+        run.note(
+            f"the robot is {config.robot_size:g} times the built-in size, so the default terrain "
+            f"scales by that factor, and commanded speeds by {get_speed_scale(config):.2f}"
+        )
+    return config
+
+
 def _select_device(config: TrainConfig) -> str:
     """Resolve the device, and check that the training run fits on it."""
     device = resolve_sim_device(config.device)
@@ -160,7 +173,11 @@ def load_robot(config: TrainConfig, run: Run) -> Robot:
 
         gains = PdGains(stiffness=config.stiffness, damping=config.damping)
         robot = prepare_robot(
-            config.robot, feet=config.feet, gains=gains, home_pose=config.home_pose
+            config.robot,
+            feet=config.feet,
+            gains=gains,
+            home_pose=config.home_pose,
+            forward_axis=config.forward_axis,
         )
     run.write(ROBOT_FILE, robot.xml)
     return robot
@@ -241,6 +258,8 @@ def build_train_result(
     }
     if config.terrain != "flat":
         protocol["terrain"] = config.terrain
+    if config.robot_size not in (None, 1):
+        protocol["robot_size"] = config.robot_size
     if robot.differences:
         protocol["robot_differences"] = list(robot.differences)
     return Result(

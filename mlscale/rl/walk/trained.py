@@ -15,6 +15,7 @@ from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.observations import ObservationLayout
 from mlscale.rl.walk.policy import make_actor_critic
+from mlscale.rl.walk.scaling import scale_to_robot
 from mlscale.rl.walk.symmetry import break_symmetry, make_symmetry_constraint
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ def load_trained_policy(path: Path, *, keep_symmetry: bool = False) -> TrainedPo
     values = fill_missing_defaults(TrainConfig, stored.config)
     config = from_dict(TrainConfig, values, where=str(path / "config.json"))
     robot = load_saved_robot(path)
+    config = scale_to_robot(config, robot)
     layout = ObservationLayout.from_config(config)
     networks = make_actor_critic(config.learn, layout, 0)
     tensors, _ = load_checkpoint(path / CHECKPOINTS_DIR, steps[-1])

@@ -25,12 +25,22 @@ class ExplorationStrategy:
 
     novelty: float | None = None
 
+    @property
+    def density(self) -> str | None:
+        """The density that scores novelty, as in `MbeConfig.density`; None if there is none."""
+        return None
+
     def act(self, s_LD: NDArray[np.float32]) -> NDArray[np.int64]:
         """Return an exploratory action (L,) for each state (L, D)."""
         raise NotImplementedError
 
     def observe(self, s_tm1_LD: NDArray[np.float32], s_t_LD: NDArray[np.float32]) -> None:
         """Update the strategy's statistics with the states (L, D) before and after a step."""
+
+    def observe_actions(
+        self, s_tm1_LD: NDArray[np.float32], a_L: NDArray[np.int64], s_t_LD: NDArray[np.float32]
+    ) -> None:
+        """Like `observe`, for a strategy that also needs the actions (L,). It is called next."""
 
     def learn(self, buffer: BaseReplayBuffer, step: int) -> None:
         """Update the strategy's models, if any, after environment step `step`."""

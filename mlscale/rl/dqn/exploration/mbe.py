@@ -45,6 +45,11 @@ class ModelBasedExplorer(ExplorationStrategy):
         self._window = RecentStateBuffer(config.window, obs_dim)
         self._gate = DynamicsAccuracyGate(config.gate_mse, config.gate_every_steps)
 
+    @property
+    def density(self) -> str:
+        """The kind of Gaussian density that scores novelty."""
+        return "gaussian" if self._config.density == "gaussian" else "regularised"
+
     def act(self, s_LD: NDArray[np.float32]) -> NDArray[np.int64]:
         """Return the action (L,) with the most novel predicted next state for each state (L, D)."""
         if len(self._window) < 2 or not self._gate.is_open or not self._dynamics.is_fitted:

@@ -10,7 +10,11 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.dqn.learning.gradients import FusedAdam, clip_grad_norm, make_differentiable
-from mlscale.rl.dqn.learning.networks import get_prefixed_state_dict, load_prefixed_state_dict
+from mlscale.rl.dqn.learning.networks import (
+    get_input_weights,
+    get_prefixed_state_dict,
+    load_prefixed_state_dict,
+)
 from mlscale.rl.dqn.replay.buffer import TransitionBatch
 
 if TYPE_CHECKING:
@@ -118,12 +122,24 @@ class DqnLearner:
         target: A network of the same architecture; it is initialized from `online`.
         config: Learning rate, loss and target rule.
         device: Torch device of both networks.
+        input_scale: Factor for the initial values and the updates of the weights of an MLP's input
+            layer. With Adam, this has the effect of multiplying the states by it.
     """
 
     def __init__(
-        self, online: nn.Module, target: nn.Module, config: LearnerConfig, device: str = "cpu"
+        self,
+        online: nn.Module,
+        target: nn.Module,
+        config: LearnerConfig,
+        device: str = "cpu",
+        *,
+        input_scale: float = 1.0,
     ) -> None:
         self.online = online.to(device)
+        self._input_scale = input_scale
+        self._input_weights = get_input_weights(online) if input_scale != 1 else []
+        for weight in self._input_weights:
+            weight.mul_(input_scale)
         self.target = target.to(device).requires_grad_(requires_grad=False)
         self._is_target_synced = False  # whether the target network still equals the online one
         self.sync_target_network()
@@ -161,7 +177,10 @@ class DqnLearner:
         gradients = backward(gradient_BA.scatter_(1, a_tm1_B1, gradient_B.unsqueeze(1)))
         if self._max_grad_norm is not None:
             clip_grad_norm(gradients, self._max_grad_norm)
+        previous = [weight.clone() for weight in self._input_weights]
         self._adam.step(gradients)
+        for weight, before in zip(self._input_weights, previous, strict=True):
+            weight.lerp_(before, 1 - self._input_scale)
         self._is_target_synced = False
         return DqnUpdateResult(value, error_B)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.config import LearnConfig, WeightInitName
 
     FloatArray = NDArray[np.float32]
+
+MAX_UNSCALED_NORM = 2.0
 
 
 def make_q_network(
@@ -45,6 +47,24 @@ def make_q_network(
         if isinstance(layer, nn.Linear):
             WEIGHT_INITIALIZERS[init](layer, rng)
     return nn.Sequential(*layers, head)
+
+
+def get_input_weights(network: Any) -> list[Tensor]:
+    """Return the weights that multiply the observations in a network from `make_q_network`."""
+    first = network[0]
+    layers = [first] if hasattr(first, "weight") else [first.value[0], first.advantage[0]]
+    return [layer.weight.detach() for layer in layers]
+
+
+def compute_input_scale(s_D: FloatArray) -> float:
+    """Return the factor that gives a large observation (D,) a norm of 1, or 1 for a small one.
+
+    Adam changes every weight by about the learning rate, so the noise of the Q-values grows with
+    the norm of the input. The maximum over actions turns that noise into a bias, which
+    bootstrapping multiplies by up to 1 / (1 - discount).
+    """
+    norm = float(np.linalg.norm(s_D.astype(np.float64)))
+    return 1 / norm if norm > MAX_UNSCALED_NORM else 1.0
 
 
 def make_mlp(

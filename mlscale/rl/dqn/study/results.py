@@ -6,6 +6,7 @@ Shape suffixes: R seeds; K points of a learning curve.
 from __future__ import annotations
 
 import itertools
+import operator
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 
 import numpy as np
@@ -20,6 +21,7 @@ from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds,
 from mlscale.rl.dqn.envs.inspection import describe_environment, note_unknown_success
 from mlscale.rl.dqn.training.episodes import (
     compute_learning_curve,
+    describe_densities,
     make_step_grid,
     summarize_episodes,
 )
@@ -91,6 +93,13 @@ def compare_agents(
     ]
     if rows and not is_known:
         note_unknown_success(run)
+    finished = sorted(
+        (record for record in run.records if "trained_steps" in record),
+        key=operator.itemgetter("agent", "seed"),
+    )
+    for record in finished:
+        if "warning" in record:
+            run.note(f"{record['agent']}/{record['seed']}: {record['warning']}")
     return Result(
         study=run.study,
         metrics={
@@ -106,6 +115,7 @@ def compare_agents(
             "success": success.describe(is_known=is_known),
             "returns": "training episodes, including exploratory actions",
             "interval": INTERVAL_METHOD,
+            **describe_densities(finished),
         },
         tables={
             "agents": rows,

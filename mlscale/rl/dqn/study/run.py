@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.config import from_dict, to_dict
+from mlscale.core.config import apply_legacy_values, from_dict, to_dict
 from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
@@ -46,6 +46,7 @@ def run(config: StudyConfig, run: Run) -> Result:
             memory.
         WorkFailed: A training run failed; `partial` holds the results of the others.
     """
+    config = apply_legacy_values(config, to_dict(run.config))
     info = inspect_environment(config, run)  # fail here rather than in every job
     _note_exploration_only(config, run)
     engine = make_engine(
@@ -116,4 +117,9 @@ def train_job(
                 yield Progress({"step": trainer.step})
     finally:
         trainer.close()
-    yield {**job_fields, "trained_steps": trainer.step}
+    details = {"density": trainer.density, "warning": trainer.value_range.describe_divergence()}
+    yield {
+        **job_fields,
+        "trained_steps": trainer.step,
+        **{name: value for name, value in details.items() if value},
+    }

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.exploration.base import UniformExplorer
+from mlscale.rl.dqn.exploration.counts import CountBasedExplorer
 from mlscale.rl.dqn.exploration.dynamics import make_dynamics
 from mlscale.rl.dqn.exploration.mbe import ModelBasedExplorer
 from mlscale.rl.dqn.exploration.rnd import RndExplorer
 from mlscale.rl.dqn.learning.learner import DqnLearner
-from mlscale.rl.dqn.learning.networks import NumpyNetwork, make_q_network
+from mlscale.rl.dqn.learning.networks import NumpyNetwork, compute_input_scale, make_q_network
 from mlscale.rl.dqn.replay.buffer import ReplayBuffer
 from mlscale.rl.dqn.training.environments import VectorEnv
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
-    from mlscale.rl.dqn.config import AgentConfig
+    from mlscale.rl.dqn.config import AgentConfig, MbeConfig
     from mlscale.rl.dqn.exploration.base import ExplorationStrategy
     from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer
     from mlscale.rl.dqn.training.environments import SuccessCriterion, VectorEnvStep
@@ -130,9 +131,10 @@ def make_vector_obs_components(config: AgentConfig, agent: str) -> DqnComponents
     )
     rng = make_rng(seed, "network")
     online, target = (make_q_network(obs_dim, num_actions, learn, rng) for _ in range(2))
+    input_scale = compute_input_scale(envs.s_LD[0]) if learn.scale_inputs else 1.0
     return DqnComponents(
         experience=VectorObsCollector(envs, replay),
-        learner=DqnLearner(online, target, learn),
+        learner=DqnLearner(online, target, learn, input_scale=input_scale),
         q_function=NumpyNetwork(online),
         explorer=make_explorer(agent, num_actions, obs_dim, config, make_rng(seed, "explore")),
         success=envs.success,
@@ -144,8 +146,18 @@ def make_explorer(
 ) -> ExplorationStrategy:
     """Create the exploration strategy of dqn, dqn_mbe or dqn_rnd; all its randomness uses `rng`."""
     if agent == "dqn_mbe":
-        dynamics = make_dynamics(obs_dim, num_actions, config.mbe, rng)
-        return ModelBasedExplorer(num_actions, obs_dim, dynamics, config.mbe, rng)
+        return make_model_based_explorer(num_actions, obs_dim, config.mbe, rng)
     if agent == "dqn_rnd":
         return RndExplorer(num_actions, obs_dim, config.rnd, rng)
     return UniformExplorer(num_actions, rng)
+
+
+def make_model_based_explorer(
+    num_actions: int, obs_dim: int, config: MbeConfig, rng: np.random.Generator
+) -> ExplorationStrategy:
+    """Create model-based exploration with the density that `config` selects."""
+    if config.density == "counts":
+        return CountBasedExplorer(num_actions, rng, None)
+    dynamics = make_dynamics(obs_dim, num_actions, config, rng)
+    explorer = ModelBasedExplorer(num_actions, obs_dim, dynamics, config, rng)
+    return CountBasedExplorer(num_actions, rng, explorer) if config.density == "auto" else explorer

@@ -121,3 +121,9 @@ def compute_learning_curve(
     last_K = np.searchsorted(steps_N, grid_K, side="right").clip(1)
     first_K = (last_K - CURVE_WINDOW_EPISODES).clip(0)
     return np.asarray((sums_N[last_K] - sums_N[first_K]) / (last_K - first_K))
+
+
+def describe_densities(records: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Return the protocol entry that names the densities of model-based exploration, if any."""
+    densities = sorted({record["density"] for record in records if record.get("density")})
+    return {"density": ", ".join(densities)} if densities else {}

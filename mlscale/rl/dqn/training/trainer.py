@@ -5,12 +5,14 @@ Shape suffixes: L environments; A actions.
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mlscale.core.seeding import make_rng
 from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
+from mlscale.rl.dqn.learning.value_range import ValueRange
 from mlscale.rl.dqn.replay.sampling import make_sampler
 from mlscale.rl.dqn.training.episodes import EpisodeRecord
 
@@ -23,6 +25,10 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.training.components import DqnComponents
     from mlscale.rl.dqn.training.environments import FinishedEpisode
 
+VALUE_CHECK_STEPS = 100
+VALUE_CHECK_WARMUP_STEPS = 2_000
+"""The initial Q-values are arbitrary, so they are checked only after this many steps."""
+
 
 class DqnTrainer:
     """Trains one DQN agent from a replay buffer, deterministically given the config's seed.
@@ -31,6 +37,7 @@ class DqnTrainer:
         step: Environment steps taken so far, summed over all environments.
         only_steps: Length of the initial exploration-only phase, in steps.
         first_update: Environment step of the first gradient update.
+        value_range: The Q-values that the rewards allow, and the worst one outside them.
     """
 
     def __init__(
@@ -46,6 +53,7 @@ class DqnTrainer:
         updates_from = max(learn.start_steps, learn.batch + (learn.n_step - 1) * num_envs)
         self.first_update = -(-updates_from // learn.train_every_steps) * learn.train_every_steps
         self.step = 0
+        self.value_range = ValueRange()
         self._num_episodes = 0
         self._loss_sum, self._num_losses = 0.0, 0
 
@@ -53,6 +61,11 @@ class DqnTrainer:
     def epsilon(self) -> float:
         """The exploration rate at the current step."""
         return compute_epsilon(self._explore, self.step, self.only_steps)
+
+    @property
+    def density(self) -> str | None:
+        """The density that the explorer uses, if any."""
+        return self._components.explorer.density
 
     def advance(self) -> list[EpisodeRecord]:
         """Step every environment once, run any due updates, and return the finished episodes.
@@ -64,6 +77,7 @@ class DqnTrainer:
         step = self._components.experience.step(a_L)
         self._repeats.cancel([ended.env_index for ended in step.ended])
         self._components.explorer.observe(step.s_tm1_LD, step.s_t_LD)
+        self._components.explorer.observe_actions(step.s_tm1_LD, a_L, step.s_t_LD)
         for _ in range(len(a_L)):
             self.step += 1
             self._run_due_updates()
@@ -89,10 +103,13 @@ class DqnTrainer:
             for _ in range(learn.updates):
                 batch = self._sampler.sample(learn.batch, self._sample_rng, step)
                 components.explorer.add_bonus(batch)
+                self.value_range.add(batch)
                 loss, error_B = components.learner.update(batch)
                 self._sampler.update(batch, error_B)
                 self._loss_sum += loss
                 self._num_losses += 1
+        if step % VALUE_CHECK_STEPS == 0 and step >= self.first_update + VALUE_CHECK_WARMUP_STEPS:
+            self.value_range.check(components.q_function(components.experience.states))
         if step % learn.target_every_steps == 0:
             components.learner.sync_target_network()
         components.explorer.learn(components.experience.buffer, step)
@@ -123,6 +140,7 @@ class DqnTrainer:
             "step": self.step,
             "episodes": self._num_episodes,
             "losses": [self._loss_sum, self._num_losses],
+            "value_range": dataclasses.asdict(self.value_range),
             "experience": experience,
             "explorer": explorer,
             "sampler": sampler,
@@ -141,6 +159,7 @@ class DqnTrainer:
         """
         self.step, self._num_episodes = int(state["step"]), int(state["episodes"])
         self._loss_sum, self._num_losses = float(state["losses"][0]), int(state["losses"][1])
+        self.value_range = ValueRange(**state.get("value_range", {}))
         self._components.learner.load_state_dict(tensors)
         self._components.experience.load_state_dict(tensors, state["experience"])
         self._components.explorer.load_state_dict(tensors, state["explorer"])

@@ -75,7 +75,7 @@ def convert_actuators(
             "tendon and site transmissions are not supported",
         )
     default_stiffness = (
-        STIFFNESS_PER_KG_M * model.body_subtreemass[source.base] * anatomy.home_19[2]
+        STIFFNESS_PER_KG_M * model.body_subtreemass[source.base] * anatomy.standing_height
     )
     originals = [_read_drive(model, *pair) for pair in zip(anatomy.joints, actuators, strict=True)]
     drives = [

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
+from mlscale.rl.robots.importer.base_frame import BaseFrame, find_base_frame
 from mlscale.rl.robots.importer.source import format_names
 from mlscale.rl.robots.robot import NUM_FEET, NUM_JOINTS, compute_geom_depth
 
@@ -43,8 +44,9 @@ class Anatomy:
         joints: The 12 leg joints, leg by leg, from the base outward.
         locked_joints: The robot's other joints, which are welded in their home positions.
         feet: The foot geom of each leg.
-        home_19: Standing pose as the imported robot's `qpos`.
+        home_19: Standing pose as the imported robot's `qpos`, in the file's base frame.
         home: Kinematics of the source model in the standing pose.
+        frame: The base frame of the imported robot.
         differences: How the standing pose and the joints differ from the file.
     """
 
@@ -53,7 +55,13 @@ class Anatomy:
     feet: list[int]
     home_19: Floats
     home: MjData
+    frame: BaseFrame
     differences: tuple[str, ...]
+
+    @property
+    def standing_height(self) -> float:
+        """Height of the imported robot's base in the home pose."""
+        return float(self.home_19[2] + self.frame.shift_3[2])
 
 
 def find_anatomy(
@@ -61,6 +69,7 @@ def find_anatomy(
     solid_geoms: Collection[int],
     feet: tuple[str, ...],
     home_pose: tuple[float, ...],
+    forward_axis: str = "auto",
 ) -> Anatomy:
     """Find the legs and the feet, and stand the robot at the origin, facing along x.
 
@@ -69,6 +78,7 @@ def find_anatomy(
         solid_geoms: IDs of the geoms that collide with the floor.
         feet: Names of the foot geoms or links; empty to detect them.
         home_pose: Three or twelve joint angles; empty to use the file's keyframe.
+        forward_axis: The axis of the file's base that points forward, or "auto".
 
     Raises:
         UserError: The robot is not a quadruped, or the feet or the pose are missing or invalid.
@@ -100,19 +110,23 @@ def find_anatomy(
             f"check that the base's z axis points up, and {HOME_POSE_HINT}",
         )
 
-    differences = []
+    hips, knees = joints[::JOINTS_PER_LEG], joints[JOINTS_PER_LEG - 1 :: JOINTS_PER_LEG]
+    hips_43 = data.xanchor[hips].copy()
+    labels = [f"{model.joint(hip).name} {model.body(model.jnt_bodyid[hip]).name}" for hip in hips]
+    hip_height = height + float(hips_43[:, 2].mean())
+    frame = find_base_frame(hips_43, data.xaxis[knees], hip_height, labels, forward_axis)
+
+    differences = [*frame.differences]
     if locked:
         names = format_names(model.joint(joint).name for joint in locked)
         differences.append(f"locked the joints outside the legs: {names}")
     if not home_pose and keyframe is not None and keyframe.base_7 is not None:
-        if abs(keyframe_height - height) <= KEYFRAME_HEIGHT_TOLERANCE * abs(height):
+        if abs(keyframe_height - height) <= KEYFRAME_HEIGHT_TOLERANCE * (height + frame.shift_3[2]):
             height = keyframe_height
         else:
             differences.append(
                 f"home height {keyframe_height:.3g} -> {height:.3g} m, to put the feet on the floor"
             )
-    if height <= 0:
-        raise UserError("the origin of the base's frame is not above the feet in the home pose")
     base_7[2] = height
     mujoco.mj_kinematics(model, data)
     return Anatomy(
@@ -121,6 +135,7 @@ def find_anatomy(
         feet=foot_geoms,
         home_19=np.concatenate([base_7, data.qpos[model.jnt_qposadr[joints]]]),
         home=data,
+        frame=frame,
         differences=tuple(differences),
     )
 
@@ -201,7 +216,7 @@ def _remove_yaw(quaternion_4: Floats) -> Floats:
     if (tilt := 2 * np.arccos(min(level, 1.0))) > MAX_BASE_TILT_RAD:
         raise UserError(
             f"the base's z axis is {np.degrees(tilt):.0f} degrees from vertical in the home pose",
-            "the base's frame must have x pointing forward and z pointing up",
+            "the base's frame must have z pointing up",
         )
     return np.array([level**2, w * x + z * y, w * y - z * x, 0.0]) / level
 

@@ -110,6 +110,37 @@ def write_mjcf(
     return _to_text(root)
 
 
+def move_base_frame(xml: str, anatomy: Anatomy) -> str:
+    """Express the output of `write_mjcf` in `anatomy.frame`. The robot itself is unchanged."""
+    from scipy.spatial.transform import Rotation
+
+    frame, home_19 = anatomy.frame, anatomy.home_19
+    if not frame.yaw and not frame.shift_3.any():
+        return xml
+
+    def read_rotation(wxyz: Any) -> Any:
+        return Rotation.from_quat(np.roll(np.asarray(wxyz, np.float64), -1))
+
+    def format_rotation(rotation: Any) -> str:
+        return _format(np.roll(rotation.as_quat(), 1))
+
+    root = ET.fromstring(xml)  # noqa: S314 - the output of `write_mjcf`
+    (base,), (key,) = root.findall("worldbody/body"), root.findall("keyframe/key")
+    orientation, turn = read_rotation(home_19[3:7]), Rotation.from_euler("z", -frame.yaw)
+    origin_3 = orientation.inv().apply(frame.shift_3)
+    for element in base:
+        if element.tag != "joint":
+            pos_3 = np.array(element.get("pos", "0 0 0").split(), np.float64)
+            element.set("pos", _format(turn.apply(pos_3 - origin_3)))
+            rotation = read_rotation(element.get("quat", "1 0 0 0").split())
+            element.set("quat", format_rotation(turn * rotation))
+    position = _format([0, 0, anatomy.standing_height])
+    quaternion = format_rotation(turn * orientation * turn.inv())
+    base.attrib |= {"pos": position, "quat": quaternion}
+    key.set("qpos", f"{position} {quaternion} {_format(home_19[7:])}")
+    return _to_text(root)
+
+
 def store_differences(xml: str, differences: Sequence[str]) -> str:
     """Add the lines of `Robot.differences` to a robot's MJCF."""
     root = ET.fromstring(xml)  # noqa: S314 - the output of `write_mjcf`

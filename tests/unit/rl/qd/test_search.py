@@ -216,3 +216,41 @@ def test_report_and_csv_contain_the_elites(tmp_path):
     assert "set a lower offset" in html
     genomes = read_archive_genomes(tmp_path / "new").astype(np.float32)
     np.testing.assert_array_equal(genomes, search.elites().genomes)
+
+
+@pytest.mark.parametrize("cells", [(8, 8), "cvt:20"])
+def test_cells_do_not_depend_on_the_units_of_the_descriptors(cells):
+    genomes = np.random.default_rng(0).random((300, 2))
+    results = []
+    for units in ([1, 1], [1000, 1e-7]):
+        problem = QdProblem(2, [(0, unit) for unit in units], gene_bounds=(0, 1))
+        search, restored = QdSearch(problem, cells=cells), QdSearch(problem, cells=cells)
+        restored.load_state_dict(search.state_dict())
+        restored.add(genomes, genomes.sum(axis=1), genomes * units)
+        results.append(restored.elites())
+    np.testing.assert_array_equal(results[0].cells, results[1].cells)
+    np.testing.assert_array_equal(results[0].genomes, results[1].genomes)
+
+    # A state of an earlier release has no units, and keeps its cells.
+    state = {name: value for name, value in search.state_dict().items() if "units" not in name}
+    search.load_state_dict(state)
+    search.add(genomes, genomes.sum(axis=1), genomes * units)
+    assert not np.array_equal(search.elites().genomes, results[0].genomes)
+
+
+@pytest.mark.parametrize("method", ["tell", "add"])
+def test_faulty_solutions_are_counted_and_warned_of_once(method):
+    search = make_search()
+
+    def report():
+        genomes = search.ask()
+        fitness, descriptors = evaluate(genomes)
+        fitness[:3], descriptors[2:7] = np.nan, 50
+        getattr(search, method)(*([genomes] * (method == "add")), fitness, descriptors)
+
+    with pytest.warns(RuntimeWarning, match="3 solutions had a non|4 solutions had out") as caught:
+        report()
+    report()  # a second warning would be an error
+    assert len(caught) == 2
+    assert (search.get_metrics()["num_dropped"], search.get_metrics()["num_outside"]) == (6, 8)
+    assert search.get_notes()[0].startswith("6 of 100 solutions were dropped")
