@@ -101,7 +101,7 @@ def test_cvt_cells_map_to_nearest_centroid() -> None:
     low, high = torch.zeros(3), torch.tensor([1.0, 2.0, 4.0])
     cells, same, other = (make_cell_partition("cvt:50", low, high, seed=seed) for seed in (0, 0, 1))
     descriptors = torch.rand(500, 3) * high
-    distances = (descriptors[:, None] - cells.centroids_CK).square().sum(dim=2)
+    distances = ((descriptors[:, None] - cells.centroids_CK) / high).square().sum(dim=2)
     assert torch.equal(cells.index(descriptors), distances.argmin(dim=1))
     assert torch.equal(cells.centroids_CK, same.centroids_CK)
     assert not torch.equal(cells.centroids_CK, other.centroids_CK)

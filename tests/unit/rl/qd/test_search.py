@@ -17,7 +17,7 @@ ALGORITHMS = ("map-elites", "cma-me", "cma-mae", "sep-cma-mae", "random")
 
 def make_search(gene_bounds=(0, 1), **options):
     problem = QdProblem(4, [(0, 1), (0, 1)], gene_bounds=gene_bounds)
-    return QdSearch(problem, **{"cells": (4, 4), "batch_size": 50, **options})
+    return QdSearch(problem, **{"cells": (4, 4), "batch_size": 50, "warn": False, **options})
 
 
 def evaluate(genomes):
@@ -204,7 +204,7 @@ def test_load_state_dict_rejects_state_of_different_archive():
 
 def test_report_and_csv_contain_the_elites(tmp_path):
     problem = QdProblem(4, [(0, 1), (0, 1)], descriptor_names=["x", "y"], name="<b>mine</b>")
-    search = QdSearch(problem, batch_size=20)
+    search = QdSearch(problem, batch_size=20, warn=False)
     with pytest.raises(UserError, match="empty"):
         search.write_report(tmp_path / "report.html")
     advance(search, 3)
@@ -240,7 +240,7 @@ def test_cells_do_not_depend_on_the_units_of_the_descriptors(cells):
 
 @pytest.mark.parametrize("method", ["tell", "add"])
 def test_faulty_solutions_are_counted_and_warned_of_once(method):
-    search = make_search()
+    search = make_search(warn=True)
 
     def report():
         genomes = search.ask()

@@ -207,7 +207,7 @@ def test_faithful_and_fixed_presets_have_documented_values() -> None:
     assert (paper["learn"].loss, fixed["learn"].loss) == ("mse", "huber")
     assert (paper["learn"].time_limits, fixed["learn"].time_limits) == ("terminal", "bootstrap")
     assert (paper["mbe"].dynamics, fixed["mbe"].dynamics) == ("direct", "difference")
-    assert (paper["mbe"].density, fixed["mbe"].density) == ("gaussian", "regularised")
+    assert (paper["mbe"].density, fixed["mbe"].density) == ("gaussian", "auto")
     assert (paper["mbe"].fit_every_steps, fixed["mbe"].fit_every_steps) == (25, 1)
     assert (paper["mbe"].lr, fixed["mbe"].lr) == (0.02, 0.003)
     assert (paper["mbe"].gate_mse, fixed["mbe"].gate_mse) == (0.0003, None)
