@@ -25,6 +25,7 @@ from transformers.pytorch_utils import Conv1D
 
 from mlscale.core.files import to_json, translate_write_errors, write_atomic
 from mlscale.quant.experts import find_routers, has_fused_experts
+from mlscale.quant.loading.checkpoint import takes_text
 from mlscale.quant.multimodal import find_vision_prefixes
 from mlscale.quant.runtime import standalone
 from mlscale.quant.runtime.compressed import (
@@ -200,11 +201,19 @@ def _convert_to_compressed_format(
         [export_name for name in float_layers for export_name in opt_names.get(name, [name])],
         (PACKED_FORMAT, find_stored_group_size(model)) if slices else None,
     )
-    vision_prefixes = find_vision_prefixes(model)
-    if any(f"{name}.".startswith(vision_prefixes) for name in layers):
-        # `generate` runs the vision tower before the first forward pass decompresses the weights
-        model_config["quantization_config"]["dequantize"] = True
+    # Otherwise, a hook decompresses the weights when the model is first called. `generate` runs the
+    # vision tower before that, and sentence-transformers calls `forward` directly.
+    quantization, vision_prefixes = model_config["quantization_config"], find_vision_prefixes(model)
+    is_encoder = is_sentence_model(model) and len(quantization["config_groups"]) == 1
+    if is_encoder or any(f"{name}.".startswith(vision_prefixes) for name in layers):
+        quantization["dequantize"] = True
     return tensors, model_config
+
+
+def is_sentence_model(model: Any) -> bool:
+    """Return whether a model could be a sentence-transformers embedding model or reranker."""
+    is_reranker = type(model).__name__.endswith("ForSequenceClassification")
+    return takes_text(model) and (model.base_model is model or is_reranker)
 
 
 def _list_float_moe_layers(model: nn.Module, layouts: Mapping[str, ExpertsLayout]) -> list[str]:

@@ -88,3 +88,13 @@ def test_ambiguous_head_is_reported(base_class, make_model, tmp_path):
     torch.save(model.state_dict(), tmp_path / "model.pt")
     notes = " ".join(read(tmp_path / "model.pt", like=str(tmp_path / "base")).notes)
     assert ("also fit BertForTokenClassification" in notes) == (base_class == "BertForMaskedLM")
+
+
+@pytest.mark.slow
+def test_encoder_export_runs_without_forward_hooks(make_model, run_quantize):
+    pytest.importorskip("compressed_tensors")
+    model, ids = make_model("bert").bert, torch.arange(4, 20)[None]
+    _, run = run_quantize("encoder", model=model)
+    exported = transformers.AutoModel.from_pretrained(run.path / "model")
+    with torch.no_grad():  # sentence-transformers calls `forward` directly
+        torch.testing.assert_close(exported.forward(ids)[0], model(ids)[0], atol=0.2, rtol=0)
