@@ -157,7 +157,8 @@ def test_bundled_weights_match_checksum_and_load(
     loaded_agent = entry.factory(Task(game=game, action_ids=action_ids))  # the keys fit the network
     assert isinstance(loaded_agent, SamplingAgent)
     evaluation = info["evaluation"]
-    assert evaluation["command"].startswith(f"mlscale atari eval --agent {agent} --games {game}")
+    assert evaluation["command"].startswith("mlscale atari eval ")
+    assert f" --agent {agent} --games {game}" in evaluation["command"]
     assert info["training"]["command"].startswith("mlscale atari train ")
     assert evaluation["protocol"] == info["protocol"]
     assert evaluation["episodes"] > 0
