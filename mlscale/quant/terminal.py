@@ -156,11 +156,12 @@ def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
 def _describe_task(task: TaskMetricRow) -> str:
     """Describe the task metric before and after quantization, with the CI of the change."""
     is_accuracy = task["measured"] == "accuracy"
-    unit = "%" if task["measured"] == "perplexity" else " points"
+    units = {"perplexity": (100, "%"), "accuracy": (100, " points")}
+    factor, unit = units.get(task["measured"], (1, ""))
     format_value = "{:.1%}".format if is_accuracy else "{:.4g}".format
-    change = f"{100 * task['change']:+.2g}{unit}"
+    change = f"{factor * task['change']:+.2g}{unit}"
     if task["ci95"]:
-        low, high = (f"{100 * bound:+.2g}" for bound in task["ci95"])
+        low, high = (f"{factor * bound:+.2g}" for bound in task["ci95"])
         change += f", 95% CI {low} to {high}"
     return (
         f"task {task['measured']} on {format_count(task['texts'], 'example')}: "

@@ -124,6 +124,7 @@ def _build_first_matching_class(architecture: Architecture) -> ModelBuildResult:
         used, *others = find_model_prefixes(architecture.tensors, expected, cls.base_model_prefix)
         if others:
             notes.append(f"WARNING: {describe_copies([used], others)}")
+        unused = sorted({*unused, *_find_ignored_tensors(model, architecture.tensors)})
         if unused:
             notes.append(
                 f"{format_count(len(unused), 'tensor')} in the checkpoint not used by "
@@ -134,6 +135,19 @@ def _build_first_matching_class(architecture: Architecture) -> ModelBuildResult:
     raise first_error or NoModelClassError(
         f"Transformers has no model class for {config.model_type}"
     )
+
+
+def _find_ignored_tensors(model: PreTrainedModel, tensors: Mapping[str, Tensor]) -> list[str]:
+    """Return the tensors that Transformers skips without reporting them, e.g. a draft head."""
+    patterns = model._keys_to_ignore_on_load_unexpected or ()
+    prefix = f"{model.base_model_prefix}."
+    loaded = {name.removeprefix(prefix) for name in model.state_dict()}
+    return [
+        name
+        for name in tensors
+        if any(re.search(pattern, name) for pattern in patterns)
+        and not any(f".{name}".endswith(f".{other}") for other in loaded)
+    ]
 
 
 def load_model_as_class(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +47,9 @@ LIGHTNING_CHECKPOINT_KEYS = (
     "loops",
 )
 MAX_STATE_DICT_NESTING_DEPTH = 4
+TRAINING_STATE_PATTERN = re.compile(
+    r"optim|sched|scaler|rng|random|callbacks|loops|hyper_param|hparams", re.IGNORECASE
+)
 
 
 def extract_state_dict(content: Any, path: Path) -> RawWeights:
@@ -113,6 +117,15 @@ def _find_state_dict_key(content: Mapping[Any, Any], notes: list[str]) -> Any | 
     if known:
         if known[1:]:
             notes.append(f"the checkpoint contains {format_name_list(known)}; using {known[0]}")
+        if others := [
+            str(key)
+            for key, value in content.items()
+            if key not in known and _holds_weights(str(key), value)
+        ]:
+            notes.append(
+                f"WARNING: only {known[0]} is read, so an export lacks the tensors under "
+                f"{format_name_list(others)}"
+            )
         return known[0]
     if any(_is_tensor(value) for value in content.values()):
         return None
@@ -125,6 +138,15 @@ def _find_state_dict_key(content: Mapping[Any, Any], notes: list[str]) -> Any | 
         notes.append(f"using the weights under the key {nested[0]!r}")
         return nested[0]
     return None
+
+
+def _holds_weights(key: str, value: Any) -> bool:
+    """Return whether an entry next to the model has weights, as opposed to training state."""
+    if TRAINING_STATE_PATTERN.search(key) or _is_optimizer(value):
+        return False
+    if isinstance(value, Mapping) and _has_own_tensors(value):
+        return any(_is_tensor(item) and item.dim() > 1 for item in value.values())
+    return value.dim() > 1 if _is_tensor(value) else _has_tensors(value)
 
 
 def _collect_tensors(content: Mapping[Any, Any], path: Path, notes: list[str]) -> dict[str, Tensor]:

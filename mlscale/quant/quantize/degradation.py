@@ -67,8 +67,10 @@ def find_severe_degradation(
         fraction = row["score_error"] / row["score_spread"]
         findings.append(f"the score error is {fraction:.0%} of the scores' standard deviation")
     if task is not None:
-        if task["measured"] != "perplexity" and task["change"] <= -SEVERE_ACCURACY_DROP:
-            findings.append(f"task {task['measured']} drops by {-100 * task['change']:.0f} points")
+        if task["measured"] == "accuracy" and task["change"] <= -SEVERE_ACCURACY_DROP:
+            findings.append(f"task accuracy drops by {-100 * task['change']:.0f} points")
+        if task["measured"] == "correlation" and task["change"] <= -SEVERE_ACCURACY_DROP:
+            findings.append(f"task correlation drops by {-task['change']:.2f}")
         if task["measured"] == "perplexity" and task["change"] >= SEVERE_PERPLEXITY_INCREASE:
             findings.append(f"task perplexity rises by {task['change']:.0%}")
     return findings

@@ -37,7 +37,11 @@ from mlscale.quant.runtime.save import (
     WEIGHT_FILE_STEMS,
     save_quantized,
 )
-from mlscale.quant.runtime.standalone import install_expert_placeholders, replace_modules
+from mlscale.quant.runtime.standalone import (
+    install_expert_placeholders,
+    load_generation_config,
+    replace_modules,
+)
 from mlscale.quant.streaming.tensor import defer_operations, materialize
 
 if TYPE_CHECKING:
@@ -102,6 +106,7 @@ def restore_quantized_model(folder: Path, *, lazy: bool = False) -> PreTrainedMo
         )
     model.load_state_dict(float_tensors, strict=False, assign=True)
     model.train(False)
+    load_generation_config(model, folder)
     model.save_pretrained = types.MethodType(_make_save_pretrained(metadata), model)  # type: ignore[method-assign]
     return model
 

@@ -16,6 +16,7 @@ import contextlib
 import functools
 import inspect
 import json
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -195,6 +196,15 @@ def skip_initialization() -> Any:
     return no_init_weights()
 
 
+def load_generation_config(model: Any, directory: Path) -> None:
+    """Give a model the generation settings and stop tokens in a directory, if there are any."""
+    if model.can_generate() and (directory / "generation_config.json").is_file():
+        try:
+            model.generation_config = transformers.GenerationConfig.from_pretrained(directory)
+        except (OSError, TypeError, ValueError) as error:
+            warnings.warn(f"generation_config.json is not used: {error}", stacklevel=2)
+
+
 # The `auto_map` of saved models refers to this class by name, so its spelling must not change.
 class QuantisedModel:
     """The `trust_remote_code` entry point, which loads an instance of the original model class."""
@@ -253,4 +263,5 @@ class QuantisedModel:
         )
         if absent := [name for name in missing if not name.startswith(quantized_prefixes)]:
             raise OSError(f"the quantized model in {folder} is incomplete: {absent[0]} is missing")
+        load_generation_config(model, directory)
         return model.eval()

@@ -137,3 +137,10 @@ def test_strip_wrapper_names_removes_wrapper_prefixes(
 def test_strip_wrapper_names_leaves_other_names_unchanged(names: list[str]) -> None:
     state = {name: torch.ones(1) for name in names}
     assert strip_wrapper_names(state) == (state, ())
+
+
+def test_weights_next_to_the_model_are_reported() -> None:
+    layer = {"weight": torch.ones(2, 2)}
+    content = {"model": layer, "head": layer, "optimizer": {"state": layer}, "loss": torch.ones(())}
+    (note,) = extract_state_dict(content, Path("model.pt")).notes
+    assert note.endswith("lacks the tensors under head")

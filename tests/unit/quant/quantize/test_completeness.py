@@ -12,6 +12,7 @@ from mlscale.core.runs import Run
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.config import QuantizeConfig
+from mlscale.quant.runtime.restore import load_quantized
 
 
 def write_files(directory, files):
@@ -34,7 +35,10 @@ def test_export_keeps_files_and_dtype(make_model, run_quantize, tmp_path):
         "LICENSE": "terms",
     }
     write_files(tmp_path / "llama", files | {"optimizer.pt": ""})
-    _, run = run_quantize(model=make_model("llama").bfloat16())
+    model = make_model("llama").bfloat16()
+    model.generation_config.eos_token_id = [2, 7]
+    _, run = run_quantize(model=model)
+    assert load_quantized(run.path).generation_config.eos_token_id == [2, 7]
     export = run.path / "model"
     assert {name: (export / name).read_text() for name in files} == files
     assert {f"model/{name}" for name in files} <= set(run.artifacts)
@@ -51,7 +55,10 @@ def test_generation_config_comes_from_the_base_model(make_model, tmp_path):
     assert files == {"generation_config.json": tmp_path / "base" / "generation_config.json"}
 
 
-def test_export_warns_about_the_tensors_that_it_lacks(make_model, run_quantize, monkeypatch):
+@pytest.mark.parametrize("is_ignored", [False, True])
+def test_export_warns_about_the_tensors_that_it_lacks(
+    is_ignored, make_model, run_quantize, monkeypatch
+):
     model = make_model("llama")
     save_pretrained = model.save_pretrained
 
@@ -62,6 +69,8 @@ def test_export_warns_about_the_tensors_that_it_lacks(make_model, run_quantize, 
         save_file(state | {"value_head.weight": torch.ones(1, 32)}, file)
 
     monkeypatch.setattr(model, "save_pretrained", save_with_head)
+    if is_ignored:
+        monkeypatch.setattr(type(model), "_keys_to_ignore_on_load_unexpected", ["value_head"])
     _, run = run_quantize(model=model)
     assert any("export lacks" in note and "value_head.weight" in note for note in run.notes)
 
