@@ -171,8 +171,8 @@ class EvalConfig(ScoringOptions):
     games: str = opt(
         "",
         help=(
-            "Games to evaluate: atari57, atari100k, atari5, or comma-separated names. Default: "
-            "all games that the agent supports."
+            "Games to evaluate: atari57, atari100k, atari5, records, or comma-separated names. "
+            "Default: all games that the agent supports, except a bundled agent's record games."
         ),
         section="Episodes",
     )

@@ -36,7 +36,10 @@ ATARI_100K_GAMES = (
 Source: Kaiser et al. 2020, "Model-Based Reinforcement Learning for Atari", table of the 26 games.
 """
 
-GAME_SETS = ("atari57", "atari100k", "atari5")
+RECORD_GAMES = ("up_n_down",)
+"""The games in which a bundled agent breaks the record, chosen because that is within reach."""
+
+GAME_SETS = ("atari57", "atari100k", "atari5", "records")
 
 # Display names that are not simply the title-cased ROM ID.
 _DISPLAY_NAMES = {
@@ -226,7 +229,7 @@ def find_game(name: str) -> Game:
 
 
 def parse_games(text: str) -> tuple[Game, ...]:
-    """Parse comma-separated game names and sets (`atari57` or `all`, `atari100k`, `atari5`).
+    """Parse comma-separated game names and sets (`all`, or one of `GAME_SETS`).
 
     Duplicates are dropped and the order is preserved.
 
@@ -252,6 +255,8 @@ def _expand_game_set(name: str) -> tuple[Game, ...]:
             return tuple(find_game(rom_id) for rom_id in ATARI_100K_GAMES)
         case "atari5":
             return tuple(find_game(rom_id) for rom_id in ATARI_5_GAMES)
+        case "records":
+            return tuple(find_game(rom_id) for rom_id in RECORD_GAMES)
         case folded if folded.startswith("atari") and not SUITE_PREFIX.match(name):
             listing = f"available game sets: {', '.join(GAME_SETS)}"
             raise make_unknown_name_error("game set", name, GAME_SETS, listing=listing)

@@ -114,6 +114,7 @@ class AgentEntry:
         weights: Weights metadata by game, including at least `sha256`. It is stored in the result,
             and an evaluation cannot be resumed with different weights.
         checkpoints: Checkpoint path by game, for agents loaded from training runs.
+        default_games: The games to evaluate without `--games`. Default: `games`.
     """
 
     name: str
@@ -129,3 +130,4 @@ class AgentEntry:
     other_games: str = ""
     weights: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     checkpoints: Mapping[str, Path] = field(default_factory=dict)
+    default_games: Sequence[str] | None = None

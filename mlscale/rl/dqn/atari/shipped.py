@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import AgentEntry
+from mlscale.rl.atari.games import RECORD_GAMES
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
 
 if TYPE_CHECKING:
@@ -65,10 +66,17 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
     )
     num_modified = sum(_get_build(entry, "training") == "modified" for entry in games.values())
     modified = f"; {num_modified} trained on a modified ale-py build" if num_modified else ""
+    default_games = tuple(game for game in games if game not in RECORD_GAMES)
+    records = (
+        ". The world-record games have long episodes, so they run only with `mlscale atari eval "
+        f"--agent {name} --games records --stop-at-record 2`; they were chosen because their "
+        "records are within reach"
+    ) * (len(default_games) < len(games))
     return AgentEntry(
         name=name,
         factory=functools.partial(_make_agent, weights_dir, games),
         games=tuple(games),
+        default_games=default_games,
         description=f"{BUNDLED_AGENT_DESCRIPTIONS[name]}, "
         + (
             f"{budget} frames per game, {coverage}{modified}"
@@ -79,7 +87,7 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
         uses_torch=True,
         observation=str(DEFAULT_OBSERVATION),
         note=f"{name} has bundled weights for {coverage}, trained on {budget} frames each: "
-        f"{', '.join(games)}{_describe_builds(games)}"
+        f"{', '.join(games)}{records}{_describe_builds(games)}"
         if games
         else "",
         other_games=(

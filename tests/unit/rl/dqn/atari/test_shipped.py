@@ -11,6 +11,7 @@ from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import AgentEntry, Task
 from mlscale.rl.atari.agents.network_agent import SamplingAgent
+from mlscale.rl.atari.games import parse_games
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari import shipped
 from mlscale.rl.dqn.atari.agent import compute_sha256, serialize_weights
@@ -162,3 +163,12 @@ def test_bundled_weights_match_checksum_and_load(
     assert info["training"]["command"].startswith("mlscale atari train ")
     assert evaluation["protocol"] == info["protocol"]
     assert evaluation["episodes"] > 0
+
+
+def test_record_games_are_bundled_but_not_evaluated_by_default() -> None:
+    entry = make_bundled_agent_entry("dqn_mbe")
+    assert entry.default_games == make_bundled_agent_entry("dqn").games
+    for game in parse_games("records"):
+        evaluation = read_manifest()["dqn_mbe"][game.rom_id]["evaluation"]
+        assert evaluation["episodes"] == 100
+    assert "--games records" in entry.note
