@@ -24,7 +24,6 @@ from mlscale.quant.metrics.outputs import (
     top1_agreement_per_position,
 )
 from mlscale.quant.metrics.tiled_logits import PositionMetrics, compare_logits
-from mlscale.quant.streaming.tensor import LazyTensor
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -134,7 +133,7 @@ class LogitsComparison(KLDivergenceAccumulator):
 
     def add_positions(self, metrics: PositionMetrics, index: int, targets_BN: Tensor) -> None:
         """Accumulate the metrics of model `index` on one batch, from `compare_logits`."""
-        kl_KBN, top_KBN, nll_KBN = (values.unflatten(1, targets_BN.shape) for values in metrics)
+        kl_KBN, top_KBN, nll_KBN = (values.view(-1, *targets_BN.shape) for values in metrics)
         for row, has_target_N in enumerate(targets_BN != IGNORE_INDEX):
             self._kl.append(kl_KBN[index, row])
             self._agrees.append(top_KBN[index, row] == top_KBN[0, row])
@@ -229,9 +228,7 @@ NON_LOGIT_COMPARISONS: dict[OutputKind, type[HiddenStateComparison | ScoreCompar
 
 def can_tile_logits(head: object) -> TypeGuard[nn.Linear]:
     """Return whether `add_to_comparisons` computes the logits of an LM head only once."""
-    return (
-        type(head) is nn.Linear and head.weight.is_cpu and not isinstance(head.weight, LazyTensor)
-    )
+    return type(head) is nn.Linear and head.weight.is_cpu
 
 
 @torch.inference_mode()

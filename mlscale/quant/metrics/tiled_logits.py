@@ -3,8 +3,8 @@
 On a CPU, writing and rereading the logits of a large vocabulary takes as long as computing them.
 Here each tile is reduced while it is in the cache, with a running maximum as in online softmax.
 
-Shape letters: K models, of which the first is the reference; T positions; H hidden features; C
-vocabulary entries in a tile.
+Shape letters: K models, of which the first is the reference; T positions; H hidden features; V
+vocabulary entries, and C of those in a tile.
 
 Source: Milakov and Gimelshein 2018 (online softmax).
 """
@@ -16,6 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+
+from mlscale.quant.streaming.tensor import LazyTensor, materialize
 
 TILE_ENTRIES = 512
 TILE_ROWS = 4096
@@ -37,21 +39,29 @@ class PositionMetrics(NamedTuple):
 
 def compare_logits(head: nn.Linear, hidden_KTH: Tensor, targets_T: Tensor) -> PositionMetrics:
     """Compute the metrics of the logits `head(hidden_KTH)`, which must be finite."""
+    weight_VH: Tensor = head.weight
+    if isinstance(weight_VH, LazyTensor) and not weight_VH.lazy_storage.source.is_seekable:
+        weight_VH = materialize(weight_VH)  # otherwise, every tile would compute all of it
     size = max(1, TILE_ROWS // len(hidden_KTH))
     chunks = zip(torch.split(hidden_KTH, size, 1), torch.split(targets_T, size), strict=True)
-    parts = [_compare_chunk(head, hidden.contiguous(), targets) for hidden, targets in chunks]
+    parts = [
+        _compare_chunk(weight_VH, head.bias, hidden.contiguous(), targets)
+        for hidden, targets in chunks
+    ]
     return PositionMetrics(*(torch.cat(values, 1) for values in zip(*parts, strict=True)))
 
 
-def _compare_chunk(head: nn.Linear, hidden_KTH: Tensor, targets_T: Tensor) -> PositionMetrics:
+def _compare_chunk(
+    weight_VH: Tensor, bias_V: Tensor | None, hidden_KTH: Tensor, targets_T: Tensor
+) -> PositionMetrics:
     shape = hidden_KTH.shape[:2]
     max_KT, target_KT = torch.full(shape, -torch.inf), torch.zeros(shape)
     top_KT = torch.zeros(shape, dtype=torch.int64)
     sum_KT, gap_KT = torch.zeros((2, *shape), dtype=torch.float64)
-    for start in range(0, head.out_features, TILE_ENTRIES):
+    for start in range(0, len(weight_VH), TILE_ENTRIES):
         tile = slice(start, start + TILE_ENTRIES)
-        bias_C = None if head.bias is None else head.bias[tile]
-        logits_KTC = F.linear(hidden_KTH, head.weight[tile], bias_C)
+        bias_C = None if bias_V is None else materialize(bias_V[tile])
+        logits_KTC = F.linear(hidden_KTH, materialize(weight_VH[tile]), bias_C)
         (rows,) = ((targets_T >= tile.start) & (targets_T < tile.stop)).nonzero(as_tuple=True)
         target_KT[:, rows] = logits_KTC[:, rows, targets_T[rows] - start]
 

@@ -105,7 +105,9 @@ def run(config: EvalConfig, run: Run) -> Result:
     recorded_observation = get_recorded_observation(run.records)
     if entry.observation:  # otherwise the workers check the agent instance's declaration
         check_observation_unchanged(recorded_observation, observation)
-    games = _choose_games(config, entry) or _infer_games_from_filename(config.agent, run)
+    games = _choose_games(config, entry.default_games or entry.games) or _infer_games_from_filename(
+        config.agent, run
+    )
     check_games_supported(games, entry.games, entry.name, entry.other_games)
     weights = {game: entry.weights[game] for game in games if game in entry.weights}
     check_weights_unchanged(run, weights)
@@ -207,11 +209,11 @@ def _make_eval_engine(
     return engine
 
 
-def _choose_games(config: EvalConfig, entry: AgentEntry) -> list[str]:
+def _choose_games(config: EvalConfig, covered: Sequence[str] | None) -> list[str]:
     """Return the games in `--games`, or else the agent's games. Empty if neither restricts them."""
     if config.games:
         return [game.rom_id for game in parse_games(config.games)]
-    return list(entry.default_games or entry.games or ())
+    return list(covered or ())
 
 
 def _infer_games_from_filename(agent: str, run: Run) -> list[str]:

@@ -142,7 +142,7 @@ def test_parse_games_expands_named_game_sets() -> None:
         games.parse_games("atari100")
     assert (
         caught.value.hint
-        == "did you mean 'atari100k'? available game sets: atari57, atari100k, atari5"
+        == "did you mean 'atari100k'? available game sets: atari57, atari100k, atari5, records"
     )
 
 
@@ -150,7 +150,7 @@ def test_parse_games_expands_named_game_sets() -> None:
 def test_parse_games_rejects_empty_list(text: str) -> None:
     with pytest.raises(UserError, match=r"^no games specified$") as caught:
         games.parse_games(text)
-    assert caught.value.hint == f"pass atari57, atari100k, atari5 or game names; {LISTING}"
+    assert caught.value.hint == f"pass atari57, atari100k, atari5, records or game names; {LISTING}"
 
 
 def test_game_metadata_modules_do_not_import_numpy() -> None:
