@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,22 @@ if TYPE_CHECKING:
     from typing import Self
 
 _O_BINARY = getattr(os, "O_BINARY", 0)  # Windows would otherwise translate line endings.
+_locked_logs: dict[int, Path] = {}
+"""The path of each open log, by file descriptor."""
+
+
+def _release_locks_in_child() -> None:
+    """Reopen the logs without their locks, which a forked worker would keep after a `kill -9`."""
+    for file, path in _locked_logs.items():
+        with contextlib.suppress(OSError):
+            unlocked = os.open(path, os.O_WRONLY | os.O_APPEND)
+            os.dup2(unlocked, file, inheritable=False)
+            os.close(unlocked)
+    _locked_logs.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_release_locks_in_child)
 
 
 class MetricsLog:
@@ -39,6 +56,7 @@ class MetricsLog:
                 f"another process is writing to {path.parent}",
                 "wait for it to finish, or choose another directory with --out DIR",
             )
+        _locked_logs[self._file] = path.absolute()
 
     def append(self, record: Mapping[str, Any]) -> None:
         """Append one record to the log as a JSON line.
@@ -65,6 +83,7 @@ class MetricsLog:
 
     def close(self) -> None:
         """Fsync and close the log file."""
+        _locked_logs.pop(self._file, None)
         with translate_write_errors(self._path):
             try:
                 os.fsync(self._file)

@@ -251,7 +251,9 @@ class Prober:
         comparison = make_output_comparison(self.kind)
         handler = self.make_quantizing_handler(calibration, scheme)
         for batch in self._batches():
-            comparison.add(batch, self._run(batch, None), self._run(batch, handler))
+            add_to_comparisons(
+                [comparison], batch, self._run(batch, None), [self._run(batch, handler)]
+            )
             return_freed_memory()
             self._on_progress(f"end-to-end error: {scheme}")
         return comparison

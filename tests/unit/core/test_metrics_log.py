@@ -210,3 +210,24 @@ def test_append_on_full_disk_raises_and_keeps_complete_lines(tmp_path: Path) -> 
             assert [record["n"] for record in stored] == list(range(len(stored)))
             assert path.read_bytes().endswith(b"\n")
             assert len(stored) > 5
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_worker_does_not_keep_the_lock(tmp_path: Path) -> None:
+    (started, report_start), (released, release) = os.pipe(), os.pipe()
+    with MetricsLog(tmp_path / "metrics.jsonl"):
+        if not (pid := os.fork()):
+            os.write(report_start, b".")
+            os.read(released, 1)
+            os._exit(0)
+        os.read(started, 1)
+    try:
+        with MetricsLog(tmp_path / "metrics.jsonl") as log:
+            log.append({"step": 1})
+    finally:
+        os.write(release, b".")
+        os.waitpid(pid, 0)
+        for file in (started, report_start, released, release):
+            os.close(file)
+    assert read_records(tmp_path / "metrics.jsonl") == [{"step": 1}]

@@ -119,7 +119,9 @@ def test_prober_results_are_independent_of_batch_size(
         assert first == pytest.approx(second, rel=1e-4)
 
 
-def test_cached_and_tiled_results_equal_those_of_separate_passes(make_model, make_sequences):
+def test_cached_and_tiled_results_equal_those_of_separate_passes(
+    make_model, make_sequences, monkeypatch
+):
     prober = Prober(make_model("llama"), make_sequences(4, 48), batch_tokens=144)
     tables = []
     for cache_bytes in (0, 1000, 2**28):
@@ -128,6 +130,7 @@ def test_cached_and_tiled_results_equal_those_of_separate_passes(make_model, mak
         outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=("w4-group",))
         tables.append((outputs.by_name, whole["w4-group"].row()))
     assert tables[0] == tables[1] == tables[2]
+    monkeypatch.setattr("mlscale.quant.analysis.output_error.can_tile_logits", lambda head: False)
     expected = prober.compare_outputs(calibration, "w4-group").row()
     for name in ("kl", "top1", "perplexity", "exact_perplexity"):
         assert tables[0][1][name] == pytest.approx(expected[name], rel=1e-3)
