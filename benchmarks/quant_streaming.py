@@ -1,12 +1,13 @@
 """Measure the peak memory and time of `quant probe` and `quant quantize` with streamed weights.
 
     python benchmarks/quant_streaming.py large --dir DIR --blocks 8,32
+    python benchmarks/quant_streaming.py gguf --dir DIR --blocks 32 --sequences 2 --seq-len 128
     python benchmarks/quant_streaming.py overhead --dir DIR
 
 `large` writes Llama-2-7B-shaped bfloat16 checkpoints with random weights, one shard per block, and
 plants outlier channels in their norm gains. 32 blocks take 13.5 GB, and quantizing them another
 13.5 GB. It then runs both commands with `--max-memory 6GB`, and checks that the probe finds exactly
-the planted channels.
+the planted channels. `gguf` quantizes the same checkpoints with `--format gguf --target-bpw 4.5`.
 
 `overhead` runs both commands on pretrained models, alternately in memory and streamed, and compares
 their time and results. Every measurement covers all processes of a command.
@@ -22,9 +23,12 @@ import sys
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from measure import alternate, format_ratios, run_command
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 HIDDEN_SIZE, INTERMEDIATE_SIZE, VOCAB_SIZE, NUM_HEADS = 4096, 11008, 32000, 32
 PLANTED_CHANNELS = (77, 1500, 3333)
@@ -105,8 +109,8 @@ def write_checkpoints(directory: Path, block_counts: list[int]) -> None:
         index_path.write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
 
 
-def measure_large(args: argparse.Namespace) -> None:
-    """Print the time and peak memory of each command for each number of blocks."""
+def prepare_checkpoints(args: argparse.Namespace) -> Iterator[tuple[str, list[str]]]:
+    """Write any missing checkpoint, and yield each number of blocks with the options to run it."""
     counts = args.blocks.split(",")
     missing = [count for count in counts if not (args.dir / f"llama-{count}/config.json").exists()]
     if missing:
@@ -116,6 +120,27 @@ def measure_large(args: argparse.Namespace) -> None:
     for count in counts:
         common = ["--ckpt", str(args.dir / f"llama-{count}"), "--text", str(args.dir / "ids.npy")]
         common += ["--max-memory", "6GB", "--seq-len", str(args.seq_len), "--device", "cpu"]
+        yield count, common
+
+
+def measure_gguf(args: argparse.Namespace) -> None:
+    """Print the time and peak memory of GGUF export with a target for each number of blocks."""
+    for count, common in prepare_checkpoints(args):
+        options = ["--format", "gguf", "--target-bpw", "4.5", "--num-eval-sequences", "1"]
+        options += ["--num-sequences", str(args.sequences)]
+        quantize = run_mlscale(["quantize", *common, *options], args.dir / "gguf")
+        metrics = quantize.result["metrics"]
+        print(
+            f"{count} blocks, GGUF: {quantize.seconds:.0f} s, {quantize.peak_gb:.2f} GB, "
+            f"{metrics['bits_per_weight']['value']:.4f} bits per weight, verified: "
+            f"{quantize.result['tables']['verification']['gguf']['checks']}",
+            flush=True,
+        )
+
+
+def measure_large(args: argparse.Namespace) -> None:
+    """Print the time and peak memory of each command for each number of blocks."""
+    for count, common in prepare_checkpoints(args):
         probe = run_mlscale(
             ["probe", *common, "--num-sequences", str(args.sequences)], args.dir / "probe"
         )
@@ -184,7 +209,7 @@ def measure_overhead(args: argparse.Namespace) -> None:
 def main() -> None:
     """Run the selected benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mode", choices=("large", "overhead", "write"))
+    parser.add_argument("mode", choices=("large", "gguf", "overhead", "write"))
     parser.add_argument("--dir", type=Path, required=True, help="Directory for models and runs")
     parser.add_argument("--blocks", default="8,32")
     parser.add_argument("--sequences", type=int, default=4)
@@ -197,7 +222,9 @@ def main() -> None:
     if args.mode == "write":
         write_checkpoints(args.dir, [int(count) for count in args.blocks.split(",")])
     else:
-        (measure_large if args.mode == "large" else measure_overhead)(args)
+        {"large": measure_large, "gguf": measure_gguf, "overhead": measure_overhead}[args.mode](
+            args
+        )
 
 
 if __name__ == "__main__":

@@ -31,15 +31,15 @@ SOURCES = {
 """Glob patterns of the text files in each package."""
 
 
-def read_package(name: str, directory: Path) -> bytes:
-    """Return the text files of a package, separated by blank lines."""
+def read_package(name: str, patterns: tuple[str, ...], directory: Path) -> bytes:
+    """Return the matching files of a package, separated by blank lines."""
     if not any(directory.glob(f"{name}_*.deb")):
         subprocess.run(["apt-get", "download", name], cwd=directory, check=True)  # noqa: S607
     texts = {}
     with tempfile.TemporaryDirectory() as root:
         archive = next(directory.glob(f"{name}_*.deb"))
         subprocess.run(["dpkg-deb", "-x", archive, root], check=True)  # noqa: S607
-        for pattern in SOURCES[name]:
+        for pattern in patterns:
             for path in sorted(Path(root).glob(pattern)):
                 if not path.is_symlink():
                     data = path.read_bytes()
@@ -56,8 +56,8 @@ def main() -> None:
     arguments = parser.parse_args()
     remaining = int(arguments.mb * 1e6)
     with arguments.file.open("wb") as file, tempfile.TemporaryDirectory() as temporary:
-        for name in SOURCES:
-            data = read_package(name, arguments.packages or Path(temporary))[:remaining]
+        for name, patterns in SOURCES.items():
+            data = read_package(name, patterns, arguments.packages or Path(temporary))[:remaining]
             file.write(data.decode(errors="ignore").replace("\0", "").replace("\r", "").encode())
             print(f"{name}: {len(data) / 1e6:.1f} MB")
             remaining -= len(data)

@@ -71,7 +71,7 @@ QUANTIZE_METRICS = MetricSet(
     lower=(
         *("bytes", "kl", "perplexity_change", "score_error", "box_error"),
         *("task_perplexity", "task_perplexity_change", "output_bytes", "size_ratio"),
-        "unreached_experts",
+        *("bits_per_weight", "unreached_experts"),
     ),
     neither=("bytes_before", "input_bytes"),
     conditions={
@@ -128,6 +128,7 @@ QUANT_QUANTIZE_COMMAND = Command(
     examples=(
         "mlscale quant quantize --ckpt distilbert/distilgpt2 --out runs/int8",
         "mlscale quant quantize --ckpt model.pt --scheme gptq --text calibration.txt",
+        "mlscale quant quantize --ckpt model.pt --format gguf --target-bpw 5",
     ),
     config_type=QuantizeConfig,
     run="mlscale.quant.quantize.run:run",
@@ -136,7 +137,9 @@ QUANT_QUANTIZE_COMMAND = Command(
     presets=QUANTIZE_PRESETS,
     label=lambda config: f"{config.ckpt.name}-{config.scheme}",
     # Finished blocks carry a fingerprint of their inputs, so they cannot become stale.
-    policy=RunPolicy(recomputes=True, state=("unfinished/*block-*.safetensors*",)),
+    policy=RunPolicy(
+        recomputes=True, state=("unfinished/*block-*.safetensors*", "*tensor_errors.bin*")
+    ),
 )
 QUANT_DIFF_COMMAND = Command(
     name="quant.diff",

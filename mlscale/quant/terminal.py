@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import format_count
@@ -70,14 +71,20 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     yield _wrap(f"{protocol['model']}, {scheme}: {_describe_size(metrics)}")
     yield from summarize_identification(protocol)
     unquantized = [*tables["kept"], *tables["heads"]]
-    yield f"{format_count(len(tables['layers']), 'linear layer')} quantized"
-    if unquantized:
+    if gguf := tables.get("gguf"):
+        counts = Counter(row["type"] for row in gguf["tensors"]).most_common()
+        yield _wrap(
+            f"{metrics['bits_per_weight']['value']:.2f} bits per weight; matrices by type: "
+            + ", ".join(f"{count} {name}" for name, count in counts)
+        )
+    else:
+        yield f"{format_count(len(tables['layers']), 'linear layer')} quantized"
+    if unquantized and tables["layers"]:
         yield _wrap(f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}")
     yield from summarize_experts(tables.get("experts"))
     yield from _summarize_output_error(document)
     if tables.get("task"):
         yield _wrap(_describe_task(tables["task"]))
-    yield ""
     titles = ["lowest-SQNR layers", "inputs", "outputs", "weight SQNR, dB"]
     rows = [
         [
@@ -88,7 +95,9 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
         ]
         for row in tables["layers"][:NUM_WORST_LAYERS]
     ]
-    yield named_table(titles, rows)
+    if rows:
+        yield ""
+        yield named_table(titles, rows)
     if document["artifacts"]:
         yield ""
         yield from _summarize_export(protocol.get("format", "mlscale"), tables.get("verification"))

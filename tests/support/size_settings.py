@@ -172,7 +172,8 @@ OTHER_SETTINGS = {
         max_train train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
         passage_chars validation_chars validation_sequences measured_sequences micro_batches
         quant.probe:sequences quant.quantize:sequences quant.survey:sequences tuning_seeds
-        learn.minibatches cut heads shard_gb target_mb eval_chunk_size emitter_batch_size
+        learn.minibatches cut heads shard_gb target_mb target_bpw
+        eval_chunk_size emitter_batch_size
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
         decentral.train:micro_batch decentral.bench:micro_batch data.inspect:seq_len
     """,

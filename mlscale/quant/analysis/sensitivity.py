@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from mlscale.quant.analysis.forward import ForwardOutput
-    from mlscale.quant.analysis.intercept import MatmulCall
+    from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
     from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
     from mlscale.quant.linears import Linear
 
@@ -58,16 +58,18 @@ def select_gradient_inputs(examples: CalibrationData) -> list[ModelInputs]:
     return examples.select_single_batches(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
 
 
-class SensitivityEstimator:
-    """Estimates each linear layer's sensitivity to quantization from gradients.
+class GradientPass:
+    """Backpropagates a random projection of a model's output, without parameter gradients.
 
     Args:
-        model: Model to differentiate. No parameter gradients are accumulated.
+        model: Model to differentiate.
         linears: Linear layers of the model.
         forward: Runs the model on batched inputs (B, ...).
-        scheme: Quantization scheme to evaluate; it must not need calibration.
         seed: Seed of the random projections.
         scratch_dir: Where a streamed model's activations are stored for the backward pass.
+
+    Attributes:
+        scale: Divides a sum of squared changes of the projections to give the mean error.
     """
 
     def __init__(
@@ -76,22 +78,17 @@ class SensitivityEstimator:
         linears: Sequence[Linear],
         forward: Callable[[ModelInputs], ForwardOutput],
         *,
-        scheme: str = "w8a8",
         seed: int = 0,
         scratch_dir: Path | None = None,
     ) -> None:
         self._model, self._linears, self._forward = model, linears, forward
-        self._scheme = SCHEMES[scheme]
         self._rng = torch.Generator().manual_seed(seed)
-        self._sums = {linear.name: 0.0 for linear in linears}
-        self._changes: dict[tuple[str, int], Tensor] = {}
-        self._scale = 0.0
+        self.scale = 0.0
         self._scratch_dir = scratch_dir
         self._scratch: ScratchFile | None = None
 
-    def add(self, inputs: ModelInputs) -> None:
-        """Run the forward and backward pass on one example (1, ...)."""
-        self._changes = {}
+    def backpropagate(self, inputs: ModelInputs, handler: MatmulHandler) -> None:
+        """Run the forward and backward pass. The handler registers hooks on the layer outputs."""
         trainable = [param for param in self._model.parameters() if param.requires_grad]
         for param in trainable:
             param.requires_grad_(False)
@@ -99,24 +96,13 @@ class SensitivityEstimator:
             with (
                 torch.enable_grad(),
                 self._offload_activations(),
-                intercept_matmuls(self._model, self._linears, self._register_error_hook),
+                intercept_matmuls(self._model, self._linears, handler),
             ):
                 output = self._forward(inputs)
                 self._project(output).backward()  # type: ignore[no-untyped-call]
         finally:
             for param in trainable:
                 param.requires_grad_(True)
-        for (name, _), changes_R in self._changes.items():
-            self._sums[name] += float(changes_R.square().sum())
-
-    def compute_scores(self) -> dict[str, float]:
-        """Return the predicted end-to-end error of quantizing each layer on its own.
-
-        Returns:
-            Error by layer name: KL divergence in nats per position for logits, relative squared
-            error for hidden states, or mean squared error for scores.
-        """
-        return {name: total / self._scale for name, total in self._sums.items()}
 
     @contextlib.contextmanager
     def _offload_activations(self) -> Iterator[None]:
@@ -148,13 +134,57 @@ class SensitivityEstimator:
         reference_RV = values_RV.detach()
         random_RV = torch.randn(reference_RV.shape, generator=self._rng).to(reference_RV.device)
         if output.kind == "hidden states":
-            self._scale += float(reference_RV.square().sum())
+            self.scale += float(reference_RV.square().sum())
         elif output.kind == "scores":
-            self._scale += reference_RV.numel()
+            self.scale += reference_RV.numel()
         else:
-            self._scale += 2 * len(reference_RV)
+            self.scale += 2 * len(reference_RV)
             random_RV = sample_fisher_noise(reference_RV, random_RV)
         return (values_RV * random_RV).sum()
+
+
+class SensitivityEstimator(GradientPass):
+    """Estimates each linear layer's sensitivity to quantization from gradients.
+
+    Args:
+        model: Model to differentiate.
+        linears: Linear layers of the model.
+        forward: Runs the model on batched inputs (B, ...).
+        scheme: Quantization scheme to evaluate; it must not need calibration.
+        seed: Seed of the random projections.
+        scratch_dir: Where a streamed model's activations are stored for the backward pass.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        linears: Sequence[Linear],
+        forward: Callable[[ModelInputs], ForwardOutput],
+        *,
+        scheme: str = "w8a8",
+        seed: int = 0,
+        scratch_dir: Path | None = None,
+    ) -> None:
+        super().__init__(model, linears, forward, seed=seed, scratch_dir=scratch_dir)
+        self._scheme = SCHEMES[scheme]
+        self._sums = {linear.name: 0.0 for linear in linears}
+        self._changes: dict[tuple[str, int], Tensor] = {}
+
+    def add(self, inputs: ModelInputs) -> None:
+        """Run the forward and backward pass on one example (1, ...)."""
+        self._changes = {}
+        self.backpropagate(inputs, self._register_error_hook)
+        for (name, _), changes_R in self._changes.items():
+            self._sums[name] += float(changes_R.square().sum())
+
+    def compute_scores(self) -> dict[str, float]:
+        """Return the predicted end-to-end error of quantizing each layer on its own.
+
+        Returns:
+            Error by layer name: KL divergence in nats per position for logits, relative squared
+            error for hidden states, or mean squared error for scores.
+        """
+        return {name: total / self.scale for name, total in self._sums.items()}
 
     def _register_error_hook(self, product: MatmulCall) -> Tensor:
         y = product.exact()
@@ -174,10 +204,15 @@ class SensitivityEstimator:
             previous_R = self._changes.get(key)
             self._changes[key] = changes_R if previous_R is None else previous_R + changes_R
 
-        if not y.requires_grad:  # first layer: nothing upstream requires gradients
-            y = y.requires_grad_(True).clone()  # an in-place activation may not modify a leaf
-        y.register_hook(accumulate)  # type: ignore[no-untyped-call]
-        return y
+        return watch_gradient(y, accumulate)
+
+
+def watch_gradient(y: Tensor, hook: Callable[[Tensor], None]) -> Tensor:
+    """Return a tensor with the values of `y` that passes its gradient to a hook."""
+    if not y.requires_grad:  # first layer: nothing upstream requires gradients
+        y = y.requires_grad_(True).clone()  # an in-place activation may not modify a leaf
+    y.register_hook(hook)  # type: ignore[no-untyped-call]
+    return y
 
 
 def sample_fisher_noise(logits_RV: Tensor, random_RV: Tensor) -> Tensor:

@@ -10,8 +10,13 @@ import torch
 from torch import Tensor
 
 from mlscale.quant.streaming.files import WeightsReader
-from mlscale.quant.streaming.sources import CPU_CONVERSION_CHUNK_NUMEL, ComputedSource
-from mlscale.quant.streaming.tensor import LazyTensor, materialize
+from mlscale.quant.streaming.sources import (
+    CPU_CONVERSION_CHUNK_NUMEL,
+    ComputedSource,
+    FileSource,
+    TensorSource,
+)
+from mlscale.quant.streaming.tensor import CPU, LazyTensor, materialize
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -22,10 +27,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class GgufSource:
-    """A tensor in a GGUF file. A read dequantizes only the blocks that it covers."""
+    """The bytes of a GGML tensor. A read dequantizes only the blocks that it covers."""
 
-    file: WeightsReader
-    offset: int
+    data: TensorSource
     tensor_type: Any
     dtype = torch.float32
     is_seekable = True
@@ -40,8 +44,8 @@ class GgufSource:
             count = min(stop - first, CPU_CONVERSION_CHUNK_NUMEL)
             first_block, skip = divmod(first, block_numel)
             num_blocks = math.ceil((skip + count) / block_numel)
-            data = torch.empty(num_blocks * block_bytes, dtype=torch.uint8).numpy()
-            self.file.read_into(data.data, self.offset + first_block * block_bytes)
+            first_byte = first_block * block_bytes
+            data = self.data.read(first_byte, first_byte + num_blocks * block_bytes, CPU).numpy()
             chunk = torch.from_numpy(gguf.quants.dequantize(data, self.tensor_type))
             values[first - start : first - start + count] = chunk[skip : skip + count]
         return values.to(device)
@@ -106,8 +110,8 @@ def _open_tensor(file: WeightsReader, info: GgufTensorInfo) -> Tensor:
     tensor_type = gguf.GGMLQuantizationType(info.tensor_type)
     if not info.shape or info.shape[-1] % gguf.GGML_QUANT_SIZES[tensor_type][0]:
         raise ValueError(f"{info.name} has an invalid shape for {tensor_type.name}")
-    source = GgufSource(file, info.offset, tensor_type)
-    source.read(0, 1, torch.device("cpu"))  # fails for a type that cannot be dequantized
+    source = GgufSource(FileSource(file, info.offset, torch.uint8), tensor_type)
+    source.read(0, 1, CPU)  # fails for a type that cannot be dequantized
     return LazyTensor.from_source(source, info.shape)
 
 

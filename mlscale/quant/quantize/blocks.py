@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import xxhash
-from torch import nn
+from torch import Tensor, nn
 
 from mlscale.core.config import to_dict
 from mlscale.core.files import translate_write_errors
@@ -64,6 +64,8 @@ def fingerprint_inputs(
 ) -> str:
     """Hash the weights, data and options that determine the quantized layers."""
     values = to_dict(config)
+    if config.selects_gguf_types and config.uses_gptq:  # a target implies the scheme
+        values["scheme"] = "gptq"
     model_config = {
         key: value for key, value in (checkpoint.config or {}).items() if key != "_name_or_path"
     }
@@ -128,17 +130,29 @@ class BlockStore:
             "records": [dataclasses.asdict(record) for record in part.records],
             "unreached": list(part.unreached),
         }
+        self.save_tensors(index, tensors, description)
+
+    def save_tensors(self, index: int, tensors: Mapping[str, Tensor], description: Any) -> None:
+        """Write tensors and a JSON-serializable description atomically.
+
+        Raises:
+            WorkFailed: The disk is full.
+        """
         metadata = {"key": self._key, "part": json.dumps(description)}
         write_safetensors(self._get_path(index), tensors, metadata)
 
+    def load_tensors(self, index: int) -> tuple[dict[str, Tensor], Any]:
+        """Return the lazy tensors and the description that `save_tensors` wrote."""
+        tensors, metadata = read_safetensors_lazily(self._get_path(index))
+        return tensors, json.loads(metadata["part"])
+
     def load(self, index: int, device: torch.device) -> QuantizedPart:
         """Load a finished part onto a device."""
-        tensors, metadata = read_safetensors_lazily(self._get_path(index))
+        tensors, description = self.load_tensors(index)
         tensors = {
             name: (tensor if self.is_lazy and tensor.dim() > 1 else materialize(tensor)).to(device)
             for name, tensor in tensors.items()
         }
-        description = json.loads(metadata["part"])
         return QuantizedPart(
             {
                 name: make_stored_layer(entry, name, tensors)

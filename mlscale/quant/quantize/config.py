@@ -13,6 +13,10 @@ from mlscale.quant.options import ModelExecutionConfig
 
 SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"]
 ExportFormat = Literal["auto", "compressed-tensors", "gguf", "mlscale"]
+GgufTypeName = Literal[
+    "Q2_K", "Q3_K", "Q4_K", "Q5_K", "Q6_K", "IQ4_NL", "IQ4_XS", "Q4_0", "Q4_1", "Q5_0", "Q5_1",
+    "Q8_0", "F16", "BF16",
+]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,20 +41,46 @@ class QuantizeConfig(ModelExecutionConfig):
     )
     target_mb: float | None = opt(
         None,
-        help="Maximum model size in MB. Selects 4, 8 or 16 bits for each layer to fit it.",
+        help="Maximum model size in MB. Selects the precision of each layer to fit it.",
         gt=0,
         metavar="MB",
+        section="Quantization",
+    )
+    target_bpw: float | None = opt(
+        None,
+        help="Maximum model size in bits per weight, including embeddings and scales.",
+        gt=0,
+        le=64,
+        metavar="BITS",
         section="Quantization",
     )
     target_kl: float | None = opt(
         None,
         help=(
-            "Maximum KL divergence from the unquantized model. Selects 4, 8 or 16 bits for each "
+            "Maximum KL divergence from the unquantized model. Selects the precision of each "
             "layer to get the smallest model that meets it."
         ),
         gt=0,
         metavar="NATS",
         section="Quantization",
+    )
+    gguf_type: GgufTypeName | None = opt(
+        None,
+        help=(
+            "Type of all matrices in a GGUF file, including the embeddings. Uses round-to-nearest "
+            "unless --scheme gptq is given."
+        ),
+        section="Quantization",
+    )
+    reuse_errors: Path | None = opt(
+        None,
+        help=(
+            "Earlier GGUF run with a target and the same model and calibration data, whose "
+            "per-tensor errors to reuse for another target."
+        ),
+        metavar="RUN",
+        section="Quantization",
+        may_change=True,
     )
     keep: tuple[str, ...] = opt(
         (),
@@ -164,29 +194,24 @@ class QuantizeConfig(ModelExecutionConfig):
         help="Allow pickled checkpoints to execute arbitrary code. Use only with files you trust.",
         section="Model",
     )
+    report: bool = opt(True, help="Write report.html for a GGUF type or a GGUF target.", flag=False)
 
     def __post_init__(self) -> None:
         """Validate the fields and reject conflicting options."""
         validate_fields(self)
         self.check_execution_options()
-        if self.target_mb and self.target_kl:
+        selectors = ("target_mb", "target_bpw", "target_kl", "gguf_type")
+        flags = [f"--{name.replace('_', '-')}" for name in selectors if getattr(self, name)]
+        if len(flags) > 1:
             raise UserError(
-                "--target-mb and --target-kl cannot be used together", "remove one of the two flags"
+                f"{flags[0]} and {flags[1]} cannot be used together", "remove one of the two flags"
             )
-        if self.has_target and self.scheme != "w8a8":
+        self._check_gguf_options()
+        is_implied = self.scheme == "w8a8" or (self.scheme == "gptq" and self.format == "gguf")
+        if flags and not is_implied:
             raise UserError(
-                f"--scheme {self.scheme} cannot be combined with --target-mb or --target-kl",
-                "a target selects the scheme for each layer; remove --scheme or the target",
-            )
-        if self.format == "gguf" and self.has_target:
-            raise UserError(
-                "--format gguf does not support --target-mb or --target-kl",
-                "remove the target, or use --format compressed-tensors",
-            )
-        if self.format == "gguf" and self.scheme not in ("w8a8", "w4-group"):
-            raise UserError(
-                f"GGUF export does not support --scheme {self.scheme}",
-                "use --scheme w8a8 or w4-group",
+                f"--scheme {self.scheme} cannot be combined with {flags[0]}",
+                f"{flags[0]} selects the precision of each layer; remove it or --scheme",
             )
         if self.target_kl and not self.check_sequences:
             raise UserError(
@@ -194,10 +219,43 @@ class QuantizeConfig(ModelExecutionConfig):
                 "set --num-eval-sequences to at least 1",
             )
 
+    def _check_gguf_options(self) -> None:
+        if self.gguf_type and self.format != "gguf":
+            raise UserError("--gguf-type requires --format gguf", "add --format gguf")
+        if self.reuse_errors and not (self.format == "gguf" and self.has_target):
+            raise UserError(
+                "--reuse-errors requires --format gguf and a target",
+                "add --format gguf and --target-mb, --target-bpw or --target-kl",
+            )
+        if self.format == "gguf" and self.scheme not in ("w8a8", "w4-group", "gptq"):
+            raise UserError(
+                f"GGUF export does not support --scheme {self.scheme}",
+                "use --target-bpw, --gguf-type, or --scheme w8a8, w4-group or gptq",
+            )
+        if self.gguf_type in ("F16", "BF16") and self.scheme == "gptq":
+            raise UserError(
+                f"--scheme gptq does not apply to --gguf-type {self.gguf_type}", "remove --scheme"
+            )
+
+    @property
+    def has_size_target(self) -> bool:
+        """Whether the size of the model is limited."""
+        return bool(self.target_mb or self.target_bpw)
+
     @property
     def has_target(self) -> bool:
         """Whether a size or KL target selects the bit width of each layer."""
-        return bool(self.target_mb or self.target_kl)
+        return self.has_size_target or bool(self.target_kl)
+
+    @property
+    def uses_gptq(self) -> bool:
+        """Whether any layer may be quantized with GPTQ."""
+        return self.scheme == "gptq" or self.has_target
+
+    @property
+    def selects_gguf_types(self) -> bool:
+        """Whether mlscale's GGUF encoders run, which also quantize the embeddings and the head."""
+        return self.format == "gguf" and (self.uses_gptq or self.gguf_type is not None)
 
 
 def make_tiny_config() -> QuantizeConfig:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.model_files import GENERATION_CONFIG_FILE, find_files
+from mlscale.core.data.model_files import find_files
 from mlscale.core.errors import WorkFailed
 from mlscale.core.files import translate_write_errors
 from mlscale.core.results import Result
@@ -14,7 +14,6 @@ from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.quantize.auxiliary_files import (
     AUXILIARY_PATTERNS,
     copy_auxiliary_files,
-    find_auxiliary_files,
 )
 from mlscale.quant.quantize.consumers import find_vllm_incompatibility
 from mlscale.quant.quantize.gguf import verify_gguf, write_gguf
@@ -28,7 +27,6 @@ from mlscale.quant.runtime.save import (
     WEIGHT_FILE_STEMS,
     save_quantized,
 )
-from mlscale.quant.runtime.standalone import load_generation_config
 from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
 from mlscale.quant.schemes.plain import DEFAULT_GROUP_SIZE
 from mlscale.version import __version__
@@ -105,8 +103,6 @@ def _write_export(
 ) -> None:
     model, tokenizer = checkpoint.model, checkpoint.tokenizer
     if summary.export_format == "gguf":
-        if generation_file := find_auxiliary_files(checkpoint).get(GENERATION_CONFIG_FILE):
-            load_generation_config(model, generation_file.parent)  # for the stop tokens
         quantized = [layer.name for layer in summary.replaced]
         write_gguf(
             directory,
@@ -115,6 +111,7 @@ def _write_export(
             config.scheme,
             quantized,
             name=str(config.ckpt),
+            matrices=summary.gguf_matrices,
             on_progress=run.reporter.progress,
         )
         return

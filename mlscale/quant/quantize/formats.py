@@ -15,12 +15,14 @@ from transformers.conversion_mapping import (
 )
 from transformers.quantizers import base as quantizers_base
 
+from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
 from mlscale.core.errors import UserError
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE
 from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.multimodal import find_vision_prefixes
+from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.fold import apply_norm_folds, plan_norm_folds
 from mlscale.quant.quantize.gguf import check_gguf_support
 from mlscale.quant.quantize.layers import calibrate_layers
@@ -33,6 +35,7 @@ from mlscale.quant.runtime.gpt2 import (
     to_opt_config,
     to_opt_state_dict,
 )
+from mlscale.quant.runtime.standalone import load_generation_config
 from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.streaming.tensor import defer_operations
 
@@ -149,7 +152,7 @@ def _find_model_incompatibility(config: QuantizeConfig, model: Any) -> str:
 
 
 def check_export_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
-    """Reject a GGUF export that cannot be written, before the model runs.
+    """Reject a GGUF export that cannot be written before the model runs, and load its stop tokens.
 
     Raises:
         UserError: GGUF does not support the model, the tokenizer or the options.
@@ -158,6 +161,9 @@ def check_export_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run
         return
     for note in check_gguf_support(checkpoint.model, config.scheme, checkpoint.tokenizer):
         run.note(note)
+    # The stop tokens are part of the header, whose size counts toward a target
+    if generation_file := find_auxiliary_files(checkpoint).get(GENERATION_CONFIG_FILE):
+        load_generation_config(checkpoint.model, generation_file.parent)
 
 
 def select_export_format(
@@ -252,7 +258,7 @@ def _find_expert_incompatibility(
     sizes = {choose_group_size(linear.weight.shape[1]) for linear in experts}
     is_four_bit = not used_schemes.isdisjoint(FOUR_BIT_SCHEMES)
     # A common group size needs more scales, which a size target does not allow for
-    can_repeat_scales = not config.target_mb and math.gcd(*sizes) >= MIN_COMMON_GROUP_SIZE
+    can_repeat_scales = not config.has_size_target and math.gcd(*sizes) >= MIN_COMMON_GROUP_SIZE
     if is_four_bit and len(sizes) > 1 and not can_repeat_scales:
         return "transformers needs one group size for all projections of the experts"
     return ""

@@ -1,15 +1,13 @@
-"""Mixed-precision bit allocation for `--target-mb` and `--target-kl`.
+"""Mixed precision for a size or KL target in the compressed-tensors and mlscale formats.
 
-All layers start at 4 bits and are greedily upgraded to 8 and 16 bits, in order of error reduction
-per byte. Each layer's quantization error is predicted independently, from one backward pass, so the
-order does not depend on the target. For a size target, the number of upgrades follows from the
-layer sizes. For a KL target, it is found by bisection, evaluating the whole model at each step. The
-layers of a fused group (q/k/v, gate/up, the experts of a layer) are always upgraded together.
+Each layer is stored in 4, 8 or 16 bits. Its quantization error is predicted independently, from one
+backward pass per bit width. For a KL target, the size is found by bisection, evaluating the whole
+model at each step. The layers of a fused group (q/k/v, gate/up, the experts of a layer) always have
+the same bit width.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import torch
@@ -18,7 +16,12 @@ from mlscale.core.errors import UserError
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.fused import FusedGroup, split_into_fused_units
-from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.quantize.allocation import (
+    Candidate,
+    SizeErrorFrontier,
+    check_size_budget,
+    get_size_budget,
+)
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import get_half_precision_params
 from mlscale.quant.runtime.experts import ExpertLinear
@@ -26,7 +29,7 @@ from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.registry import SCHEMES
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from torch import Tensor
 
@@ -45,23 +48,6 @@ PROXY_SCHEMES = {INT4_SCHEME: "w4-group", INT8_SCHEME: "w8a8"}
 """Fake-quantization schemes used during the search. GPTQ has lower error than its proxy."""
 
 
-@dataclass(frozen=True, slots=True)
-class PrecisionUpgrade:
-    """An increase in precision for one layer or one fused group.
-
-    Args:
-        names: Layer names.
-        scheme: Scheme after the upgrade.
-        num_bytes: Increase in model size.
-        gain: Predicted decrease in quantization error.
-    """
-
-    names: FusedGroup
-    scheme: str
-    num_bytes: int
-    gain: float
-
-
 def allocate_bits(
     config: QuantizeConfig,
     prober: Prober,
@@ -73,7 +59,7 @@ def allocate_bits(
     """Choose a scheme for each layer so that the model meets its size or KL target.
 
     Args:
-        config: Config with `target_mb` or `target_kl`.
+        config: Config with a target.
         prober: Holds the model.
         layers: Layers that may be quantized.
         batches: Held-out batches for measuring the quantization error.
@@ -86,23 +72,42 @@ def allocate_bits(
     Raises:
         UserError: The target cannot be reached.
     """
+    model = prober.model
+    num_weights = sum(param.numel() for param in model.parameters())
+    half_numel = sum(param.numel() for param in get_half_precision_params(model))
+    fixed_bytes = 4 * num_weights - 2 * half_numel - 2 * sum(layer.num_weights for layer in layers)
+    min_bytes = fixed_bytes + sum(compute_layer_bytes(layer, INT4_SCHEME) for layer in layers)
+    check_size_budget(config, num_weights, min_bytes, "with every quantizable layer in 4 bits")
     errors = {scheme: prober.predict(scheme=proxy) for scheme, proxy in PROXY_SCHEMES.items()}
     groups = list(prober.wiring.fused)
     if config.format == COMPRESSED_TENSORS:  # Transformers loads all experts with one scheme
         experts = tuple(layer.name for layer in layers if isinstance(layer.module, ExpertLinear))
         groups = [group for group in groups if group[0] not in experts] + [experts]
-    upgrades = rank_upgrades(layers, errors, groups)
-    if config.target_mb:
-        applied = _select_upgrades_for_size(config, prober.model, layers, upgrades)
+    candidates = list_candidates(layers, errors, groups)
+    frontier = SizeErrorFrontier(list(candidates.values()), fixed_bytes)
+
+    def get_schemes(chosen: Sequence[Candidate]) -> dict[str, str]:
+        by_name = {
+            name: candidate.name
+            for unit, candidate in zip(candidates, chosen, strict=True)
+            for name in unit
+        }
+        return {layer.name: by_name[layer.name] for layer in layers if by_name[layer.name]}
+
+    def measure_error(index: int) -> float:
+        comparison, schemes = make_error_accumulator(prober.kind), get_schemes(frontier[index])
+        evaluate_fake_quantized(prober, layers, schemes, batches, reference_outputs, comparison)
+        return comparison.quantization_error
+
+    if (budget := get_size_budget(config, num_weights)) is not None:
+        schemes = get_schemes(frontier.select_for_size(budget))
     else:
-        applied = _select_upgrades_for_kl(
-            config, prober, layers, upgrades, batches, reference_outputs
-        )
-    schemes = _apply_upgrades(layers, applied)
+        index = _bisect_for_error(config.target_kl or 0.0, len(frontier), measure_error)
+        schemes = get_schemes(frontier[index])
     if not schemes:
         raise UserError(
             "the target is met with every layer in 16 bits, so nothing would be quantized",
-            "use a smaller --target-mb",
+            f"use a smaller {'--target-bpw' if config.target_bpw else '--target-mb'}",
         )
     counts = {scheme: list(schemes.values()).count(scheme) for scheme in PROXY_SCHEMES}
     run.note(
@@ -112,12 +117,12 @@ def allocate_bits(
     return schemes
 
 
-def rank_upgrades(
+def list_candidates(
     layers: Sequence[Linear],
     errors: Mapping[str, Mapping[str, float]],
     groups: Sequence[FusedGroup] = (),
-) -> list[PrecisionUpgrade]:
-    """Return the precision upgrades from 4 bits, sorted by decreasing error reduction per byte.
+) -> dict[FusedGroup, list[Candidate]]:
+    """Return the 4-bit, 8-bit and 16-bit candidates of each fused group and each other layer.
 
     Args:
         layers: Layers to quantize, in whole fused groups.
@@ -125,34 +130,17 @@ def rank_upgrades(
         groups: Fused groups; the sizes and errors of their layers add up.
     """
     linears = {linear.name: linear for linear in layers}
-    upgrades = []
-    for unit in split_into_fused_units(linears, groups):
-        int4_bytes, int8_bytes, half_bytes = (
-            sum(compute_layer_bytes(linears[name], scheme) for name in unit)
-            for scheme in (INT4_SCHEME, INT8_SCHEME, UNQUANTIZED)
-        )
-        int4_error, int8_error = (
-            sum(max(0.0, errors[scheme][name]) for name in unit)
-            for scheme in (INT4_SCHEME, INT8_SCHEME)
-        )
-        to_int8 = PrecisionUpgrade(
-            unit, INT8_SCHEME, int8_bytes - int4_bytes, int4_error - int8_error
-        )
-        to_half = PrecisionUpgrade(unit, UNQUANTIZED, half_bytes - int8_bytes, int8_error)
-        if compute_gain_per_byte(to_half) > compute_gain_per_byte(
-            to_int8
-        ):  # go directly from 4 to 16 bits
-            upgrades.append(
-                PrecisionUpgrade(unit, UNQUANTIZED, half_bytes - int4_bytes, int4_error)
+    return {
+        unit: [
+            Candidate(
+                scheme,
+                sum(compute_layer_bytes(linears[name], scheme) for name in unit),
+                sum(errors[scheme][name] for name in unit) if scheme != UNQUANTIZED else 0.0,
             )
-        else:
-            upgrades += [to_int8, to_half]
-    return sorted(upgrades, key=compute_gain_per_byte, reverse=True)
-
-
-def compute_gain_per_byte(upgrade: PrecisionUpgrade) -> float:
-    """Return the predicted error reduction per byte that an upgrade adds."""
-    return upgrade.gain / max(1, upgrade.num_bytes)
+            for scheme in (INT4_SCHEME, INT8_SCHEME, UNQUANTIZED)
+        ]
+        for unit in split_into_fused_units(linears, groups)
+    }
 
 
 def compute_layer_bytes(linear: Linear, scheme: str) -> int:
@@ -163,75 +151,24 @@ def compute_layer_bytes(linear: Linear, scheme: str) -> int:
     return num_out * (num_in + 4) if scheme == INT8_SCHEME else 2 * num_out * num_in
 
 
-def _apply_upgrades(
-    layers: Sequence[Linear], upgrades: Sequence[PrecisionUpgrade]
-) -> dict[str, str]:
-    """Return the scheme of each quantized layer after the given upgrades."""
-    schemes = {linear.name: INT4_SCHEME for linear in layers}
-    schemes |= {name: upgrade.scheme for upgrade in upgrades for name in upgrade.names}
-    return {name: scheme for name, scheme in schemes.items() if scheme != UNQUANTIZED}
-
-
-def _select_upgrades_for_size(
-    config: QuantizeConfig,
-    model: torch.nn.Module,
-    layers: Sequence[Linear],
-    upgrades: Sequence[PrecisionUpgrade],
-) -> list[PrecisionUpgrade]:
-    half_ids = {id(param) for param in get_half_precision_params(model)}
-    total = sum((2 if id(param) in half_ids else 4) * param.numel() for param in model.parameters())
-    size = total - sum(
-        compute_layer_bytes(layer, UNQUANTIZED) - compute_layer_bytes(layer, INT4_SCHEME)
-        for layer in layers
-    )
-    budget = int(1e6 * (config.target_mb or 0)) - size
-    if budget < 0:
-        raise UserError(
-            f"--target-mb {config.target_mb:g} is too small: {config.ckpt} takes "
-            f"{format_bytes(size)} "
-            "with every quantizable layer in 4 bits",
-            f"use at least --target-mb {-(-size // 10**6)}",
-        )
-    applied: list[PrecisionUpgrade] = []
-    rejected: set[FusedGroup] = set()
-    for upgrade in upgrades:  # a smaller upgrade may fit after a larger one was rejected
-        if upgrade.num_bytes <= budget and upgrade.names not in rejected:
-            applied.append(upgrade)
-            budget -= upgrade.num_bytes
-        else:
-            rejected.add(upgrade.names)
-    return applied
-
-
-def _select_upgrades_for_kl(
-    config: QuantizeConfig,
-    prober: Prober,
-    layers: Sequence[Linear],
-    upgrades: Sequence[PrecisionUpgrade],
-    batches: Sequence[CalibrationBatch],
-    reference_outputs: Sequence[ForwardOutput],
-) -> list[PrecisionUpgrade]:
-    """Bisect for the fewest upgrades that bring the measured error below `--target-kl`."""
-    target = config.target_kl or 0.0
-    too_few, enough = -1, len(upgrades)  # with all upgrades, no layer is quantized
+def _bisect_for_error(target: float, count: int, measure_error: Callable[[int], float]) -> int:
+    """Return the index of the smallest allocation whose measured error is within the target."""
+    too_small, enough = -1, count - 1  # the largest allocation has no error
     lowest_error = float("inf")
-    while enough - too_few > 1:
-        middle = (too_few + enough) // 2
-        comparison = make_error_accumulator(prober.kind)
-        schemes = _apply_upgrades(layers, upgrades[:middle])
-        evaluate_fake_quantized(prober, layers, schemes, batches, reference_outputs, comparison)
-        error = comparison.quantization_error
+    while enough - too_small > 1:
+        middle = (too_small + enough) // 2
+        error = measure_error(middle)
         if error <= target:
             enough = middle
         else:
-            too_few, lowest_error = middle, min(lowest_error, error)
-    if enough == len(upgrades):
+            too_small, lowest_error = middle, min(lowest_error, error)
+    if 0 < enough == count - 1:
         raise UserError(
             f"--target-kl {target:g} cannot be reached with any layer quantized: the lowest "
             f"measured value is {lowest_error:.2g}",
             f"try --target-kl {lowest_error:.2g}",
         )
-    return list(upgrades[:enough])
+    return enough
 
 
 @torch.inference_mode()

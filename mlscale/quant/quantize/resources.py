@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING
 from mlscale.core.errors import UserError
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.quantize.allocation import get_size_budget
 from mlscale.quant.quantize.formats import FOUR_BIT_SCHEMES
 from mlscale.quant.quantize.gguf import compute_gguf_bytes
 from mlscale.quant.quantize.mixed_precision import INT4_SCHEME, INT8_SCHEME, compute_layer_bytes
 from mlscale.quant.quantize.task import EVAL_BATCH_TOKENS
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
+from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 from mlscale.quant.streaming.workload import Workload, count_batch_tokens
 
 if TYPE_CHECKING:
@@ -45,13 +47,13 @@ def describe_workload(
         calibration_tokens = calibration.num_positions
     if task is not None:
         batch_tokens = max(batch_tokens, count_batch_tokens(task.examples, EVAL_BATCH_TOKENS))
-    uses_hessians = config.scheme == "gptq" or config.has_target
+    uses_hessians = config.uses_gptq
     return Workload(
         batch_tokens=batch_tokens,
         cached_tokens=NUM_CACHED_BLOCKS * calibration_tokens if uses_hessians else 0,
         cached_logit_tokens=eval_tokens,
         cache_flags="--num-eval-sequences" + (", --num-sequences" if uses_hessians else ""),
-        uses_gradients=config.has_target,
+        uses_gradients=config.has_target or (config.selects_gguf_types and uses_hessians),
         uses_hessians=uses_hessians,
         exports=True,
     )
@@ -82,7 +84,10 @@ def check_disk_space(
         layer.num_weights for layer in layers
     )
     export_bytes = block_bytes + HALF_PRECISION_BYTES * num_others
-    if config.format == "gguf":
+    if config.selects_gguf_types:
+        export_bytes = _estimate_gguf_bytes(config, model)
+        block_bytes = 0 if config.gguf_type in ("F16", "BF16") else export_bytes
+    elif config.format == "gguf":
         names = [layer.name for layer in layers]
         block_bytes, export_bytes = 0, compute_gguf_bytes(model, None, config.scheme, names)
     earlier_export = [
@@ -99,3 +104,13 @@ def check_disk_space(
             f"{format_bytes(needed)}, but only {format_bytes(free)} is free",
             "free some disk space, or choose another directory with --out DIR",
         )
+
+
+def _estimate_gguf_bytes(config: QuantizeConfig, model: nn.Module) -> int:
+    """Estimate the size of a file with selected types. A KL target is assumed to need 4 bits."""
+    num_weights = sum(param.numel() for param in model.parameters())
+    half_bytes = HALF_PRECISION_BYTES * num_weights
+    if (budget := get_size_budget(config, num_weights)) is not None:
+        return min(budget, half_bytes)
+    block_type = BLOCK_TYPES.get(config.gguf_type or "Q4_0")
+    return int(num_weights * block_type.bits_per_weight / 8) if block_type else half_bytes

@@ -6,7 +6,7 @@ import dataclasses
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.results import Metric, Result
@@ -14,6 +14,8 @@ from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.experts import ExpertsTable
 from mlscale.quant.loading.contents import locate_weights
+from mlscale.quant.quantize.gguf.tensors import StoredMatrix
+from mlscale.quant.quantize.rows import GgufTable
 from mlscale.quant.quantize.task import build_task_metrics
 from mlscale.quant.quantize.transforms import SkippedLayer
 from mlscale.quant.runtime.convert import QuantizedLayerInfo, get_half_precision_params
@@ -24,7 +26,8 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.rows import TaskMetricRow, VerificationTable
+    from mlscale.quant.quantize.evaluation import Comparison
+    from mlscale.quant.quantize.rows import VerificationTable
 
 METRIC_DEFINITIONS = {
     "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
@@ -33,6 +36,7 @@ METRIC_DEFINITIONS = {
     "input_bytes": "size of the input's weight files",
     "output_bytes": "size of the exported weight files; the same as bytes if none were written",
     "size_ratio": "output_bytes / input_bytes",
+    "bits_per_weight": "8 * bytes / number of parameters, with output_bytes for GGUF",
 }
 WEIGHT_FILE_SUFFIXES = (".safetensors", ".gguf")
 MIXED_PRECISION_SCHEME = "bits by matrix"
@@ -53,6 +57,8 @@ class QuantizationSummary:
         rtn_baseline: Metrics of the round-to-nearest baseline; None without GPTQ.
         skipped: Layers that failed a numerical check of a transform.
         experts: The experts and routers of a mixture-of-experts model; None for other models.
+        gguf_matrices: The encoded matrices by GGUF name, if mlscale's encoders ran.
+        gguf: Their types and predicted errors.
     """
 
     export_format: str
@@ -64,6 +70,8 @@ class QuantizationSummary:
     rtn_baseline: OutputMetrics | None
     skipped: Sequence[SkippedLayer]
     experts: ExpertsTable | None = None
+    gguf_matrices: Mapping[str, StoredMatrix] | None = None
+    gguf: GgufTable | None = None
 
     def describe_calibration(self) -> dict[str, Any] | None:
         """Return the source and token count of the calibration data, or None if none was used."""
@@ -73,18 +81,31 @@ class QuantizationSummary:
         return {"text": examples.source.to_json(), "num_tokens": examples.num_positions}
 
 
+class InputSize(NamedTuple):
+    """The number of parameters of a model, their size in float32, and the size of its files."""
+
+    num_weights: int
+    num_float32_bytes: int
+    num_file_bytes: int
+
+
+def measure_input_size(checkpoint: Checkpoint) -> InputSize:
+    """Measure a checkpoint whose model is not yet quantized."""
+    model = checkpoint.model
+    assert model is not None  # noqa: S101 - checked by the caller
+    num_weights = sum(param.numel() for param in model.parameters())
+    return InputSize(num_weights, compute_model_bytes(model), measure_input_bytes(checkpoint))
+
+
 def build_result(
     run: Run,
     config: QuantizeConfig,
     checkpoint: Checkpoint,
     summary: QuantizationSummary,
     *,
-    num_bytes_before: int,
-    num_input_bytes: int,
+    input_size: InputSize,
     eval_examples: CalibrationData,
-    model_row: OutputMetrics | None,
-    task_row: TaskMetricRow | None,
-    degradation: Sequence[str],
+    comparison: Comparison,
     verification: VerificationTable | None,
 ) -> Result:
     """Build the `Result` of `quant quantize`.
@@ -94,15 +115,14 @@ def build_result(
         config: Quantization config.
         checkpoint: Holds the quantized model.
         summary: Summary of the quantization.
-        num_bytes_before: Size of the model in float32.
-        num_input_bytes: Size of the checkpoint's weight files.
+        input_size: Size of the unquantized model.
         eval_examples: Held-out examples on which both models were evaluated.
-        model_row: Comparison metrics, or None without held-out examples.
-        task_row: Metrics on `--task`, or None without a task.
-        degradation: Findings of severe degradation; empty if there is none.
+        comparison: The metrics of both models.
         verification: Result of reloading the export, or None if nothing was written.
     """
     assert checkpoint.model is not None  # noqa: S101 - it was quantized
+    model_row, task_row, degradation = comparison
+    num_weights, num_bytes_before, num_input_bytes = input_size
     num_bytes = _compute_stored_bytes(checkpoint.model)
     if summary.export_format == "gguf":
         num_bytes -= sum(
@@ -116,6 +136,8 @@ def build_result(
         "output_bytes": Metric(num_output_bytes, "bytes", 1),
         "size_ratio": Metric(num_output_bytes / num_input_bytes, "fraction of the input size", 1),
     }
+    limited_bytes = num_output_bytes if summary.export_format == "gguf" else num_bytes
+    metrics["bits_per_weight"] = Metric(8 * limited_bytes / num_weights, "bits", 1)
     if summary.experts and (unreached := summary.experts["unreached"]) is not None:
         metrics["unreached_experts"] = Metric(
             len(unreached), "experts", summary.experts["num_experts"]
@@ -153,12 +175,15 @@ def build_result(
             "skipped": [dataclasses.asdict(layer) for layer in summary.skipped],
             "severe_degradation": list(degradation),
             "verification": verification,
+            "gguf": summary.gguf,
         },
     )
 
 
 def get_scheme_name(config: QuantizeConfig) -> str:
     """Return the scheme name that is stored in the result and in `mlscale_quant.json`."""
+    if config.gguf_type:
+        return f"gptq {config.gguf_type}" if config.uses_gptq else config.gguf_type
     return MIXED_PRECISION_SCHEME if config.has_target else config.scheme
 
 

@@ -21,6 +21,27 @@ class TaskMetricRow(TypedDict):
     source: dict[str, Any]
 
 
+class GgufTensorRow(TypedDict):
+    """A matrix of a GGUF file. `candidates` has the predicted KL divergence of every type."""
+
+    name: str
+    tensor: str
+    type: str
+    num_weights: int
+    num_bytes: int
+    predicted_kl: float | None
+    candidates: dict[str, float]
+
+
+class GgufTable(TypedDict):
+    """The "gguf" table. `curve` has pairs of a file size and its predicted KL divergence."""
+
+    method: Literal["gptq", "round-to-nearest"]
+    predicted_kl: float | None
+    tensors: list[GgufTensorRow]
+    curve: list[tuple[int, float]]
+
+
 class LoaderVerificationRow(TypedDict):
     """The result of reloading an export with one loader. `reason` explains a skipped check."""
 

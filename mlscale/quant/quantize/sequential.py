@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationBatch
 
+HESSIAN_PANEL_ROWS = 256
+
 
 @dataclass(frozen=True, slots=True)
 class LayerBlock:
@@ -133,19 +135,35 @@ class _HessianAccumulator:
         if self._leaders[name] == name and len(x_TI := product.rows):
             if name not in self._hessians:
                 self._hessians[name] = x_TI.new_zeros(x_TI.shape[1], x_TI.shape[1])
-            self._hessians[name].addmm_(x_TI.T, x_TI)
+            _add_upper_triangle_(self._hessians[name], x_TI)
         self._num_calls += 1
         if self._num_calls == self._expected_calls:
             raise StopForward
         return product.exact()
 
+    @torch.inference_mode()
     def get_hessians(self) -> dict[str, Tensor]:
         """Return the Hessian (I, I) of each layer that received any input."""
+        for hessian_II in self._hessians.values():
+            _mirror_upper_triangle_(hessian_II)
         return {
             name: self._hessians[leader]
             for name, leader in self._leaders.items()
             if leader in self._hessians
         }
+
+
+def _add_upper_triangle_(hessian_II: Tensor, x_TI: Tensor) -> None:
+    """Add x^T x in panels of rows from the diagonal on, which skips almost half of the work."""
+    for start in range(0, len(hessian_II), HESSIAN_PANEL_ROWS):
+        panel = slice(start, start + HESSIAN_PANEL_ROWS)
+        hessian_II[panel, start:].addmm_(x_TI[:, panel].T, x_TI[:, start:])
+
+
+def _mirror_upper_triangle_(hessian_II: Tensor) -> None:
+    for start in range(HESSIAN_PANEL_ROWS, len(hessian_II), HESSIAN_PANEL_ROWS):
+        panel = slice(start, start + HESSIAN_PANEL_ROWS)
+        hessian_II[panel, :start] = hessian_II[:start, panel].T
 
 
 class SequentialCalibrator:
@@ -170,30 +188,64 @@ class SequentialCalibrator:
         self._outputs: list[dict[nn.Module, Any]] = [{} for _ in batches]
         self._last_finished: dict[int, nn.Module] = {}
 
-    def compute_hessians(self, block_name: str, linears: Sequence[Linear]) -> dict[str, Tensor]:
-        """Return the Hessian (I, I) of each given layer of a block that received any input."""
+    def compute_hessians(
+        self, block_name: str, linears: Sequence[Linear], *, finishes_block: bool = False
+    ) -> dict[str, Tensor]:
+        """Return the Hessian (I, I) of each given layer of a block that received any input.
+
+        Args:
+            block_name: Module name of the block.
+            linears: Layers of the block.
+            finishes_block: Whether to call `finish_block` and cache the block's output in the same
+                pass, which requires that its weights do not change afterwards.
+        """
         prober = self._prober
-        is_routed = any(map(is_expert, linears))
+        runs_whole_block = finishes_block or any(map(is_expert, linears))
         num_calls = sum(prober.wiring.calls[linear.name] for linear in linears)
         accumulator = _HessianAccumulator(
-            _find_group_leaders(prober, linears), None if is_routed else num_calls
+            _find_group_leaders(prober, linears), None if runs_whole_block else num_calls
         )
+        if finishes_block:
+            self.finish_block(block_name)
         for batch, outputs in zip(self._batches, self._outputs, strict=True):
             accumulator.start_forward()
-            uncached = [block for block in self._last_finished.values() if block not in outputs]
             with (
-                contextlib.suppress(StopForward),
-                torch.inference_mode(),
-                capture_outputs(uncached, outputs),
-                replay_outputs(self._get_replayed_outputs(outputs)),
-                self._stop_after(block_name) if is_routed else contextlib.nullcontext(),
+                self._skip_finished_blocks(outputs),
+                self._stop_after(block_name) if runs_whole_block else contextlib.nullcontext(),
                 intercept_matmuls(prober.model, linears, accumulator),
             ):
                 prober.lazy_logits_forward(batch.inputs)
-            for stack in self._stacks:
-                for block in [block for block in stack if block in outputs][:-1]:
-                    del outputs[block]
         return accumulator.get_hessians()
+
+    def compute_head_hessian(self, head: nn.Linear) -> Tensor:
+        """Return the Hessian (I, I) of the LM head, without computing any logits."""
+        hessian_II = torch.zeros(head.in_features, head.in_features, device=self._prober.device)
+
+        def accumulate(_: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+            with torch.autocast(hessian_II.device.type, enabled=False):
+                _add_upper_triangle_(hessian_II, inputs[0].flatten(0, -2).float())
+            raise StopForward
+
+        for batch, outputs in zip(self._batches, self._outputs, strict=True):
+            with self._skip_finished_blocks(outputs), head.register_forward_pre_hook(accumulate):
+                self._prober.forward(batch.inputs)
+        _mirror_upper_triangle_(hessian_II)
+        return hessian_II
+
+    @contextlib.contextmanager
+    def _skip_finished_blocks(self, outputs: dict[nn.Module, Any]) -> Iterator[None]:
+        """Replay the cached output of one batch, and replace it with the last finished block's."""
+        uncached = [block for block in self._last_finished.values() if block not in outputs]
+        with (
+            contextlib.suppress(StopForward),
+            torch.inference_mode(),
+            capture_outputs(uncached, outputs),
+            replay_outputs(self._get_replayed_outputs(outputs)),
+        ):
+            yield
+        for stack in self._stacks:
+            for block in [block for block in stack if block in outputs][:-1]:
+                del outputs[block]
 
     def finish_block(self, block_name: str) -> None:
         """Record that a block and all before it are final, so that its output may be cached."""

@@ -1,24 +1,37 @@
-"""GPTQ 4-bit weight quantization with Hessian-based error compensation (act-order, static groups).
+"""GPTQ weight quantization with Hessian-based error compensation (act-order, static groups).
 
 Input features are quantized one at a time, in order of decreasing Hessian diagonal. Each feature's
 error is propagated to the remaining features to minimize the output error on the calibration data.
-The group scales are those of round-to-nearest and do not depend on the order, so the result is
-stored like any other group-wise weight.
+The group scales are fixed in advance and do not depend on the order, so the result is stored like
+any other group-wise weight.
 
-Shape letters: T tokens; I input and O output features; J features per block; G groups per row.
+The updates are computed in their LDLQ form, which gives the same codes without inverting the
+Hessian. With H = U D U^T and U unit upper triangular, feature k is rounded after adding the errors
+of the features before it, weighted by column k of U. Its own rounding error r then adds D_k r^2 to
+the squared output error.
 
-Source: Frantar et al. 2022, GPTQ. Static groups with act-order follow the authors' code.
+Shape letters: I input and O output features; J features per block; G groups per row.
+
+Source: Frantar et al. 2022 (GPTQ); Chee et al. 2023 (LDLQ). Static groups with act-order follow the
+GPTQ authors' code.
 """
 
 from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from mlscale.quant.schemes.quantizers import QuantizedTensor, get_qmax, quantize_groups
 
-GPTQ_BLOCK_SIZE = 64
-"""Number of features whose errors are propagated to later features in one matmul."""
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+GPTQ_PANEL_SIZE, GPTQ_BLOCK_SIZE = 256, 16
+"""Numbers of features that receive the errors of earlier panels, and of earlier blocks of their
+panel, in one matmul."""
 HESSIAN_DAMPING = 0.05
 """Fraction of the mean Hessian diagonal that is added to the diagonal.
 
@@ -27,15 +40,120 @@ correlations poorly. With 2,048 tokens, DistilGPT-2 has a KL of 0.025 nats at th
 the usual 0.01, and 0.113 with round-to-nearest.
 """
 MAX_HESSIAN_DAMPING_ATTEMPTS = 4
-"""Cholesky attempts, each with ten times the damping. The last adds 50 times the mean diagonal."""
+"""Cholesky attempts, each with ten times the damping of the previous one."""
+MIN_INVERTED_SCALE = 1e-30
+"""Inverses of larger scales stay finite when they are multiplied by a level."""
 
 
 class HessianError(ArithmeticError):
-    """Raised when the GPTQ Hessian of a layer cannot be inverted."""
+    """Raised when the GPTQ Hessian of a layer cannot be factored."""
+
+
+@dataclass(frozen=True, slots=True)
+class HessianFactor:
+    """The decomposition U D U^T of a damped Hessian.
+
+    Args:
+        order_I: The features in the order in which they are quantized.
+        feedback_II: U^T, with rows and columns in that order.
+        pivots_I: D in the original order: the output error per squared rounding error.
+        diagonal_I: The damped diagonal in the original order: the same without compensation.
+    """
+
+    order_I: Tensor
+    feedback_II: Tensor
+    pivots_I: Tensor
+    diagonal_I: Tensor
+
+
+def _compute_mean_damping(diagonal_I: Tensor) -> Tensor:
+    return HESSIAN_DAMPING * diagonal_I.mean()
+
+
+def factor_hessian(
+    hessian_II: Tensor, compute_damping: Callable[[Tensor], Tensor] = _compute_mean_damping
+) -> HessianFactor:
+    """Damp and factor a Hessian. Features that were always zero are decoupled from the others.
+
+    Args:
+        hessian_II: (I, I) sum or mean of x x^T over the inputs x.
+        compute_damping: Maps the diagonal to the amount that is added to it.
+
+    Raises:
+        HessianError: The Hessian is not finite, or damping does not make it positive definite.
+    """
+    if not bool(hessian_II.isfinite().all()):
+        raise HessianError("the Hessian is NaN or infinite in float32")
+    device = hessian_II.device
+    order_I = hessian_II.diagonal().argsort(descending=True, stable=True)
+    # The Cholesky factor in reverse order is the upper triangular factor in forward order
+    reverse_I = order_I.flip(0)
+    damped_II = hessian_II.index_select(0, reverse_I).index_select(1, reverse_I)
+    if device.type == "mps":  # MPS lacks some factorization kernels
+        damped_II = damped_II.cpu()
+    diagonal_I = damped_II.diagonal()
+    diagonal_I[diagonal_I == 0] = diagonal_I.mean() if diagonal_I.any() else 1
+    damping = compute_damping(diagonal_I)
+    for _ in range(MAX_HESSIAN_DAMPING_ATTEMPTS):
+        diagonal_I += damping
+        lower_II, failed = torch.linalg.cholesky_ex(damped_II)
+        pivots_I = lower_II.diagonal().clone()
+        if not failed and bool(pivots_I.isfinite().all()):
+            positions_I = reverse_I.argsort()
+            diagonal_I = diagonal_I.to(device)[positions_I]
+            del damped_II
+            feedback_II = lower_II.div_(pivots_I).T.flip(0, 1).contiguous().to(device)
+            pivots_I = pivots_I.square().to(device)[positions_I]
+            return HessianFactor(order_I, feedback_II, pivots_I, diagonal_I)
+        damping = 10 * damping
+    raise HessianError(
+        f"the Hessian is not positive definite after {MAX_HESSIAN_DAMPING_ATTEMPTS} rounds of "
+        "damping"
+    )
+
+
+def select_levels(
+    w_IO: Tensor, scale_GO: Tensor, factor: HessianFactor, round_: Callable[[Tensor], Tensor]
+) -> Tensor:
+    """Return the level (I, O) of each weight, so that level * scale approximates the weight.
+
+    Args:
+        w_IO: (I, O) float32 weight, transposed so that each input feature is contiguous.
+        scale_GO: (G, O) scale of each group of consecutive input features.
+        factor: The factored Hessian.
+        round_: Replaces each value of a tensor with the nearest level, in place.
+    """
+    group_size = len(w_IO) // len(scale_GO)
+    inverse_GO = invert_scales(scale_GO)
+    errors_IO = w_IO[factor.order_I]  # each row turns from weights into errors when it is quantized
+    levels_IO = torch.empty_like(errors_IO)
+    features = factor.order_I.tolist()
+    feedback_II, scales, inverses = factor.feedback_II, scale_GO.unbind(), inverse_GO.unbind()
+    for first in range(0, len(features), GPTQ_PANEL_SIZE):
+        panel = slice(first, first + GPTQ_PANEL_SIZE)
+        targets = torch.addmm(errors_IO[panel], feedback_II[panel, :first], errors_IO[:first])
+        for number, targets_JO in enumerate(torch.split(targets, GPTQ_BLOCK_SIZE)):
+            start = first + number * GPTQ_BLOCK_SIZE
+            block = slice(start, start + GPTQ_BLOCK_SIZE)
+            targets_JO.addmm_(feedback_II[block, first:start], errors_IO[first:start])
+            errors_JO, feedback_JJ = errors_IO[block], feedback_II[block, block].tril(-1)
+            for feature, target_O, error_O, feedback_J in zip(
+                features[block], targets_JO, errors_JO, feedback_JJ, strict=True
+            ):
+                group = feature // group_size
+                target_O.addmv_(errors_JO.T, feedback_J)
+                level_O = round_(torch.mul(target_O, inverses[group], out=levels_IO[feature]))
+                error_O.addcmul_(level_O, scales[group], value=-1)
+    return levels_IO
+
+
+def invert_scales(scale: Tensor) -> Tensor:
+    """Return 1 / scale, with 0 for scales that are too small to invert."""
+    return scale.reciprocal().masked_fill_(scale.abs() < MIN_INVERTED_SCALE, 0)
 
 
 def quantize_gptq(w_OI: Tensor, hessian_II: Tensor, group: int, bits: int = 4) -> QuantizedTensor:
-    """Quantize a weight with GPTQ, minimizing the layer's output error on the calibration data.
+    """Quantize a weight with GPTQ, using the symmetric group scales of round-to-nearest.
 
     Args:
         w_OI: (O, I) float32 weight.
@@ -46,56 +164,12 @@ def quantize_gptq(w_OI: Tensor, hessian_II: Tensor, group: int, bits: int = 4) -
     Raises:
         HessianError: The Hessian is not finite, or damping does not make it positive definite.
     """
-    if not bool(hessian_II.isfinite().all()):
-        raise HessianError("the Hessian is NaN or infinite in float32")
-    rtn = quantize_groups(w_OI, group, bits)
-    order_I = hessian_II.diagonal().argsort(descending=True, stable=True)
-    inverse_II = _compute_inverse_cholesky(hessian_II[order_I[:, None], order_I]).to(w_OI.device)
-    # Transpose so that each input feature is contiguous in memory
-    scale_IO = rtn.scale.T[order_I // group].contiguous()
-    remaining_IO = w_OI.T[order_I].contiguous()
-    codes_IO = torch.empty_like(remaining_IO)
-    qmax = get_qmax(bits)
-    for start in range(0, len(order_I), GPTQ_BLOCK_SIZE):
-        block = slice(start, min(start + GPTQ_BLOCK_SIZE, len(order_I)))
-        remaining_JO, inverse_JJ = remaining_IO[block], inverse_II[block, block]
-        errors_JO = torch.empty_like(remaining_JO)
-        for index in range(len(remaining_JO)):
-            scale_O, error_O = scale_IO[start + index], errors_JO[index]
-            code_O = torch.div(remaining_JO[index], scale_O, out=codes_IO[start + index])
-            code_O.round_().clamp_(-qmax, qmax)
-            torch.addcmul(remaining_JO[index], code_O, scale_O, value=-1, out=error_O)
-            error_O.div_(inverse_JJ[index, index])
-            remaining_JO[index:].addr_(inverse_JJ[index, index:], error_O, alpha=-1)
-        remaining_IO[block.stop :].addmm_(inverse_II[block, block.stop :].T, errors_JO, alpha=-1)
-    codes = torch.empty_like(rtn.codes)
-    codes[:, order_I] = codes_IO.T.to(torch.int8)
-    return QuantizedTensor(codes, rtn.scale, group)
-
-
-def _compute_inverse_cholesky(hessian_II: Tensor) -> Tensor:
-    """Return the upper Cholesky factor (I, I) of the inverse Hessian, damping the Hessian in place.
-
-    Row i gives the propagation of feature i's error to later features. Features that were always
-    zero are decoupled from the others.
-    """
-    if hessian_II.device.type == "mps":  # MPS has no kernel for cholesky_inverse
-        hessian_II = hessian_II.cpu()
-    diagonal_I = hessian_II.diagonal()
-    diagonal_I[diagonal_I == 0] = 1
-    damping = HESSIAN_DAMPING * diagonal_I.mean()
-    upper_II: Tensor
-    for _ in range(MAX_HESSIAN_DAMPING_ATTEMPTS):
-        diagonal_I += damping
-        factor_II, failed = torch.linalg.cholesky_ex(hessian_II)
-        if not failed:
-            inverse_II = torch.cholesky_inverse(factor_II)
-            del factor_II
-            upper_II, failed = torch.linalg.cholesky_ex(inverse_II, upper=True)
-        if not failed and bool(upper_II.isfinite().all()):
-            return upper_II
-        damping *= 10
-    raise HessianError(
-        f"the Hessian is not positive definite after {MAX_HESSIAN_DAMPING_ATTEMPTS} rounds of "
-        "damping"
+    factor, qmax = factor_hessian(hessian_II), get_qmax(bits)
+    scale_OG = quantize_groups(w_OI, group, bits).scale
+    levels_IO = select_levels(
+        w_OI.T.contiguous(),
+        scale_OG.T.contiguous(),
+        factor,
+        lambda values: values.round_().clamp_(-qmax, qmax),
     )
+    return QuantizedTensor(levels_IO.to(torch.int8).T.contiguous(), scale_OG, group)

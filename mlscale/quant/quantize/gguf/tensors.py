@@ -1,7 +1,8 @@
 """The tensors of a GGUF file: their names, types and bytes, computed one chunk at a time.
 
-GGUF quantizes weights only, in blocks of 32 input features with one float16 scale: Q8_0 and Q4_0.
-The model receives the dequantized weights, so its metrics describe the file.
+A matrix is either encoded in advance, or by the `gguf` package while it is written, which is how
+`w8a8` and `w4-group` become Q8_0 and Q4_0. In both cases the model receives the dequantized
+weights, so its metrics describe the file.
 
 Shape letters: O output features, I input features.
 
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -32,7 +33,7 @@ from mlscale.quant.streaming.files import iter_chunks
 from mlscale.quant.streaming.tensor import LazyTensor, materialize, update_
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from mlscale.quant.linears import Linear
 
@@ -41,6 +42,13 @@ GGUF_TENSOR_TYPES = {"w8a8": "Q8_0", "w4-group": "Q4_0"}
 GGUF_BLOCK_SIZE = 32
 MAX_FLOAT16_ERROR = 1e-5
 """Relative error up to which bfloat16 weights are stored as F16, which more backends support."""
+
+
+class StoredMatrix(NamedTuple):
+    """The type of a matrix, and its encoded rows as uint8 unless the type has 16 bits."""
+
+    type_name: str
+    packed: Tensor | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +60,14 @@ class GgufTensor:
         values: A view of the model's parameter, possibly lazy and on any device.
         type_name: GGML tensor type, e.g. "Q8_0".
         num_rotary_heads: Number of heads whose rows are interleaved in the file; 0 for none.
+        packed: The encoded rows as uint8; None if `values` is yet to be encoded.
     """
 
     name: str
     values: Tensor
     type_name: str
     num_rotary_heads: int = 0
+    packed: Tensor | None = None
 
     @property
     def num_bytes(self) -> int:
@@ -80,11 +90,14 @@ class GgufTensor:
         """Yield the tensor's bytes in the file, in chunks."""
         import gguf
 
-        values, tensor_type = self.values, get_tensor_type(self.type_name)
+        values = self.values if self.packed is None else self.packed
         if self.num_rotary_heads:
             values = interleave_rotary_halves(materialize(values), self.num_rotary_heads)
         for chunk in iter_chunks(values):
-            yield gguf.quants.quantize(chunk.cpu().contiguous().numpy(), tensor_type).tobytes()
+            array = chunk.cpu().contiguous().numpy()
+            if self.packed is None:
+                array = gguf.quants.quantize(array, get_tensor_type(self.type_name))
+            yield array.tobytes()
 
 
 def get_tensor_type(type_name: str) -> Any:
@@ -147,7 +160,12 @@ def round_to_blocks(values: Tensor, type_name: str) -> Tensor:
     return rounded
 
 
-def list_gguf_tensors(model: Any, scheme: str, quantized: Collection[str]) -> list[GgufTensor]:
+def list_gguf_tensors(
+    model: Any,
+    scheme: str,
+    quantized: Collection[str],
+    matrices: Mapping[str, StoredMatrix] | None = None,
+) -> list[GgufTensor]:
     """List the tensors of a model's GGUF file in order, without reading any weight."""
     architecture, quantized = GGUF_ARCHITECTURES[model.config.model_type], set(quantized)
     tensors = []
@@ -158,14 +176,17 @@ def list_gguf_tensors(model: Any, scheme: str, quantized: Collection[str]) -> li
         values = model.get_parameter(name).detach().float()
         if type(model.get_submodule(module_name)).__name__ == "Conv1D":
             values = values.t()
-        if values.dim() == 1:
+        packed = None
+        if matrices and gguf_name in matrices:
+            type_name, packed = matrices[gguf_name]
+        elif values.dim() == 1:
             type_name = "F32"
         elif module_name in quantized and not values.shape[1] % GGUF_BLOCK_SIZE:
             type_name = GGUF_TENSOR_TYPES[scheme]
         else:
             type_name = "F16"
         num_heads = count_rotary_heads(architecture, model.config, gguf_name)
-        tensors.append(GgufTensor(gguf_name, values, type_name, num_heads))
+        tensors.append(GgufTensor(gguf_name, values, type_name, num_heads, packed))
     return tensors
 
 

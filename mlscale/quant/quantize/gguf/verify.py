@@ -9,6 +9,7 @@ Shape letters: T tokens, V vocabulary.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -25,13 +26,14 @@ from mlscale.quant.quantize.gguf.architecture import (
     get_context_length,
     uses_exact_gelu,
 )
+from mlscale.quant.quantize.gguf.matrices import list_matrices
 from mlscale.quant.quantize.gguf.source_tokenizer import (
     TOKENIZER_TEST_PROSE,
     describe_token_mismatch,
 )
-from mlscale.quant.quantize.gguf.tensors import GGUF_BLOCK_SIZE, round_to_blocks
 from mlscale.quant.quantize.gguf.vocabulary import ConvertedTokenizer, convert_tokenizer
 from mlscale.quant.quantize.gguf.writer import GGUF_FILE_NAME
+from mlscale.quant.schemes.gptq import invert_scales
 from mlscale.quant.streaming.pairs import iter_chunk_pairs
 from mlscale.quant.streaming.placement import has_lazy_tensors
 
@@ -207,12 +209,16 @@ def _compare_llama_cpp_logits(path: Path, model: Any, converted: ConvertedTokeni
         text = text[: len(text) * 3 // 4]
     token_ids_T, actual_TV = llama_cpp.compute_logits(path, text)
     expected_TV = _compute_logits(model, token_ids_T)
-    # llama.cpp multiplies quantized weights with activations rounded to Q8_0. The resulting error
+    # llama.cpp multiplies quantized weights with activations rounded to 8 bits. The resulting error
     # depends on the model's outliers, so it is measured rather than assumed.
+    header = read_gguf_header(path)
     hooks = [
-        module.register_forward_pre_hook(_round_activations)
-        for module in model.base_model.modules()
-        if isinstance(module, torch.nn.Linear) or type(module).__name__ == "Conv1D"
+        module.register_forward_pre_hook(
+            functools.partial(_round_activations, header.tensors[matrix.gguf_name].tensor_type)
+        )
+        for matrix in list_matrices(model)
+        for module in matrix.modules.values()
+        if not isinstance(module, torch.nn.Embedding)
     ]
     try:
         noise = _compute_relative_error(expected_TV, _compute_logits(model, token_ids_T))
@@ -261,10 +267,16 @@ def _compare_reloaded_logits(loader: str, model: Any, reloaded: Any) -> float:
     return _compare_logits(loader, expected_TV, actual_TV, tolerance)
 
 
-def _round_activations(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-    if inputs[0].shape[-1] % GGUF_BLOCK_SIZE:
-        return inputs
-    return round_to_blocks(inputs[0], "Q8_0"), *inputs[1:]
+def _round_activations(tensor_type: int, _: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:
+    """Round a layer's input to int8, with one scale per block of the weight's type."""
+    import gguf
+
+    block_size = gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType(tensor_type)][0]
+    if block_size == 1:
+        return inputs[0]
+    blocks = torch.unflatten(inputs[0], -1, (-1, block_size))
+    scale = blocks.abs().amax(-1, keepdim=True) / 127
+    return (blocks * invert_scales(scale)).round_().mul_(scale).flatten(-2)
 
 
 @torch.inference_mode()

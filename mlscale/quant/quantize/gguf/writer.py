@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import re
+from collections import Counter
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +26,7 @@ from mlscale.quant.quantize.gguf.architecture import (
 from mlscale.quant.quantize.gguf.tensors import (
     GGUF_TENSOR_TYPES,
     GgufTensor,
+    StoredMatrix,
     get_tensor_type,
     list_gguf_tensors,
     map_tensor_names,
@@ -36,7 +38,7 @@ from mlscale.quant.quantize.gguf.vocabulary import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
 GGUF_FILE_NAME = "model.gguf"
 WEIGHT_FILE_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors", ".gguf")
@@ -64,10 +66,10 @@ def check_gguf_support(model: Any, scheme: str, tokenizer: Any | None = None) ->
     check_gguf_installed()
     notes = check_architecture(model)
     map_tensor_names(model)
-    if scheme not in GGUF_TENSOR_TYPES:
+    if scheme not in (*GGUF_TENSOR_TYPES, "gptq"):
         raise UserError(
             f"GGUF export does not support --scheme {scheme}",
-            f"use --scheme {' or '.join(GGUF_TENSOR_TYPES)}",
+            f"use --scheme {', '.join(GGUF_TENSOR_TYPES)} or gptq",
         )
     if tokenizer is None:
         return [*notes, "the GGUF file has no tokenizer, so llama.cpp cannot run it on text"]
@@ -87,7 +89,7 @@ def compute_gguf_bytes(
     No weight is read, so the model need not be quantized yet.
     """
     tensors = list_gguf_tensors(model, scheme, quantized)
-    header = _serialize_header(model, tokenizer, scheme, tensors, name)
+    header = _serialize_header(model, tokenizer, tensors, name)
     sizes = [len(header), *(tensor.num_bytes for tensor in tensors)]
     return sum(size + len(_get_padding(size)) for size in sizes)
 
@@ -100,6 +102,7 @@ def write_gguf(
     quantized: Collection[str],
     *,
     name: str | None = None,
+    matrices: Mapping[str, StoredMatrix] | None = None,
     on_progress: Callable[[int, int, str], None] = lambda done, total, label: None,
 ) -> list[str]:
     """Write a model and its tokenizer as one GGUF file, and return the names of the files written.
@@ -111,6 +114,7 @@ def write_gguf(
         scheme: The scheme that was passed to `fake_quantize_gguf_weights`.
         quantized: Names of the quantized layers.
         name: The model's name, Hub ID or path. Default: the name in the model's config.
+        matrices: Encoded matrices by GGUF name, which take precedence over `scheme`.
         on_progress: Called after each tensor with the bytes written, their total and a label.
 
     Raises:
@@ -119,9 +123,10 @@ def write_gguf(
     """
     check_architecture(model)
     tensors = [
-        tensor.with_exact_half_type() for tensor in list_gguf_tensors(model, scheme, quantized)
+        tensor.with_exact_half_type()
+        for tensor in list_gguf_tensors(model, scheme, quantized, matrices)
     ]
-    header = _serialize_header(model, tokenizer, scheme, tensors, name)
+    header = _serialize_header(model, tokenizer, tensors, name)
     num_written, total = 0, sum(tensor.num_bytes for tensor in tensors)
     path, temporary = directory / GGUF_FILE_NAME, directory / f".{GGUF_FILE_NAME}.tmp"
     with translate_write_errors(path):
@@ -146,17 +151,16 @@ def _get_padding(num_bytes: int) -> bytes:
 
 
 def _serialize_header(
-    model: Any, tokenizer: Any | None, scheme: str, tensors: Sequence[GgufTensor], name: str | None
+    model: Any, tokenizer: Any | None, tensors: Sequence[GgufTensor], name: str | None
 ) -> bytes:
     """Return the metadata and the tensor index, which precede the tensor data."""
     import gguf
 
-    config, quantized_type = model.config, GGUF_TENSOR_TYPES[scheme]
-    is_quantized = any(tensor.type_name == quantized_type for tensor in tensors)
+    config = model.config
     writer = gguf.GGUFWriter(None, GGUF_ARCHITECTURES[config.model_type])
     writer.add_string("general.type", "model")
     writer.add_name(_get_model_name(name or config.name_or_path, config.model_type))
-    writer.add_file_type(gguf.LlamaFileType[f"MOSTLY_{quantized_type if is_quantized else 'F16'}"])
+    writer.add_file_type(gguf.LlamaFileType[_get_file_type(tensors)])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     write_hyperparameters(writer, model)
     if tokenizer is None:
@@ -175,6 +179,16 @@ def _serialize_header(
     writer.write_kv_data_to_file()
     writer.write_ti_data_to_file()
     return bytes(buffer.getvalue())
+
+
+def _get_file_type(tensors: Sequence[GgufTensor]) -> str:
+    """Name the file after the quantized type with the most weights, or else the 16-bit type."""
+    weights: Counter[str] = Counter()
+    for tensor in tensors:
+        if tensor.type_name != "F32":
+            weights[tensor.type_name] += tensor.values.numel()
+    name = max(weights, key=lambda name: (name not in ("F16", "BF16"), weights[name]))
+    return f"MOSTLY_{name}_M" if name in ("Q3_K", "Q4_K", "Q5_K") else f"MOSTLY_{name}"
 
 
 def _get_model_name(source: str | None, default: str) -> str:

@@ -16,7 +16,7 @@ from mlscale.quant.quantize.mixed_precision import (
     INT8_SCHEME,
     UNQUANTIZED,
     compute_layer_bytes,
-    rank_upgrades,
+    list_candidates,
 )
 from mlscale.quant.runtime.restore import load_quantized
 
@@ -34,33 +34,19 @@ def test_compute_layer_bytes_includes_scales() -> None:
     assert compute_layer_bytes(linear, UNQUANTIZED) == 10 * 256
 
 
-def test_rank_upgrades_orders_by_error_reduction_per_byte() -> None:
-    linears = find_linears(nn.ModuleDict({name: nn.Linear(64, 8) for name in "abc"})).linears
-    # a is sensitive at 4 bits; b is nearly as bad at 8 as at 4, so it skips to 16; c is robust
-    errors = {
-        INT4_SCHEME: {"a": 9.0, "b": 4.0, "c": 0.1},
-        INT8_SCHEME: {"a": 0.1, "b": 3.9, "c": 0.0},
-    }
-    steps = rank_upgrades(linears, errors)
-    assert [(*step.names, step.scheme) for step in steps] == [
-        ("a", INT8_SCHEME),
-        ("b", UNQUANTIZED),
-        ("c", INT8_SCHEME),
-        ("a", UNQUANTIZED),
-        ("c", UNQUANTIZED),
-    ]
-    assert steps[1].gain == 4.0
-
-
-def test_rank_upgrades_treats_fused_group_as_one_unit() -> None:
+def test_list_candidates_treats_fused_group_as_one_unit() -> None:
     linears = find_linears(nn.ModuleDict({name: nn.Linear(64, 8) for name in "abc"})).linears
     errors = {
         INT4_SCHEME: {"a": 9.0, "b": 4.0, "c": 1.0},
         INT8_SCHEME: {"a": 0.5, "b": 0.0, "c": 0.25},
     }
-    first, second, *_ = rank_upgrades(linears, errors, [("a", "c")])
-    assert (first.names, first.scheme, first.gain) == (("a", "c"), INT8_SCHEME, 9.25)
-    assert (second.names, 2 * second.num_bytes) == (("b",), first.num_bytes)
+    candidates = list_candidates(linears, errors, [("a", "c")])
+    assert set(candidates) == {("a", "c"), ("b",)}
+    assert [(item.name, item.num_bytes, item.error) for item in candidates["a", "c"]] == [
+        (INT4_SCHEME, 2 * 8 * 36, 10.0),
+        (INT8_SCHEME, 2 * 8 * 68, 0.75),
+        (UNQUANTIZED, 2 * 8 * 128, 0.0),
+    ]
 
 
 def test_target_mb_bounds_model_size(run_quantize: RunQuantize, tmp_path: Path) -> None:
@@ -78,6 +64,12 @@ def test_target_mb_bounds_model_size(run_quantize: RunQuantize, tmp_path: Path) 
     )
     assert any("layers in 4 bits" in note for note in run.notes)
     assert load_quantized(tmp_path / "target") is not None
+    bits_per_weight = result.metrics["bits_per_weight"].value
+    same, _ = run_quantize("llama", "bits", target_bpw=bits_per_weight + 1e-6)
+    assert same.metrics["bytes"].value == result.metrics["bytes"].value
+    assert bits_per_weight == pytest.approx(
+        32 * result.metrics["bytes"].value / result.metrics["bytes_before"].value
+    )
 
 
 def test_target_kl_trades_size_for_kl_divergence(run_quantize: RunQuantize) -> None:
@@ -102,6 +94,11 @@ def test_quantize_config_rejects_conflicting_options(tmp_path: Path) -> None:
     for options, message in (
         ({"target_mb": 1.0, "target_kl": 1.0}, "--target-mb and --target-kl"),
         ({"target_mb": 1.0, "scheme": "gptq"}, "--scheme gptq"),
+        ({"target_bpw": 4.0, "gguf_type": "Q4_K"}, "--target-bpw and --gguf-type"),
+        ({"gguf_type": "Q4_K"}, "requires --format gguf"),
+        ({"gguf_type": "Q4_K", "format": "gguf", "scheme": "w4-group"}, "--scheme w4-group"),
+        ({"gguf_type": "F16", "format": "gguf", "scheme": "gptq"}, "does not apply"),
+        ({"reuse_errors": tmp_path, "format": "gguf"}, "--reuse-errors requires"),
         ({"target_kl": 1.0, "check_sequences": 0}, "--target-kl needs held-out"),
     ):
         with pytest.raises(UserError, match=message):

@@ -1,0 +1,205 @@
+"""Quantize a model for GGUF with `--gguf-type`, `--scheme gptq` or a size or KL target."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from mlscale.core.devices import describe_compute_setup
+from mlscale.quant.analysis.output_error import KLDivergenceAccumulator
+from mlscale.quant.quantize.allocation import SizeErrorFrontier
+from mlscale.quant.quantize.gguf.encoder import GgufEncoder
+from mlscale.quant.quantize.gguf.matrices import Matrix, use_weights
+from mlscale.quant.quantize.gguf.selection import (
+    list_candidates,
+    search_for_kl,
+    select_uniform_types,
+)
+from mlscale.quant.quantize.gguf.tensors import GgufTensor, StoredMatrix
+from mlscale.quant.quantize.results import QuantizationSummary
+from mlscale.quant.quantize.transforms import ReferenceOutput
+from mlscale.quant.runtime.convert import QuantizedLayerInfo
+from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from mlscale.core.runs import Run
+    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.analysis.prober import Prober, ProgressCounter
+    from mlscale.quant.calibration.examples import CalibrationBatch
+    from mlscale.quant.quantize.blocks import BlockStore
+    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.gguf.layout import GgufLayout
+    from mlscale.quant.quantize.rows import GgufTable, GgufTensorRow
+
+DEFAULT_GPTQ_TYPE = "Q4_0"
+"""The type of `--scheme gptq` without `--gguf-type`, which `w4-group` also uses."""
+NUM_CURVE_POINTS = 128
+
+
+class GgufQuantizer:
+    """Selects a type for each matrix, encodes it and gives the model the decoded values.
+
+    Args:
+        config: Quantization config.
+        prober: Holds the model and the calibration data.
+        layout: The matrices of the model.
+        store: Receives each finished step, and supplies those of an interrupted run.
+        progress: Progress counter.
+        run: The current run.
+    """
+
+    def __init__(
+        self,
+        config: QuantizeConfig,
+        prober: Prober,
+        layout: GgufLayout,
+        store: BlockStore | None,
+        progress: ProgressCounter,
+        run: Run,
+    ) -> None:
+        self._config, self._prober, self._run, self._progress = config, prober, run, progress
+        self._layout = layout
+        self._encoder = GgufEncoder(config, prober, layout, store, progress, run)
+
+    def quantize(
+        self,
+        fingerprint: str,
+        batches: Sequence[CalibrationBatch],
+        reference_outputs: Sequence[ForwardOutput],
+    ) -> QuantizationSummary:
+        """Quantize the model in place.
+
+        Args:
+            fingerprint: Hash of the model and the calibration data.
+            batches: Held-out batches, on which `--target-kl` is measured.
+            reference_outputs: Outputs of the unquantized model on `batches`.
+
+        Raises:
+            UserError: The KL target cannot be reached, or `--reuse-errors` does not match.
+            WorkFailed: The model's values are not finite, or the disk is full.
+        """
+        config, prober, run = self._config, self._prober, self._run
+        ReferenceOutput(prober)  # raises an error that names the layer if activations overflow
+        run.reporter.note(describe_compute_setup(config.dtype, run.device))
+        if config.uses_gptq:
+            run.note(prober.examples.source.format_summary())
+        self._progress.total += len(self._layout.matrices)
+        errors, frontier = {}, None
+        if config.has_target:
+            errors = self._encoder.get_errors(fingerprint)
+            candidates = [
+                list_candidates(item, errors[item.name]) for item in self._layout.selected
+            ]
+            frontier = SizeErrorFrontier(candidates, self._layout.fixed_bytes)
+            types = self._select_for_target(frontier, batches, reference_outputs)
+        else:
+            type_name = config.gguf_type or DEFAULT_GPTQ_TYPE
+            types = select_uniform_types(self._layout.selected, type_name, run)
+        half_type = "BF16" if config.gguf_type == "BF16" else "F16"
+        types = dict.fromkeys(self._layout.matrices, half_type) | types
+        stored, records = self._overwrite_weights(types)
+        types = {matrix: stored[matrix.gguf_name].type_name for matrix in types}
+        if config.gguf_type == "F16" and (count := Counter(types.values())["BF16"]):
+            run.note(f"{count} of {len(types)} matrices use BF16, because they do not fit float16")
+        return QuantizationSummary(
+            export_format="gguf",
+            schemes={matrix.name: type_name for matrix, type_name in types.items()},
+            replaced=records,
+            kept=[matrix.name for matrix, name in types.items() if name not in BLOCK_TYPES],
+            heads=(),
+            calibration=prober.examples if config.uses_gptq else None,
+            rtn_baseline=None,
+            skipped=(),
+            gguf_matrices=stored,
+            gguf=self._build_table(types, errors, frontier),
+        )
+
+    def _select_for_target(
+        self,
+        frontier: SizeErrorFrontier,
+        batches: Sequence[CalibrationBatch],
+        reference_outputs: Sequence[ForwardOutput],
+    ) -> dict[Matrix, str]:
+        def get_types(index: int) -> dict[Matrix, str]:
+            return dict(
+                zip(self._layout.selected, (item.name for item in frontier[index]), strict=True)
+            )
+
+        def measure_kl(index: int) -> float:
+            types = dict.fromkeys(self._layout.matrices, "F16") | get_types(index)
+            self._progress.total += len(types)
+            packed, kl = self._encoder.encode(types), KLDivergenceAccumulator()
+            weights = {item: item.decode(name, packed.get(item)) for item, name in types.items()}
+            with use_weights(weights), torch.inference_mode():
+                for batch, reference in zip(batches, reference_outputs, strict=True):
+                    kl.add(batch, reference, self._prober.forward(batch.inputs))
+            self._run.reporter.note(
+                f"{frontier.sizes[index] / 1e6:,.1f} MB: KL divergence {kl.quantization_error:.2g}"
+            )
+            return kl.quantization_error
+
+        budget = self._layout.max_bytes
+        if budget is None:
+            return get_types(search_for_kl(frontier, self._config.target_kl or 0.0, measure_kl))
+        names = (candidate.name for candidate in frontier.select_for_size(budget))
+        return dict(zip(self._layout.selected, names, strict=True))
+
+    def _overwrite_weights(
+        self, types: Mapping[Matrix, str]
+    ) -> tuple[dict[str, StoredMatrix], list[QuantizedLayerInfo]]:
+        """Give the model the values of the file, so that its metrics describe the file."""
+        packed = self._encoder.encode(types)
+        stored, records = {}, []
+        for matrix, type_name in types.items():
+            sqnr_db = matrix.overwrite(matrix.decode(type_name, packed.get(matrix)))
+            tensor = GgufTensor(matrix.gguf_name, matrix.weight, type_name).with_exact_half_type()
+            stored[matrix.gguf_name] = StoredMatrix(tensor.type_name, packed.get(matrix))
+            if matrix in packed:
+                num_out, num_in = matrix.weight.shape
+                records.append(
+                    QuantizedLayerInfo(
+                        name=matrix.name,
+                        features_in=num_in,
+                        features_out=num_out,
+                        is_transposed=matrix.is_transposed,
+                        weight_sqnr_db=sqnr_db,
+                        num_bytes=tensor.num_bytes,
+                        num_bytes_before=4 * num_out * num_in,
+                    )
+                )
+            self._progress.report_status(f"decoding {matrix.gguf_name}")
+        return stored, records
+
+    def _build_table(
+        self,
+        types: Mapping[Matrix, str],
+        errors: Mapping[str, dict[str, float]],
+        frontier: SizeErrorFrontier | None,
+    ) -> GgufTable:
+        rows: list[GgufTensorRow] = [
+            {
+                "name": matrix.name,
+                "tensor": matrix.gguf_name,
+                "type": type_name,
+                "num_weights": matrix.weight.numel(),
+                "num_bytes": matrix.count_bytes(type_name),
+                "predicted_kl": errors.get(matrix.name, {}).get(type_name),
+                "candidates": errors.get(matrix.name, {}),
+            }
+            for matrix, type_name in types.items()
+        ]
+        curve = []
+        if frontier is not None:
+            indices = np.unique(np.linspace(0, len(frontier) - 1, NUM_CURVE_POINTS).astype(int))
+            curve = [(int(frontier.sizes[i]), float(frontier.errors[i])) for i in indices]
+        return {
+            "method": "gptq" if self._config.uses_gptq else "round-to-nearest",
+            "predicted_kl": sum(row["predicted_kl"] or 0.0 for row in rows) if curve else None,
+            "tensors": rows,
+            "curve": curve,
+        }

@@ -1,0 +1,113 @@
+"""The HTML report of a GGUF file whose types mlscale selected."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.figures import add_legend, get_series_style, render_figure
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
+from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.numbers import format_interval, format_magnitude
+from mlscale.quant.loading.formatting import format_bytes
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+    from mlscale.core.results import Result
+    from mlscale.core.runs import Run
+    from mlscale.quant.quantize.rows import GgufTable
+
+MIN_PLOTTED_KL_FRACTION = 1e-2
+"""The curve ends at this fraction of the file's predicted KL divergence."""
+
+
+def write_report(run: Run, result: Result) -> None:
+    """Write `report.html` with the size, the KL divergence and the type of each tensor."""
+    table: GgufTable = result.tables["gguf"]
+    sections = [Section("File", (KeyValueList(_describe_file(result)),))]
+    if table["predicted_kl"]:
+        figure = FigureBlock(
+            svg=render_figure(run, "size", lambda fig: plot_curve(fig, result), height_in=3.2),
+            caption=(
+                "The line is the prediction for the best mix of types at each size, on the "
+                "calibration text. The measurement is on held-out text, with its 95% confidence "
+                "interval."
+            ),
+            alt="Predicted and measured KL divergence against file size",
+        )
+        sections.append(Section("KL divergence by size", (figure,), export_name="size"))
+    sections.append(Section("Tensors", (build_tensor_table(table),)))
+    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
+    title = f"GGUF quantization of {result.protocol['model']}"
+    write_html_report(run, build_report(run, result, title=title, sections=tuple(sections)))
+
+
+def _describe_file(result: Result) -> dict[str, str]:
+    metrics, row = result.metrics, result.tables["model"]
+    values = {
+        "Size": format_bytes(int(metrics["output_bytes"].value or 0)),
+        "Bits per weight": f"{metrics['bits_per_weight'].value:.2f}",
+    }
+    if (predicted := result.tables["gguf"]["predicted_kl"]) is not None:
+        values["Predicted KL divergence"] = f"{format_magnitude(predicted, 2)} nats"
+    if row is not None:
+        text = f"{format_magnitude(row['kl'], 2)} nats"
+        if row["kl_ci95"]:
+            text += f", 95% CI {format_interval(row['kl_ci95'], lambda x: format_magnitude(x, 2))}"
+        values["Measured KL divergence on held-out text"] = text
+        values["Top-1 agreement"] = f"{row['top1']:.1%}"
+    return values
+
+
+def build_tensor_table(table: GgufTable) -> SortableTable:
+    """Build the table with one row per matrix."""
+    return SortableTable(
+        caption="The type of each matrix, in the order of the file. Vectors are stored as F32.",
+        columns=(
+            Column("tensor"),
+            Column("module", "long"),
+            Column("type"),
+            Column("bits per weight", "number", 2),
+            Column("size (MB)", "magnitude", 3),
+            Column("predicted KL divergence (nats)", "magnitude", 2),
+        ),
+        rows=tuple(
+            (
+                row["tensor"],
+                row["name"],
+                row["type"],
+                8 * row["num_bytes"] / row["num_weights"],
+                row["num_bytes"] / 1e6,
+                row["predicted_kl"],
+            )
+            for row in table["tensors"]
+        ),
+    )
+
+
+def plot_curve(figure: Figure, result: Result) -> None:
+    """Plot the predicted KL divergence against the file size, and mark the written file."""
+    table, row = result.tables["gguf"], result.tables["model"]
+    size_mb = (result.metrics["output_bytes"].value or 0) / 1e6
+    min_kl = MIN_PLOTTED_KL_FRACTION * table["predicted_kl"]
+    sizes, errors = zip(
+        *((size / 1e6, kl) for size, kl in table["curve"] if kl >= min_kl), strict=True
+    )
+    axes = figure.subplots()
+    first, second = get_series_style(0), get_series_style(1)
+    handles = axes.plot(sizes, errors, color=first.color, label="predicted")
+    handles += axes.plot(
+        size_mb,
+        table["predicted_kl"],
+        first.marker,
+        color=first.color,
+        label="this file, predicted",
+    )
+    if row is not None and row["kl"] > 0:
+        handles += axes.plot(
+            size_mb, row["kl"], second.marker, color=second.color, label="this file, measured"
+        )
+        if row["kl_ci95"]:
+            axes.vlines(size_mb, *row["kl_ci95"], color=second.color)
+    axes.set(xlabel="file size (MB)", ylabel="KL divergence (nats)", yscale="log")
+    add_legend(figure, handles)

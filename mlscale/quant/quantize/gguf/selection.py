@@ -1,0 +1,79 @@
+"""Select the GGUF type of each matrix: one type throughout, or the best mix for a target."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import UserError
+from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.quantize.allocation import Candidate, SizeErrorFrontier
+from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES, list_block_types
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from mlscale.core.runs import Run
+    from mlscale.quant.quantize.gguf.matrices import Matrix
+
+MAX_KL_SEARCH_ROUNDS = 3
+"""Allocations that are encoded and measured for `--target-kl`, unless none has met it yet."""
+KL_SEARCH_AIM, KL_SEARCH_TOLERANCE = 0.92, 0.8
+"""The search aims at the first fraction of the target, and accepts the second."""
+
+
+def select_uniform_types(matrices: Sequence[Matrix], type_name: str, run: Run) -> dict[Matrix, str]:
+    """Give each matrix one type, or else the smallest type with as many bits that fits its rows."""
+    if type_name not in BLOCK_TYPES:
+        return dict.fromkeys(matrices, type_name)
+    requested, types = BLOCK_TYPES[type_name], {}
+    for matrix in matrices:
+        fitting = list_block_types(matrix.weight.shape[1])
+        larger = [item for item in fitting if item.bits_per_weight >= requested.bits_per_weight]
+        types[matrix] = type_name if requested in fitting else larger[0].name
+    if others := [matrix for matrix in matrices if types[matrix] != type_name]:
+        run.note(
+            f"{type_name} needs rows that are multiples of {requested.block_size}, so "
+            f"{len(others)} of {len(matrices)} matrices use {types[others[0]]}: "
+            f"{format_name_list([matrix.name for matrix in others], 2)}"
+        )
+    return types
+
+
+def list_candidates(matrix: Matrix, errors: Mapping[str, float]) -> list[Candidate]:
+    """Return the types of a matrix with their sizes and errors. That of F16 is negligible."""
+    options = {**errors, "F16": 0.0}
+    return [Candidate(name, matrix.count_bytes(name), error) for name, error in options.items()]
+
+
+def search_for_kl(
+    frontier: SizeErrorFrontier, target: float, measure: Callable[[int], float]
+) -> int:
+    """Return the index of a small allocation whose measured KL divergence is within the target.
+
+    Each round corrects the predictions by the ratio that the previous round measured.
+
+    Raises:
+        UserError: Even the largest allocation exceeds the target.
+    """
+    too_small, enough = -1, len(frontier)
+    ratio, num_rounds = 1.0, 0
+    while enough - too_small > 1:
+        margin = 2.0 ** max(0, num_rounds + 1 - MAX_KL_SEARCH_ROUNDS)
+        index = frontier.find_smallest(KL_SEARCH_AIM * target / (ratio * margin))
+        index = min(max(index, too_small + 1), enough - 1)
+        error, predicted = measure(index), float(frontier.errors[index])
+        num_rounds += 1
+        too_small, enough = (too_small, index) if error <= target else (index, enough)
+        is_close = KL_SEARCH_TOLERANCE * target <= error <= target
+        if is_close or (enough < len(frontier) and num_rounds >= MAX_KL_SEARCH_ROUNDS):
+            break
+        if predicted > 0 and 0 < error < math.inf:
+            ratio = error / predicted
+    if enough == len(frontier):
+        raise UserError(
+            f"--target-kl {target:g} cannot be reached: the largest file has a KL divergence of "
+            f"{error:.2g}",
+            f"try --target-kl {2 * error:.1g}",
+        )
+    return enough

@@ -1,0 +1,1 @@
+"""Encoders for the quantized tensor types of GGML, which GGUF files and llama.cpp use."""

@@ -1,0 +1,242 @@
+"""Tests for `--gguf-type` and for size and KL targets, on files that other programs read back."""
+
+import errno
+import os
+import shutil
+from dataclasses import replace
+from typing import get_args
+
+import pytest
+import torch
+from gguf_sources import CORPUS, make_backend, make_model, save_tokenizer
+
+from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.runs import Run
+from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.loading.load import load_checkpoint
+from mlscale.quant.quantize import run as quantize
+from mlscale.quant.quantize.config import GgufTypeName, QuantizeConfig
+from mlscale.quant.quantize.gguf import encoder, llama_cpp
+from mlscale.quant.streaming import files
+
+pytestmark = pytest.mark.slow
+
+gguf = pytest.importorskip("gguf")
+pytest.importorskip("accelerate")
+
+WIDE = {"hidden_size": 256, "intermediate_size": 288, "num_hidden_layers": 1}
+MODELS = {
+    "tied": ("llama", "smollm", {"tie_word_embeddings": True, "intermediate_size": 256}),
+    "wide": ("llama", "llama3", WIDE | {"tie_word_embeddings": False}),
+    "gpt2": ("gpt2", "gpt2", {"n_inner": 80}),
+    "qwen2": ("qwen2", "qwen2", {}),
+    "qwen3": ("qwen3", "qwen35", {"tie_word_embeddings": True}),
+    "mistral": ("mistral", "sentencepiece-no-prefix", {"head_dim": 32}),
+}
+
+
+@pytest.fixture(scope="module")
+def make_config(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("models")
+    (directory / "text.txt").write_text("\n".join(CORPUS * 20), encoding="utf-8")
+
+    def make(name: str = "tied", **options) -> QuantizeConfig:
+        if not (directory / name).exists():
+            family, style, settings = MODELS[name]
+            model = make_model(family, **settings)
+            for param in model.parameters():  # otherwise, attention amplifies errors chaotically
+                param.data *= 4 / param.shape[-1] ** 0.5 if param.dim() == 2 else 1
+            model.save_pretrained(directory / name)
+            save_tokenizer(make_backend(style), directory / name)
+        defaults = {"text": str(directory / "text.txt"), "length": 64, "report": False}
+        return QuantizeConfig(ckpt=directory / name, format="gguf", **(defaults | options))
+
+    return make
+
+
+@pytest.fixture
+def without_verification(monkeypatch) -> None:
+    monkeypatch.setattr("mlscale.quant.quantize.export._verify_staged_export", lambda *_: None)
+
+
+def run_config(config: QuantizeConfig, out):
+    out.mkdir(exist_ok=True)
+    run = Run("quant.quantize", config, out)
+    return quantize.run(config, run), run
+
+
+def read_types(out) -> dict[str, str]:
+    tensors = gguf.GGUFReader(out / "model" / "model.gguf").tensors
+    return {item.name: item.tensor_type.name for item in tensors if len(item.shape) == 2}
+
+
+def read_file(out) -> bytes:
+    return (out / "model" / "model.gguf").read_bytes()
+
+
+def assert_verified(result) -> None:
+    checks = result.tables["verification"]["gguf"]["checks"]
+    assert "logits in transformers" in checks
+    assert ("logits in llama.cpp" in checks) == bool(shutil.which("llama-results"))
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if name in ("Q3_K", "BF16") else pytest.param(name, marks=pytest.mark.nightly)
+        for name in get_args(GgufTypeName)
+    ],
+)
+def test_gguf_type_is_used_wherever_it_fits(name: str, make_config, tmp_path, monkeypatch) -> None:
+    # In small batches, llama.cpp uses its integer kernels and rounds the activations
+    run_program = llama_cpp._run_program
+    monkeypatch.setattr(
+        llama_cpp,
+        "_run_program",
+        lambda program, arguments, *rest: run_program(
+            program, arguments + ["-ub", "8"] * (program == "llama-results"), *rest
+        ),
+    )
+    result, run = run_config(make_config("wide", gguf_type=name), tmp_path)
+    types = read_types(tmp_path)
+    fallback = {"Q5_K": "Q5_0", "Q6_K": "Q8_0"}.get(name, "IQ4_NL")
+    is_wide = name.endswith(("_K", "_XS"))
+    assert types.pop("blk.0.ffn_down.weight") == (fallback if is_wide else name)
+    assert set(types.values()) == {name}
+    assert {"token_embd.weight", "output.weight"} <= set(types)
+    assert any("multiples of 256" in note for note in run.notes) == is_wide
+    assert result.protocol["calibration"] is None
+    assert_verified(result)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if name in ("tied", "gpt2") else pytest.param(name, marks=pytest.mark.nightly)
+        for name in MODELS
+    ],
+)
+@pytest.mark.renders_figures
+def test_size_target_is_filled_and_predicts_the_kl(name: str, make_config, tmp_path) -> None:
+    config = make_config(name, target_bpw=10.0 if name == "gpt2" else 6.5, report=name == "tied")
+    result, _ = run_config(config, tmp_path)
+    num_weights = load_checkpoint(config.ckpt).model.num_parameters()
+    bits_per_weight = 8 * len(read_file(tmp_path)) / num_weights
+    assert 0.99 * config.target_bpw < bits_per_weight <= config.target_bpw
+    assert result.metrics["bits_per_weight"].value == pytest.approx(bits_per_weight)
+    table = result.tables["gguf"]
+    assert {row["tensor"]: row["type"] for row in table["tensors"]} == read_types(tmp_path)
+    assert 0.5 < result.metrics["kl"].value / table["predicted_kl"] < 2
+    assert_verified(result)
+    if config.report:
+        html = (tmp_path / "report.html").read_text(encoding="utf-8")
+        assert all(text in html for text in ("image/svg", "blk.0.attn_q", "Measured KL"))
+
+
+@pytest.mark.usefixtures("without_verification")
+def test_target_beats_gptq_which_beats_round_to_nearest(make_config, tmp_path) -> None:
+    nearest, _ = run_config(make_config("qwen2", gguf_type="Q5_0"), tmp_path / "a")
+    gptq, _ = run_config(make_config("qwen2", gguf_type="Q5_0", scheme="gptq"), tmp_path / "b")
+    size = len(read_file(tmp_path / "b"))
+    mixed, _ = run_config(make_config("qwen2", target_mb=size / 1e6), tmp_path / "c")
+    assert len(read_file(tmp_path / "c")) <= size == len(read_file(tmp_path / "a"))
+    assert mixed.metrics["kl"].value < gptq.metrics["kl"].value < nearest.metrics["kl"].value
+
+
+@pytest.mark.usefixtures("without_verification")
+def test_kl_target_is_met_or_rejected(make_config, tmp_path) -> None:
+    result, _ = run_config(make_config(target_kl=5e-4), tmp_path)
+    assert 2.5e-4 < result.metrics["kl"].value <= 5e-4
+    with pytest.raises(UserError, match="--target-kl 1e-15 cannot be reached"):
+        run_config(make_config(target_kl=1e-15), tmp_path)
+    assert read_types(tmp_path)  # the earlier file is still there
+
+
+def test_small_size_target_is_rejected_before_the_model_runs(
+    make_config, tmp_path, monkeypatch, without_verification
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(Prober, "__init__", lambda *_, **__: pytest.fail("the model ran"))
+        with pytest.raises(UserError, match="--target-bpw 2 is too small") as caught:
+            run_config(make_config(target_bpw=2.0), tmp_path)
+    suggested = float(caught.value.hint.split()[-1])
+    result, _ = run_config(make_config(target_bpw=suggested), tmp_path)
+    assert suggested - 0.011 < result.metrics["bits_per_weight"].value <= suggested
+
+
+@pytest.mark.usefixtures("without_verification")
+def test_keep_applies_to_layers_and_to_a_tied_head(make_config, tmp_path) -> None:
+    keep = ("lm_head", "model.layers.1.*.q_proj")
+    result, _ = run_config(make_config(scheme="gptq", keep=keep), tmp_path)
+    types = read_types(tmp_path)
+    assert types.pop("token_embd.weight") == types.pop("blk.1.attn_q.weight") == "F16"
+    assert set(types.values()) == {"Q4_0"}
+    assert result.tables["kept"] == ["model.embed_tokens", "model.layers.1.self_attn.q_proj"]
+
+
+@pytest.mark.parametrize("name", ["gpt2", "qwen2"])
+def test_streamed_model_gives_the_same_file(name: str, make_config, tmp_path, request) -> None:
+    config = make_config(name, target_kl=1e-3)
+    streamed, _ = run_config(replace(config, streaming="always"), tmp_path / "streamed")
+    assert "stored tensors" in streamed.tables["verification"]["gguf"]["checks"]
+    request.getfixturevalue("without_verification")
+    run_config(config, tmp_path / "loaded")
+    assert read_file(tmp_path / "streamed") == read_file(tmp_path / "loaded")
+    unsaved = quantize.run(config, Run("quant.quantize", config))
+    assert unsaved.metrics["kl"].value == pytest.approx(streamed.metrics["kl"].value, rel=1e-3)
+
+
+@pytest.mark.usefixtures("without_verification")
+def test_run_resumes_after_a_full_disk_without_repeating_steps(
+    make_config, tmp_path, monkeypatch
+) -> None:
+    config, num_writes, fsync = make_config(target_bpw=6.0), [0], os.fsync
+    run_config(config, tmp_path / "whole")
+
+    def fill_disk(descriptor: int) -> None:
+        if ".block-" in " ".join(os.listdir(tmp_path / "resumed" / "unfinished")):  # noqa: PTH208
+            num_writes[0] += 1
+            if num_writes[0] in (11, 27):  # while predicting, and while encoding
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        fsync(descriptor)
+
+    (tmp_path / "resumed" / "unfinished").mkdir(parents=True)
+    monkeypatch.setattr(files.os, "fsync", fill_disk)
+    for _ in range(2):
+        with pytest.raises(WorkFailed, match=r"(?i)space|full"):
+            run_config(config, tmp_path / "resumed")
+    run_config(config, tmp_path / "resumed")
+    assert read_file(tmp_path / "resumed") == read_file(tmp_path / "whole")
+    assert num_writes[0] == 2 + 1 + 2 * len(read_types(tmp_path / "whole"))
+    assert not (tmp_path / "resumed" / "unfinished").exists()
+
+
+@pytest.mark.usefixtures("without_verification")
+def test_another_size_reuses_the_errors(make_config, tmp_path, monkeypatch) -> None:
+    run_config(make_config(target_bpw=6.0), tmp_path / "first")
+    run_config(make_config(target_bpw=7.0), tmp_path / "fresh")
+    for name in ("compute_gradient_statistics", "predict_matrix_errors"):
+        monkeypatch.setattr(encoder, name, lambda *_: pytest.fail("the calibration was repeated"))
+    config = make_config(target_bpw=7.0, reuse_errors=tmp_path / "first")
+    run_config(config, tmp_path / "second")
+    run_config(make_config(target_bpw=7.0), tmp_path / "first")
+    assert len({read_file(tmp_path / name) for name in ("first", "second", "fresh")}) == 1
+    with pytest.raises(UserError, match="belong to another model, calibration data"):
+        run_config(replace(config, sequences=3), tmp_path / "other")
+    (tmp_path / "first" / "tensor_errors.bin").write_bytes(b"corrupt")
+    with pytest.raises(UserError, match="cannot read"):
+        run_config(config, tmp_path / "other")
+
+
+@pytest.mark.parametrize(
+    ("value", "error", "message"),
+    [(torch.nan, UserError, "NaN or infinity in 1 tensor"), (1e30, WorkFailed, "NaN or infinite")],
+)
+def test_non_finite_values_give_one_error(value, error, message, make_config, tmp_path) -> None:
+    config = make_config(target_bpw=6.0)
+    directory = shutil.copytree(config.ckpt, tmp_path / "broken")
+    model = load_checkpoint(config.ckpt).model
+    model.model.layers[1].post_attention_layernorm.weight.data[0] = value
+    model.save_pretrained(directory)
+    with pytest.raises(error, match=message):
+        run_config(replace(config, ckpt=directory), tmp_path / "run")
