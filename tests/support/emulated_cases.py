@@ -174,6 +174,14 @@ LANGUAGE_CASES = (
         "quant-smoothquant", f"{QUANTIZE} --scheme smoothquant", interrupt=None, nightly_on=("mps",)
     ),
     Case(
+        "quant-gguf",
+        "quant quantize --ckpt llama --text ids.npy --num-sequences 4 --seq-len 16 --format gguf"
+        " --target-bpw 4.5",
+        interrupt="checkpoint",
+        tolerance=0.02,
+        nightly_on=ALL_DEVICES,
+    ),
+    Case(
         "recipe",
         f"{RECIPE} --formats float16",
         interrupt="checkpoint",
@@ -350,10 +358,10 @@ def write_inputs(folder: Path) -> None:
 
 
 def write_language_model(folder: Path) -> None:
-    """Write the checkpoint and the token IDs of the `quant` cases."""
+    """Write the checkpoints and the token IDs of the `quant` cases."""
     import numpy as np
     import torch
-    from transformers import MixtralConfig, MixtralForCausalLM
+    from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig, MixtralForCausalLM
 
     torch.manual_seed(0)
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 2, "vocab_size": 40}
@@ -361,4 +369,6 @@ def write_language_model(folder: Path) -> None:
         **sizes, num_attention_heads=2, num_key_value_heads=2, num_local_experts=3
     )
     MixtralForCausalLM(config).bfloat16().save_pretrained(folder / "mixtral")
+    sizes |= {"intermediate_size": 256, "num_hidden_layers": 1}
+    LlamaForCausalLM(LlamaConfig(**sizes, num_attention_heads=2)).save_pretrained(folder / "llama")
     np.save(folder / "ids.npy", np.random.default_rng(0).integers(0, 40, 256))

@@ -68,7 +68,7 @@ if os.environ.get(PHYSICS_VARIABLE):  # in a worker process
 def treat_blocks_as_checkpoints() -> None:
     from mlscale.quant.quantize.blocks import BlockStore
 
-    save, has = BlockStore.save, BlockStore.has
+    save, has = BlockStore.save_tensors, BlockStore.has
 
     def save_and_interrupt(store, *args) -> None:
         save(store, *args)
@@ -80,7 +80,7 @@ def treat_blocks_as_checkpoints() -> None:
             Path(os.environ[LOADED_MARKER_VARIABLE]).touch()
         return has(store, index)
 
-    BlockStore.save, BlockStore.has = save_and_interrupt, has_and_mark
+    BlockStore.save_tensors, BlockStore.has = save_and_interrupt, has_and_mark
 
 
 def summarize_weights(directory: Path) -> dict[str, float]:

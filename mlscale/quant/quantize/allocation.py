@@ -85,7 +85,9 @@ class SizeErrorFrontier:
             (current.error - option.error, layer, choice)
             for layer, (current, options) in enumerate(zip(chosen, self._candidates, strict=True))
             for choice, option in enumerate(options)
-            if option.error < current.error and option.num_bytes - current.num_bytes <= remainder
+            # A layer that calibration never reached has no predicted error, but still gets bits
+            if (option.error, -option.num_bytes) < (current.error, -current.num_bytes)
+            and option.num_bytes - current.num_bytes <= remainder
         ]:
             _, layer, choice = max(upgrades)
             remainder -= self._candidates[layer][choice].num_bytes - chosen[layer].num_bytes

@@ -56,6 +56,13 @@ def test_thinned_frontier_is_near_optimal_and_spends_the_remainder(monkeypatch) 
             assert all(size - current.num_bytes + other > budget for other in better)
 
 
+def test_select_for_size_gives_spare_bytes_to_layers_without_predicted_error() -> None:
+    unreached = [Candidate("4", 4, 0.0), Candidate("8", 8, 0.0)]
+    frontier = SizeErrorFrontier([unreached, [Candidate("4", 4, 1.0), Candidate("8", 8, 0.1)]], 0)
+    names = [[item.name for item in frontier.select_for_size(size)] for size in (8, 12, 16)]
+    assert names == [["4", "4"], ["4", "8"], ["8", "8"]]
+
+
 @pytest.mark.parametrize("bias", [0.2, 1.0, 7.0])
 def test_search_for_kl_corrects_biased_predictions_in_few_rounds(bias: float) -> None:
     frontier, measured = SizeErrorFrontier(make_candidates(1, 30), 0), []
