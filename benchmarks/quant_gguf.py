@@ -162,7 +162,8 @@ def plot_results(rows: list[dict[str, Any]], path: Path) -> None:
             axes.plot(sizes, kl, style, color=color, label=tool)
         for row in points:
             position = row["llama.cpp"]["mb"], row["llama.cpp"]["kl"][0]
-            axes.annotate(row["type"], position, (6, 2), textcoords="offset points", fontsize=8)
+            offset = (-22, -14) if row["type"] == "IQ4_XS" else (6, 2)  # it is next to Q3_K_M
+            axes.annotate(row["type"], position, offset, textcoords="offset points", fontsize=8)
         axes.set(title=model.rpartition("/")[2], xlabel="file size (MB)", yscale="log")
         axes.margins(x=0.17, y=0.12)
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))

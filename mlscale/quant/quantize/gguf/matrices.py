@@ -63,7 +63,7 @@ class Matrix:
         return num_bytes + -num_bytes % DEFAULT_GGUF_ALIGNMENT
 
     def decode(self, type_name: str, packed: Tensor | None) -> Tensor:
-        """Return the values (O, I) that the file stores, as a lazy tensor.
+        """Return the values (O, I) that the file stores, which may be lazy.
 
         Args:
             type_name: The tensor type.
@@ -72,8 +72,8 @@ class Matrix:
         weight = self.weight
         if packed is not None:
             source = GgufSource(to_lazy(packed).lazy_storage.source, get_tensor_type(type_name))
-            return LazyTensor.from_source(source, weight.shape, weight.device)
-        stored = to_lazy(weight.T if self.is_transposed else weight)
+            return LazyTensor.from_source(source, weight.shape).to(weight.device)
+        stored = weight.T if self.is_transposed else weight
         rounded = stored.bfloat16() if type_name == "BF16" else to_half_precision(stored)
         return rounded.float().T if self.is_transposed else rounded.float()
 
@@ -89,7 +89,7 @@ class Matrix:
         weight, sqnr = self.weight, SqnrAccumulator()
         is_lazy = isinstance(weight, LazyTensor)
         values_OI = values_OI if is_lazy else materialize(values_OI)
-        for before, after in iter_chunk_pairs(weight, values_OI, weight.device.type):
+        for before, after in iter_chunk_pairs(weight, values_OI, str(weight.device)):
             sqnr.add(before, after)
         if is_lazy:
             self.set_weight(values_OI)
