@@ -67,9 +67,11 @@ class QuantizeConfig(ModelExecutionConfig):
     gguf_type: GgufTypeName | None = opt(
         None,
         help=(
-            "Type of all matrices in a GGUF file, including the embeddings. Uses round-to-nearest "
-            "unless --scheme gptq is given."
+            "Type of all matrices in a GGUF file, including the embeddings: Q2_K to Q6_K, IQ4_NL, "
+            "IQ4_XS, Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, F16 or BF16. Uses round-to-nearest unless "
+            "--scheme gptq is given."
         ),
+        metavar="TYPE",
         section="Quantization",
     )
     reuse_errors: Path | None = opt(
