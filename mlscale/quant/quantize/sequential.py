@@ -142,14 +142,16 @@ class _HessianAccumulator:
         return product.exact()
 
     @torch.inference_mode()
-    def get_hessians(self) -> dict[str, Tensor]:
-        """Return the Hessian (I, I) of each layer that received any input."""
-        for hessian_II in self._hessians.values():
+    def pop_hessians(self) -> dict[str, Tensor]:
+        """Return the Hessian (I, I) of each layer that received any input, and keep none.
+
+        A hook is part of a reference cycle, so it lives until the garbage collector finds it.
+        """
+        hessians, self._hessians = self._hessians, {}
+        for hessian_II in hessians.values():
             _mirror_upper_triangle_(hessian_II)
         return {
-            name: self._hessians[leader]
-            for name, leader in self._leaders.items()
-            if leader in self._hessians
+            name: hessians[leader] for name, leader in self._leaders.items() if leader in hessians
         }
 
 
@@ -215,7 +217,7 @@ class SequentialCalibrator:
                 intercept_matmuls(prober.model, linears, accumulator),
             ):
                 prober.lazy_logits_forward(batch.inputs)
-        return accumulator.get_hessians()
+        return accumulator.pop_hessians()
 
     def compute_head_hessian(self, head: nn.Linear) -> Tensor:
         """Return the Hessian (I, I) of the LM head, without computing any logits."""

@@ -1,8 +1,10 @@
 """Tests for `--gguf-type` and for size and KL targets, on files that other programs read back."""
 
 import errno
+import gc
 import os
 import shutil
+import weakref
 from dataclasses import replace
 from typing import get_args
 
@@ -17,6 +19,7 @@ from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import GgufTypeName, QuantizeConfig
 from mlscale.quant.quantize.gguf import encoder, llama_cpp
+from mlscale.quant.quantize.sequential import SequentialCalibrator
 from mlscale.quant.streaming import files
 
 pytestmark = pytest.mark.slow
@@ -226,6 +229,25 @@ def test_another_size_reuses_the_errors(make_config, tmp_path, monkeypatch) -> N
     (tmp_path / "first" / "tensor_errors.bin").write_bytes(b"corrupt")
     with pytest.raises(UserError, match="cannot read"):
         run_config(config, tmp_path / "other")
+
+
+@pytest.mark.usefixtures("without_verification")
+def test_hessians_are_freed_without_garbage_collection(make_config, tmp_path, monkeypatch) -> None:
+    compute_hessians, references = SequentialCalibrator.compute_hessians, []
+
+    def check_and_compute(*args, **kwargs):
+        assert all(reference() is None for reference in references)
+        hessians = compute_hessians(*args, **kwargs)
+        references.extend(map(weakref.ref, hessians.values()))
+        return hessians
+
+    monkeypatch.setattr(SequentialCalibrator, "compute_hessians", check_and_compute)
+    gc.disable()
+    try:
+        run_config(make_config(target_bpw=6.0), tmp_path)
+    finally:
+        gc.enable()
+    assert len(references) == 2 * 14
 
 
 @pytest.mark.parametrize(
