@@ -20,6 +20,18 @@ LrRule = Literal["none", "root", "linear", "adascale"]
 
 DEFAULT_MAX_BATCH_SIZE = 1024
 DEFAULT_FIXED_BATCH_SIZES = (16, 64, 256)
+DEFAULT_SIMIGRAD_TARGET = 0.1
+
+
+def _simigrad_target_option() -> Any:
+    return opt(
+        DEFAULT_SIMIGRAD_TARGET,
+        help="Target cosine similarity of the controller simigrad without a parameter.",
+        gt=0,
+        le=1,
+        legacy=0.2,
+        flag=False,
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +109,7 @@ class TrainConfig(TrainingRecipe, SeededConfig):
         metavar="NAME",
         section="Batch size",
     )
+    simigrad_target: float = _simigrad_target_option()
     batch: int = opt(
         16,
         help="Initial batch size, in examples.",
@@ -150,6 +163,12 @@ class TrainConfig(TrainingRecipe, SeededConfig):
         validate_fields(self)
         self.check_task_options()
         check_device_name(self.device)
+
+    @property
+    def controller_spec(self) -> str:
+        """The controller, with the target of `simigrad` filled in."""
+        is_bare = self.controller == "simigrad"
+        return f"simigrad:{self.simigrad_target}" if is_bare else self.controller
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -225,6 +244,7 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
         metavar="NAME,NAME",
         section="Batch size",
     )
+    simigrad_target: float = _simigrad_target_option()
     lrs: tuple[float, ...] = opt(
         (0.02, 0.05, 0.15),
         help="Comma-separated peak learning rates to try for each fixed batch size and controller.",
@@ -259,11 +279,12 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
     tolerance: float = opt(
         0.02,
         help=(
-            "Relative margin above the best fixed batch size's final loss that defines the "
+            "Largest acceptable relative increase in test loss, for the recommendation and the "
             "target loss."
         ),
         ge=0,
-        flag=False,
+        cli_name="loss-margin",
+        may_change=True,
     )
     log_to: TrackerNames = log_to_option()
 
@@ -304,16 +325,19 @@ def make_tiny_study_config() -> StudyConfig:
     )
 
 
+FINDINGS_CONTROLLERS = ("noise-scale", "simigrad:0.1", "simigrad:0.2", "seesaw")
+
+
 def make_image_findings_config() -> StudyConfig:
-    """Return the preset that tests the controllers with a CNN on Fashion-MNIST."""
+    """Return the preset that tests the controllers with an MLP on Fashion-MNIST."""
     return StudyConfig(
-        task="fashion_mnist",
-        epochs=1,
-        micro_batch=16,
+        task="fashion_mnist-mlp",
+        epochs=5,
+        micro_batch=32,
         evaluations=5,
-        fixed=(32, 128, 256),
-        controllers=("noise-scale", "simigrad"),
-        lrs=(0.01, 0.03, 0.1, 0.3),
+        fixed=(64, 128, 256, 512),
+        controllers=FINDINGS_CONTROLLERS,
+        lrs=(0.01, 0.03, 0.1),
         tuning_seeds=1,
     )
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.summary import (
     Document,
+    StyledText,
     SummaryBlock,
     metrics_table,
     short_table,
@@ -51,8 +52,13 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
-    """Show one row per batch size method, followed by the study's findings."""
-    from mlscale.batching.study.report import build_custom_metrics_table, build_methods_table
+    """Show one row per batch size method, the study's findings and its recommendation."""
+    from mlscale.batching.study.report import (
+        build_custom_metrics_table,
+        build_methods_table,
+        build_nearest_fixed_table,
+    )
+    from mlscale.batching.study.tradeoff import describe_recommendation
 
     tables = document["tables"]
     if tables.get("contenders"):
@@ -60,7 +66,15 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
         if "metrics" in tables["contenders"][0]:
             yield ""
             yield short_table(build_custom_metrics_table(tables["contenders"]))
+        if nearest := build_nearest_fixed_table(tables["contenders"]):
+            yield ""
+            yield short_table(nearest)
         yield from _summarize_findings(tables["found"])
+        if "recommendation" in tables:  # missing in older results
+            choice = tables["recommendation"]
+            yield to_plain_text(f"recommendation: {describe_recommendation(choice)}")
+            if choice and "command" in choice:
+                yield StyledText(choice["command"], wrap=False)
 
 
 def _summarize_findings(findings: dict[str, str]) -> Iterator[SummaryBlock]:

@@ -32,7 +32,7 @@ OUTPUTS_BY_STUDY = {
     "atari.score": _ATARI_TABLES,
     "atari.study": ("emulator.json",),
     "atari.train": ("emulator.json",),
-    "batch.study": ("models",),
+    "batch.study": ("models", "recommended.json"),
     "batch.train": _SAVED_MODEL,
     "decentral.bench": ("models",),
     "decentral.train": _SAVED_MODEL,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from mlscale.batching.config import DEFAULT_SIMIGRAD_TARGET
 from mlscale.batching.controllers.base import Controller
 from mlscale.core.errors import UserError
 
@@ -23,7 +24,7 @@ class SimiGradController(Controller):
         target: Target cosine similarity between the gradients of two half-batches.
     """
 
-    def __init__(self, target: float = 0.2) -> None:
+    def __init__(self, target: float = DEFAULT_SIMIGRAD_TARGET) -> None:
         check_cosine_target(target)
         self.target = target
 

@@ -1,14 +1,16 @@
-"""HTML report of `mlscale batch study`: loss curves, batch size schedules and a summary table."""
+"""HTML report of `mlscale batch study`: the loss against steps, curves and a summary table."""
 
 from __future__ import annotations
 
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.batching.study.results import make_study_loss_column
+from mlscale.batching.study.results import FIXED_BATCH_NAME_PREFIX, make_study_loss_column
+from mlscale.batching.study.tradeoff import describe_recommendation
 from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, render_figure
+from mlscale.core.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.blocks import (
+    CodeSnippet,
     Column,
     FigureBlock,
     KeyValueList,
@@ -17,7 +19,7 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
-from mlscale.core.report.numbers import format_interval, format_magnitude
+from mlscale.core.report.numbers import format_interval, format_magnitude, format_mean_with_ci
 from mlscale.core.sweep_report import plot_mean_curve, use_compact_ticks
 
 if TYPE_CHECKING:
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from mlscale.batching.study.results import MethodSummaryRow
+    from mlscale.batching.study.tradeoff import Recommendation
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
 
@@ -70,6 +73,8 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
         for row in rows
     )
     sections = [
+        _build_recommendation_section(result.tables["recommendation"]),
+        _build_tradeoff_section(run, rows, loss_label),
         Section("Training curves", (block,)),
         Section(
             "Findings",
@@ -84,6 +89,87 @@ def write_report(run: Run, result: Result, loss_unit: str) -> None:
     title = f"Adaptive and fixed batch sizes on {protocol['task']}"
     write_html_report(
         run, build_report(run, result, title=title, cards=cards, sections=tuple(sections))
+    )
+
+
+def _build_recommendation_section(choice: Recommendation | None) -> Section:
+    summary = KeyValueList({"method": describe_recommendation(choice)})
+    if choice is None:
+        return Section("Recommendation", (summary,))
+    caption = "Run this command from the directory in which you started the study."
+    return Section(
+        "Recommendation", (summary, CodeSnippet(caption=caption, text=choice["command"]))
+    )
+
+
+def _build_tradeoff_section(run: Run, rows: Sequence[MethodSummaryRow], loss_label: str) -> Section:
+    svg = render_figure(
+        run, "tradeoff", lambda figure: plot_tradeoff(figure, rows, loss_label), height_in=3.4
+    )
+    caption = (
+        "Means with 95% t-intervals over seeds. The line joins the fixed batch sizes. A controller "
+        "below it reaches a lower loss than a fixed batch size with as many steps."
+    )
+    figure = FigureBlock(svg=svg, caption=caption, alt="Final test loss against optimizer steps")
+    table = build_nearest_fixed_table(rows)
+    blocks = (figure, table) if table else (figure,)
+    return Section("Loss against optimizer steps", blocks, export_name="nearest_fixed")
+
+
+def plot_tradeoff(figure: Figure, rows: Sequence[MethodSummaryRow], loss_label: str) -> None:
+    """Plot each method's final test loss against its number of optimizer steps."""
+    axes = figure.subplots()
+    fixed = sorted(
+        (row["steps"], row["test_loss"]["mean"])
+        for row in rows
+        if row["contender"].startswith(FIXED_BATCH_NAME_PREFIX)
+    )
+    axes.plot([steps for steps, _ in fixed], [loss for _, loss in fixed], color="gray", linewidth=1)
+    handles = []
+    for series, row in enumerate(rows):
+        style, loss = get_series_style(series), row["test_loss"]
+        if loss["ci95"]:
+            axes.vlines(row["steps"], *loss["ci95"], color=style.color)
+        handles += axes.plot(
+            row["steps"],
+            loss["mean"],
+            color=style.color,
+            marker=style.marker,
+            linestyle="none",
+            label=row["contender"],
+        )
+    axes.set(xscale="log", xlabel=AXIS_LABELS["steps"], ylabel=f"final {loss_label}")
+    use_compact_ticks(axes.xaxis)
+    add_legend(figure, handles)
+
+
+def build_nearest_fixed_table(rows: Sequence[MethodSummaryRow]) -> SortableTable | None:
+    """Build the table of controllers against fixed batch sizes, or return None if it is empty."""
+    show = partial(format_magnitude, digits=2)
+    cells = tuple(
+        (
+            row["contender"],
+            nearest["contender"],
+            nearest["steps_ratio"],
+            format_mean_with_ci(nearest["difference"], show) if nearest["difference"] else None,
+            format_verdict(nearest["verdict"]),
+        )
+        for row in rows
+        if (nearest := row.get("nearest_fixed"))
+    )
+    if not cells:
+        return None
+    return SortableTable(
+        caption="Each controller compared with the fixed batch size that takes the most similar "
+        "number of steps. The reduction in final test loss is paired by seed, with its 95% CI.",
+        columns=(
+            Column("controller", short="controller"),
+            Column("nearest fixed batch size", short="nearest"),
+            Column("ratio of steps", "number", 2, short="steps (x)"),
+            Column("loss reduction", short="loss reduction [95% CI]"),
+            Column("verdict"),
+        ),
+        rows=cells,
     )
 
 

@@ -1,4 +1,4 @@
-"""Results of `mlscale batch study`: each tuned method compared with the best fixed batch size."""
+"""Results of `mlscale batch study`: each tuned method compared with the fixed batch sizes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,12 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import numpy as np
 
+from mlscale.batching.study.tradeoff import (
+    NearestFixedComparison,
+    compare_losses,
+    compare_with_nearest_fixed,
+    recommend_method,
+)
 from mlscale.batching.training.metrics import TaskMetrics, make_loss_column
 from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS
 from mlscale.core.comparison import (
@@ -21,8 +27,6 @@ from mlscale.core.results import Result
 from mlscale.core.sweep import (
     LearningRateRow,
     SeedSweep,
-    SeedValues,
-    compare_paired,
     get_seeds,
     is_job_complete,
     make_metric,
@@ -59,7 +63,7 @@ class MethodSummaryRow(LearningRateRow):
     """A row of the `contenders` table: a fixed batch size or controller at its best learning rate.
 
     `metrics` holds the user's metrics, if the task has any. The other optional fields are present
-    if any fixed batch size completed.
+    if any fixed batch size completed, and `nearest_fixed` only for controllers.
     """
 
     contender: str
@@ -71,6 +75,7 @@ class MethodSummaryRow(LearningRateRow):
     metrics: NotRequired[dict[str, SeedSummary | None]]
     difference: NotRequired[MeanDifference | None]
     verdict: NotRequired[str]
+    nearest_fixed: NotRequired[NearestFixedComparison]
     samples_to_quality: NotRequired[float | None]
     steps_to_quality: NotRequired[float | None]
     projected_s: NotRequired[dict[str, float]]
@@ -117,6 +122,9 @@ def compare_methods(
     if fixed_rows:
         baseline = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
         _add_baseline_comparison(rows, baseline, config.tolerance)
+        for row in rows:
+            if row not in fixed_rows:
+                row["nearest_fixed"] = compare_with_nearest_fixed(row, fixed_rows)
         findings = describe_controller_findings(rows, baseline)
     return Result(
         study=run.study,
@@ -131,10 +139,14 @@ def compare_methods(
             "learning_rates": list(config.lrs),
             "seeds": config.seeds,
             "chosen": describe_lr_selection(config.seeds, config.tuning_seeds),
-            "quality": f"final loss of the best fixed batch size plus {config.tolerance:.0%}",
+            "quality": f"final loss of the best fixed batch size plus {100 * config.tolerance:g}%",
             "interval": INTERVAL_METHOD,
         },
-        tables={"contenders": rows, "found": findings},
+        tables={
+            "contenders": rows,
+            "found": findings,
+            "recommendation": recommend_method(rows, config.tolerance, config.seeds),
+        },
         status=status,
     )
 
@@ -225,11 +237,7 @@ def _add_baseline_comparison(
         if row is baseline:
             row["difference"], row["verdict"] = None, BASELINE_VERDICT
         else:
-            row["difference"], row["verdict"] = compare_paired(
-                SeedValues(row["seeds"], row["test_loss"]),
-                SeedValues(baseline["seeds"], baseline["test_loss"]),
-                higher_is_better=False,
-            )
+            row["difference"], row["verdict"] = compare_losses(row, baseline)
         curve = row["curve"]
         reached = [index for index, loss in enumerate(curve["test_loss"]) if loss <= target_loss]
         row["samples_to_quality"] = curve["step"][reached[0]] if reached else None

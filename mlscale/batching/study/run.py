@@ -34,7 +34,9 @@ from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import DivergenceError
+from mlscale.core.files import to_json
 from mlscale.core.lr_tuning import run_tuned_sweep
+from mlscale.core.safe_text import format_shell_command
 from mlscale.core.size_checks import fit_sweep
 from mlscale.core.sweep import run_sweep
 from mlscale.core.sweep_models import ModelSelection
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.base import TrainingTask
 
 TRAINING_JOB_FUNCTION = "mlscale.batching.study.run:run_training_job"
+RECOMMENDED_CONFIG_FILE = "recommended.json"
 PROGRESS_INTERVAL_S = 0.5
 """Time between a job's progress reports, which are also its heartbeats."""
 
@@ -86,6 +89,11 @@ def run(config: StudyConfig, run: Run) -> Result:
     result = compare_methods(config, run, metrics, status=outcome.status)
     rows = {row["contender"]: row for row in result.tables["contenders"]}
     result = compare_with_baseline(run, result, baseline, rows)
+    if run.path is not None and (choice := result.tables["recommendation"]):
+        settings = replace(methods[choice["contender"]], lr=choice["lr"], seed=config.seed)
+        run.write(RECOMMENDED_CONFIG_FILE, to_json(to_dict(settings)) + "\n")
+        file = run.path / RECOMMENDED_CONFIG_FILE
+        choice["command"] = format_shell_command(["mlscale", "batch", "train", "--config", file])
     if run.path is not None and rows:
         write_report(run, result, metrics.loss_unit)
     result = outcome.raise_on_failure(result)
@@ -115,10 +123,11 @@ def _configure_method(
     settings = TrainConfig(
         **config.get_recipe(),
         controller="fixed" if method in fixed_sizes else method,
+        simigrad_target=config.simigrad_target,
         batch=batch_size,
         max_batch=config.max_batch and max(config.max_batch, batch_size),
     )
-    controller = resolve_controller(settings.controller, 1)
+    controller = resolve_controller(settings.controller_spec, 1)
     return fit_batch_sizes(settings, task, controller, run, "--fixed-batch-sizes")
 
 

@@ -41,10 +41,10 @@ def run(config: TrainConfig, run: Run) -> Result:
     """
     set_torch_threads()
     run.device = device = resolve_device(config.device)
-    resolve_controller(config.controller, 1)  # fail before the task is loaded
+    resolve_controller(config.controller_spec, 1)  # fail before the task is loaded
     config, task = prepare_task(config, run)
     check_sizes(config, make_training_estimator(config, task, device))
-    controller = resolve_controller(config.controller, count_training_samples(config, task))
+    controller = resolve_controller(config.controller_spec, count_training_samples(config, task))
     config = fit_batch_sizes(config, task, controller, run)
     with AdaptiveBatchTrainer(config, task, device, run.log, controller) as trainer:
         try:

@@ -109,7 +109,7 @@ class AdaptiveBatchTrainer:
         self.batching = Batching(
             self.model,
             optimizer,
-            controller=controller or resolve_controller(config.controller, self.last_step),
+            controller=controller or resolve_controller(config.controller_spec, self.last_step),
             micro_batch=config.micro_batch,
             first_batch=config.batch,
             min_batch=config.min_batch,

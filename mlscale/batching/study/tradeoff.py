@@ -1,0 +1,118 @@
+"""The trade-off between final test loss and optimizer steps in `mlscale batch study`."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NotRequired, TypedDict
+
+from mlscale.core.comparison import MeanDifference, assess_noninferiority
+from mlscale.core.sweep import SeedValues, compare_paired
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mlscale.batching.study.results import MethodSummaryRow
+    from mlscale.core.sweep import PairedComparison
+
+
+class NearestFixedComparison(TypedDict):
+    """A controller compared with the fixed batch size that takes the most similar number of steps.
+
+    `difference` is the reduction in test loss, so it is positive if the controller is better.
+    """
+
+    contender: str
+    steps_ratio: float
+    difference: MeanDifference | None
+    verdict: str
+
+
+class Recommendation(TypedDict):
+    """The method with the fewest steps whose mean test loss is within `margin` of the best.
+
+    `noninferiority` states whether the paired interval also lies within the margin. It is None if
+    the method is the best one.
+    """
+
+    contender: str
+    lr: float
+    best: str
+    margin: float
+    steps_ratio: float
+    noninferiority: str | None
+    command: NotRequired[str]
+
+
+def compare_losses(row: MethodSummaryRow, reference: MethodSummaryRow) -> PairedComparison:
+    """Return a method's reduction in final test loss relative to another, paired by seed."""
+    losses = (SeedValues(entry["seeds"], entry["test_loss"]) for entry in (row, reference))
+    return compare_paired(*losses, higher_is_better=False)
+
+
+def compare_with_nearest_fixed(
+    row: MethodSummaryRow, fixed_rows: Sequence[MethodSummaryRow]
+) -> NearestFixedComparison:
+    """Compare a controller with the fixed batch size whose step count has the closest ratio."""
+    nearest = min(fixed_rows, key=lambda fixed: abs(math.log(row["steps"] / fixed["steps"])))
+    difference, verdict = compare_losses(row, nearest)
+    return {
+        "contender": nearest["contender"],
+        "steps_ratio": row["steps"] / nearest["steps"],
+        "difference": difference,
+        "verdict": verdict,
+    }
+
+
+def recommend_method(
+    rows: Sequence[MethodSummaryRow], margin: float, num_seeds: int
+) -> Recommendation | None:
+    """Choose among the methods that completed every seed. Return None if there are none.
+
+    Args:
+        rows: Each method at its best learning rate.
+        margin: The largest acceptable increase in mean test loss, relative to the lowest one.
+        num_seeds: The number of seeds of the study.
+    """
+    stable = [row for row in rows if len(row["seeds"]) == num_seeds]
+    if not stable:
+        return None
+    best = min(stable, key=lambda row: row["test_loss"]["mean"])
+    allowance = margin * abs(best["test_loss"]["mean"])
+    chosen = min(
+        (
+            row
+            for row in stable
+            if row["test_loss"]["mean"] <= best["test_loss"]["mean"] + allowance
+        ),
+        key=lambda row: (row["steps"], row["test_loss"]["mean"]),
+    )
+    noninferiority = None
+    if chosen is not best and (difference := compare_losses(chosen, best).difference):
+        noninferiority = assess_noninferiority(difference["ci95"], allowance)
+    return {
+        "contender": chosen["contender"],
+        "lr": chosen["lr"],
+        "best": best["contender"],
+        "margin": margin,
+        "steps_ratio": chosen["steps"] / best["steps"],
+        "noninferiority": noninferiority,
+    }
+
+
+def describe_recommendation(choice: Recommendation | None) -> str:
+    """Return the recommendation as a sentence."""
+    if choice is None:
+        return "none, because no method completed every seed; try lower --lrs"
+    method = f"{choice['contender']} at learning rate {choice['lr']:g}"
+    margin = f"{100 * choice['margin']:g}%"
+    if choice["contender"] == choice["best"]:
+        return (
+            f"{method}. It has the lowest mean test loss, and no method with fewer steps is "
+            f"within {margin} of it (--loss-margin)."
+        )
+    is_confirmed = choice["noninferiority"] == "non-inferior"
+    evidence = "rules out" if is_confirmed else "does not rule out"
+    return (
+        f"{method}. Its mean test loss is within {margin} of the best ({choice['best']}), with "
+        f"{choice['steps_ratio']:.0%} of the steps. The 95% CI {evidence} a larger increase."
+    )
