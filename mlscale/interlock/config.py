@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
@@ -30,6 +30,20 @@ TIED_EMBEDDINGS_HELP = (
     "Weights that several stages share: keep them tied, which synchronizes those stages, or train "
     "separate copies. auto unties a Transformers model unless training is end to end."
 )
+
+
+def _split_points_option() -> Any:
+    return opt(
+        (),
+        help=(
+            "Comma-separated layer counts after which the network is split into stages. Default: "
+            "balanced automatically."
+        ),
+        metavar="N,N",
+        ge=1,
+        cli_name="split-points",
+        section="Pipeline",
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,26 +114,17 @@ class TrainConfig(TaskOptions, SeededConfig):
         cli_name="switch-at",
         section="Pipeline",
     )
-    local_loss_weight: float = opt(
-        0.0,
+    local_loss_weight: float | None = opt(
+        None,
         help=(
             "Weight of a stage's own auxiliary loss, added to the downstream loss that trains it. "
-            "Try 1 if activations explode."
+            "Default: 1 for language models, otherwise 0."
         ),
         ge=0,
+        legacy=0.0,
         section="Pipeline",
     )
-    cut: tuple[int, ...] = opt(
-        (),
-        help=(
-            "Comma-separated layer counts after which the network is split into stages. Default: "
-            "balanced automatically."
-        ),
-        metavar="N,N",
-        ge=1,
-        cli_name="split-points",
-        section="Pipeline",
-    )
+    cut: tuple[int, ...] = _split_points_option()
     balance: Literal["flops", "time"] = opt(
         "flops",
         help=(
@@ -258,13 +263,34 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
         metavar="NAME,NAME",
         section="Comparison",
     )
-    local_loss_weight: float = opt(
-        0.0,
-        help="Weight of a stage's own auxiliary loss, for the strategies without a suffix @W.",
+    local_loss_weight: float | None = opt(
+        None,
+        help=(
+            "Weight of a stage's own auxiliary loss, for the strategies without a suffix @W. "
+            "Default: 1 for language models, otherwise 0."
+        ),
         ge=0,
+        legacy=0.0,
         section="Comparison",
     )
+    target_loss: float | None = opt(
+        None,
+        help=(
+            "Test loss at which the strategies' training times are compared. Default: each seed's "
+            "final loss with local or end-to-end training, whichever is higher."
+        ),
+        may_change=True,
+        section="Comparison",
+    )
+    evaluations_per_epoch: int = opt(
+        1,
+        help="Number of test set evaluations per epoch, for the time to the target loss.",
+        ge=1,
+        le=1_000,
+        flag=False,
+    )
     stages: int = opt(4, help="Number of pipeline stages.", ge=2, section="Pipeline")
+    cut: tuple[int, ...] = _split_points_option()
     micro_batches: int = opt(
         4,
         help="Number of micro-batches per batch, for the speed and memory estimates.",
@@ -368,6 +394,7 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
             local_loss_weight=self.local_loss_weight if weight is None else weight,
             tied_embeddings=self.tied_embeddings,
             stages=self.stages,
+            cut=self.cut,
             epochs=self.epochs,
             batch=self.batch,
             optimizer=self.optimizer,

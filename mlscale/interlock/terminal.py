@@ -33,11 +33,14 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
         build_costs_table,
         build_metrics_table,
         build_strategies_table,
+        build_time_table,
     )
 
     tables = document["tables"]
     if tables.get("strategies"):
         yield short_table(build_strategies_table(tables["strategies"]))
+        if "time_to_target" in tables["strategies"][0]:  # missing in older results
+            yield short_table(build_time_table(tables["strategies"]))
         if metrics := build_metrics_table(tables["strategies"]):
             yield short_table(metrics)
         if tables.get("costs"):  # missing in older results

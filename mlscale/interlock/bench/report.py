@@ -21,6 +21,7 @@ from mlscale.core.report.numbers import (
     format_headline,
     format_interval,
     format_magnitude,
+    format_mean_with_ci,
     format_significant,
     format_summary_interval,
     get_scaled_mean,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
+    from mlscale.core.comparison import SeedSummary
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.interlock.bench.costs import StrategyCostRow
@@ -62,6 +64,7 @@ def write_report(run: Run, result: Result) -> None:
         Section(
             f"{metric} and speedup", (block, build_strategies_table(rows)), export_name="strategies"
         ),
+        Section("Time to the target loss", (build_time_table(rows),), export_name="time_to_target"),
         *([Section("Custom metrics", (metrics,), export_name="metrics")] if metrics else []),
         Section(
             "Is it worth leaving 1F1B?",
@@ -108,7 +111,7 @@ def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
         low, high = summary["ci95"] or (summary["mean"], summary["mean"])
         left.vlines(row["speedup"], scale * low, scale * high, color=style.color)
         left.plot(row["speedup"], scale * summary["mean"], color=style.color, marker=style.marker)
-        epochs = range(1, len(row["curve"]) + 1)
+        epochs = row.get("epochs") or range(1, len(row["curve"]) + 1)
         handles.append(plot_mean_curve(right, series, row["strategy"], epochs, row["curve"]))
     left.set(
         xlabel="predicted speedup over 1F1B", ylabel="accuracy (%)" if has_accuracy else "test loss"
@@ -170,6 +173,33 @@ def build_strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
         ),
         columns=tuple(column for column, _ in columns),
         rows=tuple(tuple(get_cell(row) for _, get_cell in columns) for row in rows),
+    )
+
+
+def build_time_table(rows: Sequence[StrategyRow]) -> SortableTable:
+    """Build the table of the loss relative to local training and the time to the target loss."""
+
+    def format_summary(summary: SeedSummary | None, missing: str | None) -> str | None:
+        return format_mean_with_ci(summary, format_magnitude) if summary else missing
+
+    return SortableTable(
+        caption=(
+            "Means with 95% t-intervals over seeds. The time is predicted, as a fraction of the "
+            "time of all epochs with 1F1B. The protocol states the target loss."
+        ),
+        columns=(
+            Column("strategy", short="strategy"),
+            Column("loss reduction vs. local", short="loss reduction vs. local"),
+            Column("time to target loss", short="time to target loss"),
+        ),
+        rows=tuple(
+            (
+                row["strategy"],
+                format_summary(row.get("loss_vs_local"), None),
+                format_summary(row["time_to_target"], "not reached"),
+            )
+            for row in rows
+        ),
     )
 
 

@@ -9,6 +9,8 @@ from mlscale.core.comparison import (
     MeanDifference,
     SeedSummary,
     assess_noninferiority,
+    index_by_seed,
+    summarize_seeds,
     summarize_values,
 )
 from mlscale.core.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
@@ -29,11 +31,11 @@ from mlscale.core.sweep import (
     make_metric,
     select_best_lr,
 )
-from mlscale.interlock.plan.simulation import compute_1f1b_period, simulate_pipeline
-from mlscale.interlock.strategies import parse_method, parse_strategy_reach
+from mlscale.interlock.bench.target_loss import find_epochs_to_loss, predict_time
+from mlscale.interlock.strategies import parse_method
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from mlscale.core.results import RunStatus
     from mlscale.core.runs import Run
@@ -42,6 +44,10 @@ if TYPE_CHECKING:
     from mlscale.interlock.config import BenchConfig
 
 BASELINE_STRATEGY = "end-to-end"
+LOCAL_STRATEGY = "local"
+DEFAULT_TARGET_LOSS = (
+    "each seed's final loss with local or end-to-end training, whichever is higher"
+)
 BASELINE_VERDICT = "reference"
 ACCURACY_UNIT = "of the test's targets"
 
@@ -49,15 +55,21 @@ ACCURACY_UNIT = "of the test's targets"
 class StrategyRow(LearningRateRow):
     """A row of the `strategies` table: a training strategy at its best learning rate.
 
-    `curve` is the mean test loss after each epoch. The comparison fields are present if end-to-end
-    training completed. `difference` is positive if the strategy is better: it is the gain in
-    accuracy or, for a task without accuracy, the reduction in test loss. `metrics` has the task's
-    custom metrics, and `activation_rms` is the largest final RMS of a stage's output in any seed.
+    `curve` is the mean test loss after each of `epochs`. The comparison fields are present if
+    end-to-end training completed. `difference` is positive if the strategy is better: it is the
+    gain in accuracy or, for a task without accuracy, the reduction in test loss. `metrics` has the
+    task's custom metrics, and `activation_rms` is the largest final RMS of a stage's output.
+    `time_to_target` is the predicted time to the target loss, relative to a complete 1F1B run. It
+    is None unless every seed reaches the target. `loss_vs_local` is the reduction in test loss
+    relative to local training.
     """
 
     strategy: str
     missing_seeds: list[int]
     curve: list[float]
+    epochs: NotRequired[list[float]]
+    time_to_target: NotRequired[SeedSummary | None]
+    loss_vs_local: NotRequired[MeanDifference | None]
     metrics: NotRequired[dict[str, SeedSummary]]
     activation_rms: NotRequired[float]
     activation_blowup: NotRequired[bool]
@@ -122,6 +134,12 @@ def compare_strategies_with_1f1b(
         if num_completed < config.seeds:
             run.note(f"{name}: only {num_completed} of {config.seeds} seeds completed")
     warn_if_lr_at_edge(run, {name: row["lr"] for name, row in rows.items()}, config.lrs)
+    for name, row in rows.items():
+        runs = sweep.group_by_seed(run.records, is_job_complete, strategy=name, lr=row["lr"])
+        row["time_to_target"] = _summarize_time_to_target(name, runs, rows, config)
+        if name != LOCAL_STRATEGY and (local := rows.get(LOCAL_STRATEGY)):
+            losses = (SeedValues(entry["seeds"], entry["test_loss"]) for entry in (row, local))
+            row["loss_vs_local"] = compare_paired(*losses, higher_is_better=False).difference
     margin = config.accuracy_margin if has_accuracy else config.loss_margin
     findings: dict[str, str] = {}
     recommendation = "unknown: end-to-end training did not complete"
@@ -160,6 +178,9 @@ def compare_strategies_with_1f1b(
             f"one worker per stage; an auxiliary head costs {config.head:g} of a forward pass",
             "interval": INTERVAL_METHOD,
             "local_loss_weight": config.local_loss_weight,
+            "target_loss": DEFAULT_TARGET_LOSS
+            if config.target_loss is None
+            else config.target_loss,
             "accuracy_margin" if has_accuracy else "loss_margin": margin,
             "non-inferior": f"the interval of the {difference} from end-to-end training "
             "lies above minus the margin, and both strategies completed every seed",
@@ -178,6 +199,7 @@ def _build_row(
     strategy: str, lr: float, runs: RecordsBySeed, config: BenchConfig, metric_names: Sequence[str]
 ) -> StrategyRow:
     finals = [records[-1] for records in runs.values()]
+    epochs = [record["epoch"] for record in next(iter(runs.values()))]
     row: StrategyRow = {
         "strategy": strategy,
         "lr": lr,
@@ -185,9 +207,10 @@ def _build_row(
         "missing_seeds": [seed for seed in get_seeds(config) if seed not in runs],
         "test_loss": summarize_values(final["test_loss"] for final in finals),
         "curve": [
-            sum(records[epoch]["test_loss"] for records in runs.values()) / len(runs)
-            for epoch in range(config.epochs)
+            sum(records[index]["test_loss"] for records in runs.values()) / len(runs)
+            for index in range(len(epochs))
         ],
+        "epochs": epochs,
     }
     if "accuracy" in finals[0]:
         row["accuracy"] = summarize_values(final["accuracy"] for final in finals)
@@ -201,6 +224,26 @@ def _build_row(
         row["activation_rms"] = max(rms)
         row["activation_blowup"] = any(final.get("activation_blowup") for final in finals)
     return row
+
+
+def _summarize_time_to_target(
+    strategy: str, runs: RecordsBySeed, rows: Mapping[str, StrategyRow], config: BenchConfig
+) -> SeedSummary | None:
+    """Summarize the predicted time to the target loss, or return None if a seed misses it."""
+    references = [
+        index_by_seed(rows[name]["seeds"], rows[name]["test_loss"])
+        for name in (LOCAL_STRATEGY, BASELINE_STRATEGY)
+        if name in rows
+    ]
+    times = []
+    for seed, records in runs.items():
+        target = config.target_loss
+        if target is None:
+            target = max((losses[seed] for losses in references if seed in losses), default=None)
+        curve = [(record["epoch"], record["test_loss"]) for record in records]
+        epochs = None if target is None else find_epochs_to_loss(curve, target)
+        times.append(None if epochs is None else predict_time(strategy, config, epochs))
+    return summarize_seeds(times) if len(runs) == config.seeds else None
 
 
 def _make_metrics(row: StrategyRow, loss_unit: str) -> dict[str, Metric]:
@@ -228,17 +271,7 @@ def _describe_blowup(row: StrategyRow, config: BenchConfig) -> str:
 
 def predict_speedup(strategy: str, config: BenchConfig) -> float:
     """Predict a strategy's speedup over 1F1B, averaged over all epochs."""
-    halves = parse_method(strategy).strategies
-    periods = [
-        simulate_pipeline(
-            config.stages,
-            parse_strategy_reach(half, config.stages),
-            num_parts=config.micro_batches,
-            head=config.head,
-        ).period
-        for half in halves
-    ]
-    return compute_1f1b_period(config.stages, config.micro_batches) / (sum(periods) / len(periods))
+    return 1 / predict_time(strategy, config, config.epochs)
 
 
 def _add_baseline_comparison(row: StrategyRow, baseline: StrategyRow, margin: float) -> None:

@@ -6,6 +6,8 @@ interrupted job restarts from scratch and reproduces the same numbers.
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -41,7 +43,7 @@ from mlscale.interlock.training.observer import (
     summarize_activations,
 )
 from mlscale.interlock.training.processes import list_preloaded_modules
-from mlscale.interlock.training.setup import build_pipeline_setup
+from mlscale.interlock.training.setup import build_pipeline_setup, choose_local_loss_weight
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -66,6 +68,8 @@ def run(config: BenchConfig, run: Run) -> Result:
     check_sizes(config, estimate_stages)
     task = load_task(config)
     config = apply_task_lr(config, task)
+    if config.local_loss_weight is None:
+        config = replace(config, local_loss_weight=choose_local_loss_weight(task))
     engine = make_job_engine(config, preload=list_preloaded_modules())
     estimate = make_pipeline_estimator(config, task, engine.device or "cpu")
     jobs_per_seed = len(config.strategies) * len(config.lrs)
@@ -77,8 +81,12 @@ def run(config: BenchConfig, run: Run) -> Result:
     baseline = compute_trivial_baseline(task)
 
     def make_payload(strategy: str, lr: float, seed: int) -> dict[str, Any]:
-        settings = to_dict(config.training(strategy, lr, seed))
-        return {"name": strategy, "settings": settings, "split_points": list(pipeline.split_points)}
+        return {
+            "name": strategy,
+            "settings": to_dict(config.training(strategy, lr, seed)),
+            "split_points": list(pipeline.split_points),
+            "evaluations_per_epoch": config.evaluations_per_epoch,
+        }
 
     sweep = make_sweep(config)
     grid = sweep.make_grid(WORKER_ENTRY_POINT, sweep.make_jobs(make_payload))
@@ -112,6 +120,13 @@ def _check_strategies(config: BenchConfig, pipeline: PipelineSetup, run: Run) ->
             run.note(note)
         if "@" in strategy and not settings.supports_local_loss:
             run.note(f"{strategy}: the local loss weight has no effect with {config.stages} stages")
+        twin = strategy.partition("@")[0]
+        is_listed_twice = twin != strategy and twin in config.strategies
+        if is_listed_twice and settings.local_loss_weight == config.local_loss_weight:
+            run.note(
+                f"{strategy} equals {twin}, whose local loss weight is "
+                f"{config.local_loss_weight:g}; {twin}@0 trains without the local loss"
+            )
     if config.micro_batches < config.stages:
         run.note(
             f"1F1B needs at least {config.stages} micro-batches; with {config.micro_batches}, the "
@@ -120,7 +135,7 @@ def _check_strategies(config: BenchConfig, pipeline: PipelineSetup, run: Run) ->
 
 
 def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterator[JobOutput]:
-    """Train one model and yield the per-epoch evaluations that are not yet logged; see `Work`."""
+    """Train one model and yield the evaluations that are not yet logged; see `Work`."""
     set_torch_threads()
     config = from_dict(TrainConfig, payload["settings"], where="job settings")
     device = payload["device"]
@@ -133,19 +148,32 @@ def train_job(payload: Mapping[str, Any], finished: Sequence[Record]) -> Iterato
     runner = SingleProcessRunner([learner.stage for learner in learners])
     evaluated = pipeline.build_network()
     torch.manual_seed(derive_seed(config.seed, "stages"))
+    pending_steps = _list_evaluation_steps(pipeline, payload["evaluations_per_epoch"])
+    pending_steps = pending_steps[len(finished) :]
     try:
         for event in train_steps(pipeline, learners, runner):
-            if event.reports is not None and event.epoch >= len(finished):
+            epochs = event.num_steps / pipeline.num_batches
+            if event.num_steps in pending_steps:
                 copy_trained_weights(evaluated, learners)
                 metrics = yield from evaluate_network(pipeline, evaluated, device)
-                record = {**job_fields, "epoch": event.epoch + 1, **metrics}
-                record |= summarize_activations(event.reports)
+                record = {**job_fields, "epoch": epochs, **metrics}
+                if event.reports is not None:
+                    record |= {"epoch": event.epoch + 1} | summarize_activations(event.reports)
                 if event.num_steps == pipeline.num_steps:
                     record["outcome"] = "complete"
                     if payload["model_dir"]:
                         files = serialize_model(pipeline.task, evaluated.model)
                         yield JobFiles(files, payload["model_dir"])
                 yield record
-            yield Progress({"epochs": event.num_steps / pipeline.num_batches})
+            yield Progress({"epochs": epochs})
     except DivergenceError as error:
         yield {**job_fields, "outcome": "diverged", "why": error.message}
+
+
+def _list_evaluation_steps(pipeline: PipelineSetup, evaluations_per_epoch: int) -> list[int]:
+    """Return the evenly spaced steps after which to evaluate. They include each epoch's last."""
+    count = min(evaluations_per_epoch, pipeline.num_batches)
+    return [
+        math.ceil(index * pipeline.num_batches / count)
+        for index in range(1, pipeline.config.epochs * count + 1)
+    ]

@@ -87,7 +87,7 @@ class StageTrainer:
             device=device,
             dtype=config.dtype,
             scaler=self._scaler,
-            local_loss_weight=config.local_loss_weight,
+            local_loss_weight=config.local_loss_weight or 0.0,
             ties=network.ties,
         )
         self.totals = EpochTotals()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -12,6 +13,7 @@ from mlscale.core.seeding import derive_seed, seed_global_rngs
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.core.training.loader import BatchRequest
 from mlscale.core.training.sampler import EpochSampler
+from mlscale.interlock.local_loss import get_default_local_loss_weight
 from mlscale.interlock.partition import (
     build_stage_head,
     choose_split_points,
@@ -160,6 +162,9 @@ def build_pipeline_setup(
             "model's logits only",
             "pass Task(loss=...) with a function of the logits and the targets",
         )
+    if config.local_loss_weight is None:
+        weight = choose_local_loss_weight(task) if config.supports_local_loss else 0.0
+        config = replace(config, local_loss_weight=weight)
     _, layers = _build_layers(task, config.seed)
     split_points = split_points or config.cut
     size = NUM_INSPECTED_EXAMPLES if split_points else config.batch // config.micro_batches
@@ -168,6 +173,12 @@ def build_pipeline_setup(
         layers, config.stages, example, split_points, config.balance
     )
     return PipelineSetup(config, task, chosen_points, len(layers))
+
+
+def choose_local_loss_weight(task: TrainingTask) -> float:
+    """Return the default local loss weight for a task."""
+    batch = task.get_batch(np.arange(min(NUM_INSPECTED_EXAMPLES, len(task.train))))
+    return get_default_local_loss_weight(batch.inputs, batch.targets)
 
 
 def load_example_inputs(task: TrainingTask, size: int = NUM_INSPECTED_EXAMPLES) -> Any:

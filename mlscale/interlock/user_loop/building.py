@@ -10,6 +10,7 @@ from torch import nn
 
 from mlscale.core.seeding import derive_seed, seed_global_rngs
 from mlscale.core.training.precision import check_dtype_supported, make_grad_scaler
+from mlscale.interlock.local_loss import get_default_local_loss_weight
 from mlscale.interlock.partition import (
     build_stage_head,
     choose_split_points,
@@ -117,6 +118,8 @@ def split_model(
 
     scatter_weights(bodies, transport)
     bodies[rank].to(device)
+    if (local_loss_weight := settings["local_loss_weight"]) is None:
+        local_loss_weight = get_default_local_loss_weight(inputs, targets)
     stage = PipelineStage(
         rank,
         routes[rank],
@@ -127,7 +130,7 @@ def split_model(
         device=device,
         dtype=settings["dtype"],
         scaler=make_grad_scaler(settings["dtype"], device),
-        local_loss_weight=settings["local_loss_weight"],
+        local_loss_weight=local_loss_weight,
         ties=find_tied_weights(model, bodies),
     )
     warnings = [*map(reword, notes), *_list_warnings(settings, routes, batch_format)]

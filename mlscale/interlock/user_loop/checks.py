@@ -112,7 +112,7 @@ def check_settings(settings: Mapping[str, Any], num_stages: int) -> None:
                 f"{name} must be an integer of at least {minimum}, got {settings[name]!r}"
             )
     weight = settings["local_loss_weight"]
-    if not isinstance(weight, int | float) or not 0 <= weight < math.inf:
+    if weight is not None and not (isinstance(weight, int | float) and 0 <= weight < math.inf):
         raise UserError(f"local_loss_weight must be a non-negative number, got {weight!r}")
     if settings["dtype"] not in DTYPES:
         raise UserError(f"invalid dtype {settings['dtype']!r}", f"use {', '.join(DTYPES)}")

@@ -64,7 +64,8 @@ class Interlock:
         head: Maps an example hidden state to an auxiliary head. Default: chosen by its shape.
         head_layers: The number of extra blocks in each default auxiliary head.
         local_loss_weight: The weight with which a stage with an auxiliary head also descends its
-            own loss, in addition to the downstream loss that trains it.
+            own loss, in addition to the downstream loss that trains it. Default: 1 for a language
+            model (token IDs as inputs and one label per token), otherwise 0.
         tied_embeddings: "tie", "untie", or "auto" to untie unless training is end to end.
         device: Default: the local rank's GPU if the process group uses NCCL, otherwise the CPU.
         dtype: The autocast dtype: "float32", "bfloat16", or "float16" with loss scaling.
@@ -94,7 +95,7 @@ class Interlock:
         split_points: Sequence[int] | None = None,
         head: Callable[[Tensor], nn.Module] | None = None,
         head_layers: int = 0,
-        local_loss_weight: float = 0.0,
+        local_loss_weight: float | None = None,
         tied_embeddings: str = "auto",
         device: str | torch.device | None = None,
         dtype: str | torch.dtype = "float32",
@@ -130,6 +131,7 @@ class Interlock:
         self._calls = CallSequence(transport)
         self._head_check = HeadUpdateCheck(split.stage.body, split.stage.head)
         self._has_warned_of_growth = False
+        self._has_default_local_loss = local_loss_weight is None
         # The stage's containers and its head are not part of the model, but follow its mode.
         own_modules = nn.ModuleList(self._get_modules().values()).modules()
         self._extra_modules = set(own_modules) - set(model.modules())
@@ -146,6 +148,11 @@ class Interlock:
     def is_last(self) -> bool:
         """Whether this rank is the last stage, which computes the model's logits and loss."""
         return self._stage.route.is_last
+
+    @property
+    def local_loss_weight(self) -> float:
+        """The weight of a stage's own auxiliary loss."""
+        return self._stage.local_loss_weight
 
     @property
     def activation_rms(self) -> float | None:
@@ -282,6 +289,7 @@ class Interlock:
             "layout": self._describe_layout(),
             "modules": {name: module.state_dict() for name, module in self._get_modules().items()},
             "strategy": self.strategy,
+            "local_loss_weight": stage.local_loss_weight,
             "num_steps": self.num_steps,
             "seed": self._seed,
             "scaler": stage.scaler.state_dict() if stage.scaler else {},
@@ -306,6 +314,8 @@ class Interlock:
         except RuntimeError as error:
             raise UserError(f"the state does not match the model: {error}") from None
         self.set_strategy(state["strategy"])
+        if self._has_default_local_loss:  # States without the key had a default of 0.
+            stage.local_loss_weight = state.get("local_loss_weight", 0.0)
         self.num_steps, self._seed = state["num_steps"], state["seed"]
         stage.activations.load_state_dict(state["activations"])
         if stage.scaler and state["scaler"]:
@@ -343,5 +353,7 @@ class Interlock:
         index, monitor = self._stage.number, self._stage.activations
         if message := describe_activation_growth(index, monitor.rms, monitor.initial_rms):
             self._has_warned_of_growth = True
-            hint = "lower the learning rate, or increase local_loss_weight for n-wise training"
-            warnings.warn(f"{message}; {hint}", stacklevel=3)
+            route = self._stage.route
+            would_help = route.has_head and route.training_loss != index
+            remedy = "pass local_loss_weight=1, or " * (would_help and not self.local_loss_weight)
+            warnings.warn(f"{message}; {remedy}lower the learning rate", stacklevel=3)
