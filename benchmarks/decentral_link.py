@@ -25,7 +25,6 @@ otherwise ACKs queue behind outgoing data and slow down ranks that send to each 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 import os
 import platform
@@ -35,7 +34,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeAlias
 
@@ -43,6 +42,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from measure import format_median_and_range, format_ratios
+from namespaces import ADDRESS, create_namespaces
 from torch import nn
 
 from mlscale.core.allocator import keep_freed_memory
@@ -60,66 +60,10 @@ from mlscale.decentral.plan.config import parse_parameter_count
 GRAPHS = ("onepeer", "ring", "exp")
 CROSSOVER_GRAPHS = ("ring", "exp")
 """Topologies that send more than all-reduce, and are therefore faster only at high latency."""
-BRIDGE, ADDRESS = "mlsbr", "10.77.77"
 NUM_FEATURES = 256
 SOCKET_BYTES = 131_072
 
 StepFunction: TypeAlias = Callable[[], None]
-
-
-def run_checked(*command: str) -> None:
-    """Run a command that must succeed."""
-    subprocess.run(command, check=True, capture_output=True, text=True)
-
-
-@contextlib.contextmanager
-def create_namespaces(num_ranks: int, rate_mbit: float, socket_bytes: int | None) -> Iterator[None]:
-    """Create one network namespace per rank, connected to a bridge by rate-limited links.
-
-    Args:
-        num_ranks: The number of namespaces.
-        rate_mbit: The bandwidth of each link in each direction, in Mbit/s.
-        socket_bytes: The TCP buffer size per direction, or None for the kernel's default.
-    """
-    limit = ("root", "tbf", "rate", f"{rate_mbit}mbit", "burst", "20kb", "latency", "200ms")
-    remove_namespaces(num_ranks)  # clean up after a killed run
-    try:
-        run_checked("ip", "link", "add", BRIDGE, "type", "bridge")
-        run_checked("ip", "link", "set", BRIDGE, "up")
-        for rank in range(num_ranks):
-            inner, outer, namespace = f"mlsbi{rank}", f"mlsbo{rank}", f"mlsb{rank}"
-            run_checked("ip", "netns", "add", namespace)
-            run_checked("ip", "link", "add", outer, "type", "veth", "peer", "name", inner)
-            for end in (outer, inner):  # segments that tbf need not split cost less CPU time
-                run_checked("ip", "link", "set", end, "gso_max_size", "16000")
-            run_checked("ip", "link", "set", inner, "netns", namespace)
-            run_checked("ip", "link", "set", outer, "master", BRIDGE, "up")
-            inside = ("ip", "netns", "exec", namespace)
-            run_checked(*inside, "ip", "addr", "add", f"{ADDRESS}.{rank + 1}/24", "dev", inner)
-            run_checked(*inside, "ip", "link", "set", inner, "up")
-            run_checked(*inside, "ip", "link", "set", "lo", "up")
-            run_checked(*inside, "sysctl", "-w", "net.ipv4.tcp_congestion_control=reno")
-            for buffer in ("rmem", "wmem") if socket_bytes else ():
-                sizes = f"4096 {socket_bytes} {socket_bytes}"  # minimum, default, maximum
-                run_checked(*inside, "sysctl", "-w", f"net.ipv4.tcp_{buffer}={sizes}")
-            run_checked("tc", "qdisc", "add", "dev", outer, *limit)
-            run_checked(*inside, "tc", "qdisc", "add", "dev", inner, *limit)
-        yield
-    finally:
-        remove_namespaces(num_ranks)
-
-
-def remove_namespaces(num_ranks: int) -> None:
-    """Remove the namespaces, links and bridge, if they exist."""
-    for rank in range(num_ranks):
-        for kind, name in (("link", f"mlsbo{rank}"), ("netns", f"mlsb{rank}")):
-            run_unchecked("ip", kind, "del", name)
-    run_unchecked("ip", "link", "del", BRIDGE)
-
-
-def run_unchecked(*command: str) -> None:
-    """Run a command that may fail."""
-    subprocess.run(command, check=False, capture_output=True)
 
 
 def ring_all_reduce(x_P: torch.Tensor, latency_s: float) -> None:

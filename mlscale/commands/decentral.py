@@ -31,7 +31,7 @@ def _start_fork_server(config: TrainConfig) -> None:
     """Let the replicas' fork server import torch in parallel with this process."""
     from mlscale.core.engine.process import prepare_fork_server
 
-    if config.engine == "processes" and torchrun_world() is None:
+    if config.engine == "processes" and torchrun_world() is None and not config.elastic:
         prepare_fork_server(list_preloaded_modules(config), num_threads=1)
 
 
@@ -135,7 +135,7 @@ DECENTRAL_TRAIN_COMMAND = Command(
             Panel("Time per epoch (s)", {"seconds": "training", "waited_s": "waiting for peers"}),
         ),
         next_commands=("mlscale decentral report RUN",),
-        extra_sections="mlscale.decentral.training.report:build_graph_sections",
+        extra_sections="mlscale.decentral.training.report:build_report_sections",
     ),
 )
 DECENTRAL_BENCH_COMMAND = Command(

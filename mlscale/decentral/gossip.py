@@ -24,7 +24,9 @@ from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.algorithms.choco import ChocoSGD
 from mlscale.decentral.algorithms.compatibility import check_graph_compatible
 from mlscale.decentral.algorithms.diloco import DEFAULT_OUTER_LR, DEFAULT_OUTER_MOMENTUM
+from mlscale.decentral.algorithms.outer_sync import OuterSync
 from mlscale.decentral.algorithms.registry import find_algorithm, find_codec, make_algorithm
+from mlscale.decentral.algorithms.sync_options import SyncOptions
 from mlscale.decentral.compression.sharded import shard_codec
 from mlscale.decentral.exchange.consensus import compute_consensus_distance, compute_mean_state
 from mlscale.decentral.exchange.flat import FlatModel, MasterWeights
@@ -37,12 +39,14 @@ from mlscale.decentral.exchange.group import (
 )
 from mlscale.decentral.exchange.replicas import resolve_gossip_group, resolve_graph
 from mlscale.decentral.exchange.sharded import ShardedFlatModel, check_sharding_supported
+from mlscale.decentral.exchange.timed_rounds import TimedRounds
 from mlscale.decentral.exchange.user_loop import (
     GradientModificationTracker,
     UnevenInputsJoinable,
     check_model_supported,
     check_optimizer_supported,
     check_process_group,
+    check_sync_options,
     is_plain_sgd,
 )
 from mlscale.decentral.graphs.topology import TopologySchedule
@@ -53,12 +57,14 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.utils.hooks import RemovableHandle
 
+    from mlscale.decentral.algorithms.sync_options import SyncDtype
     from mlscale.decentral.exchange.mixer import TrafficStats
     from mlscale.decentral.graphs.mixing import Graph
     from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
 _WRAPPED_MODULES: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 UNSHARDED = "an unsharded model"
+DEFAULT_SYNC = "the default synchronization"
 RANK_TIMEOUT_HINT = (
     "if ranks have uneven inputs, train inside `with gossip.join():`; for slow ranks, increase "
     "the timeout in init_process_group"
@@ -87,6 +93,10 @@ class Gossip(UnevenInputsJoinable):
         inner_steps: Steps between global averages in local, pga and diloco. Default: 16, 16 and 32.
         outer_lr: Learning rate of DiLoCo's outer optimizer.
         outer_momentum: Momentum of DiLoCo's outer optimizer.
+        sync_dtype: The dtype in which local and diloco send their updates, with error feedback.
+        overlap_sync: Whether they synchronize fragments of the model while training continues.
+        round_seconds: Ends their rounds after this time instead of after `inner_steps`. Ranks then
+            take any number of steps, and are weighted by the `samples` that they pass to `step`.
         seed: The seed of random topologies and stochastic rounding. It must be equal on all ranks.
         broadcast: Whether to initialize all ranks with rank 0's model.
         group: The process group or 1-D device mesh to gossip in, with one rank per replica.
@@ -110,6 +120,9 @@ class Gossip(UnevenInputsJoinable):
         inner_steps: int | None = None,
         outer_lr: float = DEFAULT_OUTER_LR,
         outer_momentum: float = DEFAULT_OUTER_MOMENTUM,
+        sync_dtype: SyncDtype = "float32",
+        overlap_sync: bool = False,
+        round_seconds: float | None = None,
         seed: int = 0,
         broadcast: bool = True,
         group: dist.ProcessGroup | DeviceMesh | None = None,
@@ -118,7 +131,9 @@ class Gossip(UnevenInputsJoinable):
         check_process_group()
         super().__init__()
         self._name, self._algorithm_class = algorithm, find_algorithm(algorithm)
+        self._sync = SyncOptions(sync_dtype, overlap_sync, round_seconds)
         self._settings: dict[str, Any] = {
+            "sync": None if self._sync.is_default else self._sync,
             "codec": codec,
             "inner_steps": inner_steps,
             "outer_lr": outer_lr,
@@ -127,6 +142,7 @@ class Gossip(UnevenInputsJoinable):
         self._sharding = sharding = find_sharding(model)
         if sharding is not None:
             check_sharding_supported(model, sharding)
+        check_sync_options(self._sync, algorithm, inner_steps, is_sharded=sharding is not None)
         check_model_supported(model)
         if any(module in _WRAPPED_MODULES for module in model.modules()):
             raise UserError(
@@ -159,10 +175,15 @@ class Gossip(UnevenInputsJoinable):
             broadcast_model(model, self._flat.x, gossip_group, sharding)
             self._flat.write_parameters()
 
-        # Register forward and backward hooks if the algorithm needs them.
         self._algorithm: Algorithm | None = None
+        self._rounds: TimedRounds | None = None
         self._is_released = False
         self._step_in_progress = self._is_shadow = False
+        self._register_hooks(num_ranks)
+        _WRAPPED_MODULES.update(model.modules())
+
+    def _register_hooks(self, num_ranks: int) -> None:
+        """Register forward and backward hooks if the algorithm needs them."""
         self._hooks: list[RemovableHandle] = []
         self._modification_tracker: GradientModificationTracker | None = None
         if self._algorithm_class.averages_gradients and num_ranks > 1:
@@ -170,7 +191,6 @@ class Gossip(UnevenInputsJoinable):
             self._hooks += self._modification_tracker.hooks
         if self._algorithm_class.before_forward is not Algorithm.before_forward:
             self._hooks.append(_register_begin_step_hook(self))
-        _WRAPPED_MODULES.update(model.modules())
 
     @property
     def traffic(self) -> TrafficStats:
@@ -183,6 +203,7 @@ class Gossip(UnevenInputsJoinable):
         *,
         scaler: torch.amp.GradScaler | None = None,
         max_grad_norm: float | None = None,
+        samples: float = 1,
     ) -> None:
         """Step the optimizer with the current gradients, and average with the neighbors.
 
@@ -192,6 +213,7 @@ class Gossip(UnevenInputsJoinable):
                 infinite gradients, the model is still averaged.
             max_grad_norm: Clipping threshold for this replica's gradient. With allreduce it applies
                 to the averaged gradient, as with DistributedDataParallel.
+            samples: The number of examples in this step, which weights the ranks in timed rounds.
 
         Raises:
             UserError: A closure was passed, the model was moved, or the algorithm does not support
@@ -199,6 +221,8 @@ class Gossip(UnevenInputsJoinable):
             MissingRankError: A rank exited or timed out.
         """
         self._check_can_step(closure)
+        if not samples >= 0:
+            raise UserError(f"samples must not be negative, got {samples}")
         changes_gradients = (
             self._algorithm_class.transform_gradient is not Algorithm.transform_gradient
         )
@@ -218,14 +242,35 @@ class Gossip(UnevenInputsJoinable):
         self._step_and_mix(
             self.optimizer.step if scaler is None else lambda: scaler.step(self.optimizer),
             max_grad_norm,
+            samples,
         )
+
+    def finish(self) -> None:
+        """End training with `overlap_sync` or `round_seconds`. All ranks must call this.
+
+        With timed rounds, this rank takes part in the others' rounds until all have called it.
+        Without either option, it does nothing.
+        """
+        if not self._sync.overlap and self._sync.round_seconds is None:
+            return
+        with torch.no_grad():
+            algorithm = self._begin_step()
+            if self._rounds is not None:
+                self._rounds.finish()
+            if isinstance(algorithm, OuterSync):
+                algorithm.flush()
+            self._master.sync_to_model()
+            self._flat.write_parameters()
+        self._step_in_progress = False
 
     def check_accumulation(self) -> None:
         """Check that `Batching` can accumulate gradients for `step_accumulated`.
 
         Raises:
-            UserError: This is called inside `join`.
+            UserError: This is called inside `join`, or rounds are timed.
         """
+        if self._sync.round_seconds is not None:
+            raise UserError("Batching does not support round_seconds: its ranks step together")
         if self.is_joining:
             raise UserError(
                 "Batching does not support gossip.join()",
@@ -245,7 +290,9 @@ class Gossip(UnevenInputsJoinable):
         means: list[float] = all_reduce_mean(local, self.monitor, self._mixer.group).tolist()
         return means
 
-    def _step_and_mix(self, step: Callable[[], object], max_grad_norm: float | None = None) -> None:
+    def _step_and_mix(
+        self, step: Callable[[], object], max_grad_norm: float | None = None, samples: float = 1
+    ) -> None:
         """Run the algorithm's hooks around an optimizer step, and mix the parameters."""
         algorithm_class, flat = self._algorithm_class, self._flat
         with torch.no_grad():
@@ -267,6 +314,8 @@ class Gossip(UnevenInputsJoinable):
             flat.read_parameters()
             self._master.sync_from_model()
             algorithm.after_step(self._get_lr())
+            if self._rounds is not None:
+                self._rounds.after_step(samples)
             self._master.sync_to_model()
             flat.write_parameters()
         self._step_in_progress = False
@@ -326,6 +375,9 @@ class Gossip(UnevenInputsJoinable):
         }
         if algorithm and algorithm.x is not self._flat.x:
             state["precise"] = algorithm.x
+        if not self._sync.is_default:
+            state["sync"] = self._describe_sync()
+            state["examples"] = self._rounds.num_examples if self._rounds else 0.0
         if self._sharding is not None:
             state["shard"] = self._describe_shard()
         return state
@@ -341,6 +393,10 @@ class Gossip(UnevenInputsJoinable):
                 f"cannot load a state saved with algorithm {state['algorithm']} into a Gossip "
                 f"that uses {self._name}"
             )
+        if (sync := state.get("sync", DEFAULT_SYNC)) != self._describe_sync():
+            raise UserError(
+                f"cannot load a state saved with {sync} into a Gossip with {self._describe_sync()}"
+            )
         if (shard := state.get("shard", UNSHARDED)) != self._describe_shard():
             raise UserError(
                 f"cannot load the state of {shard} into a Gossip that has {self._describe_shard()}",
@@ -352,7 +408,9 @@ class Gossip(UnevenInputsJoinable):
                 "call load_state_dict() directly after Gossip(...) or after step()",
             )
         self._algorithm = self._make_algorithm()
-        if state["step"]:
+        if self._rounds is not None:
+            self._rounds.num_examples = state["examples"]
+        if state["tensors"] if "sync" in state else state["step"]:
             self._algorithm.load_state_dict(state["tensors"], int(state["step"]))
         if "precise" in state:
             self._algorithm.x.copy_(state["precise"])
@@ -374,6 +432,13 @@ class Gossip(UnevenInputsJoinable):
         for module in self.model.modules():
             _WRAPPED_MODULES.discard(module)
 
+    def _describe_sync(self) -> str:
+        sync = self._sync
+        if sync.is_default:
+            return DEFAULT_SYNC
+        timed = " and timed rounds" if sync.round_seconds else ""
+        return f"sync_dtype={sync.dtype!r}, overlap_sync={sync.overlap}{timed}"
+
     def _describe_shard(self) -> str:
         if self._sharding is None:
             return UNSHARDED
@@ -390,6 +455,10 @@ class Gossip(UnevenInputsJoinable):
             raise UserError(
                 "Gossip.step() does not support a closure",
                 "call loss.backward() and then gossip.step()",
+            )
+        if self._sync.round_seconds is not None and self.is_joining:
+            raise UserError(
+                "join() does not support round_seconds", "call finish() after the last step instead"
             )
         self._flat.check_unchanged()
 
@@ -421,10 +490,12 @@ class Gossip(UnevenInputsJoinable):
                 self._mixer.group,
             )
         self._flat.read_parameters()
-        self._master = MasterWeights(
-            self._flat.x, enabled=self._algorithm_class.needs_master_weights
-        )
-        return make_algorithm(self._name, self._master.x, self._mixer, **settings)
+        needs_master = self._algorithm_class.needs_master_weights or not self._sync.is_default
+        self._master = MasterWeights(self._flat.x, enabled=needs_master)
+        algorithm = make_algorithm(self._name, self._master.x, self._mixer, **settings)
+        if isinstance(algorithm, OuterSync) and self._sync.round_seconds is not None:
+            self._rounds = TimedRounds(algorithm, self._sync.round_seconds)
+        return algorithm
 
     def _get_lr(self) -> float:
         if self._algorithm_class.has_builtin_momentum and not is_plain_sgd(self.optimizer):

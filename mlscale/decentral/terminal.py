@@ -12,6 +12,7 @@ from mlscale.core.summary import (
     plain_table,
     short_table,
 )
+from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.tables import (
@@ -20,7 +21,8 @@ from mlscale.decentral.bench.tables import (
     build_traffic_table,
 )
 from mlscale.decentral.graphs.report import build_properties_table
-from mlscale.decentral.plan.report import build_cost_table
+from mlscale.decentral.plan.report import build_cost_table, build_outer_sync_table
+from mlscale.decentral.training.records import describe_waiting
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,12 +49,22 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
         for stage in protocol["graphs"]
     )
     epochs = len(document["tables"]["epochs"])
+    has_graph = protocol["algorithm"] not in (*OUTER_SYNC_ALGORITHMS, BASELINE_ALGORITHM)
+    method = f"{protocol['algorithm']} on {graphs}" if has_graph else protocol["algorithm"]
     yield (
-        f"{protocol['task']}, {protocol['algorithm']} on {graphs}, "
+        f"{protocol['task']}, {method}, "
         f"{protocol['replicas']} replicas; {format_count(epochs, 'epoch')} of "
         f"{protocol['steps_per_epoch']} steps, "
         f"batch size {protocol['batch_per_replica']} per replica"
     )
+    if protocol["algorithm"] in OUTER_SYNC_ALGORITHMS and protocol["engine"] == "processes":
+        yield describe_waiting(document["tables"]["epochs"])
+    if changes := document["tables"].get("membership"):
+        yield (
+            f"{format_count(protocol['rounds'], 'round')}, "
+            f"{format_count(len(changes) - 1, 'change')} of membership; outer parameters "
+            f"{protocol['outer_parameters_sha256'][:12]}"
+        )
 
 
 def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
@@ -110,12 +122,19 @@ def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
         yield ""
         yield short_table(build_cost_table(size_rows), first_header=f"n = {entry['n']}")
         yield from entry["sentences"]
+        sync_rows = document["tables"].get("outer_sync", [])
+        if sync_rows := [row for row in sync_rows if row["n"] == entry["n"]]:
+            yield ""
+            yield short_table(build_outer_sync_table(sync_rows))
     yield ""
     yield "copies, MB: mean model copies and data sent per rank and step"
     yield "comm ms: communication time of the busiest rank"
     yield "break-even: latency above which the topology is faster than all-reduce"
     if config["compute_ms"] is not None:
         yield "step: compute plus communication; overlap: the longer of the two"
+    if document["tables"].get("outer_sync"):
+        yield f"local, diloco: data sent and times per round of {config['inner_steps']} steps"
+        yield "throughput: examples per second, relative to the sum of the replicas' speeds"
     yield f"scope: {protocol['scope']}"
     yield "for spectral gaps, see `mlscale decentral graphs`"
 

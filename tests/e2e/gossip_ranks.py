@@ -167,6 +167,41 @@ def compare_batched_p2p(rank: int) -> float:
     return max(errors)
 
 
+def check_timed_rounds(rank: int) -> list[float]:
+    """Take `rank` steps of (rank + 1) samples in one round. Each step lowers the weight by 1."""
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    gossip = Gossip(model, optimizer, algorithm="local", round_seconds=3_600)
+    for _ in range(rank):
+        model.weight.grad = torch.ones(1, 1)
+        gossip.step(samples=rank + 1)
+    gossip.finish()
+    return model.weight.flatten().tolist()
+
+
+def check_overlapped_sync(rank: int) -> float:
+    """Return the largest difference between an uninterrupted run and one that reloads its state."""
+    finals = []
+    for reloads in (False, True):
+        model = Model(0)
+        optimizer = make_sgd(model)
+        options = {"algorithm": "diloco", "sync_dtype": "int8", "overlap_sync": True}
+        gossip = Gossip(model, optimizer, inner_steps=4, **options)
+        for step in range(7):
+            optimizer.zero_grad()
+            model(make_batch(rank, step)).square().mean().backward()
+            gossip.step()
+            if reloads:
+                state = gossip.state_dict()
+                gossip.release()
+                gossip = Gossip(model, optimizer, inner_steps=4, broadcast=False, **options)
+                gossip.load_state_dict(state)
+        gossip.finish()
+        finals.append(flatten_parameters(model))
+    return float((finals[0] - finals[1]).abs().max())
+
+
 def run_checks(rank: int) -> dict[str, Any]:
     results: dict[str, Any] = {}
     gathered = [torch.zeros_like(flatten_parameters(Model(0))) for _ in range(NUM_RANKS)]
@@ -207,6 +242,10 @@ def run_checks(rank: int) -> dict[str, Any]:
         results[f"resumed-{algorithm}"] = float(
             (train_with_resume(rank, algorithm) - flatten_parameters(uninterrupted)).abs().max()
         )
+    results["timed"], results["overlapped_sync"] = (
+        check_timed_rounds(rank),
+        check_overlapped_sync(rank),
+    )
     results["batched"] = compare_batched_p2p(rank)
     results |= compare_with_ddp(rank)
     try:

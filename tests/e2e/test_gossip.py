@@ -63,6 +63,15 @@ def test_gossip_resumes_from_state_dict_on_four_ranks(
     assert get_max_error(ranks, f"resumed-{algorithm}") < 1e-7
 
 
+def test_timed_rounds_weight_ranks_by_their_samples(ranks: list[dict[str, Any]]) -> None:
+    expected = -(2 * 1 + 6 * 2 + 12 * 3) / 20  # rank r has r (r + 1) samples and moves by -r
+    assert [result["timed"] for result in ranks] == [[pytest.approx(expected)]] * 4
+
+
+def test_overlapped_sync_resumes_from_state_dict(ranks: list[dict[str, Any]]) -> None:
+    assert get_max_error(ranks, "overlapped_sync") == 0
+
+
 def test_batched_p2p_matches_individual_messages(ranks: list[dict[str, Any]]) -> None:
     assert get_max_error(ranks, "batched") == 0
 

@@ -206,6 +206,13 @@ FLOAT16 = {"dtype": "float16", "tolerance": 0.02}
 STUDY_CASES = (
     Case("decentral", f"{DECENTRAL} {DIGITS} --algorithm choco", moves=True, **ON_TWO_GPUS),
     Case(
+        "decentral-overlap",
+        f"{DECENTRAL} {DIGITS} --algorithm diloco --inner-steps 4 --sync-dtype int8 --overlap-sync",
+        tolerance=0.02,
+        nightly_on=ALL_DEVICES,
+        **ON_TWO_GPUS,
+    ),
+    Case(
         "decentral-dropout",
         f"{DECENTRAL} {DROPOUT} --dtype float16 --loader-workers 1",
         matches_cpu=False,

@@ -172,6 +172,7 @@ OTHER_SETTINGS = {
         max_train train_texts judged rows flota max_line_bytes max_word_chars stretch_mb vocab_size
         passage_chars validation_chars validation_sequences measured_sequences micro_batches
         quant.probe:sequences quant.quantize:sequences quant.survey:sequences tuning_seeds
+        evaluations_per_epoch min_replicas round_seconds
         learn.minibatches cut heads shard_gb target_mb target_bpw
         eval_chunk_size emitter_batch_size
         pretrain.predict:batch pretrain.run:length pretrain.finetune:length decentral.bench:k0
@@ -191,6 +192,7 @@ REAL_VALUED = """
     tracking turning bouncing rolling tilt jerks changes torques strides stride_s clearance
     clearance_target slip base_height base_height_target collisions scan_x scan_y home_pose
     stiffness damping outer_lr weight_decay weight_decays alpha compute_ms tolerance head
+    simigrad_target straggler_speed target_loss
     local_loss_weight loss_margin target_kl floor_db head_weight min_threshold
 """
 """Names of the unbounded floats that are coefficients or thresholds."""

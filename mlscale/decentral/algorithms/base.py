@@ -68,6 +68,9 @@ class Algorithm:
         """Mix the parameters after an optimizer step with learning rate `lr`."""
         raise NotImplementedError
 
+    def wait(self) -> None:
+        """Wait for any exchange that continues between steps. This does not change the result."""
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return the algorithm's state tensors, (..., P) or (..., 1), excluding the parameters."""
         return {}

@@ -12,12 +12,14 @@ from mlscale.decentral.algorithms.dsgd import AdaptThenCombine, AllReduce, Combi
 from mlscale.decentral.algorithms.gradient_tracking import GradientTracking
 from mlscale.decentral.algorithms.local_sgd import GossipPGA, LocalSGD
 from mlscale.decentral.algorithms.momentum import DecentLaM, QuasiGlobalMomentum
+from mlscale.decentral.algorithms.outer_sync import OuterSync
 from mlscale.decentral.algorithms.push_sum import PushSum
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.decentral.algorithms.base import Algorithm
+    from mlscale.decentral.algorithms.sync_options import SyncOptions
     from mlscale.decentral.compression.registry import CompressionCodec
     from mlscale.decentral.exchange.mixer import GossipMixer
 
@@ -54,6 +56,7 @@ def make_algorithm(
     inner_steps: int | None = None,
     outer_lr: float = DEFAULT_OUTER_LR,
     outer_momentum: float = DEFAULT_OUTER_MOMENTUM,
+    sync: SyncOptions | None = None,
 ) -> Algorithm:
     """Build a decentralized algorithm in its initial state.
 
@@ -66,6 +69,7 @@ def make_algorithm(
             algorithm's default.
         outer_lr: Learning rate of DiLoCo's outer optimizer.
         outer_momentum: Momentum of DiLoCo's outer optimizer.
+        sync: The options of local and diloco for slow links. Default: a blocking all-reduce.
 
     Raises:
         UserError: The algorithm or codec is unknown, or `inner_steps` is less than 1.
@@ -73,6 +77,18 @@ def make_algorithm(
     algorithm_class = find_algorithm(name)
     if inner_steps is not None and inner_steps < 1:
         raise UserError(f"inner_steps must be at least 1, got {inner_steps}")
+    if sync is not None:
+        if algorithm_class is not DiLoCo:
+            outer_lr, outer_momentum = 1.0, 0.0
+        inner_steps = inner_steps or algorithm_class.period_steps
+        return OuterSync(
+            x,
+            mixer,
+            sync,
+            inner_steps=inner_steps,
+            outer_lr=outer_lr,
+            outer_momentum=outer_momentum,
+        )
     options: dict[str, Any] = (
         {"inner_steps": inner_steps} if algorithm_class.uses_global_average and inner_steps else {}
     )

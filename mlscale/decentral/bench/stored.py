@@ -32,6 +32,7 @@ IGNORED_OPTIONS = {"seed", "data_dir", "device", "silence_limit_s"} | {
     "use_task_lr",
 }
 """Options in which two runs may differ and still count as seeds of one configuration."""
+SYNC_OPTIONS = ("sync_dtype", "overlap_sync", "round_seconds", "elastic")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -114,8 +115,13 @@ def load_decentral_run(path: Path, run: Run) -> LoadedRun:
 
 def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
     names = {field.name for field in dataclasses.fields(TrainingRecipe)} | {"weights", "form"}
-    return {
-        name: value for name, value in to_dict(config).items() if name in names - IGNORED_OPTIONS
+    values = to_dict(config)
+    options = {name: value for name, value in values.items() if name in names - IGNORED_OPTIONS}
+    # A benchmark has no sync options, and trains with their defaults.
+    return options | {
+        field.name: values.get(field.name, field.default)
+        for field in dataclasses.fields(TrainConfig)
+        if field.name in SYNC_OPTIONS
     }
 
 

@@ -3,7 +3,7 @@
 Tensors are flat: (P,) for the replica of one process, or (N, P) for all replicas of a simulation.
 Each algorithm is therefore written once, and the simulation matches multi-process training.
 
-Shape letters: N replicas; P parameters.
+Shape letters: N replicas; R replicas in this process; P parameters; S values of a message.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
     from torch import Tensor
 
     from mlscale.decentral.compression.registry import CompressionCodec
@@ -43,7 +45,21 @@ class TrafficStats:
     waited_s: float = 0.0
 
 
-class GossipMixer(Protocol):
+class AllToAll(Protocol):
+    """Exchanges a different message between every pair of replicas."""
+
+    def locate(self, x: Tensor, /) -> tuple[Sequence[int], int]:
+        """Return the ranks of the R replicas whose parameters are `x` (..., P), and N."""
+
+    def start_all_to_all(self, sent: Tensor, /) -> Callable[[], Tensor]:
+        """Start sending row j of a contiguous tensor (R, N, S) to rank j.
+
+        Returns:
+            A function that waits for the exchange, and returns (R, N, S) with row j from rank j.
+        """
+
+
+class GossipMixer(AllToAll, Protocol):
     """Exchanges tensors between replicas according to each step's mixing matrix.
 
     Attributes:

@@ -7,7 +7,7 @@ Receive buffers are reused, sums are computed in place, and messages are sent in
 because fresh memory costs a page fault per 4 KiB. Without this, a one-peer exchange takes 2.4 times
 as long as all-reduce.
 
-Shape letters: P parameters; S encoded bytes.
+Shape letters: N ranks; P parameters; S encoded bytes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from mlscale.decentral.exchange.monitor import SubgroupMonitor
 from mlscale.decentral.exchange.simulated import make_codec_rng
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from mlscale.decentral.compression.registry import CompressionCodec
     from mlscale.decentral.exchange.doubling import DoublingRound
@@ -210,6 +210,35 @@ class ProcessMixer:
         self.traffic.sent_bytes += count_all_reduce_bytes(mean_P.nbytes, self._num_ranks)
         mean_P.div_(self._num_ranks)
         return x_P.copy_(mean_P) if in_place else mean_P.to(x_P.dtype)
+
+    def locate(self, x_P: Tensor, /) -> tuple[Sequence[int], int]:
+        """Return this process's rank, and the size of the group."""
+        return [self._rank], self._num_ranks
+
+    def start_all_to_all(self, sent_1NS: Tensor, /) -> Callable[[], Tensor]:
+        """Post an all-to-all exchange. See `AllToAll.start_all_to_all`.
+
+        Raises:
+            MissingRankError: From the returned function, if a rank exited or timed out.
+        """
+        if self._num_ranks == 1:
+            return lambda: sent_1NS
+        received_1NS = torch.empty_like(sent_1NS)
+        self.monitor.num_exchanges += 1
+        self.traffic.sent_bytes += (self._num_ranks - 1) * sent_1NS[0, 0].nbytes
+        with self.monitor.watch():
+            work = dist.all_to_all_single(
+                received_1NS[0], sent_1NS[0], group=self.group, async_op=True
+            )
+
+        def wait() -> Tensor:
+            start_s = time.monotonic()
+            with self.monitor.watch():
+                work.wait()
+            self.traffic.waited_s += time.monotonic() - start_s
+            return received_1NS
+
+        return wait
 
     def _post_round(self, x_P: Tensor, mixing: MixingMatrix) -> list[_Bucket]:
         self.monitor.num_exchanges += 1

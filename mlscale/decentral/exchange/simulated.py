@@ -17,7 +17,7 @@ from mlscale.decentral.exchange.flat import upcast_half
 from mlscale.decentral.exchange.mixer import TrafficStats
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from torch import Tensor
 
@@ -77,6 +77,15 @@ class SimulatedMixer:
         self.traffic.sent_bytes += count_all_reduce_bytes(x_NP[0].nbytes, len(x_NP))
         mean_NP = upcast_half(x_NP).mean(dim=0, keepdim=True).to(x_NP.dtype).expand_as(x_NP)
         return x_NP.copy_(mean_NP) if in_place else mean_NP.clone()
+
+    def locate(self, x_NP: Tensor, /) -> tuple[Sequence[int], int]:
+        """Return all ranks, and their number."""
+        return range(len(x_NP)), len(x_NP)
+
+    def start_all_to_all(self, sent_NNS: Tensor, /) -> Callable[[], Tensor]:
+        """Transpose the senders and the receivers. See `AllToAll.start_all_to_all`."""
+        self.traffic.sent_bytes += (len(sent_NNS) - 1) * sent_NNS[0, 0].nbytes
+        return sent_NNS.transpose(0, 1).contiguous
 
     def _defer_matmul(self, x_NP: Tensor, step: int) -> ExchangeHandle:
         def wait(into: Tensor | None = None) -> Tensor:

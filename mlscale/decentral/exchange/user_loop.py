@@ -14,6 +14,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.sharding import is_dtensor
 from mlscale.core.tensor_ops import get_version
 from mlscale.core.training import eager
+from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.distributed import RankMonitor
     from mlscale.decentral.algorithms.base import Algorithm
+    from mlscale.decentral.algorithms.sync_options import SyncOptions
 
 
 DATA_PARALLEL_WRAPPERS = ("DistributedDataParallel", "DataParallel")
@@ -91,6 +93,24 @@ def check_optimizer_supported(
         raise UserError(
             f"{name} has built-in momentum and requires plain SGD",
             "use torch.optim.SGD(model.parameters(), lr=...) with a single learning rate",
+        )
+
+
+def check_sync_options(
+    options: SyncOptions, algorithm: str, inner_steps: int | None, *, is_sharded: bool
+) -> None:
+    """Raise `UserError` if the options for slow links conflict with the other arguments."""
+    if not options.is_default and algorithm not in OUTER_SYNC_ALGORITHMS:
+        raise UserError(
+            "sync_dtype, overlap_sync and round_seconds require the algorithm 'diloco' or 'local', "
+            f"got {algorithm!r}"
+        )
+    if options.round_seconds is not None and inner_steps is not None:
+        raise UserError("round_seconds replaces inner_steps", "pass only one of them")
+    if options.round_seconds is not None and is_sharded:
+        raise UserError(
+            "round_seconds does not support FSDP, whose ranks must end a round at the same step",
+            "use inner_steps",
         )
 
 

@@ -67,6 +67,17 @@ class PlanConfig(SeededConfig):
         help="Compute time per training step in milliseconds, to predict total step times.",
         ge=0,
     )
+    inner_steps: int | None = opt(
+        None,
+        help="Also predict local and diloco, with this many steps per round and each sync option.",
+        ge=1,
+    )
+    straggler_speed: float = opt(
+        1.0,
+        help="Speed of one slow replica relative to the others, to predict timed rounds.",
+        gt=0,
+        le=1,
+    )
     graph: tuple[str, ...] = opt(
         (),
         help="Comma-separated topologies to compare with all-reduce. Default: one of each family.",
@@ -79,6 +90,8 @@ class PlanConfig(SeededConfig):
         check_world_sizes(self.n)
         check_graph_names(self.graph)
         _ = self.num_params, self.bandwidth_bytes_per_s, self.latency_s
+        if self.straggler_speed < 1 and not (self.inner_steps and self.compute_ms):
+            raise UserError("--straggler-speed requires --inner-steps and --compute-ms")
         if self.ranks_per_nic > min(self.n):
             raise UserError(
                 f"--ranks-per-nic {self.ranks_per_nic} exceeds the smallest world size in --n "

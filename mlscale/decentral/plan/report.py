@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.decentral.plan.outer_sync import OuterSyncRow
     from mlscale.decentral.rows import CommunicationCostRow
 
 COST_COLUMNS = {
@@ -37,6 +38,34 @@ COST_COLUMNS = {
         "overlapped step (ms)", "magnitude", 4, "Maximum of compute and communication", "overlap ms"
     ),
 }
+OUTER_SYNC_COLUMNS = {
+    "options": Column("options of local and diloco", short="local, diloco"),
+    "megabytes": Column("MB per round", "magnitude", 4, "Data sent per rank and round", "MB"),
+    "sync_ms": Column("communication (ms)", "magnitude", 4, short="comm ms"),
+    "round_ms": Column("round (ms)", "magnitude", 4, short="round ms"),
+    "waiting": Column("waiting (%)", "percent", 0, "Time that a fast replica waits", "waiting %"),
+    "throughput": Column(
+        "throughput (%)", "percent", 0, "Relative to the sum of the speeds", "throughput %"
+    ),
+}
+
+
+def build_outer_sync_table(rows: Sequence[OuterSyncRow]) -> SortableTable:
+    """Build the table of the options of local and diloco from the rows of one world size."""
+    cells: list[dict[str, Any]] = [
+        {
+            **row,
+            "options": row["dtype"] + ", overlap" * row["overlap"] + ", timed" * row["timed"],
+            "megabytes": row["bytes"] / 1e6,
+        }
+        for row in rows
+    ]
+    present = [name for name in OUTER_SYNC_COLUMNS if cells[0][name] is not None]
+    return SortableTable(
+        caption="Predicted cost per round with --sync-dtype, --overlap-sync and --round-seconds.",
+        columns=tuple(OUTER_SYNC_COLUMNS[name] for name in present),
+        rows=tuple(tuple(row[name] for name in present) for row in cells),
+    )
 
 
 def build_cost_table(rows: Sequence[CommunicationCostRow]) -> SortableTable:
@@ -57,16 +86,17 @@ def write_report(run: Run, result: Result) -> None:
         write_html_report,
     )
 
-    sections = tuple(
-        Section(
-            f"n = {entry['n']}",
-            (
-                KeyValueList({"Summary": " ".join(entry["sentences"])}),
-                build_cost_table([row for row in result.tables["plan"] if row["n"] == entry["n"]]),
-            ),
+    sections = []
+    for entry in result.tables["verdict"]:
+        plan_rows, sync_rows = (
+            [row for row in result.tables.get(name, []) if row["n"] == entry["n"]]
+            for name in ("plan", "outer_sync")
         )
-        for entry in result.tables["verdict"]
-    )
+        summary = KeyValueList({"Summary": " ".join(entry["sentences"])})
+        sync_tables = [build_outer_sync_table(sync_rows)] if sync_rows else []
+        blocks = (summary, build_cost_table(plan_rows), *sync_tables)
+        sections.append(Section(f"n = {entry['n']}", blocks))
     write_html_report(
-        run, build_report(run, result, title="Communication cost per step", sections=sections)
+        run,
+        build_report(run, result, title="Communication cost per step", sections=tuple(sections)),
     )

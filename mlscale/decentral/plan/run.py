@@ -18,6 +18,7 @@ from mlscale.decentral.exchange.costs import (
 from mlscale.decentral.exchange.doubling import count_doubling_rounds, count_doubling_sends
 from mlscale.decentral.graphs.names import TOPOLOGY_FAMILIES, ParsedGraphName, parse_graph_name
 from mlscale.decentral.graphs.registry import make_graph
+from mlscale.decentral.plan.outer_sync import build_outer_sync_rows
 from mlscale.decentral.plan.report import write_report
 
 if TYPE_CHECKING:
@@ -49,6 +50,11 @@ def run(config: PlanConfig, run: Run) -> Result:
         sentences.append(
             {"n": num_ranks, "sentences": summarize_costs(size_rows, 1e6 * config.latency_s)}
         )
+    tables: dict[str, Any] = {"plan": rows, "verdict": sentences}
+    if steps := config.inner_steps:
+        tables["outer_sync"] = [
+            row for num_ranks in config.n for row in build_outer_sync_rows(config, num_ranks, steps)
+        ]
     if config.ranks_per_nic > 1:
         run.note(
             f"{config.ranks_per_nic} ranks share a NIC: all gossip neighbors are assumed to be "
@@ -64,7 +70,7 @@ def run(config: PlanConfig, run: Run) -> Result:
             "time": COST_MODEL_DESCRIPTION,
             "scope": COST_MODEL_SCOPE,
         },
-        tables={"plan": rows, "verdict": sentences},
+        tables=tables,
     )
     if run.path is not None:
         write_report(run, result)

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
 from mlscale.core.devices import check_device_name
+from mlscale.core.errors import UserError
 from mlscale.core.tasks.options import TASK_HELP, TaskOptions, make_task_defaults
 from mlscale.core.torchrun import get_torchrun_world_size
 from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS, SyncDtype, SyncOptions
+from mlscale.decentral.elastic.addresses import check_listen_address, parse_coordinator
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 LrScalingRule = Literal["none", "sqrt", "linear"]
 EngineName = Literal["processes", "simulate"]
@@ -35,6 +38,11 @@ AlgorithmName = Literal[
 REPLICA_PRELOAD_MODULES = ("mlscale.decentral.training.engines.processes", "PIL.Image")
 """Modules that replica processes preload: the worker and the image decoder."""
 CodecName = Literal["top-k", "sign", "quantise"]
+SLOW_LINKS_SECTION = "Slow links (local and diloco)"
+ELASTIC_SECTION = "Elastic training (local and diloco)"
+DEFAULT_ELASTIC_REPLICAS = 2
+MIN_TIMEOUT_IN_ROUNDS = 6
+"""The last round of an epoch may take twice as long, and must fit in a third of the timeout."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,7 +71,7 @@ class TrainingRecipe(SeededConfig, TaskOptions):
             "Steps between global averages in local, pga and diloco. Default: 16, or 32 for diloco."
         ),
         ge=1,
-        flag=False,
+        section="Optimization",
     )
     outer_lr: float = opt(0.7, help="Learning rate of DiLoCo's outer optimizer.", gt=0, flag=False)
     outer_momentum: float = opt(
@@ -141,8 +149,10 @@ class TrainingRecipe(SeededConfig, TaskOptions):
         600.0,
         help="Heartbeat timeout in seconds, after which a process counts as failed.",
         gt=0,
-        flag=False,
+        cli_name="timeout",
+        metavar="SECONDS",
         may_change=True,
+        section="Execution",
     )
     device: str = opt(
         "auto", help="Compute device: auto, cpu or cuda.", may_change=True, section="Execution"
@@ -181,9 +191,57 @@ class TrainConfig(TrainingRecipe):
         metavar="NAME",
         section="Gossip",
     )
+    sync_dtype: SyncDtype = opt(
+        "float32",
+        help="Data type in which updates are sent. Rounding errors are added to the next update.",
+        section=SLOW_LINKS_SECTION,
+    )
+    overlap_sync: bool = opt(
+        False,
+        help="Synchronize fragments of the model in turn while training continues.",
+        section=SLOW_LINKS_SECTION,
+    )
+    round_seconds: float | None = opt(
+        None,
+        help=(
+            "End each round after this time instead of after --inner-steps, and weight the "
+            "replicas by the examples that they processed."
+        ),
+        gt=0,
+        section=SLOW_LINKS_SECTION,
+    )
+    elastic: bool = opt(
+        False,
+        help="Train one replica of a run that machines may leave and join (elastic extra).",
+        section=ELASTIC_SECTION,
+    )
+    coordinator: str | None = opt(
+        None,
+        help="Address of the coordinator. The replica that has this --address starts it.",
+        metavar="HOST[:PORT]",
+        may_change=True,
+        section=ELASTIC_SECTION,
+    )
+    address: str | None = opt(
+        None,
+        help="IP address of this machine, on which the replica listens without authentication.",
+        metavar="IP",
+        may_change=True,
+        section=ELASTIC_SECTION,
+    )
+    min_replicas: int = opt(
+        DEFAULT_ELASTIC_REPLICAS,
+        help="Training pauses while there are fewer replicas, and stops after --timeout.",
+        ge=1,
+        may_change=True,
+        section=ELASTIC_SECTION,
+    )
     gpus: int = opt(
         8,
-        help="Number of replicas: one per GPU, or CPU processes if there are too few GPUs.",
+        help=(
+            "Number of replicas: one per GPU, or CPU processes if there are too few GPUs. With "
+            "--elastic, the number at the start (default: 2)."
+        ),
         ge=1,
         detect=get_torchrun_world_size,
         section="Execution",
@@ -216,13 +274,64 @@ class TrainConfig(TrainingRecipe):
     log_to: TrackerNames = log_to_option(section="Execution")
 
     def __post_init__(self) -> None:
-        """Validate the fields, the device name and the failure policy."""
+        """Validate the fields, the device name, the failure policy and the kind of rounds."""
         validate_fields(self)
         check_device_name(self.device)
         self.check_task_options()
         if self.on_failure == "continue" and self.engine == "simulate":
             raise InvalidOptionError(
                 ("on_failure",), "continue requires --engine processes", has_flag=True
+            )
+        self._check_sync_options()
+        self._check_elastic_options()
+
+    @property
+    def sync_options(self) -> SyncOptions | None:
+        """The options for slow links, or None for the algorithm's plain form."""
+        options = SyncOptions(self.sync_dtype, self.overlap_sync, self.round_seconds)
+        return None if options.is_default and not self.elastic else options
+
+    def _check_sync_options(self) -> None:
+        used = {
+            "--elastic": self.elastic,
+            "--round-seconds": self.round_seconds,
+            "--overlap-sync": self.overlap_sync,
+            "--sync-dtype": self.sync_dtype != "float32",
+        }
+        flag = next((flag for flag, value in used.items() if value), None)
+        if flag and self.algorithm not in OUTER_SYNC_ALGORITHMS:
+            raise UserError(f"{flag} requires --algorithm diloco or local, got {self.algorithm}")
+        if self.elastic or self.round_seconds:
+            if self.engine == "simulate":
+                raise UserError(f"{flag} requires --engine processes")
+            if self.split != "iid":
+                raise UserError(f"{flag} redistributes the data, so it requires --split iid")
+        if self.round_seconds and self.inner_steps:
+            raise UserError("--round-seconds replaces --inner-steps", "use only one of them")
+        if self.round_seconds and self.silence_limit_s < MIN_TIMEOUT_IN_ROUNDS * self.round_seconds:
+            raise UserError(
+                f"--round-seconds {self.round_seconds:g} is too long for --timeout "
+                f"{self.silence_limit_s:g}",
+                f"use --timeout {MIN_TIMEOUT_IN_ROUNDS * self.round_seconds:g} or more",
+            )
+
+    def _check_elastic_options(self) -> None:
+        if not self.elastic:
+            if self.coordinator or self.address or self.min_replicas != DEFAULT_ELASTIC_REPLICAS:
+                raise UserError("--coordinator, --address and --min-replicas require --elastic")
+            return
+        if not self.coordinator or not self.address:
+            raise UserError(
+                "--elastic requires --coordinator and --address",
+                "pass one machine's IP address as --coordinator everywhere, and each machine's own "
+                "as --address",
+            )
+        parse_coordinator(self.coordinator)
+        check_listen_address(self.address)
+        if self.overlap_sync:
+            raise UserError(
+                "--overlap-sync cannot be combined with --elastic",
+                "use --sync-dtype int8 and longer rounds to wait less",
             )
 
 
@@ -235,7 +344,13 @@ FINETUNING_DEFAULTS = {
     "batch": 8,
 }
 """The defaults of `--model` runs."""
-get_train_defaults = make_task_defaults(FINETUNING_DEFAULTS)
+_get_task_defaults = make_task_defaults(FINETUNING_DEFAULTS)
+
+
+def get_train_defaults(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults that depend on the given options."""
+    elastic = {"gpus": DEFAULT_ELASTIC_REPLICAS} if options.get("elastic") else {}
+    return _get_task_defaults(options) | elastic
 
 
 def list_preloaded_modules(config: TrainConfig) -> tuple[str, ...]:

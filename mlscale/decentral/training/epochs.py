@@ -91,6 +91,12 @@ class EpochLoop:
         self._losses_SN = torch.zeros(setup.steps_per_epoch, len(ranks), device=self._device)
         self._augment_rngs = [torch.Generator() for _ in ranks]
         self._seconds = 0.0
+        self._batches: Iterator[list[Batch]] | None = None
+
+    @property
+    def step_number(self) -> int:
+        """The number of finished steps."""
+        return self.trainer.step_number
 
     def resume(self, checkpoints: ReplicaCheckpoints, point: ResumePoint) -> None:
         """Load the checkpoint of a resume point, if it has one."""
@@ -99,9 +105,7 @@ class EpochLoop:
         tensors, state = checkpoints.load(point)
         self.trainer.load_state_dict(tensors, state)
         if point.step is not None:
-            self._losses_SN.copy_(tensors["epoch/losses"])
-            for rng, rng_state in zip(self._augment_rngs, tensors["epoch/augment"], strict=True):
-                rng.set_state(rng_state.clone())
+            self._load_progress(tensors)
             traffic = self.trainer.algorithm.mixer.traffic
             traffic.sent_bytes, traffic.waited_s = state["sent_bytes"], state["waited_s"]
             self._seconds = state["seconds"]
@@ -115,9 +119,9 @@ class EpochLoop:
         """
         setup, config = self._setup, self._setup.config
         with BatchLoader(setup.task, self._device, config.loader_workers) as loader:
-            batches = setup.load_batches(loader, self._ranks, self.trainer.step_number)
-            for epoch in range(self.trainer.step_number // setup.steps_per_epoch, config.epochs):
-                trained = yield from self._train_epoch(epoch, batches)
+            self._batches = None
+            for epoch in range(self.step_number // setup.steps_per_epoch, config.epochs):
+                trained = yield from self._train_epoch(epoch, loader)
                 if trained is None:
                     return
                 yield trained
@@ -153,19 +157,21 @@ class EpochLoop:
         if self._checkpoints is not None:
             tensors, state = self.trainer.state_dict()
             first_step = trained.epoch * self._setup.steps_per_epoch
-            self._checkpoints.remove_steps(keep=range(first_step, self.trainer.step_number))
+            self._checkpoints.remove_steps(keep=range(first_step, self.step_number))
             self._checkpoints.save_epoch(
                 trained.epoch + 1, {**tensors, "norms": trained.norms}, state
             )
         self._timer.mark_saved()
 
     def _train_epoch(
-        self, epoch: int, batches: Iterator[list[Batch]]
+        self, epoch: int, loader: BatchLoader
     ) -> Generator[int, None, TrainedEpoch | None]:
         """Train the remaining steps of an epoch. Return None after a stop request."""
         setup, trainer = self._setup, self.trainer
         num_steps = setup.steps_per_epoch
         first = trainer.step_number - epoch * num_steps
+        if self._batches is None:
+            self._batches = setup.load_batches(loader, self._ranks, trainer.step_number)
         if not first:
             self._start_epoch(epoch)
         start_s = time.monotonic() - self._seconds
@@ -177,13 +183,14 @@ class EpochLoop:
                 return None
             step_batches = [
                 setup.task.augment_batch(batch, rng)
-                for batch, rng in zip(next(batches), self._augment_rngs, strict=True)
+                for batch, rng in zip(next(self._batches), self._augment_rngs, strict=True)
             ]
             lr = setup.get_lr(trainer.step_number)
             output = trainer.step(step_batches, lr, compute_norms=step == num_steps - 1)
             self._losses_SN[step] = output.loss
             yield trainer.step_number
         trainer.check_state()
+        trainer.algorithm.wait()
         assert output.norms is not None  # noqa: S101 - the last step computes them
         losses = self._losses_SN.mean(dim=0).tolist()
         return TrainedEpoch(epoch, losses, output.norms, time.monotonic() - start_s)
@@ -198,13 +205,22 @@ class EpochLoop:
         if self._checkpoints is not None:
             self.trainer.check_state()
             tensors, state = self.trainer.state_dict()
-            tensors["epoch/losses"] = self._losses_SN
-            tensors["epoch/augment"] = torch.stack([rng.get_state() for rng in self._augment_rngs])
+            tensors |= self._collect_progress()
             traffic = self.trainer.algorithm.mixer.traffic
             progress: dict[str, Any] = {
                 "sent_bytes": traffic.sent_bytes,
                 "waited_s": traffic.waited_s,
                 "seconds": seconds,
             }
-            self._checkpoints.save_step(self.trainer.step_number, tensors, state | progress)
+            self._checkpoints.save_step(self.step_number, tensors, state | progress)
         self._timer.mark_saved()
+
+    def _collect_progress(self) -> dict[str, Tensor]:
+        """Return the tensors that describe the progress within the epoch."""
+        rng_states = torch.stack([rng.get_state() for rng in self._augment_rngs])
+        return {"epoch/losses": self._losses_SN, "epoch/augment": rng_states}
+
+    def _load_progress(self, tensors: dict[str, Tensor]) -> None:
+        self._losses_SN.copy_(tensors["epoch/losses"])
+        for rng, rng_state in zip(self._augment_rngs, tensors["epoch/augment"], strict=True):
+            rng.set_state(rng_state.clone())

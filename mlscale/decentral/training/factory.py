@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.algorithms.registry import make_algorithm
+from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.training.all_reduce import BucketedAllReduce, GlobalBatchAllReduce
 from mlscale.decentral.training.optimizer import ReplicaOptimizer, make_optimizer
 from mlscale.decentral.training.replica import ModuleReplicas
@@ -22,22 +23,22 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.batch import Batch
     from mlscale.decentral.algorithms.base import Algorithm
     from mlscale.decentral.exchange.mixer import GossipMixer
-    from mlscale.decentral.exchange.processes import ProcessMixer
     from mlscale.decentral.training.setup import TrainingSetup
     from mlscale.decentral.training.trainer import Replicas
 
 
 def build_rank_trainer(
-    setup: TrainingSetup, rank: int, mixer: ProcessMixer, device: str = "cpu"
+    setup: TrainingSetup, rank: int, mixer: GossipMixer, device: str = "cpu"
 ) -> Trainer:
     """Build the trainer of a replica that has its own process."""
     config, task = setup.config, setup.task
     model = task.make_model(config.seed).to(device)
-    seeds = [derive_seed(config.seed, "dropout", rank)]
+    # In timed rounds, the step is the index of the batch, which any replica may process.
+    seeds = [derive_seed(config.seed, "dropout", 0 if config.round_seconds else rank)]
     replica = ModuleReplicas(
         [model], seeds, task.compute_loss, config.dtype, split_batch=_make_splitter(setup)
     )
-    if config.algorithm == "allreduce" and config.gpus > 1:
+    if config.algorithm == "allreduce" and config.gpus > 1 and isinstance(mixer, ProcessMixer):
         algorithm = BucketedAllReduce(replica, mixer, is_uniform=not task.is_custom)
         if config.micro_batch:  # a gradient is complete only after the last micro-batch
             replica.members[0].on_gradient = None
@@ -97,6 +98,7 @@ def _make_algorithm(setup: TrainingSetup, replicas: Replicas, mixer: GossipMixer
         inner_steps=config.inner_steps,
         outer_lr=config.outer_lr,
         outer_momentum=config.outer_momentum,
+        sync=config.sync_options,
     )
 
 

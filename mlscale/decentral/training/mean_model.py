@@ -62,6 +62,9 @@ class SimulatedStates:
 
     def __init__(self, replicas: Replicas) -> None:
         self._x_NP, self._buffers = replicas.x.detach(), replicas.buffers()
+        if self._x_NP.ndim == 1:  # a single replica
+            self._x_NP = self._x_NP.unsqueeze(0)
+            self._buffers = {name: value.unsqueeze(0) for name, value in self._buffers.items()}
         self.num_replicas = len(self._x_NP)
 
     def read_parameters(self, part: slice) -> Tensor:
@@ -187,7 +190,7 @@ class MeanModel:
                 set_buffer(self.model, name, average_buffer(values))
         return distance
 
-    def recompute_statistics(self) -> Iterator[None]:
+    def recompute_statistics(self) -> Generator[None]:
         """Recompute the batch norm statistics if that is needed, yielding after each batch."""
         setup, model = self._setup, self.model
         self._modes.train()

@@ -34,7 +34,7 @@ def estimate_topology(config: TrainConfig) -> list[Allocation]:
     if config.graph == ADA_GRAPH_NAME:
         degree = min(config.gpus, config.k0 or get_default_ada_k0(config.gpus))
     num_bytes = config.gpus * (REPLICA_BYTES + degree * EDGE_BYTES)
-    has_workers = config.engine == "processes" and torchrun_world() is None
+    has_workers = config.engine == "processes" and torchrun_world() is None and not config.elastic
     return [
         Allocation("the replicas and their graph", num_bytes, ("gpus", "k0")),
         *in_workers([], config.gpus if has_workers else 0, "gpus"),
@@ -71,7 +71,7 @@ def make_replica_estimator(
         ]
         if world is not None:
             replicas = in_workers(replicas, 1 if device.startswith("cuda") else world.local_size)
-        elif config.engine == "processes":
+        elif config.engine == "processes" and not config.elastic:
             replicas = in_workers(replicas, config.gpus, *REPLICA_SETTINGS)
         return [*replicas, Allocation("the mean model", trainable + frozen)]
 

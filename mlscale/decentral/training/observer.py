@@ -50,7 +50,7 @@ class EpochEvaluator:
     def __init__(self, setup: TrainingSetup, run: Run, model: nn.Module) -> None:
         self._setup, self._run = setup, run
         self.mean_model = MeanModel(setup, model, run.device)
-        self._has_logged = False
+        self._has_model = False
         return_freed_memory()
 
     def log_epoch(
@@ -118,7 +118,7 @@ class EpochEvaluator:
     ) -> dict[str, Any]:
         """Log and return a record, given the mean model's metrics and the consensus distance."""
         setup, key = self._setup, self._setup.score_key
-        self._has_logged = True
+        self._has_model = True
         scores = [report.score for report in reports if report.score is not None]
         if setup.mean_model_equals_replicas:
             scores = [metrics[key]] * len(setup.get_evaluated_ranks(epoch))
@@ -151,21 +151,28 @@ class EpochEvaluator:
         self._show_progress(record)
         return record
 
+    def load_final_model(self, states: ReplicaStates) -> None:
+        """Make the replicas' average the result of `get_final_model`."""
+        last_epoch = self._setup.config.epochs - 1
+        self.run_with_progress(last_epoch, self.mean_model.load(states))
+        self.run_with_progress(last_epoch, self.mean_model.recompute_statistics())
+        self._has_model = True
+
     def get_final_model(self) -> nn.Module:
         """Return the mean model after the last epoch, which an earlier process may have trained.
 
         Raises:
             UserError: The last checkpoint is corrupt.
         """
-        if self._run.path is not None and not self._has_logged:
-            self.run_with_progress(self._setup.config.epochs - 1, self._load_last_checkpoint())
+        if self._run.path is not None and not self._has_model:
+            self.load_final_model(self._read_last_checkpoint())
         return self.mean_model.model.eval()
 
     def compute_tensor_metrics(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
         """Return per-tensor metrics for the epoch's record. The default is empty."""
         return {}
 
-    def _load_last_checkpoint(self) -> Generator[None]:
+    def _read_last_checkpoint(self) -> CheckpointStates:
         config, root = self._setup.config, self._run.path
         assert root is not None  # noqa: S101 - checked by the caller
         is_simulated = config.engine == "simulate"
@@ -175,10 +182,7 @@ class EpochEvaluator:
         ]
         survivors = [directory for directory in directories if directory.is_dir()]
         num_replicas = config.gpus if is_simulated else len(survivors)
-        yield from self.mean_model.load(
-            CheckpointStates(survivors, num_replicas, stacked=is_simulated)
-        )
-        yield from self.mean_model.recompute_statistics()
+        return CheckpointStates(survivors, num_replicas, stacked=is_simulated)
 
     def _compute_dispersion(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
         """Compute the dispersion of tensor norms across replicas."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
 RESERVED_KEYS = frozenset(
     {"epoch", "step", "lr", "train_loss", "test_loss", "accuracy", "seconds", "waited_s"}
@@ -25,3 +25,9 @@ def is_task_metric(key: str) -> bool:
 def list_task_metrics(record: Mapping[str, object]) -> list[str]:
     """Return the keys of a record's task-specific metrics, such as perplexity or custom ones."""
     return [key for key in record if is_task_metric(key)]
+
+
+def describe_waiting(records: Sequence[Mapping[str, Any]]) -> str:
+    """Describe the training time, and the fraction of it that the replicas waited for peers."""
+    seconds, waited_s = (sum(record[key] for record in records) for key in ("seconds", "waited_s"))
+    return f"{seconds:,.1f} s of training, {waited_s / (seconds or 1):.0%} of it waiting for peers"

@@ -1,22 +1,26 @@
-"""The communication graph section of the `mlscale decentral train` report."""
+"""The sections of the `mlscale decentral train` report on time, membership and the graph."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import itertools
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.figures import truncate_label
-from mlscale.core.report.blocks import FigureBlock, KeyValueList, Section
+from mlscale.core.figures import add_legend, get_series_style, render_figure, truncate_label
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.decentral.algorithms.compatibility import GRAPHLESS_ALGORITHMS
 from mlscale.decentral.graphs.plotting import (
     MAX_CIRCLE_LAYOUT_RANKS,
     plot_graph,
     plot_mixing_panels,
 )
+from mlscale.decentral.training.records import describe_waiting
 from mlscale.decentral.training.setup import build_topology_schedule
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
+
+    from matplotlib.figure import Figure
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
@@ -25,6 +29,63 @@ if TYPE_CHECKING:
 
 GRAPH_SECTION_TITLE = "Communication graph"
 SCHEDULE_FIGURE_NAME = "graph-schedule"
+
+
+def build_report_sections(config: TrainConfig, run: Run, result: Result) -> Sequence[Section]:
+    """Build the sections that follow the training curves."""
+    sections = []
+    if config.engine == "processes" and config.algorithm in GRAPHLESS_ALGORITHMS and run.records:
+        sections.append(_build_time_section(run))
+    if changes := result.tables.get("membership"):
+        sections.append(_build_membership_section(changes))
+    return [*sections, *build_graph_sections(config, run, result)]
+
+
+def _build_time_section(run: Run) -> Section:
+    svg = render_figure(run, "time", lambda figure: plot_time(figure, run.records), height_in=2.8)
+    caption = f"{describe_waiting(run.records)}. The time excludes evaluation and checkpoints."
+    alt = "Loss against wall time, and the fraction of each epoch spent waiting"
+    return Section("Wall time", (FigureBlock(svg=svg, caption=caption, alt=alt),))
+
+
+def plot_time(figure: Figure, records: Sequence[Mapping[str, Any]]) -> None:
+    """Plot the losses and the fraction of time spent waiting against the training time."""
+    left, right = figure.subplots(1, 2, sharex=True)
+    times_s = list(itertools.accumulate(record["seconds"] for record in records))
+    handles = []
+    for series, key in enumerate(("train_loss", "test_loss")):
+        style, losses = get_series_style(series), [record[key] for record in records]
+        label = key.replace("_", " ")
+        handles += left.plot(times_s, losses, color=style.color, marker=style.marker, label=label)
+    waiting = [100 * record["waited_s"] / (record["seconds"] or 1) for record in records]
+    right.stairs(waiting, [0, *times_s], fill=True, color=get_series_style(2).color)
+    left.set(xlabel="wall time (s)", ylabel="loss")
+    right.set(xlabel="wall time (s)", ylabel="waiting for peers (%)", ylim=(0, 100))
+    add_legend(figure, handles)
+
+
+def _build_membership_section(changes: Sequence[Mapping[str, Any]]) -> Section:
+    table = SortableTable(
+        caption="Every change of membership. A restarted replica has a new ID.",
+        columns=(
+            Column("after round", "number", 0),
+            Column("epoch", "number", 0),
+            Column("joined"),
+            Column("left"),
+            Column("replicas", "number", 0),
+        ),
+        rows=tuple(
+            (
+                row["round"],
+                row["epoch"],
+                ", ".join(row["joined"]),
+                ", ".join(row["left"]),
+                row["replicas"],
+            )
+            for row in changes
+        ),
+    )
+    return Section("Membership", (table,), export_name="membership")
 
 
 def build_graph_sections(config: TrainConfig, run: Run, result: Result) -> Sequence[Section]:

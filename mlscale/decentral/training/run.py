@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
+from mlscale.core.devices import (
+    activate_device,
+    describe_compute_setup,
+    resolve_device,
+    set_torch_threads,
+)
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.size_checks import check_sizes
@@ -15,6 +21,8 @@ from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.saving import save_model
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.precision import check_dtype_supported
+from mlscale.decentral.elastic.engine import ElasticEngine
+from mlscale.decentral.elastic.membership import import_torchft
 from mlscale.decentral.training.checks import check_optimizer
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import train_simulated
@@ -63,7 +71,9 @@ def run(config: TrainConfig, run: Run) -> Result:
     with contextlib.ExitStack() as stack:
         # Replicas run either on this machine or in one torchrun process each.
         world, session = torchrun_world(), None
-        if world is None:
+        if config.elastic:
+            run.device = _prepare_elastic_replica(config)
+        elif world is None:
             run.device = choose_device(config)
         else:
             session = stack.enter_context(join_replica_process_group(config, world))
@@ -86,19 +96,44 @@ def run(config: TrainConfig, run: Run) -> Result:
         run.reporter.note(describe_compute_setup(config.dtype, run.device))
 
         # Train from the last checkpoint, evaluating after each epoch.
+        elastic = ElasticEngine(setup, run, observer) if config.elastic and observer else None
         try:
-            if session is not None:
+            if elastic is not None:
+                elastic.train()
+            elif session is not None:
                 train_torchrun_replica(setup, run, observer, session=session)
             elif observer is not None:
                 train = train_simulated if config.engine == "simulate" else train_in_processes
                 train(setup, run, observer)
         except WorkFailed as error:
-            error.partial = build_result(setup, run, "failed")
+            error.partial = _add_membership(build_result(setup, run, "failed"), elastic)
             raise
 
     if observer is not None and run.path is not None:
         save_model(setup.task, observer.get_final_model(), run)
-    return build_result(setup, run, "complete")
+    return _add_membership(build_result(setup, run, "complete"), elastic)
+
+
+def _prepare_elastic_replica(config: TrainConfig) -> str:
+    """Check that this process can be an elastic replica, and return its device."""
+    if torchrun_world() is not None:
+        raise UserError(
+            "--elastic does not support torchrun", "start the command once per machine or GPU"
+        )
+    import_torchft()
+    device = resolve_device(config.device)
+    activate_device(device)
+    return device
+
+
+def _add_membership(result: Result, elastic: ElasticEngine | None) -> Result:
+    if elastic is None:
+        return result
+    return replace(
+        result,
+        protocol={**result.protocol, **elastic.describe_state()},
+        tables={**result.tables, "membership": elastic.membership_changes},
+    )
 
 
 def build_checked_model(setup: TrainingSetup, device: str) -> nn.Module:
@@ -115,7 +150,7 @@ def build_checked_model(setup: TrainingSetup, device: str) -> nn.Module:
 
 def _generate_notes(config: TrainConfig, device: str) -> Iterator[str]:
     """Yield notes about unused GPUs and about which replicas are evaluated."""
-    if config.engine == "processes" and device == "cpu":
+    if config.engine == "processes" and device == "cpu" and not config.elastic:
         yield (
             f"no GPU is used: {config.gpus} replicas are CPU processes that communicate over gloo"
             + _describe_unused_gpus(config)

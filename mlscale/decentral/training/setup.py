@@ -78,6 +78,11 @@ class TrainingSetup:
         return self.topology.prepare_mixing(find_algorithm(self.config.algorithm).prepare_mixing)
 
     @property
+    def period_steps(self) -> int:
+        """The number of steps between communications."""
+        return _get_period_steps(self.config)
+
+    @property
     def score_key(self) -> str:
         """The metric on which replicas are evaluated: accuracy, or the test loss without it."""
         return "accuracy" if self.task.has_accuracy else "test_loss"
@@ -93,9 +98,11 @@ class TrainingSetup:
 
         This excludes built-in models with batch norm, whose statistics are recomputed.
         """
+        if self.config.elastic:  # Epochs end with an outer step.
+            return True
         return self.has_identical_replicas and (self.task.is_custom or self.task.vmap_safe)
 
-    def get_lr(self, step: int) -> float:
+    def get_lr(self, step: float) -> float:
         """Return the learning rate of a zero-based step: linear warmup, then the schedule."""
         config, epoch = self.config, step / self.steps_per_epoch
         peak_lr = scale_lr(config.lr, config.gpus, config.lr_scaling)
@@ -172,14 +179,17 @@ def build_training_setup(config: TrainConfig, task: TrainingTask | None = None) 
     return TrainingSetup(config, task, parts, batch, steps, topology, tuple(warnings), load_s)
 
 
+def _get_period_steps(config: TrainConfig) -> int:
+    period = find_algorithm(config.algorithm).period_steps
+    return config.inner_steps if period > 1 and config.inner_steps else period
+
+
 def _warn_about_unused_options(config: TrainConfig, num_steps: int) -> list[str]:
     """Return a warning for each option that has no effect."""
     warnings = []
     algorithm_class = find_algorithm(config.algorithm)
-    period = algorithm_class.period_steps
-    if period > 1 and config.inner_steps:
-        period = config.inner_steps
-    if period > num_steps:
+    period = _get_period_steps(config)
+    if period > num_steps and not (config.elastic or config.round_seconds):
         warnings.append(
             f"{config.algorithm} first synchronizes after {period} steps, but training has only "
             f"{num_steps}: replicas never communicate; a smaller --batch-size gives more steps"

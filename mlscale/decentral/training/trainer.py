@@ -197,16 +197,18 @@ class Trainer:
 
     def load_state_dict(self, tensors: Mapping[str, Tensor], state: Mapping[str, Any]) -> None:
         """Restore the replicas, algorithm and optimizers from the result of `state_dict`."""
-        groups: dict[str, dict[str, Tensor]] = {}
-        for key, tensor in tensors.items():
-            prefix, _, name = key.partition("/")
-            if prefix == "optimizer":  # the format of earlier releases: optimizer/INDEX/NAME
-                prefix, name = "optimizer-0", "/".join(reversed(name.split("/", 1)))
-            groups.setdefault(prefix, {})[name] = tensor
+        groups = _group_tensors(tensors)
         with torch.no_grad():
             self.replicas.x.copy_(tensors["x"])
             self.replicas.load_buffers(groups.get("buffers", {}))
             self.algorithm.load_state_dict(groups.get("algorithm", {}), int(state["step"]))
+        self.load_optimizer_states(tensors, state)
+
+    def load_optimizer_states(
+        self, tensors: Mapping[str, Tensor], state: Mapping[str, Any]
+    ) -> None:
+        """Restore only the optimizers and their loss scales from the result of `state_dict`."""
+        groups = _group_tensors(tensors)
         for index, optimizer in enumerate(self._optimizers):
             optimizer.load_state(groups.get(f"optimizer-{index}", {}))
             if optimizer.scaler.is_enabled():
@@ -244,6 +246,17 @@ class Trainer:
             _find_zero_gradients(optimizer.parameters, sorted(indices))
             for optimizer, indices in zip(self._optimizers, unused, strict=True)
         ]
+
+
+def _group_tensors(tensors: Mapping[str, Tensor]) -> dict[str, dict[str, Tensor]]:
+    """Group a checkpoint's tensors by the first component of their names."""
+    groups: dict[str, dict[str, Tensor]] = {}
+    for key, tensor in tensors.items():
+        prefix, _, name = key.partition("/")
+        if prefix == "optimizer":  # the format of earlier releases: optimizer/INDEX/NAME
+            prefix, name = "optimizer-0", "/".join(reversed(name.split("/", 1)))
+        groups.setdefault(prefix, {})[name] = tensor
+    return groups
 
 
 def _find_zero_gradients(parameters: Sequence[Tensor], indices: Sequence[int]) -> set[int]:

@@ -46,6 +46,7 @@ from mlscale.decentral.training.config import TrainConfig, list_preloaded_module
 from mlscale.decentral.training.epochs import EpochLoop, ReplicaEpochReport
 from mlscale.decentral.training.factory import build_rank_trainer
 from mlscale.decentral.training.mean_model import CheckpointStates
+from mlscale.decentral.training.rounds import get_epoch_loop_type
 from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
@@ -208,7 +209,7 @@ def train_rank(
         interval_s = config.silence_limit_s / 4 if is_parent_busy else HEARTBEAT_INTERVAL_S
         if time.monotonic() >= last_heartbeat_s + interval_s:
             last_heartbeat_s = time.monotonic()
-            yield Progress({"step": loop.trainer.step_number})
+            yield Progress({"step": loop.step_number})
     if num_reported < config.epochs:
         yield from wait_until_all_stop()
 
@@ -234,7 +235,7 @@ def _start_replica(setup: TrainingSetup, payload: Mapping[str, Any]) -> EpochLoo
     trainer = build_rank_trainer(setup, rank, mixer, str(device))
     timer = make_local_checkpoint_timer(payload, config.checkpoint_every_s, config.silence_limit_s)
     root, point = Path(payload["checkpoints"]), ResumePoint(**payload["resume_point"])
-    loop = EpochLoop(setup, trainer, [rank], timer, ReplicaCheckpoints(root, rank))
+    loop = get_epoch_loop_type(setup)(setup, trainer, [rank], timer, ReplicaCheckpoints(root, rank))
     loop.resume(ReplicaCheckpoints(root, point.source_ranks[rank]), point)
     return loop
 

@@ -37,6 +37,7 @@ from mlscale.decentral.training.checkpoints import (
 from mlscale.decentral.training.epochs import EpochLoop, ReplicaEpochReport
 from mlscale.decentral.training.factory import build_rank_trainer
 from mlscale.decentral.training.mean_model import list_persistent_buffers, split_into_chunks
+from mlscale.decentral.training.rounds import get_epoch_loop_type
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -125,7 +126,7 @@ def _train(
         torch.device(run.device), rank, world.size, setup.get_mixing, seed=config.seed
     )
     with checkpoint_on_interrupt(session, config.checkpoint_every_s) as timer:
-        loop = EpochLoop(
+        loop = get_epoch_loop_type(setup)(
             setup,
             build_rank_trainer(setup, rank, mixer, run.device),
             [rank],

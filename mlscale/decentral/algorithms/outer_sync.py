@@ -1,0 +1,235 @@
+"""Local SGD and DiLoCo with compressed, overlapped or weighted synchronization.
+
+The sum of the replicas' updates takes two all-to-all exchanges. In the first, each replica receives
+one shard of every update and sums them in float32. In the second, it sends that sum to all. Each
+replica therefore sends as many values as in a ring all-reduce, and all decode the same bytes. The
+rounding errors of both exchanges are added to the next update (error feedback).
+
+Shape letters: R replicas in this process; N replicas; P parameters; L parameters of a fragment;
+C parameters of a shard; S encoded bytes; F fragments.
+"""
+
+from __future__ import annotations
+
+import math
+from enum import IntEnum
+from typing import TYPE_CHECKING
+
+import torch
+from torch.nn import functional as F
+
+from mlscale.decentral.algorithms.base import Algorithm
+from mlscale.decentral.compression.transfer_dtypes import ShardFormat
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from torch import Tensor
+
+    from mlscale.decentral.algorithms.sync_options import SyncOptions
+    from mlscale.decentral.exchange.mixer import AllToAll, GossipMixer
+
+
+class _Phase(IntEnum):
+    """The exchange that is in progress."""
+
+    IDLE = 0
+    SCATTER = 1
+    GATHER = 2
+
+
+class OuterSync(Algorithm):
+    """Takes DiLoCo's outer step. With a learning rate of 1 and no momentum, that is local SGD.
+
+    A round consists of intervals, each of which ends with `end_interval`. Without overlap, there is
+    one, and its end synchronizes the whole model. With overlap, each fragment has two, one per
+    exchange. A fragment's outer step is applied after both, and the replica keeps the progress that
+    it made in the meantime.
+
+    Source: Douillard et al. 2025 (Streaming DiLoCo, arXiv 2501.18512) for the staggered fragments.
+
+    Args:
+        x: (..., P) flat parameters.
+        mixer: Exchanges tensors between replicas.
+        options: The dtype, and whether to overlap.
+        inner_steps: Steps per round.
+        outer_lr: Learning rate of the outer optimizer.
+        outer_momentum: Nesterov momentum of the outer optimizer.
+
+    Attributes:
+        peers: Performs the exchanges. It may be replaced between rounds if there is no overlap.
+        intervals_per_round: The number of intervals in a round.
+        is_automatic: Whether intervals end after fixed numbers of steps. Otherwise the caller ends
+            them.
+        outer: (..., P) outer parameters.
+        momentum: (..., P) outer momentum.
+    """
+
+    def __init__(
+        self,
+        x: Tensor,
+        mixer: GossipMixer,
+        options: SyncOptions,
+        *,
+        inner_steps: int,
+        outer_lr: float,
+        outer_momentum: float,
+    ) -> None:
+        super().__init__(x, mixer)
+        self.peers: AllToAll = mixer
+        self._options, self._inner_steps = options, inner_steps
+        self._lr, self._beta = outer_lr, outer_momentum
+        self._num_fragments = options.count_fragments(inner_steps)
+        self._fragment_size = math.ceil(x.shape[-1] / self._num_fragments)
+        self.intervals_per_round = 2 * self._num_fragments if options.overlap else 1
+        self.is_automatic = options.round_seconds is None
+        self.outer, self.momentum = x.clone(), torch.zeros_like(x)
+        self._error = None if options.dtype == "float32" else torch.zeros_like(x)
+        self._num_intervals, self._phase, self._fragment = 0, _Phase.IDLE, 0
+        self._own_examples_F = [0.0] * self._num_fragments
+        self._all_examples_F = [0.0] * self._num_fragments
+        self._receive: Callable[[], Tensor] | None = None
+        self._received_RNS = torch.empty(0, dtype=torch.uint8)
+        self._sent_RL = self._get_rows(x)[:, :0].clone()
+
+    def after_step(self, lr: float) -> None:
+        """End the intervals that are due."""
+        self.step += 1
+        num_due = self.step * self.intervals_per_round // self._inner_steps
+        while self.is_automatic and self._num_intervals < num_due:
+            self.end_interval(1, self.peers.locate(self.x)[1])
+
+    def end_interval(self, own_examples: float, all_examples: float) -> None:
+        """Advance the synchronization. All replicas must call this equally often.
+
+        Args:
+            own_examples: The examples that this replica processed in the interval.
+            all_examples: Their positive sum over all replicas.
+        """
+        self._own_examples_F = [count + own_examples for count in self._own_examples_F]
+        self._all_examples_F = [count + all_examples for count in self._all_examples_F]
+        if not self._options.overlap:
+            self._synchronize()
+        elif self._num_intervals % 2 == 0:
+            self.flush()
+            self._scatter(self._num_intervals // 2 % self._num_fragments)
+        elif self._phase is _Phase.SCATTER:
+            self._gather()
+        self._num_intervals += 1
+
+    def flush(self) -> None:
+        """Complete and apply the synchronization in progress. All replicas must call this."""
+        if self._phase is _Phase.SCATTER:
+            self._gather()
+        if self._phase is _Phase.GATHER:
+            self._apply()
+
+    def wait(self) -> None:
+        """Wait for the exchange in progress, without applying it."""
+        receive, self._receive = self._receive, None
+        if receive is not None:
+            self._received_RNS = receive()
+
+    def reset(self) -> None:
+        """Discard this replica's unsynchronized progress."""
+        self.x.copy_(self.outer)
+        if self._error is not None:
+            self._error.zero_()
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the outer optimizer, the rounding error and the synchronization in progress."""
+        self.wait()
+        tensors = {"old": self.outer, "outer_momentum": self.momentum}
+        if self._error is not None:
+            tensors["error"] = self._error
+        tensors["position"] = torch.tensor([self._num_intervals, self._phase, self._fragment])
+        examples_2F = [self._own_examples_F, self._all_examples_F]
+        tensors["examples"] = torch.tensor(examples_2F, dtype=torch.float64)
+        if self._phase is not _Phase.IDLE:
+            tensors |= {"received": self._received_RNS, "sent": self._sent_RL}
+        return tensors
+
+    def load_state_dict(self, tensors: dict[str, Tensor], step: int) -> None:
+        """Restore the result of `state_dict`, which was saved at the given step."""
+        self.wait()
+        self.step = step
+        self.outer.copy_(tensors["old"])
+        self.momentum.copy_(tensors["outer_momentum"])
+        if self._error is not None:
+            self._error.copy_(tensors["error"])
+        self._num_intervals, phase, self._fragment = tensors["position"].tolist()
+        self._own_examples_F, self._all_examples_F = tensors["examples"].tolist()
+        self._phase = _Phase(phase)
+        if self._phase is not _Phase.IDLE:
+            self._received_RNS = tensors["received"].to(self.x.device)
+            self._sent_RL = tensors["sent"].to(self.x.device)
+
+    def _synchronize(self) -> None:
+        """Synchronize the whole model. After a failure, the interval can be ended again."""
+        error = None if self._error is None else self._error.clone()
+        try:
+            self._scatter(0)
+            self.flush()
+        except BaseException:
+            self._error, self._phase, self._receive = error, _Phase.IDLE, None
+            raise
+
+    def _scatter(self, fragment: int) -> None:
+        """Send each replica its shard of this replica's weighted update of a fragment."""
+        self._fragment = fragment
+        weight = self._own_examples_F[fragment] / self._all_examples_F[fragment]
+        self._own_examples_F[fragment] = self._all_examples_F[fragment] = 0.0
+        x_RL = self._select(self.x)
+        update_RL = (self._select(self.outer) - x_RL).mul_(weight).float()
+        if self._error is not None:
+            update_RL += self._select(self._error)
+        shard, num_ranks = self._get_format(), self.peers.locate(self.x)[1]
+        padded_RL = F.pad(update_RL, (0, num_ranks * shard.num_values - x_RL.shape[1]))
+        sent_RNS = shard.encode(padded_RL.view(len(x_RL), num_ranks, shard.num_values))
+        if self._error is not None:
+            decoded_RL = shard.decode(sent_RNS).flatten(1)[:, : x_RL.shape[1]]
+            self._select(self._error).copy_(update_RL - decoded_RL)
+        if self._options.overlap:
+            self._sent_RL = x_RL.clone()
+        self._receive, self._phase = self.peers.start_all_to_all(sent_RNS), _Phase.SCATTER
+
+    def _gather(self) -> None:
+        """Sum the received shards, and send the sum to all replicas."""
+        self.wait()
+        shard, (ranks, num_ranks) = self._get_format(), self.peers.locate(self.x)
+        sum_RC = shard.decode(self._received_RNS).sum(dim=1)
+        sent_RS = shard.encode(sum_RC)
+        if self._error is not None:
+            errors_RL, residual_RC = self._select(self._error), sum_RC - shard.decode(sent_RS)
+            for row, rank in enumerate(ranks):
+                error_C = errors_RL[row, rank * shard.num_values : (rank + 1) * shard.num_values]
+                error_C += residual_RC[row, : len(error_C)]
+        sent_RNS = sent_RS.unsqueeze(1).repeat(1, num_ranks, 1)
+        self._receive, self._phase = self.peers.start_all_to_all(sent_RNS), _Phase.GATHER
+
+    def _apply(self) -> None:
+        """Take the outer step of the current fragment."""
+        self.wait()
+        x_RL, outer_RL, momentum_RL = map(self._select, (self.x, self.outer, self.momentum))
+        update_RL = self._get_format().decode(self._received_RNS).flatten(1)[:, : x_RL.shape[1]]
+        # Without fused multiply-adds, the outer parameters are identical on any hardware.
+        momentum_RL.mul_(self._beta).add_(update_RL)
+        outer_RL.sub_((momentum_RL * self._beta).add_(update_RL).mul_(self._lr))
+        if self._options.overlap:
+            x_RL.sub_(self._sent_RL).add_(outer_RL)
+        else:
+            x_RL.copy_(outer_RL)
+        self._phase, self._received_RNS = _Phase.IDLE, torch.empty(0, dtype=torch.uint8)
+
+    def _get_format(self) -> ShardFormat:
+        shard_size = math.ceil(self._fragment_size / self.peers.locate(self.x)[1])
+        return ShardFormat.for_size(self._options.dtype, shard_size)
+
+    def _select(self, values: Tensor) -> Tensor:
+        """Return a view (R, L) of the current fragment of a tensor (..., P)."""
+        start = self._fragment * self._fragment_size
+        return self._get_rows(values)[:, start : start + self._fragment_size]
+
+    @staticmethod
+    def _get_rows(values: Tensor) -> Tensor:
+        return values if values.ndim == 2 else values.unsqueeze(0)

@@ -1,0 +1,54 @@
+"""Rounds that end after a fixed time, for `Gossip` in a custom training loop."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import torch
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mlscale.decentral.algorithms.outer_sync import OuterSync
+
+
+def gather_values(sync: OuterSync, values: Sequence[float]) -> list[list[float]]:
+    """Return every replica's values, by rank. This blocks until all replicas have called it."""
+    sync.wait()  # a large message in flight would delay the small ones
+    num_ranks = sync.peers.locate(sync.x)[1]
+    sent = torch.tensor([[list(values)] * num_ranks], dtype=torch.float64, device=sync.x.device)
+    gathered: list[list[float]] = sync.peers.start_all_to_all(sent)()[0].tolist()
+    return gathered
+
+
+class TimedRounds:
+    """Ends each interval of an `OuterSync` by this rank's clock.
+
+    Attributes:
+        num_examples: The examples that this rank has processed in the current interval.
+    """
+
+    def __init__(self, sync: OuterSync, round_seconds: float) -> None:
+        self._sync, self._interval_s = sync, round_seconds / sync.intervals_per_round
+        self._start_s = time.monotonic()
+        self.num_examples = 0.0
+
+    def after_step(self, num_examples: float) -> None:
+        """Count a step's examples, and end the interval if its time has passed."""
+        self.num_examples += num_examples
+        if time.monotonic() - self._start_s >= self._interval_s:
+            self._end_interval(is_finished=False)
+
+    def finish(self) -> None:
+        """Take part in the other ranks' rounds until all have called this."""
+        while not self._end_interval(is_finished=True):
+            pass
+
+    def _end_interval(self, *, is_finished: bool) -> bool:
+        """End an interval, and return whether all ranks are finished."""
+        rows = gather_values(self._sync, (self.num_examples, is_finished))
+        if total := sum(count for count, _ in rows):
+            self._sync.end_interval(self.num_examples, total)
+        self.num_examples, self._start_s = 0.0, time.monotonic()
+        return all(finished for _, finished in rows)
