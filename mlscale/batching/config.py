@@ -345,14 +345,15 @@ def make_image_findings_config() -> StudyConfig:
 def make_text_findings_config() -> StudyConfig:
     """Return the preset that tests the controllers with a byte-level GPT."""
     return StudyConfig(
-        task="text-gpt",
-        epochs=1,
-        micro_batch=4,
+        task="text-gpt-deep",
+        max_train=8_192,
+        epochs=3,
+        micro_batch=16,
         optimizer="adamw",
-        evaluations=5,
-        fixed=(8, 32),
-        controllers=("noise-scale", "simigrad"),
-        lrs=(0.0015, 0.004, 0.01),
+        evaluations=1,
+        fixed=(32, 64, 128),
+        controllers=FINDINGS_CONTROLLERS,
+        lrs=(0.007, 0.02),
         tuning_seeds=1,
     )
 

@@ -413,14 +413,11 @@ def make_tiny_bench_config() -> BenchConfig:
     )
 
 
-FINDINGS_STRATEGIES = ("local", "pairwise", "pairwise@1", "end-to-end")
-
-
 def make_image_findings_config() -> BenchConfig:
     """Return the preset of the published findings for a ResNet-8 on Fashion-MNIST."""
     return BenchConfig(
         task="fashion_mnist-resnet8",
-        strategies=FINDINGS_STRATEGIES,
+        strategies=("local", "pairwise", "pairwise@1", "end-to-end"),
         max_train=20_000,
         epochs=1,
         batch=32,
@@ -432,12 +429,14 @@ def make_image_findings_config() -> BenchConfig:
 def make_text_findings_config() -> BenchConfig:
     """Return the preset of the published findings for a byte-level GPT."""
     return BenchConfig(
-        task="text-gpt",
-        strategies=FINDINGS_STRATEGIES,
-        epochs=1,
-        batch=8,
+        task="text-gpt-deep",
+        strategies=("local", "pairwise", "end-to-end"),
+        cut=(3, 5, 7),  # two blocks per stage
+        epochs=2,
+        evaluations_per_epoch=3,
+        batch=64,
         optimizer="adamw",
-        lrs=(0.0015, 0.004, 0.01),
+        lrs=(0.02, 0.05),
         tuning_seeds=1,
     )
 

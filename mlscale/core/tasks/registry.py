@@ -72,6 +72,7 @@ TASKS = {
     ),
     "text-lstm": TaskEntry(*_TEXT, "byte-level LSTM on .txt and .md files or NumPy's docstrings"),
     "text-gpt": TaskEntry(*_TEXT, "byte-level GPT on .txt and .md files or NumPy's docstrings"),
+    "text-gpt-deep": TaskEntry(*_TEXT, "byte-level GPT with 8 narrow blocks, on the same text"),
     "wikitext2-lstm": TaskEntry(*_TEXT, "byte-level LSTM on WikiText-2"),
     "wikitext2-gpt": TaskEntry(*_TEXT, "byte-level GPT on WikiText-2"),
     "wikitext2-word-lstm": TaskEntry("text", "make_word_lm_task", "word-level LSTM on WikiText-2"),

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 BYTE_SEQ_LEN = 128
 """Sequence length (T) of the byte-level tasks."""
+DEEP_GPT_SEQ_LEN = 32
+"""Sequence length (T) of `text-gpt-deep`, whose narrow layers make depth matter."""
 WORD_SEQ_LEN = 35
 """Sequence length (T) of the word-level task."""
 
@@ -112,12 +114,14 @@ def make_byte_lm_task(
         UserError: The text is unavailable or shorter than one block.
     """
     load = load_wikitext2 if name.startswith("wikitext2") else load_text_dataset
-    build: Build = ByteLSTM if name.endswith("lstm") else partial(ByteGPT, BYTE_SEQ_LEN)
+    seq_len = DEEP_GPT_SEQ_LEN if name.endswith("deep") else BYTE_SEQ_LEN
+    sizes = {"num_layers": 8, "width": 16, "num_heads": 1} if name.endswith("deep") else {}
+    build: Build = ByteLSTM if name.endswith("lstm") else partial(ByteGPT, seq_len, **sizes)
     loaded = load(data_dir)
     train, test = (
         make_token_blocks(
             [np.frombuffer(text, np.uint8) for text in texts],
-            BYTE_SEQ_LEN,
+            seq_len,
             split=part,
             unit="bytes",
             source=loaded.source,
