@@ -231,6 +231,10 @@ def check_gpt2(rank: int, directory: Path) -> None:
         labels = ids.masked_fill(~mask, -100)
         batches.append({"input_ids": ids, "attention_mask": mask.long(), "labels": labels})
     pipeline = Interlock(models[0], batches[0], strategy="end-to-end", micro_batches=3)
+    state = pipeline.state_dict()
+    assert state.pop("local_loss_weight") == 1
+    pipeline.load_state_dict(state)  # as saved when the default was 0
+    assert pipeline.local_loss_weight == 0
     losses = train(pipeline, make_optimizer(pipeline.parameters()), batches)
     expected = train_plain(plain, lambda batch: plain(**batch).loss, batches)
     assert losses == pytest.approx(expected if pipeline.is_last else [], rel=1e-5)

@@ -264,7 +264,7 @@ def _describe_blowup(row: StrategyRow, config: BenchConfig) -> str:
     if config.training(name, row["lr"], config.seed).would_use_local_loss:
         advice = f"compare with {'+'.join(method.strategies)}@1, which adds each stage's own loss"
     return (
-        f"{name}: the activations are exploding, with an RMS of "
+        f"{name}: the activations are exploding, with a final RMS of "
         f"{format_magnitude(row['activation_rms'])} at a stage's output; {advice}"
     )
 

@@ -19,7 +19,7 @@ MIN_REFERENCE_RMS = 1.0
 
 
 class ActivationMonitor:
-    """The RMS of a stage's hidden state in the first and the latest batch.
+    """The RMS of a stage's hidden state in the first and the latest batch, and its maximum.
 
     Recording does not synchronize with the device. Reading a value does.
     """
@@ -28,6 +28,7 @@ class ActivationMonitor:
         self._pending: list[Tensor] = []
         self._latest: Tensor | float | None = None
         self._initial: Tensor | float | None = None
+        self._peak: Tensor | float = 0.0
 
     def record(self, hidden: Tensor) -> None:
         """Record the hidden state of one micro-batch."""
@@ -39,6 +40,7 @@ class ActivationMonitor:
         """Combine the recorded micro-batches into the RMS of the latest batch."""
         if self._pending:
             self._latest = torch.stack(self._pending).square().mean().sqrt()
+            self._peak = torch.clamp(self._latest, min=self._peak)  # type: ignore[arg-type]
             self._pending.clear()
             if self._initial is None:
                 self._initial = self._latest
@@ -53,13 +55,19 @@ class ActivationMonitor:
         """The RMS in the first batch of training, or None if there has been none."""
         return None if self._initial is None else float(self._initial)
 
+    @property
+    def peak_rms(self) -> float:
+        """The largest RMS in any batch. A stalled stage can shrink again as the rate decays."""
+        return float(self._peak)
+
     def state_dict(self) -> dict[str, float | None]:
         """Return the state as JSON values."""
-        return {"rms": self.rms, "initial_rms": self.initial_rms}
+        return {"rms": self.rms, "initial_rms": self.initial_rms, "peak_rms": self.peak_rms}
 
     def load_state_dict(self, state: Mapping[str, float | None]) -> None:
         """Restore the result of `state_dict`."""
         self._latest, self._initial = state["rms"], state["initial_rms"]
+        self._peak = state.get("peak_rms") or 0.0
 
 
 def describe_activation_growth(

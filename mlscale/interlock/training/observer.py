@@ -145,7 +145,7 @@ def list_activation_warnings(reports: Reports) -> list[str]:
     return [
         warning
         for index, report in enumerate(reports)
-        if (warning := describe_activation_growth(index, report["rms"], report["initial_rms"]))
+        if (warning := describe_activation_growth(index, report["peak_rms"], report["initial_rms"]))
     ]
 
 

@@ -351,7 +351,7 @@ class Interlock:
 
     def _warn_of_activation_growth(self) -> None:
         index, monitor = self._stage.number, self._stage.activations
-        if message := describe_activation_growth(index, monitor.rms, monitor.initial_rms):
+        if message := describe_activation_growth(index, monitor.peak_rms, monitor.initial_rms):
             self._has_warned_of_growth = True
             route = self._stage.route
             would_help = route.has_head and route.training_loss != index

@@ -50,6 +50,24 @@ def test_compare_strategies_reports_accuracy_loss_and_speedup() -> None:
     assert result.tables["answer"].startswith("only at a loss of accuracy")
 
 
+@pytest.mark.parametrize(
+    ("target", "expected"),
+    [(None, [3.3 / 5.25, 0.625]), (0.8, [None, 0.9]), (9.0, [0.5 * 3.3 / 5.25, 0.5])],
+)
+def test_compare_strategies_interpolates_time_to_target_loss(target, expected) -> None:
+    config = BenchConfig(
+        strategies=("local", "end-to-end"), epochs=2, lrs=(0.1,), seeds=1, target_loss=target
+    )
+    run = Run("interlock.bench", config)
+    for strategy, losses in (("local", (2.0, 1.35)), ("end-to-end", (1.6, 0.6))):
+        for epoch, loss in enumerate(losses, start=1):
+            run.log(make_records(strategy, 0.1, (0.5,))[0] | {"epoch": epoch, "test_loss": loss})
+    rows = compare_strategies_with_1f1b(config, run, [], status="complete").tables["strategies"]
+    times = [row["time_to_target"] and row["time_to_target"]["mean"] for row in rows]
+    assert times == [value and pytest.approx(value, rel=1e-3) for value in expected]
+    assert rows[1]["loss_vs_local"]["mean"] == pytest.approx(0.75)
+
+
 BASELINE_ACCURACIES = (0.90, 0.91, 0.92)
 CLOSE, NOISY, WORSE = (0.899, 0.908, 0.917), (0.80, 0.95, 0.86), (0.80, 0.82, 0.81)
 

@@ -9,13 +9,16 @@ from custom_tasks import task_reference
 from inline_engine import InlineEngine
 from safetensors.torch import load_file
 
+from mlscale.core.config import to_dict
 from mlscale.core.errors import DivergenceError, UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.core.tasks.registry import load_task
 from mlscale.interlock.bench import run as bench
 from mlscale.interlock.config import BenchConfig, TrainConfig
+from mlscale.interlock.runtime.activations import ActivationMonitor
 from mlscale.interlock.training import run as training
 from mlscale.interlock.training.learner import StageTrainer, check_stages
+from mlscale.interlock.training.observer import list_activation_warnings
 from mlscale.interlock.training.setup import build_pipeline_setup
 
 
@@ -70,12 +73,58 @@ def test_training_resumes_exactly_within_an_epoch(dtype, tmp_path, monkeypatch):
 
 
 def test_training_warns_about_exploding_activations(tmp_path):
-    config = make_config("tagging", optimizer="adamw", lr=20.0, cut=(1, 2))
+    config = make_config("tagging", optimizer="adamw", lr=20.0, cut=(1, 2), local_loss_weight=0)
     for _ in range(2):  # the second call only reads the finished run
         result = train(config, tmp_path)
         (note,) = (note for note in result["notes"] if "exploding" in note)
         assert "--local-loss-weight 1" in note
     assert result["tables"]["epochs"][-1]["activation_blowup"]
+
+
+def test_activation_monitor_remembers_peak_across_resume():
+    monitor, resumed = ActivationMonitor(), ActivationMonitor()
+    for value in (0.5, 14.0, 9.0):
+        resumed.load_state_dict(monitor.state_dict())
+        resumed.record(torch.full((2, 2), value))
+        resumed.finish_batch()
+        monitor, resumed = resumed, monitor
+    assert monitor.state_dict() == {"rms": 9.0, "initial_rms": 0.5, "peak_rms": 14.0}
+    assert "from 0.5 to 14" in list_activation_warnings([monitor.state_dict()])[0]
+
+
+@pytest.mark.parametrize(
+    ("task", "settings", "weight"),
+    [
+        ("tagging", {}, 1),
+        ("tagging", {"strategy": "local"}, 0),
+        ("tagging", {"local_loss_weight": 0}, 0),
+        ("classification", {}, 0),
+        ("regression", {}, 0),
+    ],
+)
+def test_local_loss_is_default_for_one_label_per_token(task, settings, weight):
+    pipeline = build_pipeline_setup(make_config(task, cut=(1, 2), **settings))
+    assert pipeline.config.local_loss_weight == weight
+
+
+def test_stored_run_keeps_local_loss_weight_of_zero(tmp_path):
+    config = make_config("tagging", epochs=1, cut=(1, 2))
+    stored = train(dataclasses.replace(config, local_loss_weight=0.0), tmp_path)
+    run = open_run("interlock.train", config, out=tmp_path)
+    assert run.finish(training.run(run.config, run))["protocol"] == stored["protocol"]
+
+
+def test_bench_job_evaluates_within_epochs_without_changing_training():
+    def run_job(evaluations, finished=()):
+        settings = to_dict(make_config("classification", cut=(1, 2)))
+        payload = {"name": "pairwise", "settings": settings, "split_points": [1, 2]}
+        payload |= {"device": "cpu", "model_dir": None, "evaluations_per_epoch": evaluations}
+        return [item for item in bench.train_job(payload, finished) if isinstance(item, dict)]
+
+    records = run_job(2)
+    assert [record["epoch"] for record in records] == pytest.approx([0.5, 1, 1.5, 2], abs=0.15)
+    assert records[1::2] == run_job(1)
+    assert run_job(2, finished=records[:3]) == records[3:]
 
 
 def test_training_reports_divergence():
