@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 
 from measure import run_command
 
-from mlscale.core.files import try_lock, write_atomic
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.system.files import try_lock, write_atomic
 
 if TYPE_CHECKING:
     from mlscale.rl.atari.agents.base import Agent, Task

@@ -7,7 +7,7 @@ it exits: `mlscale decentral train --task FILE.py:make_task --algorithm allreduc
 same file under torchrun. They train the same model on the same data for the same number of steps,
 evaluate after each epoch and save the final model (see custom_task_workload.py). Only mlscale also
 validates the task, writes a checkpoint after each epoch and plots an HTML report. Its ranks keep
-freed memory for reuse (see core/allocator.py), while the baseline uses glibc's defaults.
+freed memory for reuse (see core/resources/allocator.py), while the baseline uses glibc's defaults.
 
 The targets are at least 0.95 times the baseline's training examples per second of wall time, and at
 most 1.2 times its peak memory. CPU time and memory cover all processes, including launchers. The

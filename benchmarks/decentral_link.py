@@ -45,7 +45,7 @@ from measure import format_median_and_range, format_ratios
 from namespaces import ADDRESS, create_namespaces
 from torch import nn
 
-from mlscale.core.allocator import keep_freed_memory
+from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.decentral.exchange.costs import (
     compute_break_even_latency_s,
     count_all_reduce_bytes,

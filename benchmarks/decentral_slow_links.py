@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING
 from measure import format_median_and_range
 from namespaces import ADDRESS, create_namespaces, run_checked
 
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.allocator import get_peak_resident_memory
+from mlscale.core.resources.allocator import get_peak_resident_memory
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -189,7 +189,7 @@ def _train(steps: int) -> int:
 
 def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingHandle:
     """Create mlscale's replay DQN training for an agent on Pong."""
-    from mlscale.core.allocator import keep_freed_memory
+    from mlscale.core.resources.allocator import keep_freed_memory
     from mlscale.rl.dqn.atari.components import make_replay_components
     from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
     from mlscale.rl.dqn.config import ExploreConfig, LearnerConfig
@@ -234,7 +234,7 @@ def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingH
 
 def make_mlscale_pqn(**settings: Any) -> TrainingHandle:
     """Create mlscale's PQN training on Pong, with epsilon already at its final value."""
-    from mlscale.core.allocator import keep_freed_memory
+    from mlscale.core.resources.allocator import keep_freed_memory
     from mlscale.rl.dqn.atari.components import make_pqn_components
     from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
 

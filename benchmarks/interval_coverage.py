@@ -11,7 +11,7 @@ import functools
 
 import numpy as np
 
-from mlscale.core import stats
+from mlscale.core.statistics import bootstrap as stats
 
 NUM_TRIALS = 1_000
 NUM_RESAMPLES = 1_000

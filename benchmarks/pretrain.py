@@ -44,10 +44,10 @@ from transformers import (
     TrainingArguments,
 )
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.data.source import DataSource
-from mlscale.core.devices import resolve_dtype
-from mlscale.core.runs import Run
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import resolve_dtype
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import (
     TokenizedCorpus,

@@ -42,7 +42,7 @@ def quantize_with_mlscale(directory: str, ids: list[list[int]]) -> Any:
 
     from mlscale.core.config import SeededConfig
     from mlscale.core.data.source import DataSource
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.calibration.sequences import ids_to_inputs

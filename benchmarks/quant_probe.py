@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING
 import torch
 from measure import format_median_and_range, format_ratios, measure_cpu_seconds
 
-from mlscale.core.allocator import get_resident_memory, return_freed_memory
 from mlscale.core.data.hub_models import resolve_model_path
-from mlscale.core.runs import Run
+from mlscale.core.resources.allocator import get_resident_memory, return_freed_memory
+from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.calibration.sequences import load_text_calibration_data

@@ -38,8 +38,8 @@ import numpy as np
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.comparison import spearman_correlation
 from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.statistics.comparison import spearman_correlation
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.stats import FloatArray
+    from mlscale.core.statistics.bootstrap import FloatArray
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.prober import CalibrationStats
     from mlscale.quant.calibration.examples import CalibrationData

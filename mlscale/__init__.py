@@ -23,7 +23,7 @@ __all__ = [
 if TYPE_CHECKING:
     from mlscale.api import RunResult, load_result, run
     from mlscale.core.errors import GateFailed, Interrupted, MlscaleError, UserError, WorkFailed
-    from mlscale.core.results import Metric, Result
+    from mlscale.core.runs.results import Metric, Result
     from mlscale.core.tasks.definition import Task
 else:
     __getattr__, __dir__ = lazy_exports(
@@ -37,7 +37,7 @@ else:
                 "UserError",
                 "WorkFailed",
             ],
-            "mlscale.core.results": ["Metric", "Result"],
+            "mlscale.core.runs.results": ["Metric", "Result"],
             "mlscale.core.tasks.definition": ["Task"],
         },
     )

@@ -19,8 +19,8 @@ from mlscale.commands.resolution import resolve_config
 from mlscale.core.config import to_dict
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
 from mlscale.core.gates.thresholds import parse_gates
-from mlscale.core.results import Metric, Result
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.runs.stored import read_run
 
 if TYPE_CHECKING:
     import os

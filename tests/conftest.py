@@ -11,7 +11,7 @@ import runner
 import shortcuts
 from hypothesis import HealthCheck, settings
 
-from mlscale.core.interrupts import TERMINATION_SIGNALS
+from mlscale.core.system.interrupts import TERMINATION_SIGNALS
 
 STARTUP_ENVIRONMENT = pytest.StashKey[dict[str, str]]()
 

@@ -19,9 +19,9 @@ from mlscale.batching.noise import (
     estimate_gradient_noise,
 )
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.sharding import get_local, is_dtensor, make_like
-from mlscale.core.tensor_ops import GRAD_CLIP_EPS, clip_to_norm, compute_squared_grad_norm
 from mlscale.core.training.foreach import foreach_add_, foreach_div_, foreach_mul_
+from mlscale.core.training.sharding import get_local, is_dtensor, make_like
+from mlscale.core.training.tensor_ops import GRAD_CLIP_EPS, clip_to_norm, compute_squared_grad_norm
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

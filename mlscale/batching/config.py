@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import check_device_name
 from mlscale.core.tasks.options import TASK_HELP, TaskOptions
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 

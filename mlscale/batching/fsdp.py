@@ -14,9 +14,9 @@ import torch
 
 from mlscale.batching.ranks import PARAMETER_CHECKSUM, GradientReducer, compute_digest
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import get_local, is_dtensor
-from mlscale.core.tensor_ops import compute_squared_grad_norm
 from mlscale.core.training.foreach import foreach_mul_
+from mlscale.core.training.sharding import get_local, is_dtensor
+from mlscale.core.training.tensor_ops import compute_squared_grad_norm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.utils.hooks import RemovableHandle
 
-    from mlscale.core.sharding import Sharding
+    from mlscale.core.training.sharding import Sharding
 
 MULTIPLIER_DIGEST = "digest of micro-batch weights"
 NUM_PROBES, PROBE_SIZE = 4, 1024

@@ -16,8 +16,8 @@ from torch.utils.hooks import unserializable_hook
 from mlscale.batching.accumulation import clear_gradients
 from mlscale.batching.ddp import check_no_hidden_ddp_wrapper, find_ddp_modules
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import find_sharding, get_local, is_dtensor
-from mlscale.core.tensor_ops import get_version
+from mlscale.core.training.sharding import find_sharding, get_local, is_dtensor
+from mlscale.core.training.tensor_ops import get_version
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
     from mlscale.batching.ranks import GradientReducer
-    from mlscale.core.sharding import Sharding
+    from mlscale.core.training.sharding import Sharding
 
 _GUARDS: weakref.WeakSet[LoopGuard] = weakref.WeakSet()
 

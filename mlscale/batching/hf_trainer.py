@@ -46,7 +46,7 @@ from mlscale.batching.loss_terms import (
 from mlscale.batching.plan import BatchPlan, get_lr
 from mlscale.batching.validation import check_positive_int, parse_sample_count
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import find_sharding
+from mlscale.core.training.sharding import find_sharding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -60,6 +60,12 @@ if TYPE_CHECKING:
 BATCHING_STATE_FILE = "batching.json"
 METRIC_BASED_LR_SCHEDULERS = ("ReduceLROnPlateau", "GreedyLR")
 """Schedulers that the `Trainer` steps after an evaluation."""
+
+OVERRIDDEN_PRIVATE_METHODS = (
+    "_inner_training_loop",
+    "_save_optimizer_and_scheduler",
+    "_load_optimizer_and_scheduler",
+)
 
 
 @dataclass
@@ -117,6 +123,7 @@ class BatchingTrainer(Trainer):
         **kwargs: Any,
     ) -> None:
         check_positive_int("measure_every", measure_every)
+        _check_overridden_methods()
         super().__init__(*args, **kwargs)
         self._check_supported()
         self._make_plan = partial(
@@ -403,3 +410,14 @@ def _override_attribute(obj: object, name: str, value: object) -> Iterator[None]
     finally:
         del attributes[name]
         attributes.update(saved)
+
+
+def _check_overridden_methods() -> None:
+    """Raise `UserError` if `Trainer` lacks a private method, whose override would never run."""
+    for name in OVERRIDDEN_PRIVATE_METHODS:
+        if not hasattr(Trainer, name):
+            raise UserError(
+                f"BatchingTrainer does not support this version of Transformers, whose Trainer has "
+                f"no {name}",
+                "install the version in constraints.txt, or use Batching in your own loop",
+            )

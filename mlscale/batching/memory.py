@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocations import Allocation
+from mlscale.core.resources.allocations import Allocation
 from mlscale.core.tasks.memory import estimate_loader_workers, measure_task
 
 if TYPE_CHECKING:
     from mlscale.batching.config import TrainingRecipe
-    from mlscale.core.size_checks import Estimator
+    from mlscale.core.resources.size_checks import Estimator
     from mlscale.core.tasks.base import TrainingTask
 
 

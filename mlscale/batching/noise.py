@@ -17,8 +17,8 @@ import torch.distributed as dist
 
 from mlscale.batching.ddp import find_ddp_modules
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import find_sharding, get_local, is_dtensor
-from mlscale.core.tensor_ops import compute_squared_grad_norm
+from mlscale.core.training.sharding import find_sharding, get_local, is_dtensor
+from mlscale.core.training.tensor_ops import compute_squared_grad_norm
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

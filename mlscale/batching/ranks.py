@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import is_dtensor
-from mlscale.core.tensor_ops import compute_squared_grad_norm
+from mlscale.core.training.sharding import is_dtensor
+from mlscale.core.training.tensor_ops import compute_squared_grad_norm
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.summary import (
+from mlscale.core.report.summary import (
     Document,
     StyledText,
     SummaryBlock,

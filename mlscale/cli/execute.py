@@ -18,10 +18,10 @@ from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.gates.report import summarize_gates
 from mlscale.core.gates.thresholds import parse_gates
-from mlscale.core.safe_text import escape_control_chars, format_shell_command
-from mlscale.core.stored_runs import read_run
-from mlscale.core.torchrun import AlreadyReportedError, get_torchrun_rank
-from mlscale.core.trust import format_resume_command
+from mlscale.core.runs.stored import read_run
+from mlscale.core.system.safe_text import escape_control_chars, format_shell_command
+from mlscale.core.system.torchrun import AlreadyReportedError, get_torchrun_rank
+from mlscale.core.user_code.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from mlscale.commands.base import Command
     from mlscale.commands.execution import FinishedRun
-    from mlscale.core.summary import SummaryBlock
+    from mlscale.core.report.summary import SummaryBlock
 
 COMMON_FLAGS = (
     "preset",

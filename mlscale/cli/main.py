@@ -19,9 +19,9 @@ from typer.exceptions import TyperException
 
 from mlscale.cli.groups import RootGroup
 from mlscale.core.errors import MlscaleError, UserError, find_closest_match
-from mlscale.core.files import DISK_FULL_ERRNOS
-from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.torchrun import NONZERO_RANK_ERROR_DELAY_S, torchrun_world
+from mlscale.core.system.files import DISK_FULL_ERRNOS
+from mlscale.core.system.safe_text import escape_control_chars
+from mlscale.core.system.torchrun import NONZERO_RANK_ERROR_DELAY_S, torchrun_world
 from mlscale.version import __version__
 
 SIGPIPE_EXIT_CODE = 128 + 13

@@ -9,13 +9,13 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.summary import StyledText, TextTable
+from mlscale.core.report.summary import StyledText, TextTable
+from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.core.summary import SummaryBlock
+    from mlscale.core.report.summary import SummaryBlock
 
 _MARKUP = re.compile(r"[\\`*\[\]<>&|~$@#]|://|www\.|:[\w+-]+:|(?<![^\W_])_|_(?![^\W_])", re.I)
 _BLOCK_MARKER = re.compile(r"^(\d*)([-+=.)])")

@@ -14,9 +14,9 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.text import Text
 
-from mlscale.core.files import to_json
 from mlscale.core.report.numbers import format_compact
-from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.system.files import to_json
+from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

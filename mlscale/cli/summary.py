@@ -9,14 +9,14 @@ from rich.cells import cell_len
 from rich.table import Table
 from rich.text import Text
 
-from mlscale.core.summary import StyledText, TextTable
+from mlscale.core.report.summary import StyledText, TextTable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from rich.console import Console
 
-    from mlscale.core.summary import SummaryBlock
+    from mlscale.core.report.summary import SummaryBlock
 
 COLUMN_GAP = 2
 MIN_NAME_WIDTH = 16

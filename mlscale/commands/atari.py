@@ -15,7 +15,7 @@ from mlscale.core.gates.declarations import (
     read_conditions,
 )
 from mlscale.core.report.panels import Panel
-from mlscale.core.run_files import RunPolicy
+from mlscale.core.runs.files import RunPolicy
 from mlscale.rl.atari.config import (
     EVAL_PRESETS,
     AgentsConfig,

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 from mlscale.core.gates.declarations import MetricSet
 from mlscale.core.gates.thresholds import Gate
 from mlscale.core.report.panels import Panel
-from mlscale.core.run_files import RunPolicy
+from mlscale.core.runs.files import RunPolicy
 
 ConfigT = TypeVar("ConfigT")
 

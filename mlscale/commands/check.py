@@ -12,7 +12,6 @@ from mlscale.commands.gating import check_result_names
 from mlscale.commands.registry import get_command
 from mlscale.core.config import SeededConfig, fill_missing_defaults, opt
 from mlscale.core.errors import UserError
-from mlscale.core.files import translate_write_errors, write_atomic
 from mlscale.core.gates.comparability import find_mismatches, list_differences
 from mlscale.core.gates.regression import (
     Tolerance,
@@ -25,18 +24,19 @@ from mlscale.core.gates.regression import (
 )
 from mlscale.core.gates.report import discard_junit_report, summarize_gates, to_junit
 from mlscale.core.gates.thresholds import evaluate_gate, get_stored_gates, parse_gates
-from mlscale.core.results import Result, is_finite_number
-from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.stored_runs import read_result
-from mlscale.core.summary import plain_table
+from mlscale.core.report.summary import plain_table
+from mlscale.core.runs.results import Result, is_finite_number
+from mlscale.core.runs.stored import read_result
+from mlscale.core.system.files import translate_write_errors, write_atomic
+from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from mlscale.core.gates.declarations import Direction, MetricSet
-    from mlscale.core.results import GateOutcome
-    from mlscale.core.runs import Run
-    from mlscale.core.summary import Document, SummaryBlock
+    from mlscale.core.report.summary import Document, SummaryBlock
+    from mlscale.core.runs.results import GateOutcome
+    from mlscale.core.runs.run import Run
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command
 from mlscale.core.data.inspection.config import InspectConfig
-from mlscale.core.summary import plain_table
+from mlscale.core.report.summary import plain_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from mlscale.core.summary import Document, SummaryBlock
+    from mlscale.core.report.summary import Document, SummaryBlock
 
 MAX_SHOWN_LABELS = 12
 MAX_SHOWN_FILES = 2

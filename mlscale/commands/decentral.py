@@ -14,8 +14,8 @@ from mlscale.core.gates.declarations import (
     read_conditions,
 )
 from mlscale.core.report.panels import Panel
-from mlscale.core.run_files import RunPolicy
-from mlscale.core.torchrun import torchrun_world
+from mlscale.core.runs.files import RunPolicy
+from mlscale.core.system.torchrun import torchrun_world
 from mlscale.decentral.bench.config import BENCH_PRESETS, BenchConfig, ReportConfig
 from mlscale.decentral.graphs.config import GraphsConfig
 from mlscale.decentral.plan.config import PlanConfig

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 
 from mlscale.commands.base import Command
 from mlscale.core.config import SeededConfig
-from mlscale.core.results import Result
-from mlscale.core.summary import StyledText, plain_table
+from mlscale.core.report.summary import StyledText, plain_table
+from mlscale.core.runs.results import Result
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from mlscale.core.runs import Run
-    from mlscale.core.summary import Document, SummaryBlock
+    from mlscale.core.report.summary import Document, SummaryBlock
+    from mlscale.core.runs.run import Run
 
 STATUS_SYMBOLS = {"ok": "ok", "absent": "--", "broken": "!!"}
 
@@ -26,7 +26,7 @@ class DoctorConfig(SeededConfig):
 
 def run(config: DoctorConfig, run: Run) -> Result:
     """Run all installation checks. The result is "failed" if a required component is broken."""
-    from mlscale.core.health import run_health_checks
+    from mlscale.core.system.health import run_health_checks
 
     checks = [dataclasses.asdict(check) for check in run_health_checks(_describe_int8_kernel)]
     is_broken = any(check["state"] == "broken" for check in checks)

@@ -22,23 +22,27 @@ from mlscale.commands.task_metrics import compute_data_digest
 from mlscale.core.config import inherit_stored_values, to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import record_inputs
-from mlscale.core.interrupts import defer_interrupts, exit_on_interrupt, raise_on_interrupt
-from mlscale.core.out_of_memory import translate_out_of_memory
-from mlscale.core.results import Result
-from mlscale.core.run_manifest import read_manifest
-from mlscale.core.runs import Run, open_run
-from mlscale.core.stored_runs import read_run
-from mlscale.core.torchrun import AlreadyReportedError, get_torchrun_rank, is_torchrun_restart
+from mlscale.core.resources.out_of_memory import translate_out_of_memory
+from mlscale.core.runs.manifest import read_manifest
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.stored import read_run
+from mlscale.core.system.interrupts import defer_interrupts, exit_on_interrupt, raise_on_interrupt
+from mlscale.core.system.torchrun import (
+    AlreadyReportedError,
+    get_torchrun_rank,
+    is_torchrun_restart,
+)
 from mlscale.core.trackers import check_trackers, track_run
-from mlscale.core.trust import format_resume_command
+from mlscale.core.user_code.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from mlscale.commands.base import Invocation
-    from mlscale.core.reporter import Reporter
-    from mlscale.core.results import RunStatus
-    from mlscale.core.run_files import RunPolicy
+    from mlscale.core.runs.files import RunPolicy
+    from mlscale.core.runs.reporter import Reporter
+    from mlscale.core.runs.results import RunStatus
 
 
 @dataclass(frozen=True, slots=True)

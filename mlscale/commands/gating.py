@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import fill_missing_defaults, to_dict
 from mlscale.core.errors import GateFailed, UserError
-from mlscale.core.files import from_json, to_json, write_atomic
 from mlscale.core.gates.declarations import match_pattern
 from mlscale.core.gates.report import describe_failures
 from mlscale.core.gates.thresholds import (
@@ -15,7 +14,8 @@ from mlscale.core.gates.thresholds import (
     format_metric_names,
     make_unknown_metric_error,
 )
-from mlscale.core.results import get_final_status, metrics_to_json
+from mlscale.core.runs.results import get_final_status, metrics_to_json
+from mlscale.core.system.files import from_json, to_json, write_atomic
 from mlscale.core.tasks.options import is_custom_task
 
 if TYPE_CHECKING:
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from mlscale.commands.base import Command
     from mlscale.core.gates.thresholds import Gate
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
 
 
 def check_declared_names(command: Command[Any], config: Any, gates: Sequence[Gate]) -> None:

@@ -9,7 +9,7 @@ from mlscale.commands.base import Command, Invocation
 from mlscale.commands.task_metrics import TASK_CONDITIONS
 from mlscale.core.errors import UserError
 from mlscale.core.gates.declarations import ALL_METRICS, MetricSet, at_least_zero
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.stored import read_run
 from mlscale.core.tasks.options import make_task_defaults
 from mlscale.interlock.config import (
     BENCH_PRESETS,

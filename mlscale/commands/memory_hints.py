@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mlscale.core.out_of_memory import DEFAULT_HINT
+from mlscale.core.resources.out_of_memory import DEFAULT_HINT
 
 _MICRO_BATCH = "lower --micro-batch-size"
 

@@ -21,7 +21,7 @@ from mlscale.core.gates.declarations import (
     read_conditions,
 )
 from mlscale.core.report.panels import Panel
-from mlscale.core.run_files import RunPolicy
+from mlscale.core.runs.files import RunPolicy
 from mlscale.pretrain.finetune.config import FINETUNE_PRESETS, FinetuneConfig
 from mlscale.pretrain.predict.config import FillConfig, PredictConfig, set_output_file
 from mlscale.pretrain.study.config import STUDY_PRESETS, StudyConfig

@@ -19,7 +19,7 @@ from mlscale.core.gates.declarations import (
     prefix_names,
     read_conditions,
 )
-from mlscale.core.run_files import RunPolicy
+from mlscale.core.runs.files import RunPolicy
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.probe.config import PROBE_PRESETS, ProbeConfig
 from mlscale.quant.quantize.config import QUANTIZE_PRESETS, QuantizeConfig
@@ -132,7 +132,7 @@ QUANT_QUANTIZE_COMMAND = Command(
     ),
     config_type=QuantizeConfig,
     run="mlscale.quant.quantize.run:run",
-    summarize="mlscale.quant.terminal:summarize_quantize",
+    summarize="mlscale.quant.quantize.terminal:summarize_quantize",
     metrics=QUANTIZE_METRICS,
     presets=QUANTIZE_PRESETS,
     label=lambda config: f"{config.ckpt.name}-{config.scheme}",
@@ -147,7 +147,7 @@ QUANT_DIFF_COMMAND = Command(
     examples=("mlscale quant diff before.safetensors after.safetensors",),
     config_type=DiffConfig,
     run="mlscale.quant.diff.run:run",
-    summarize="mlscale.quant.terminal:summarize_diff",
+    summarize="mlscale.quant.diff.terminal:summarize_diff",
     metrics=DIFF_METRICS,
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,

@@ -27,7 +27,7 @@ from mlscale.core.config import (
     unwrap_optional,
 )
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.trust import check_config_file_trust
+from mlscale.core.user_code.trust import check_config_file_trust
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

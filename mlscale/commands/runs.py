@@ -14,20 +14,20 @@ from mlscale.core.errors import UserError
 from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.gates.report import format_change, format_ci, summarize_gates
 from mlscale.core.gates.thresholds import format_value, get_stored_gates
+from mlscale.core.report.summary import StyledText, named_table, plain_table
 from mlscale.core.report.units import format_unit
-from mlscale.core.results import Result
-from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.stored_runs import DEFAULT_RUNS_DIR, list_runs, read_result, read_run
-from mlscale.core.summary import StyledText, named_table, plain_table
-from mlscale.core.trust import TRUST_FIELD, check_run_trust
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.stored import DEFAULT_RUNS_DIR, list_runs, read_result, read_run
+from mlscale.core.system.safe_text import escape_control_chars
+from mlscale.core.user_code.trust import TRUST_FIELD, check_run_trust
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from mlscale.core.gates.declarations import MetricSet
-    from mlscale.core.runs import Run
-    from mlscale.core.stored_runs import StoredRun
-    from mlscale.core.summary import Document, SummaryBlock
+    from mlscale.core.report.summary import Document, SummaryBlock
+    from mlscale.core.runs.run import Run
+    from mlscale.core.runs.stored import StoredRun
 
 MAX_SETTING_WIDTH = 20
 """Longer values are truncated at the front in `runs compare`."""

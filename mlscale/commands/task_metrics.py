@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from mlscale.core.gates.declarations import ConditionSource
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 LANGUAGE_MODEL_METRICS = ("perplexity", "bits_per_byte")
 TASK_DIGEST_PREFIX = "the data of task "

@@ -9,7 +9,7 @@ from mlscale.commands.state_files import (
     TOKEN_ID_FILES,
 )
 from mlscale.core.gates.declarations import MetricSet, at_least_zero, read_conditions
-from mlscale.core.run_files import RunPolicy
+from mlscale.core.runs.files import RunPolicy
 from mlscale.tokenize.compare.config import COMPARE_PRESETS, CompareConfig
 from mlscale.tokenize.encoding.config import EncodeConfig, resolve_output_path
 from mlscale.tokenize.evaluation.config import EvalConfig

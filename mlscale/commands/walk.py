@@ -12,7 +12,7 @@ from mlscale.core.gates.declarations import (
     prefix_names,
     read_conditions,
 )
-from mlscale.core.run_files import RunPolicy
+from mlscale.core.runs.files import RunPolicy
 from mlscale.rl.walk.config import EvalConfig, ExportConfig, StudyConfig, TrainConfig, WatchConfig
 from mlscale.rl.walk.presets import STUDY_PRESETS, TRAIN_PRESETS, select_default_preset
 

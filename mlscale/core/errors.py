@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.core.results import Result
+    from mlscale.core.runs.results import Result
 
 
 class MlscaleError(Exception):

@@ -19,7 +19,7 @@ from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
-from mlscale.core.sharding import find_fsdp_modules, find_sharding
+from mlscale.core.training.sharding import find_fsdp_modules, find_sharding
 from mlscale.decentral.algorithms.base import Algorithm
 from mlscale.decentral.algorithms.choco import ChocoSGD
 from mlscale.decentral.algorithms.compatibility import check_graph_compatible

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import find_fsdp_modules
-from mlscale.core.tensor_ops import get_version
+from mlscale.core.training.sharding import find_fsdp_modules
+from mlscale.core.training.tensor_ops import get_version
 from mlscale.decentral.exchange.user_loop import StaleGradientTracker
 from mlscale.decentral.gossip import Gossip
 

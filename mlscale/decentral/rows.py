@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, cast
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.comparison import MeanDifference, SeedSummary
+    from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
 
 
 class GraphPropertiesRow(TypedDict):

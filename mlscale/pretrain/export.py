@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 from safetensors import SafetensorError
 from transformers import PreTrainedTokenizerFast
 
-from mlscale.core.files import to_json, translate_write_errors
-from mlscale.core.tokenizer_files import (
+from mlscale.core.data.tokenizer_files import (
     AS_WRITTEN_KEY,
     TOKENIZER_CONFIG,
     TOKENIZER_JSON,
     save_transformers_tokenizer,
 )
-from mlscale.core.transformers_models import infer_context_length, quiet_transformers
+from mlscale.core.data.transformers_models import infer_context_length, quiet_transformers
+from mlscale.core.system.files import to_json, translate_write_errors
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.encoder_tokenizer import build_encoder_tokenizer
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from torch import Tensor
     from transformers import PreTrainedModel
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.boundaries import BoundaryEmbedding, BoundaryMethod
     from mlscale.pretrain.data.encoder_tokenizer import EncoderTokenizer
     from mlscale.pretrain.data.model_inputs import TransformersTokenizer

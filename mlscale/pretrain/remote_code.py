@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from transformers import AutoConfig
 
-from mlscale.core.files import to_json
+from mlscale.core.system.files import to_json
 from mlscale.pretrain.model import boundary_inputs
 from mlscale.pretrain.model.boundary_tokenizer import BoundaryTokenizer
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import resolve_dtype
 from mlscale.core.engine.dtype_probe import resolve_job_dtype
 from mlscale.core.errors import UserError
-from mlscale.core.files import write_atomic
-from mlscale.core.stored_runs import list_runs
+from mlscale.core.resources.devices import resolve_dtype
+from mlscale.core.runs.stored import list_runs
+from mlscale.core.system.files import write_atomic
 from mlscale.pretrain.export import MODEL_DIR_NAME
 
 if TYPE_CHECKING:
     from mlscale.core.engine.jobs import JobEngine
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 LATEST_RUN_ALIAS = Path("last")
 DTYPE_FILE = "number_format.txt"

@@ -6,9 +6,7 @@ import itertools
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import format_compact, format_count, format_headline
-from mlscale.core.report.units import format_unit
-from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.summary import (
+from mlscale.core.report.summary import (
     Document,
     SummaryBlock,
     TextColumn,
@@ -18,6 +16,8 @@ from mlscale.core.summary import (
     plain_table,
     short_table,
 )
+from mlscale.core.report.units import format_unit
+from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.pretrain.finetune.report import (
     build_baselines_table,
     build_classes_table,

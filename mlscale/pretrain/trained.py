@@ -18,13 +18,13 @@ from transformers import AutoModel, PreTrainedModel
 
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.data.model_names import parse_hub_model_id
-from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.tokenizer_files import (
+from mlscale.core.data.tokenizer_files import (
     get_tokenizer_notes,
     is_legacy_model,
     load_transformers_tokenizer,
 )
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.data.transformers_models import quiet_transformers
+from mlscale.core.errors import UserError, summarize_error
 from mlscale.pretrain.boundaries import BoundaryMethod, get_boundary_method
 from mlscale.pretrain.data.encoder_tokenizer import build_encoder_tokenizer
 from mlscale.pretrain.data.model_inputs import (

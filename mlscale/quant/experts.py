@@ -11,7 +11,7 @@ import re
 from typing import TYPE_CHECKING, TypedDict
 
 from mlscale.core.report.numbers import format_count
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

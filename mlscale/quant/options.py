@@ -1,18 +1,23 @@
-"""Device and memory options of the `quant` commands. `--help` imports this module."""
+"""Options that the `quant` commands share. `--help` imports this module."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Literal
+from pathlib import Path
+from typing import Literal, Protocol
 
 from mlscale.core.config import SeededConfig, opt
-from mlscale.core.devices import check_device_name
+from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import check_device_name
 
 ComputeDtype = Literal["float32", "bfloat16", "float16"]
 StreamingMode = Literal["auto", "always", "never"]
+ModelOutput = Literal["auto", "logits", "scores", "features"]
+
 HARDWARE_HELP_SECTION = "Hardware"
+MODEL_HELP_SECTION = "Model"
 MEMORY_SIZE_PATTERN = re.compile(r"(\d{1,15}(?:\.\d*)?|\.\d+) *([KMGT])(i?)B?", re.IGNORECASE)
 
 
@@ -54,6 +59,78 @@ class ModelExecutionConfig(SeededConfig):
         check_device_name(self.device)
         if self.max_memory:
             parse_memory_size(self.max_memory)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointConfig(ModelExecutionConfig):
+    """Options that select a checkpoint and identify its model."""
+
+    ckpt: Path = opt(
+        help="Checkpoint file, model directory, LoRA adapter or Hugging Face Hub model ID.",
+        metavar="PATH",
+        section=MODEL_HELP_SECTION,
+    )
+    revision: str = revision_option("--ckpt", MODEL_HELP_SECTION)
+    subfolder: str = subfolder_option("--ckpt", MODEL_HELP_SECTION)
+    like: str = opt(
+        "",
+        help="Base model whose config and tokenizer to use. Default: inferred from the weights.",
+        metavar="HUB_ID_OR_DIR",
+        cli_name="base-model",
+        section=MODEL_HELP_SECTION,
+    )
+    tokenizer: str = opt(
+        "",
+        help="Tokenizer to use: a Hub ID, a directory or a tokenizer.json.",
+        metavar="NAME",
+        section=MODEL_HELP_SECTION,
+    )
+    model_config: Path | None = opt(
+        None,
+        help="Transformers config.json that describes the model architecture.",
+        metavar="FILE",
+        section=MODEL_HELP_SECTION,
+    )
+    heads: int | None = opt(
+        None,
+        help="Number of attention heads. Default: inferred.",
+        ge=1,
+        cli_name="num-heads",
+        section=MODEL_HELP_SECTION,
+    )
+    trust: bool = opt(
+        False,
+        help="Allow a pickled checkpoint to execute arbitrary code. Use only with trusted files.",
+        section=MODEL_HELP_SECTION,
+    )
+
+
+class CalibrationSettings(Protocol):
+    """Options that select calibration data. Their defaults differ between the commands."""
+
+    @property
+    def seed(self) -> int:
+        """The seed for sampling examples."""
+
+    @property
+    def text(self) -> str:
+        """The source of the calibration text."""
+
+    @property
+    def images(self) -> Path | None:
+        """The directory of calibration images."""
+
+    @property
+    def audio(self) -> Path | None:
+        """The directory of calibration audio."""
+
+    @property
+    def sequences(self) -> int:
+        """The number of examples."""
+
+    @property
+    def length(self) -> int:
+        """The sequence length in tokens."""
 
 
 def parse_memory_size(text: str) -> int:

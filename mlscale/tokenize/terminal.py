@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.summary import (
+from mlscale.core.report.summary import (
     Document,
     SummaryBlock,
     TextColumn,
@@ -14,6 +13,7 @@ from mlscale.core.summary import (
     named_table,
     short_table,
 )
+from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.tokenize.evaluation.report import (
     FINDING_LABELS,
     WHITESPACE_MODE_LABELS,

@@ -13,7 +13,7 @@ import jsonschema
 import pytest
 
 from mlscale.cli import main
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 LONG_CSV = "agent,game,seed,score\na,pong,0,1.5\na,breakout,0,10\nb,pong,0,-3\nb,breakout,0,864\n"

@@ -77,7 +77,7 @@ def test_resume_rejects_corrupt_metrics_log_without_modifying_run(
 
 
 def test_eval_runs_example_agent_from_docs(workdir: Path) -> None:
-    text = (ROOT / "docs" / "atari.md").read_text()
+    text = (ROOT / "docs" / "reference" / "atari.md").read_text()
     block, *_ = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     (workdir / "my_module.py").write_text(block)
     assert "--agent my_module:make_agent" in text

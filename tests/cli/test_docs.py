@@ -12,7 +12,7 @@ from mlscale.cli.main import app
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
     page
-    for pattern in ("*.md", "docs/*.md", "benchmarks/*.md")
+    for pattern in ("*.md", "docs/**/*.md", "benchmarks/*.md")
     for page in ROOT.glob(pattern)
     if page.name != "cli.md"
 )

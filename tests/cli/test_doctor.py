@@ -3,8 +3,8 @@
 import pytest
 
 from mlscale.cli import main
-from mlscale.core import health
-from mlscale.core.health import HealthCheck
+from mlscale.core.system import health
+from mlscale.core.system.health import HealthCheck
 
 GOOD = HealthCheck("torch", "ok", "2.13.0 [cpu]")
 ABSENT = HealthCheck("extra ray", "absent", "many machines", "pip install 'mlscale[ray]'")

@@ -15,9 +15,9 @@ from mlscale.cli.execute import run_and_print
 from mlscale.commands.base import Command, Invocation
 from mlscale.core.config import SeededConfig
 from mlscale.core.errors import Interrupted, UserError, WorkFailed
-from mlscale.core.results import Metric, Result
-from mlscale.core.runs import Run
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.runs.run import Run
+from mlscale.core.runs.stored import read_run
 
 STUDY = "fake.study"
 

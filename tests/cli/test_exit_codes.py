@@ -12,7 +12,7 @@ import pytest
 from matrix import nightly
 
 from mlscale.cli import main
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.stored import read_run
 
 MLSCALE = [sys.executable, "-m", "mlscale"]
 BUFFERED_ENV = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
@@ -162,7 +162,7 @@ from mlscale.cli import main
 from mlscale.commands import runs
 from mlscale.commands.base import Command
 from mlscale.core.config import SeededConfig, opt
-from mlscale.core.results import Result
+from mlscale.core.runs.results import Result
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config(SeededConfig):

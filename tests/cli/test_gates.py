@@ -11,8 +11,8 @@ import mlscale
 from mlscale.cli.main import run_command
 from mlscale.commands.registry import get_all_commands
 from mlscale.core.errors import WorkFailed
-from mlscale.core.results import Metric, Result
-from mlscale.core.runs import Run
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari import compare
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())

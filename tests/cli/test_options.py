@@ -17,7 +17,7 @@ from mlscale.cli.groups import add_command
 from mlscale.commands.base import Command
 from mlscale.commands.resolution import parse_count
 from mlscale.core.config import SeededConfig, opt, to_dict, validate_fields
-from mlscale.core.files import to_json
+from mlscale.core.system.files import to_json
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

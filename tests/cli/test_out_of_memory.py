@@ -13,10 +13,10 @@ from mlscale.commands.registry import get_all_commands, get_command
 from mlscale.core.engine.jobs import Job, JobFailed
 from mlscale.core.engine.work import make_failure_message
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
-from mlscale.core.grid import GridOutcome
-from mlscale.core.out_of_memory import translate_out_of_memory
-from mlscale.core.results import Result
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.resources.out_of_memory import translate_out_of_memory
+from mlscale.core.runs.results import Result
+from mlscale.core.sweeps.grid import GridOutcome
+from mlscale.core.user_code.loading import translate_user_errors
 
 CUDA_MESSAGE = (
     "CUDA out of memory. Tried to allocate 2.00 GiB. GPU 1 has a total capacity of 15.77 GiB of "

@@ -9,7 +9,7 @@ from markdown_it import MarkdownIt
 
 import mlscale
 from mlscale.cli.main import run_command
-from mlscale.core.results import Metric, Result, build_result_document
+from mlscale.core.runs.results import Metric, Result, build_result_document
 
 USER_TEXT = "<b>*a*|`b`\\|[c](d) &amp; _e_ ~~f~~ @g :x: h@i.io \x1b\n# ]]>\uffff"
 ESCAPED_TEXT = USER_TEXT.replace("\x1b", "\\x1b").replace("\n", "\\n")

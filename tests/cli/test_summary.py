@@ -9,7 +9,7 @@ from rich.console import Console
 
 from mlscale.cli.summary import print_summary, wrap_at_dots
 from mlscale.core.report.blocks import Column, SortableTable
-from mlscale.core.summary import StyledText, metrics_table, named_table, short_table
+from mlscale.core.report.summary import StyledText, metrics_table, named_table, short_table
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.options import TaskOptions
 from mlscale.core.tasks.registry import apply_task_lr
-from mlscale.core.trust import check_run_trust
+from mlscale.core.user_code.trust import check_run_trust
 
 COMMANDS = [
     command for command in get_all_commands() if issubclass(command.config_type, TaskOptions)

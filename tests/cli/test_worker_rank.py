@@ -8,11 +8,11 @@ import pytest
 
 from mlscale.cli import main
 from mlscale.commands.registry import get_command
-from mlscale.core import torchrun
 from mlscale.core.errors import WorkFailed
-from mlscale.core.results import Result
-from mlscale.core.runs import Run
-from mlscale.core.torchrun import AlreadyReportedError
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run
+from mlscale.core.system import torchrun
+from mlscale.core.system.torchrun import AlreadyReportedError
 
 Capture = pytest.CaptureFixture[str]
 

@@ -24,7 +24,7 @@ from batching_cases import Case, assert_same_on_all_ranks, check_case, make_case
 from mlscale.batching.loop import Batching
 from mlscale.batching.noise import GradientNoise
 from mlscale.core.errors import UserError
-from mlscale.core.native_output import discard_native_stdout
+from mlscale.core.system.native_output import discard_native_stdout
 from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.overlap import OverlappedGossip
 

@@ -16,7 +16,7 @@ from torch import nn
 
 from mlscale.batching.controllers.noise_scale import NoiseScale
 from mlscale.batching.loop import Batching
-from mlscale.core.native_output import discard_native_stdout
+from mlscale.core.system.native_output import discard_native_stdout
 
 MICRO_BATCH, FIRST_BATCH, NUM_MICRO_BATCHES = 4, 24, 120
 

@@ -25,7 +25,7 @@ import fsdp_batching_checks
 import fsdp_gossip_checks
 from fsdp_models import make_llama
 
-from mlscale.core.native_output import discard_native_stdout
+from mlscale.core.system.native_output import discard_native_stdout
 
 
 def run_checks(shape: tuple[int, int], name_filter: str, output: Path) -> None:

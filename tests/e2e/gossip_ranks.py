@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.native_output import discard_native_stdout
+from mlscale.core.system.native_output import discard_native_stdout
 from mlscale.decentral.exchange.group import NcclMixer
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.gossip import Gossip

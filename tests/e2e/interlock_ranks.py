@@ -28,7 +28,6 @@ from pipeline_cases import PipelineCase, assert_same_gradients
 
 from mlscale.core.distributed import LateRankError, LostRankError
 from mlscale.core.errors import UserError
-from mlscale.core.training import eager
 from mlscale.interlock import Interlock
 from mlscale.interlock.runtime.reference import accumulate_pipeline_gradients
 from mlscale.interlock.runtime.runner import PipelineRunner
@@ -122,7 +121,7 @@ def train_plain(model: nn.Module, compute_loss, loader) -> list[float]:
 
 
 def make_optimizer(params) -> torch.optim.Optimizer:
-    return eager.SGD(params, lr=0.3, momentum=0.9, weight_decay=0.01)
+    return torch.optim.SGD(params, lr=0.3, momentum=0.9, weight_decay=0.01)
 
 
 def check_plain_loop(rank: int, directory: Path) -> None:
@@ -296,7 +295,7 @@ def check_warnings(rank: int, directory: Path) -> None:
     """An untrained head and exploding activations each cause one warning."""
     batch, model = next(iter(make_loader())), make_mlp()
     pipeline = Interlock(model, batch, strategy="local", micro_batches=1)
-    optimizer = eager.SGD(model.parameters(), lr=1e-9)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-9)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         for step in range(50):

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 from training_loops import collate, make_llama, make_sequences
 
-from mlscale.core.sharding import get_local
+from mlscale.core.training.sharding import get_local
 from mlscale.quant import OutlierMonitor, probe_model
 
 

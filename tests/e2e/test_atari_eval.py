@@ -10,7 +10,7 @@ import pytest
 from matrix import nightly
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 

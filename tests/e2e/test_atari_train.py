@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 

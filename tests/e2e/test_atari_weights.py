@@ -8,7 +8,7 @@ from subprocess import CompletedProcess
 import pytest
 from runner import run_mlscale, run_python
 
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.jobs import make_eval_jobs, run_eval_job
 from mlscale.rl.dqn.atari import shipped

@@ -8,7 +8,7 @@ from custom_tasks import task_reference
 from matrix import nightly
 from runner import run_mlscale, run_python, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
 
 pytestmark = pytest.mark.slow
 SCRIPT = Path(__file__).with_name("batching_ranks.py")

@@ -1,4 +1,4 @@
-"""Run the workflow and the SLURM script of docs/ci.md at a tiny size."""
+"""Run the workflow and the SLURM script of docs/reference/ci.md at a tiny size."""
 
 import json
 import os
@@ -22,7 +22,7 @@ from mlscale.cli.main import run_command
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs" / "ci.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "ci.md").read_text(encoding="utf-8")
 TINY_FLAGS = {
     "probe": "--sequences 2 --length 32",
     "eval": "--episodes 1 --max-frames 400 --workers 1 --no-report",

@@ -25,9 +25,9 @@ from runner import TIMEOUT_S, child_pids, run_mlscale, start_mlscale, wait_until
 from safetensors.torch import load_file
 
 from mlscale.cli import main
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
-from mlscale.core.metrics_log import read_records
-from mlscale.core.runs import Run
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.run import Run
 from mlscale.core.tasks.evaluation import evaluate
 from mlscale.core.tasks.registry import load_task
 from mlscale.decentral.exchange.flat import ParameterLayout

@@ -11,7 +11,7 @@ import jsonschema
 import pytest
 from runner import TIMEOUT_S, start_mlscale, wait_until
 
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 

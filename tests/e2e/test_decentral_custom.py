@@ -20,8 +20,8 @@ from decentral_cases import (
 from runner import TIMEOUT_S, run_python, start_mlscale, wait_until
 from safetensors.torch import load_file
 
-from mlscale.core.checkpoints import list_checkpoint_steps
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.metrics_log import read_records
 from mlscale.decentral.training.config import TrainConfig
 
 if TYPE_CHECKING:

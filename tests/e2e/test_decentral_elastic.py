@@ -11,8 +11,8 @@ import pytest
 from runner import TIMEOUT_S, wait_until
 from two_hosts import ADDRESSES, two_hosts
 
-from mlscale.core.checkpoints import list_checkpoint_steps
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = [
     pytest.mark.slow,

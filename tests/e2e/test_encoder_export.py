@@ -16,7 +16,7 @@ from encoder_exports import (
 from matrix import nightly
 from runner import run_python
 
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain import load_trained, load_tuned
 from mlscale.pretrain.boundaries import BOUNDARY_METHODS
 from mlscale.pretrain.predict import fill

@@ -1,4 +1,4 @@
-"""The Python examples in docs/decentral.md run unmodified on two processes."""
+"""The Python examples in docs/reference/decentral.md run unmodified on two processes."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from transformers import GPT2LMHeadModel
 
 pytestmark = pytest.mark.slow
 
-DOCS_PAGE = Path(__file__).parents[2] / "docs" / "decentral.md"
+DOCS_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "decentral.md"
 CUSTOM_LOOP_EXAMPLE, TRANSFORMERS_EXAMPLE = re.findall(
     r"```python\n(.*?)```", DOCS_PAGE.read_text(encoding="utf-8"), re.DOTALL
 )

@@ -11,7 +11,7 @@ from runner import run_python
 pytestmark = pytest.mark.slow
 
 SCRIPT = Path(__file__).with_name("interlock_ranks.py")
-DOCS_PAGE = Path(__file__).parents[2] / "docs" / "interlock_api.md"
+DOCS_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "interlock_api.md"
 
 
 @pytest.mark.parametrize(

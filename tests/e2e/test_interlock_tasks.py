@@ -10,8 +10,8 @@ from pipeline_oracle import train_plain_loop
 from runner import TIMEOUT_S, start_mlscale, wait_until
 from safetensors.torch import load_file
 
-from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.config import from_dict
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
 from mlscale.interlock.config import TrainConfig
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from runner import TIMEOUT_S, child_pids, run_mlscale, start_mlscale, start_python, wait_until
 
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = [
     pytest.mark.slow,

@@ -14,9 +14,9 @@ from matrix import nightly
 from runner import TIMEOUT_S, run_python, start_python, wait_until
 from safetensors.torch import load_file
 
-from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.data.texts import extract_docstrings
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import torch
 from matrix import nightly
 from transformers import AutoConfig, AutoModel, AutoTokenizer, pipeline
 
-from mlscale.core.tokenizer_files import load_transformers_tokenizer
+from mlscale.core.data.tokenizer_files import load_transformers_tokenizer
 from mlscale.pretrain.data.model_inputs import TransformersTokenizer
 
 pytestmark = pytest.mark.slow

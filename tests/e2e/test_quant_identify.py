@@ -11,7 +11,7 @@ from matrix import nightly
 
 from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.loading.identify import catalog
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.probe.config import ProbeConfig

@@ -10,8 +10,8 @@ import jsonschema
 import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import list_checkpoint_steps
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 from matrix import nightly
 from runner import run_mlscale, run_python
 
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 from matrix import pairwise
 from runner import run_python
 
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 from mlscale.tokenize.encoding.reader import open_ids
 from mlscale.tokenize.encoding.selection import make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
@@ -28,7 +28,7 @@ ENCODE = ["tokenize", "encode", "text.txt", "--tokenizer", "bpe", "--config", "s
 SELF_INTERRUPTING_MAIN = """
 import os, sys
 from mlscale.cli.main import main
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 
 log, number = Run.log, int(sys.argv.pop(1))
 

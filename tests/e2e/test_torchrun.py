@@ -13,7 +13,7 @@ import pytest
 from runner import TIMEOUT_S, child_pids, run_python, start_python, wait_until
 from safetensors.numpy import load_file
 
-from mlscale.core.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import signal
 import pytest
 from runner import run_mlscale, start_mlscale, wait_until
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
 
 pytestmark = pytest.mark.slow
 

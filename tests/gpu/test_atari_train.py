@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from mlscale.core.checkpoints import load_checkpoint
-from mlscale.core.runs import open_run
+from mlscale.core.runs.checkpoints import load_checkpoint
+from mlscale.core.runs.run import open_run
 from mlscale.rl.dqn.atari.presets import make_tiny_preset
 from mlscale.rl.dqn.atari.train import run as train
 

@@ -77,7 +77,7 @@ def find_documented_names(root: Path) -> tuple[list[str], list[str]]:
     """Return the Python names and package files that the documentation of a checkout mentions."""
     names, files = set(), set()
     groups = describe_project(root)["entry_points"]
-    for page in [root / "README.md", *(root / "docs").glob("*.md")]:
+    for page in [root / "README.md", *(root / "docs").rglob("*.md")]:
         text = page.read_text(encoding="utf-8")
         for module, imported in IMPORTED.findall(text):
             names |= {f"{module}.{name}" for name in imported.split(", ")}

@@ -75,7 +75,7 @@ def test_entry_points_resolve() -> None:
 
 def test_names_in_docs_and_benchmarks_resolve() -> None:
     found = []
-    for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").glob("*.md")]:
+    for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md")]:
         text = path.read_text(encoding="utf-8")
         found += [(path.name, name) for name in dotted_names(path, text)]
     for path in (ROOT / "benchmarks").rglob("*.py"):

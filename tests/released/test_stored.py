@@ -33,7 +33,7 @@ from surface import find_missing_keys, result_keys
 from mlscale.cli.main import run_command
 from mlscale.commands.registry import get_command
 from mlscale.core.config import apply_legacy_values, fill_missing_defaults, from_dict, to_dict
-from mlscale.core.run_files import find_run_files
+from mlscale.core.runs.files import find_run_files
 
 HERE = Path(__file__).parent
 EXPECTED = {

@@ -24,8 +24,8 @@ from surface import (
 from mlscale.commands.registry import get_command
 from mlscale.core.config import fill_missing_defaults
 from mlscale.core.gates.comparability import find_mismatches
-from mlscale.core.run_files import find_run_files
-from mlscale.core.run_manifest import read_manifest
+from mlscale.core.runs.files import find_run_files
+from mlscale.core.runs.manifest import read_manifest
 
 pytestmark = pytest.mark.renders_figures
 

@@ -26,7 +26,7 @@ import shortcuts
 import strict_device
 from emulated_runs import Outcome, Step
 
-from mlscale.core import checkpoints
+from mlscale.core.runs import checkpoints
 
 LOADED_MARKER_VARIABLE = "EMULATED_LOADED_MARKER"
 INTERRUPT_PID_VARIABLE = "EMULATED_INTERRUPT_PID"
@@ -106,7 +106,7 @@ def summarize_weights(directory: Path) -> dict[str, float]:
 
 def run_step(step: Step, scratch: Path) -> Outcome:
     from mlscale.cli.main import run_command
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
     def log_and_interrupt(run: Run, record, log=Run.log) -> None:
         log(run, record)

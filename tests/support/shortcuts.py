@@ -7,7 +7,8 @@ import functools
 import runpy
 from pathlib import Path
 
-from mlscale.core import environment, figures
+from mlscale.core.report import figures
+from mlscale.core.system import environment
 
 BLANK_SVG = b'<svg xmlns="http://www.w3.org/2000/svg"></svg>'
 BLANK_RENDERING = {

@@ -19,9 +19,10 @@ from mlscale.commands.base import Invocation, import_reference
 from mlscale.commands.execution import execute
 from mlscale.commands.registry import get_command
 from mlscale.commands.resolution import resolve_config
-from mlscale.core import allocations, resources, size_checks
 from mlscale.core.errors import MlscaleError
-from mlscale.core.reporter import SilentReporter
+from mlscale.core.resources import allocations, size_checks
+from mlscale.core.resources import limits as resources
+from mlscale.core.runs.reporter import SilentReporter
 
 HEADROOM_BYTES = 2_000_000_000
 MAX_OPEN_FILES = 1024

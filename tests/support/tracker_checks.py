@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 import mlscale
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 
 BLOCK_BYTES, HEADER_BYTES = 32768, 7
 OPTIONS = "qd run --preset tiny --out run --json --log-to tensorboard,wandb,mlflow"
 KILL_AFTER_THREE_RECORDS = """
 import itertools, os, signal, time
 from mlscale.cli.main import main
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 log, count = Run.log, itertools.count(1)
 def log_then_die(self, record):
     log(self, record)

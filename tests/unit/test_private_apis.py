@@ -1,6 +1,5 @@
 """Results stay the same when a private PyTorch or Ray name is missing."""
 
-import functools
 import os
 import sys
 import types
@@ -11,9 +10,10 @@ from torch import nn
 
 from mlscale.core.engine.ray_cluster import _redirect_cluster_errors
 from mlscale.core.engine.ray_isolation import isolate_ray
-from mlscale.core.training import eager
+from mlscale.core.errors import UserError
 from mlscale.core.training.foreach import foreach_copy_
 from mlscale.quant.runtime import fbgemm, packing
+from mlscale.quant.streaming.trees import iter_leaves, map_instances
 from mlscale.rl.dqn.learning.gradients import FusedAdam, clip_grad_norm
 
 
@@ -46,20 +46,24 @@ def test_fbgemm_backend_without_private_functions(monkeypatch):
     assert packing.is_backend_correct(fbgemm.FbgemmInt8Weight)
 
 
-def test_eager_optimizer_keeps_unknown_wrapper():
-    calls = []
+def test_batching_trainer_rejects_transformers_without_overridden_method(monkeypatch):
+    from transformers import Trainer
 
-    class Wrapped(torch.optim.SGD):
-        @functools.wraps(torch.optim.SGD.zero_grad)
-        def zero_grad(self):
-            calls.append("zero_grad")
+    from mlscale.batching import BatchingTrainer
 
-    @eager._unwrap_methods
-    class Unwrapped(Wrapped):
-        pass
+    monkeypatch.delattr(Trainer, "_save_optimizer_and_scheduler")
+    with pytest.raises(UserError, match="_save_optimizer_and_scheduler"):
+        BatchingTrainer(nn.Linear(1, 1))
 
-    Unwrapped([torch.ones(1, requires_grad=True)], lr=0.1).zero_grad()
-    assert calls == ["zero_grad"]
+
+def test_tree_functions_match_private_pytree():
+    from torch.utils import _pytree as pytree
+
+    nested = (1, [2.0, {"a": 3, "b": (4, None)}], torch.Size([5]), torch.ones(2).sort())
+    mapped = map_instances(int, str, nested[:3])
+    assert mapped == ("1", [2.0, {"a": "3", "b": ("4", None)}], torch.Size([5]))
+    assert list(iter_leaves(nested[:2])) == pytree.tree_leaves(nested[:2])
+    assert map_instances(torch.Tensor, len, nested[3]).indices == 2
 
 
 def test_ray_setup_without_private_modules():

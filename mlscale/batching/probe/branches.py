@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.batching.config import ProbeConfig, TrainConfig
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
 
     State = tuple[dict[str, Tensor], dict[str, Any]]

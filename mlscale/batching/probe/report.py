@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from mlscale.batching.probe.results import BranchVerdict
 from mlscale.batching.training.metrics import make_loss_column
-from mlscale.core.figures import get_series_style, render_figure
 from mlscale.core.report.blocks import (
     Column,
     FigureBlock,
@@ -16,6 +15,7 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import get_series_style, render_figure
 from mlscale.core.report.numbers import (
     format_compact,
     format_fixed,
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
         BatchSizeForecastRow,
         NoiseScaleRow,
     )
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
 
 
 def write_report(run: Run, result: Result) -> None:

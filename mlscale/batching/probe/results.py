@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import compute_paired_difference
-from mlscale.core.intervals import ratio_interval
 from mlscale.core.report.numbers import format_significant
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.statistics.comparison import compute_paired_difference
+from mlscale.core.statistics.intervals import ratio_interval
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.batching.config import ProbeConfig
     from mlscale.batching.training.metrics import TaskMetrics
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
     Records = Sequence[Mapping[str, Any]]
 

@@ -14,13 +14,13 @@ from mlscale.batching.training.batch_sizes import fit_batch_sizes
 from mlscale.batching.training.metrics import TaskMetrics
 from mlscale.batching.training.run import prepare_task, train_and_save
 from mlscale.batching.training.trainer import AdaptiveBatchTrainer
-from mlscale.core.devices import resolve_device, set_torch_threads
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.devices import resolve_device, set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes
 
 if TYPE_CHECKING:
     from mlscale.batching.config import ProbeConfig
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
 
 
 def run(config: ProbeConfig, run: Run) -> Result:

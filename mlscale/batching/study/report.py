@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING, Literal
 
 from mlscale.batching.study.results import FIXED_BATCH_NAME_PREFIX, make_study_loss_column
 from mlscale.batching.study.tradeoff import describe_recommendation
-from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.blocks import (
     CodeSnippet,
     Column,
@@ -19,8 +17,10 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import format_interval, format_magnitude, format_mean_with_ci
-from mlscale.core.sweep_report import plot_mean_curve, use_compact_ticks
+from mlscale.core.statistics.comparison import format_verdict
+from mlscale.core.sweeps.report import plot_mean_curve, use_compact_ticks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
     from mlscale.batching.study.results import MethodSummaryRow
     from mlscale.batching.study.tradeoff import Recommendation
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
 
 TrainingCurveKey = Literal["step", "steps", "batch", "test_loss"]
 PANEL_AXES: tuple[tuple[TrainingCurveKey, TrainingCurveKey], ...] = (

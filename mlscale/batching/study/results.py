@@ -14,17 +14,17 @@ from mlscale.batching.study.tradeoff import (
 )
 from mlscale.batching.training.metrics import TaskMetrics, make_loss_column
 from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS
-from mlscale.core.comparison import (
+from mlscale.core.report.numbers import format_fixed
+from mlscale.core.runs.results import Result
+from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     MeanDifference,
     SeedSummary,
     format_verdict,
     summarize_values,
 )
-from mlscale.core.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
-from mlscale.core.report.numbers import format_fixed
-from mlscale.core.results import Result
-from mlscale.core.sweep import (
+from mlscale.core.sweeps.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
+from mlscale.core.sweeps.seed_sweep import (
     LearningRateRow,
     SeedSweep,
     get_seeds,
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 
     from mlscale.batching.config import StudyConfig
     from mlscale.core.report.blocks import Column
-    from mlscale.core.results import Metric, RunStatus
-    from mlscale.core.runs import Run
-    from mlscale.core.sweep import RecordsBySeed
+    from mlscale.core.runs.results import Metric, RunStatus
+    from mlscale.core.runs.run import Run
+    from mlscale.core.sweeps.seed_sweep import RecordsBySeed
 
 FIXED_BATCH_NAME_PREFIX = "fixed "
 BASELINE_VERDICT = "best fixed"

@@ -28,18 +28,18 @@ from mlscale.batching.training.trainer import (
     AdaptiveBatchTrainer,
     resolve_controller,
 )
-from mlscale.core.baselines import compare_with_baseline
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import DivergenceError
-from mlscale.core.files import to_json
-from mlscale.core.lr_tuning import run_tuned_sweep
-from mlscale.core.safe_text import format_shell_command
-from mlscale.core.size_checks import fit_sweep
-from mlscale.core.sweep import run_sweep
-from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.size_checks import fit_sweep
+from mlscale.core.sweeps.baselines import compare_with_baseline
+from mlscale.core.sweeps.lr_tuning import run_tuned_sweep
+from mlscale.core.sweeps.models import ModelSelection
+from mlscale.core.sweeps.seed_sweep import run_sweep
+from mlscale.core.system.files import to_json
+from mlscale.core.system.safe_text import format_shell_command
 from mlscale.core.tasks.baselines import compute_trivial_baseline
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import serialize_model
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
 
     from mlscale.batching.config import StudyConfig
     from mlscale.core.engine.jobs import JobOutput
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
 
 TRAINING_JOB_FUNCTION = "mlscale.batching.study.run:run_training_job"

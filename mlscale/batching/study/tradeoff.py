@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 
-from mlscale.core.comparison import MeanDifference, assess_noninferiority
-from mlscale.core.sweep import SeedValues, compare_paired
+from mlscale.core.statistics.comparison import MeanDifference, assess_noninferiority
+from mlscale.core.sweeps.seed_sweep import SeedValues, compare_paired
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.batching.study.results import MethodSummaryRow
-    from mlscale.core.sweep import PairedComparison
+    from mlscale.core.sweeps.seed_sweep import PairedComparison
 
 
 class NearestFixedComparison(TypedDict):

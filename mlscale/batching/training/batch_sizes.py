@@ -12,7 +12,7 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from mlscale.batching.config import TrainConfig, TrainingRecipe
     from mlscale.batching.controllers.base import Controller
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
 
 MIN_STEPS_PER_EPOCH = 8

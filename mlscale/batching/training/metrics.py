@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.report.blocks import Column
-from mlscale.core.results import Metric
+from mlscale.core.runs.results import Metric
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -14,10 +14,10 @@ from mlscale.batching.training.trainer import (
     AdaptiveBatchTrainer,
     resolve_controller,
 )
-from mlscale.core.devices import describe_compute_setup, resolve_device, set_torch_threads
 from mlscale.core.errors import WorkFailed
-from mlscale.core.results import Metric, Result
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.devices import describe_compute_setup, resolve_device, set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Metric, Result
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
 from mlscale.core.tasks.saving import save_model
@@ -25,8 +25,8 @@ from mlscale.core.training.loop import run_training_loop
 
 if TYPE_CHECKING:
     from mlscale.batching.config import TrainConfig
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
 
 RecipeT = TypeVar("RecipeT", bound=TrainingRecipe)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.data.images import ImageDataset, LabeledImages, make_image_dataset
-from mlscale.core.environment import get_package_version
+from mlscale.core.system.environment import get_package_version
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

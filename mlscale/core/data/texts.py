@@ -19,9 +19,9 @@ from numpy.typing import NDArray
 from mlscale.core.data.hub import get_split_version, load_hub_split
 from mlscale.core.data.source import DataSource
 from mlscale.core.data.splits import describe_files
-from mlscale.core.environment import get_package_version
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input, track_inputs
+from mlscale.core.system.environment import get_package_version
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
-from mlscale.core.installation import describe_installation, find_installation_mismatch
+from mlscale.core.system.installation import describe_installation, find_installation_mismatch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.torchrun import TorchrunWorld
+    from mlscale.core.system.torchrun import TorchrunWorld
 
 
 def barrier(world: TorchrunWorld) -> None:

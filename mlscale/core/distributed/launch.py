@@ -31,16 +31,16 @@ from mlscale.core.distributed.store import (
     call_with_timeout,
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed, summarize_error
-from mlscale.core.native_output import discard_native_stdout
-from mlscale.core.out_of_memory import translate_out_of_memory
-from mlscale.core.torchrun import AlreadyReportedError
+from mlscale.core.resources.out_of_memory import translate_out_of_memory
+from mlscale.core.system.native_output import discard_native_stdout
+from mlscale.core.system.torchrun import AlreadyReportedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from torch._C._distributed_c10d import Store
 
-    from mlscale.core.torchrun import TorchrunWorld
+    from mlscale.core.system.torchrun import TorchrunWorld
 
 STARTUP_REPORT_TIMEOUT_S = 30.0
 """How long a rank that failed before the rendezvous waits for rank 0 to report its error."""

@@ -27,8 +27,8 @@ from mlscale.core.distributed.store import TimeoutStore
 from mlscale.core.engine.jobs import Job, JobFailed, JobProgressed, JobRecorded, Progress
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import WorkFailed
-from mlscale.core.interrupts import defer_interrupts
-from mlscale.core.native_output import discard_native_stdout
+from mlscale.core.system.interrupts import defer_interrupts
+from mlscale.core.system.native_output import discard_native_stdout
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence

@@ -25,14 +25,14 @@ from mlscale.core.distributed.store import (
     TimeoutStore,
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
-from mlscale.core.shared_directory import is_token_file_visible, shared_directory_token
+from mlscale.core.system.shared_directory import is_token_file_visible, shared_directory_token
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from torch._C._distributed_c10d import Store
 
-    from mlscale.core.torchrun import TorchrunWorld
+    from mlscale.core.system.torchrun import TorchrunWorld
 
 JOIN_REQUEST_KEY = "mlscale/request"
 JOIN_REPLY_KEY = "mlscale/reply"

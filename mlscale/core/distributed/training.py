@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.config import to_dict
-from mlscale.core.devices import select_rank_device
 from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.core.distributed.collectives import barrier
 from mlscale.core.distributed.launch import explain_missing_rank, join_world, to_missing_rank_error
 from mlscale.core.distributed.session import ReportedUserError
 from mlscale.core.errors import Interrupted, UserError, WorkFailed
 from mlscale.core.inputs import get_current_fingerprints
-from mlscale.core.interrupts import defer_interrupts
-from mlscale.core.results import Result
-from mlscale.core.trust import format_resume_command
+from mlscale.core.resources.devices import select_rank_device
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.results import Result
+from mlscale.core.system.interrupts import defer_interrupts
+from mlscale.core.user_code.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.source import DataSource
     from mlscale.core.distributed.session import RankSession
-    from mlscale.core.runs import Run
-    from mlscale.core.torchrun import TorchrunWorld
+    from mlscale.core.runs.run import Run
+    from mlscale.core.system.torchrun import TorchrunWorld
 
 CHECKPOINTS_DIR = "checkpoints"
 

@@ -7,7 +7,7 @@ import os
 import threading
 from typing import TYPE_CHECKING
 
-from mlscale.core.interrupts import INTERRUPT_SIGNALS, shield_child_processes
+from mlscale.core.system.interrupts import INTERRUPT_SIGNALS, shield_child_processes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

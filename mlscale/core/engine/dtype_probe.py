@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.devices import resolve_dtype
 from mlscale.core.engine.jobs import Job, JobFailed, JobRecorded
+from mlscale.core.resources.devices import resolve_dtype
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

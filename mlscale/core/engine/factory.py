@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import check_device_name, list_job_devices, resolve_device
-from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError, make_unknown_name_error
+from mlscale.core.resources.devices import check_device_name, list_job_devices, resolve_device
+from mlscale.core.system.environment import get_default_num_workers
 
 if TYPE_CHECKING:
     from mlscale.core.engine.config import JobSettings

@@ -9,14 +9,14 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.files import translate_write_errors, write_atomic
 from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
+from mlscale.core.system.files import translate_write_errors, write_atomic
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from mlscale.core.engine.jobs import JobFiles
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 CHUNK_BYTES = 8 << 20
 """Files are sent in chunks, so that heartbeats continue and each message fits Ray's store."""

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import list_job_devices
 from mlscale.core.engine.attempts import JobAttempts, create_job_attempts, get_poll_interval_s
 from mlscale.core.engine.process import WorkerProcess, prepare_fork_server
+from mlscale.core.resources.devices import list_job_devices
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine import preload
 from mlscale.core.engine.work import get_thread_env_vars, run_job
-from mlscale.core.interrupts import (
+from mlscale.core.system.interrupts import (
     INTERRUPT_SIGNALS,
     NOTIFICATION_SIGNALS,
     ignore_signals,

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.devices import list_job_devices
 from mlscale.core.engine.attempts import JobAttempts, create_job_attempts, get_poll_interval_s
 from mlscale.core.engine.jobs import JobFailed, WorkerLost
 from mlscale.core.engine.ray_cluster import open_cluster
@@ -21,8 +20,9 @@ from mlscale.core.engine.ray_worker import (
     run_job_in_context,
 )
 from mlscale.core.engine.work import make_failure_message
-from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
+from mlscale.core.resources.devices import list_job_devices
+from mlscale.core.system.environment import get_default_num_workers
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence

@@ -16,8 +16,8 @@ from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.engine.ray_staging import StoredFiles, WorkspaceNeeded, run_in_copied_workspace
 from mlscale.core.engine.work import make_failure_message, run_job
 from mlscale.core.errors import UserError
-from mlscale.core.installation import describe_installation, find_installation_mismatch
-from mlscale.core.shared_directory import is_token_file_visible, shared_directory_token
+from mlscale.core.system.installation import describe_installation, find_installation_mismatch
+from mlscale.core.system.shared_directory import is_token_file_visible, shared_directory_token
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -10,13 +10,13 @@ import traceback
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
-from mlscale.core.devices import activate_device
 from mlscale.core.engine.children import terminate_forked_children
 from mlscale.core.engine.job_files import FileChunk, split_into_chunks
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
 from mlscale.core.inputs.recorder import WorkerInputReport, record_inputs
-from mlscale.core.out_of_memory import translate_out_of_memory
+from mlscale.core.resources.devices import activate_device
+from mlscale.core.resources.out_of_memory import translate_out_of_memory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -7,7 +7,7 @@ import reprlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.results import is_finite_number
+from mlscale.core.runs.results import is_finite_number
 
 if TYPE_CHECKING:
     from mlscale.core.gates.declarations import ConditionSource, MetricSet

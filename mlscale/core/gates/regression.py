@@ -15,13 +15,13 @@ from mlscale.core.gates.thresholds import (
     make_unknown_metric_error,
     parse_number,
 )
-from mlscale.core.results import is_finite_number
+from mlscale.core.runs.results import is_finite_number
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from mlscale.core.gates.declarations import Direction, MetricSet
-    from mlscale.core.results import GateOutcome
+    from mlscale.core.runs.results import GateOutcome
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,14 +11,14 @@ from xml.etree import ElementTree as ET
 
 from mlscale.core.gates.thresholds import format_distinct, format_value
 from mlscale.core.report.numbers import format_count
-from mlscale.core.safe_text import escape_control_chars
-from mlscale.core.summary import StyledText, TextColumn, TextTable
+from mlscale.core.report.summary import StyledText, TextColumn, TextTable
+from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.core.results import GateOutcome
-    from mlscale.core.summary import SummaryBlock
+    from mlscale.core.report.summary import SummaryBlock
+    from mlscale.core.runs.results import GateOutcome
 
 MAX_LISTED_FAILURES = 3
 _INVALID_XML_CHARS = {0xFFFE: "\\ufffe", 0xFFFF: "\\uffff"}

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
 from mlscale.core.report.numbers import format_count, format_headline, format_magnitude
-from mlscale.core.results import is_finite_number
-from mlscale.core.summary import to_plain_text
+from mlscale.core.report.summary import to_plain_text
+from mlscale.core.runs.results import is_finite_number
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from mlscale.core.results import GateOutcome
+    from mlscale.core.runs.results import GateOutcome
 
 OPERATORS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
 MAX_LISTED_METRICS = 60

@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 from markupsafe import Markup
 
-from mlscale.core import environment
 from mlscale.core.config import to_dict
-from mlscale.core.files import to_json
 from mlscale.core.report.assets import read_asset
 from mlscale.core.report.blocks import (
     KeyValueList,
@@ -25,14 +23,16 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.exports import export_table
-from mlscale.core.results import to_jsonable
-from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.runs.results import to_jsonable
+from mlscale.core.system import environment
+from mlscale.core.system.files import to_json
+from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
 
 
 def build_report(

@@ -6,20 +6,20 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from mlscale.core.errors import UserError
 from mlscale.core.gates.comparability import flatten_config
-from mlscale.core.metrics_log import read_records
 from mlscale.core.report.blocks import Column, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, choose_x_axis, extract_curves
-from mlscale.core.results import Result
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.stored import read_run
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
     from mlscale.core.report.curves import Curve
-    from mlscale.core.runs import Run
-    from mlscale.core.stored_runs import StoredRun
+    from mlscale.core.runs.run import Run
+    from mlscale.core.runs.stored import StoredRun
 
 COMPARISON_TITLES = {"settings": "Settings that differ", "metrics": "Results"}
 """Section title for each compared key of the `runs` table."""

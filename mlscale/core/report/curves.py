@@ -6,8 +6,8 @@ import textwrap
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.blocks import FigureBlock
+from mlscale.core.report.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.report.panels import resolve_panels
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from mlscale.core.report.panels import Panel
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
     Records = Sequence[Mapping[str, Any]]
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
 from mlscale.core.report.numbers import MINUS_SIGN, MISSING_VALUE_TEXT
-from mlscale.core.safe_text import escape_control_chars, escape_csv_cell
+from mlscale.core.system.safe_text import escape_control_chars, escape_csv_cell
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

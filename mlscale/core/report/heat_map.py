@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mlscale.core import colors
+from mlscale.core.report import colors
 
 NUM_COLOR_BAR_STOPS = 21
 

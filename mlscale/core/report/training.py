@@ -12,16 +12,16 @@ from mlscale.core.report.curves import build_curves_block, choose_x_axis, extrac
 from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import format_metric_title
 from mlscale.core.report.units import format_unit
-from mlscale.core.safe_text import format_shell_command
-from mlscale.core.trust import format_resume_command
+from mlscale.core.system.safe_text import format_shell_command
+from mlscale.core.user_code.trust import format_resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
     from mlscale.core.report.panels import Panel
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
 
 RUN_PLACEHOLDER = "RUN"
 """Stands for the run directory in a command template."""

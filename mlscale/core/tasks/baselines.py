@@ -13,7 +13,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from mlscale.core.baselines import TrivialBaseline, score_bigram_table, score_label_frequencies
+from mlscale.core.sweeps.baselines import (
+    TrivialBaseline,
+    score_bigram_table,
+    score_label_frequencies,
+)
 from mlscale.core.tasks.base import sample_subset_indices
 from mlscale.core.tasks.batch import list_tensors
 from mlscale.core.tasks.datasets import is_integer_tensor

@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from mlscale.core.data.source import DataSource, hash_texts
+from mlscale.core.data.transformers_models import quiet_transformers_if_imported
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import seed_global_rngs
 from mlscale.core.tasks.base import TrainingTask, sample_subset_indices
@@ -40,8 +41,7 @@ from mlscale.core.tasks.validation import (
     verify_loss_weights,
 )
 from mlscale.core.training.modes import evaluation_mode
-from mlscale.core.transformers_models import quiet_transformers_if_imported
-from mlscale.core.user_code import load_user_function, translate_user_errors
+from mlscale.core.user_code.loading import load_user_function, translate_user_errors
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

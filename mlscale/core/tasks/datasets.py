@@ -17,7 +17,7 @@ from torch.utils.data import default_collate
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tasks.batch import DictArgument, map_tensors
 from mlscale.core.tasks.objective import IGNORE_INDEX
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 
 LABEL_KEYS = ("labels", "label", "targets", "target", "y")
 """Keys of a dict batch that hold the targets, in order of precedence."""

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.reporter import Reporter
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.reporter import Reporter
+    from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
 
 CHUNK_SIZE = 64

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from mlscale.core.allocations import Allocation, in_workers
+from mlscale.core.resources.allocations import Allocation, in_workers
 from mlscale.core.seeding import seed_global_rngs
 from mlscale.core.tasks.batch import list_tensors
 

@@ -25,7 +25,7 @@ from mlscale.core.tasks.user_metrics import (
     copy_stateful_metric,
     is_stateful_metric,
 )
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

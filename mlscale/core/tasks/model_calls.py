@@ -10,7 +10,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.tasks.batch import call_model, describe_shapes, list_tensors
 from mlscale.core.tasks.datasets import LABEL_KEYS, InputFormat
 from mlscale.core.tasks.denominator import CrossEntropyObserver, CrossEntropyOptions
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:
     from torch import nn

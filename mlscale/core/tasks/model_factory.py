@@ -9,9 +9,12 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
+from mlscale.core.data.transformers_models import (
+    is_transformers_model,
+    quiet_transformers_if_imported,
+)
 from mlscale.core.errors import UserError
-from mlscale.core.transformers_models import is_transformers_model, quiet_transformers_if_imported
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,7 +16,7 @@ from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.batch import Batch, call_model, list_tensors
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 
 IGNORE_INDEX = -100
 """The label of positions that do not contribute to the loss, as in PyTorch and Transformers."""

@@ -31,7 +31,7 @@ from mlscale.core.tasks.objective import (
     get_model_loss,
     upcast,
 )
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 from safetensors.torch import save
 
-from mlscale.core.files import translate_write_errors
+from mlscale.core.data.transformers_models import quiet_transformers
+from mlscale.core.system.files import translate_write_errors
 from mlscale.core.tasks.save_check import find_reload_problem
-from mlscale.core.transformers_models import quiet_transformers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import nn
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
 
 WEIGHTS_FILE = "model.safetensors"

@@ -9,7 +9,7 @@ import torch
 from mlscale.core.errors import UserError
 from mlscale.core.training.optimizers import LR_RATIO_KEY, set_learning_rate
 from mlscale.core.training.step import list_optimized_parameters
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

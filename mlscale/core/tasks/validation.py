@@ -31,7 +31,7 @@ from mlscale.core.tasks.user_metrics import (
     is_stateful_metric,
 )
 from mlscale.core.training.modes import BATCH_NORM_TYPES, preserve_buffers
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

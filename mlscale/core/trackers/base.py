@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from mlscale.core.files import from_json, to_json, write_atomic
+from mlscale.core.system.files import from_json, to_json, write_atomic
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

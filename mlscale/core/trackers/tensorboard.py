@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.files import to_json
+from mlscale.core.system.files import to_json
 from mlscale.core.trackers.base import FINAL_METRIC_PREFIX
 from mlscale.core.trackers.options import TENSORBOARD_DIR
 

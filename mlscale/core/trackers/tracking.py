@@ -17,7 +17,7 @@ from mlscale.core.trackers.tensorboard import TensorBoardTracker
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.core.trackers.base import Tracker
 
 TRACKER_FACTORIES: dict[str, Callable[[RunInfo], Tracker]] = {

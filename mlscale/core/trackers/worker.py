@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from mlscale.core.errors import summarize_error
-from mlscale.core.files import try_lock
-from mlscale.core.interrupts import INTERRUPT_SIGNALS, ignore_signals
+from mlscale.core.system.files import try_lock
+from mlscale.core.system.interrupts import INTERRUPT_SIGNALS, ignore_signals
 from mlscale.core.trackers.base import TRACKER_STATE_DIR, Point, RunInfo
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
-from mlscale.core.interrupts import NOTIFICATION_SIGNALS, ignore_signals
-from mlscale.core.resources import count_usable_cpus
+from mlscale.core.resources.limits import count_usable_cpus
+from mlscale.core.system.interrupts import NOTIFICATION_SIGNALS, ignore_signals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

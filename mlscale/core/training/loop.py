@@ -9,14 +9,14 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Protocol
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.errors import WorkFailed, summarize_error
-from mlscale.core.interrupts import defer_interrupts
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.system.interrupts import defer_interrupts
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 CHECKPOINTS_DIR = "checkpoints"
 

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import DivergenceError
-from mlscale.core.training import eager
 from mlscale.core.training.modes import TrainingModes
 from mlscale.core.training.optimizers import set_learning_rate
 from mlscale.core.training.precision import make_grad_scaler
@@ -45,9 +44,9 @@ def build_optimizer(
         **options: Other arguments of the optimizer, such as `lr`.
     """
     if name != "sgd":
-        classes: dict[str, type[Optimizer]] = {"adam": eager.Adam, "adamw": eager.AdamW}
+        classes: dict[str, type[Optimizer]] = {"adam": torch.optim.Adam, "adamw": torch.optim.AdamW}
         return classes[name](params, **options)
-    optimizer = eager.SGD(params, momentum=momentum, **options)
+    optimizer = torch.optim.SGD(params, momentum=momentum, **options)
     if momentum and options.get("fused"):  # a skipped first step would leave these uninitialized
         for param in list_optimized_parameters(optimizer):
             optimizer.state[param]["momentum_buffer"] = torch.zeros_like(param)

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 from mlscale.decentral.plan.config import check_graph_names, check_world_sizes

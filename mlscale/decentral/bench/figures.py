@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import TEXT_COLOR, add_legend, get_series_style, truncate_label
+from mlscale.core.report.figures import TEXT_COLOR, add_legend, get_series_style, truncate_label
 from mlscale.core.report.numbers import format_percent_tick
 from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.summary import find_baseline_row, group_comparable_rows
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from mlscale.core.comparison import SeedSummary
+    from mlscale.core.statistics.comparison import SeedSummary
 
 PANELS_PER_ROW = 2
 PANEL_HEIGHT_IN = 2.7

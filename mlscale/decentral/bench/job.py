@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import WorkFailed
-from mlscale.core.files import remove_if_only_run_files
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
+from mlscale.core.system.files import remove_if_only_run_files
 from mlscale.core.tasks.saving import serialize_model
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS

@@ -7,9 +7,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.figures import render_figure
 from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import render_figure
 from mlscale.core.report.numbers import (
     format_count,
     format_fixed,
@@ -39,8 +39,8 @@ from mlscale.decentral.training.setup import build_topology_schedule
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.graphs.mixing import Graph
     from mlscale.decentral.rows import BenchCellRow, CorrelationRow
     from mlscale.decentral.training.config import TrainConfig

@@ -8,14 +8,14 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import (
+from mlscale.core.report.numbers import format_count, format_mean_with_ci
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     VERDICT_BY_SIGN,
     format_verdict,
     get_interval_sign,
 )
-from mlscale.core.report.numbers import format_count, format_mean_with_ci
-from mlscale.core.results import Metric, Result
 from mlscale.decentral.bench.config import ADA_GRAPH_NAME
 from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.summary import (
@@ -33,7 +33,7 @@ from mlscale.decentral.rows import BenchCellRow, CorrelationRow, get_metric_summ
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import RunStatus
+    from mlscale.core.runs.results import RunStatus
     from mlscale.decentral.bench.config import BenchConfig
     from mlscale.decentral.bench.quality import QualityMetric
     from mlscale.decentral.bench.training_runs import TrainingLength, TrainingRun

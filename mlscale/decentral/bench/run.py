@@ -14,15 +14,15 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.baselines import compare_with_baseline
 from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.grid import JobGrid
+from mlscale.core.resources.size_checks import fit_sweep, override
 from mlscale.core.seeding import derive_seed
-from mlscale.core.size_checks import fit_sweep, override
-from mlscale.core.sweep import run_sweep
-from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.sweeps.baselines import compare_with_baseline
+from mlscale.core.sweeps.grid import JobGrid
+from mlscale.core.sweeps.models import ModelSelection
+from mlscale.core.sweeps.seed_sweep import run_sweep
 from mlscale.core.tasks.baselines import compute_trivial_baseline
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
@@ -42,10 +42,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.allocations import Allocation
     from mlscale.core.engine.jobs import JobEngine
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.resources.allocations import Allocation
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
     from mlscale.decentral.bench.config import BenchConfig
     from mlscale.decentral.bench.training_runs import BenchCell, TrainingLength

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.errors import UserError
-from mlscale.core.metrics_log import read_records
-from mlscale.core.stored_runs import read_run
-from mlscale.core.trust import format_resume_command
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.stored import read_run
+from mlscale.core.user_code.trust import format_resume_command
 from mlscale.decentral.algorithms.compatibility import GRAPHLESS_ALGORITHMS
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.report import write_report
@@ -21,8 +21,8 @@ from mlscale.decentral.training.config import TrainConfig, TrainingRecipe
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.bench.config import ReportConfig
 
 BENCH_STUDY, TRAIN_STUDY = "decentral.bench", "decentral.train"

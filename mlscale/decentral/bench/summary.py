@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from mlscale.core.comparison import (
+from mlscale.core.statistics.comparison import (
     compute_paired_difference,
     index_by_seed,
     spearman_correlation,
@@ -27,7 +27,7 @@ from mlscale.decentral.training.records import list_task_metrics
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.comparison import MeanDifference
+    from mlscale.core.statistics.comparison import MeanDifference
     from mlscale.decentral.bench.quality import QualityMetric
     from mlscale.decentral.bench.training_runs import TrainingRun
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.core.tasks.base import TrainingTask
     from mlscale.decentral.bench.config import BenchConfig
 

@@ -6,9 +6,9 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.errors import DivergenceError, WorkFailed
-from mlscale.core.interrupts import defer_interrupts
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.system.interrupts import defer_interrupts
 from mlscale.core.training.loader import BatchLoader
 from mlscale.decentral.elastic.addresses import parse_coordinator
 from mlscale.decentral.elastic.membership import PEER_TIMEOUT_FRACTION, Membership, host_coordinator
@@ -19,7 +19,7 @@ from mlscale.decentral.elastic.synchronizer import Synchronizer
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.training.observer import EpochEvaluator
     from mlscale.decentral.training.setup import TrainingSetup
 

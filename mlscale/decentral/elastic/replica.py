@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.distributed.training import CHECKPOINTS_DIR
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.decentral.elastic.state import SharedState
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.training.epochs import ReplicaEpochReport
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.core.training.loader import BatchLoader
     from mlscale.decentral.training.observer import EpochEvaluator
     from mlscale.decentral.training.setup import TrainingSetup

@@ -20,7 +20,7 @@ from mlscale.decentral.training.rounds import RoundWork
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.elastic.admission import ReplicaReport
     from mlscale.decentral.elastic.membership import Membership
     from mlscale.decentral.elastic.peers import PeerGroup

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.sharding import make_like
+from mlscale.core.training.sharding import make_like
 from mlscale.decentral.exchange.flat import upcast_half
 from mlscale.decentral.exchange.group import all_reduce_mean
 

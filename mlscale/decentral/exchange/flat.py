@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import get_local
+from mlscale.core.training.sharding import get_local
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import get_local, is_dtensor
+from mlscale.core.training.sharding import get_local, is_dtensor
 from mlscale.decentral.exchange.flat import upcast_half
 from mlscale.decentral.exchange.processes import DoublingMixer, _Bucket, _Message
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from mlscale.core.distributed import RankMonitor
-    from mlscale.core.sharding import Sharding
+    from mlscale.core.training.sharding import Sharding
     from mlscale.decentral.graphs.mixing import MixingMatrix
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.distributed.device_mesh import DeviceMesh
 
-    from mlscale.core.sharding import Sharding
+    from mlscale.core.training.sharding import Sharding
     from mlscale.decentral.graphs.mixing import Graph
     from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 

@@ -12,16 +12,16 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import get_local, is_dtensor, make_like
-from mlscale.core.tensor_ops import clip_to_norm, compute_squared_grad_norm
 from mlscale.core.training.foreach import foreach_copy_
+from mlscale.core.training.sharding import get_local, is_dtensor, make_like
+from mlscale.core.training.tensor_ops import clip_to_norm, compute_squared_grad_norm
 from mlscale.decentral.exchange.flat import FlatModel, get_trainable_parameters
 from mlscale.decentral.exchange.replicas import MESH_HINT
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from mlscale.core.sharding import Sharding
+    from mlscale.core.training.sharding import Sharding
 
 
 def check_sharding_supported(model: nn.Module, sharding: Sharding) -> None:

@@ -11,9 +11,8 @@ from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 from torch.utils.weak import TensorWeakRef
 
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import is_dtensor
-from mlscale.core.tensor_ops import get_version
-from mlscale.core.training import eager
+from mlscale.core.training.sharding import is_dtensor
+from mlscale.core.training.tensor_ops import get_version
 from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
 
 if TYPE_CHECKING:
@@ -118,7 +117,7 @@ def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether an optimizer is SGD with no momentum and a single learning rate."""
     groups = optimizer.param_groups
     return (
-        type(optimizer) in (torch.optim.SGD, eager.SGD)
+        type(optimizer) is torch.optim.SGD
         and not any(group["momentum"] for group in groups)
         and len({float(group["lr"]) for group in groups}) == 1
     )

@@ -11,7 +11,7 @@ from fractions import Fraction
 from mlscale.core.data.header import normalize_column_name
 from mlscale.core.data.numbers import DecimalSeparator, detect_decimal_separator, parse_number
 from mlscale.core.errors import UserError
-from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.system.safe_text import escape_control_chars
 
 EDGE_FORMAT_HINT = (
     'write "0 1", "0 1 0.25" with a weight, or "0 > 1" for a directed edge from 0 to 1'

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core.figures import (
+from mlscale.core.report.figures import (
     FIGURE_WIDTH_IN,
     MUTED_COLOR,
     SERIES_COLORS,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
     from numpy.typing import NDArray
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
 
 MAX_CIRCLE_LAYOUT_RANKS = 64

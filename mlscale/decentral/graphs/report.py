@@ -10,8 +10,8 @@ from mlscale.decentral.rows import GraphPropertiesRow, get_row_value
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
 
 PROPERTY_COLUMNS = {
     "graph": Column("graph", short="graph"),

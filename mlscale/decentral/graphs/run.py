@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
+from mlscale.core.runs.results import Result
 from mlscale.decentral.exchange.costs import count_sends
 from mlscale.decentral.graphs.mixing import check_connected
 from mlscale.decentral.graphs.names import FILE_TOPOLOGY_DESCRIPTION, TOPOLOGY_FAMILIES
@@ -22,7 +22,7 @@ from mlscale.decentral.graphs.spectral import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.graphs.config import GraphsConfig
     from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
     from mlscale.decentral.rows import GraphPropertiesRow

@@ -9,8 +9,8 @@ from mlscale.core.report.blocks import Column, KeyValueList, Section, SortableTa
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.plan.outer_sync import OuterSyncRow
     from mlscale.decentral.rows import CommunicationCostRow
 

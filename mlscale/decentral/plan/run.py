@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_headline
-from mlscale.core.results import Result
+from mlscale.core.runs.results import Result
 from mlscale.decentral.exchange.costs import (
     SendCounts,
     compute_break_even_latency_s,
@@ -24,7 +24,7 @@ from mlscale.decentral.plan.report import write_report
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.plan.config import PlanConfig
     from mlscale.decentral.rows import CommunicationCostRow
 

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
-from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import check_device_name
+from mlscale.core.system.torchrun import get_torchrun_world_size
 from mlscale.core.tasks.options import TASK_HELP, TaskOptions, make_task_defaults
-from mlscale.core.torchrun import get_torchrun_world_size
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS, SyncDtype, SyncOptions
 from mlscale.decentral.elastic.addresses import check_listen_address, parse_coordinator
@@ -35,8 +35,12 @@ AlgorithmName = Literal[
     "diloco",
     "allreduce",
 ]
-REPLICA_PRELOAD_MODULES = ("mlscale.decentral.training.engines.processes", "PIL.Image")
-"""Modules that replica processes preload: the worker and the image decoder."""
+REPLICA_PRELOAD_MODULES = (
+    "mlscale.decentral.training.engines.processes",
+    "torch._dynamo",
+    "PIL.Image",
+)
+"""Modules that replica processes preload: the worker, what optimizers import, and Pillow."""
 CodecName = Literal["top-k", "sign", "quantise"]
 SLOW_LINKS_SECTION = "Slow links (local and diloco)"
 ELASTIC_SECTION = "Elastic training (local and diloco)"

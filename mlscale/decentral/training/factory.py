@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocator import return_freed_memory
+from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.algorithms.registry import make_algorithm
 from mlscale.decentral.exchange.processes import ProcessMixer

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
 
-from mlscale.core.checkpoints import CHECKPOINT_TENSORS_FILE
 from mlscale.core.errors import UserError
+from mlscale.core.runs.checkpoints import CHECKPOINT_TENSORS_FILE
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.core.training.loader import BatchLoader, BatchRequest

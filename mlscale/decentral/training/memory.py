@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.core.allocations import Allocation, in_workers
+from mlscale.core.resources.allocations import Allocation, in_workers
+from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.memory import estimate_loader_workers, measure_task
-from mlscale.core.torchrun import torchrun_world
 from mlscale.decentral.algorithms.registry import make_algorithm
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.graphs.topology import ADA_GRAPH_NAME, get_default_ada_k0
@@ -16,7 +16,7 @@ from mlscale.decentral.graphs.topology import ADA_GRAPH_NAME, get_default_ada_k0
 if TYPE_CHECKING:
     from torch import nn
 
-    from mlscale.core.size_checks import Estimator
+    from mlscale.core.resources.size_checks import Estimator
     from mlscale.decentral.training.config import TrainConfig
     from mlscale.decentral.training.setup import TrainingSetup
 

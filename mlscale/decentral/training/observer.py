@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
-from mlscale.core.allocator import return_freed_memory
+from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.decentral.algorithms.compatibility import NUM_RANDOM_ROUNDS_CHECKED
 from mlscale.decentral.training.checkpoints import ReplicaCheckpoints
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import nn
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.training.epochs import ReplicaEpochReport
     from mlscale.decentral.training.mean_model import ReplicaStates
     from mlscale.decentral.training.setup import TrainingSetup

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.devices import (
+from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.resources.devices import (
     activate_device,
     describe_compute_setup,
     resolve_device,
     set_torch_threads,
 )
-from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.results import Metric, Result
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.saving import save_model
-from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.decentral.elastic.engine import ElasticEngine
 from mlscale.decentral.elastic.membership import import_torchft
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.training.config import TrainConfig
     from mlscale.decentral.training.setup import TrainingSetup
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.blocks import (
     Column,
     FigureBlock,
@@ -16,6 +14,7 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import (
     format_fixed,
     format_headline,
@@ -26,16 +25,17 @@ from mlscale.core.report.numbers import (
     format_summary_interval,
     get_scaled_mean,
 )
-from mlscale.core.sweep_report import plot_mean_curve
+from mlscale.core.statistics.comparison import format_verdict
+from mlscale.core.sweeps.report import plot_mean_curve
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from matplotlib.figure import Figure
 
-    from mlscale.core.comparison import SeedSummary
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.comparison import SeedSummary
     from mlscale.interlock.bench.costs import StrategyCostRow
     from mlscale.interlock.bench.results import StrategyRow
 

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, NotRequired
 
-from mlscale.core.comparison import (
+from mlscale.core.report.numbers import (
+    format_fixed,
+    format_magnitude,
+    format_mean_with_ci,
+    format_percentage_points,
+)
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     MeanDifference,
     SeedSummary,
@@ -13,15 +20,8 @@ from mlscale.core.comparison import (
     summarize_seeds,
     summarize_values,
 )
-from mlscale.core.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
-from mlscale.core.report.numbers import (
-    format_fixed,
-    format_magnitude,
-    format_mean_with_ci,
-    format_percentage_points,
-)
-from mlscale.core.results import Metric, Result
-from mlscale.core.sweep import (
+from mlscale.core.sweeps.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
+from mlscale.core.sweeps.seed_sweep import (
     LearningRateRow,
     SeedSweep,
     SeedValues,
@@ -37,9 +37,9 @@ from mlscale.interlock.strategies import parse_method
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
-    from mlscale.core.sweep import RecordsBySeed
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
+    from mlscale.core.sweeps.seed_sweep import RecordsBySeed
     from mlscale.interlock.bench.costs import StrategyCostRow
     from mlscale.interlock.config import BenchConfig
 

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.baselines import compare_with_baseline
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.distributed.local import call_with_heartbeats
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import JobFiles, Progress, Record
 from mlscale.core.errors import DivergenceError
-from mlscale.core.lr_tuning import run_tuned_sweep
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes, fit_sweep
 from mlscale.core.seeding import derive_seed
-from mlscale.core.size_checks import check_sizes, fit_sweep
-from mlscale.core.sweep import run_sweep
-from mlscale.core.sweep_models import ModelSelection
+from mlscale.core.sweeps.baselines import compare_with_baseline
+from mlscale.core.sweeps.lr_tuning import run_tuned_sweep
+from mlscale.core.sweeps.models import ModelSelection
+from mlscale.core.sweeps.seed_sweep import run_sweep
 from mlscale.core.tasks.baselines import compute_trivial_baseline
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import apply_task_lr, load_task
@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from mlscale.core.engine.jobs import JobOutput
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.interlock.config import BenchConfig
     from mlscale.interlock.training.setup import PipelineSetup
 

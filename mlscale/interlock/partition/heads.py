@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.image_models import BasicBlock
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.interlock.partition.head_modules import (
     HiddenStateHead,
     MaskedTransformerBlock,

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from mlscale.core.data.transformers_models import is_transformers_model
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.batch import call_model
 from mlscale.core.tasks.text_models import ByteGPT
-from mlscale.core.tensor_ops import get_version
-from mlscale.core.transformers_models import is_transformers_model
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.training.tensor_ops import get_version
+from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.interlock.partition.inspection import (
     clone_tensors,
     dry_run,
@@ -39,7 +39,7 @@ LAYERS_HINT = (
 )
 CUSTOM_LAYERS_HINT = (
     "`layers` must return the model's own modules, such that calling each on the output of the "
-    "previous one gives the model's output; see docs/interlock_models.md"
+    "previous one gives the model's output; see docs/reference/interlock_models.md"
 )
 CONVOLUTIONAL_MODEL_TYPES = ("resnet", "regnet")
 

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
+from mlscale.core.data.transformers_models import is_transformers_model
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.batch import DictArgument
-from mlscale.core.transformers_models import is_transformers_model
 from mlscale.interlock.partition.inspection import (
     compute_logits,
     dry_run,

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import nn
 
+from mlscale.core.data.transformers_models import is_transformers_model
 from mlscale.core.errors import UserError
-from mlscale.core.transformers_models import is_transformers_model
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

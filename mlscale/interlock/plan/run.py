@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, TypedDict
 
 from mlscale.core.report.blocks import Column, KeyValueList, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
-from mlscale.core.results import Result
+from mlscale.core.runs.results import Result
 from mlscale.interlock.plan.simulation import compute_1f1b_break_even, simulate_pipeline
 from mlscale.interlock.strategies import get_strategy_name
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.interlock.config import PlanConfig
 
 MAX_PLANNED_N_WISE = 4

@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
-from mlscale.core.training import eager
-
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
@@ -63,7 +61,7 @@ class LossScaler:
         self._scaler, self.scale = scaler, scaler.get_scale()
         # GradScaler detects overflow only in the gradients of an optimizer.
         self._probe = nn.Parameter(torch.zeros(1, device=device))
-        self._probe_optimizer = eager.SGD([self._probe], lr=0.0)
+        self._probe_optimizer = torch.optim.SGD([self._probe], lr=0.0)
         self._finite_flags: list[Tensor] = []
 
     def begin_batch(self) -> None:

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from mlscale.core.distributed import RankMonitor
 from mlscale.core.errors import UserError
-from mlscale.core.native_output import discard_native_stdout
+from mlscale.core.system.native_output import discard_native_stdout
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

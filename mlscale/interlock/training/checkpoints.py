@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.distributed.training import CHECKPOINTS_DIR, find_common_checkpoint
-from mlscale.core.files import remove_if_only_run_files
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.system.files import remove_if_only_run_files
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.interlock.training.learner import StageTrainer
     from mlscale.interlock.training.setup import PipelineSetup
 

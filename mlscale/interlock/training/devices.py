@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from mlscale.core.devices import resolve_device
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import resolve_device
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.interlock.strategies import BASELINE_STRATEGIES
 

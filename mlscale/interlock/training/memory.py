@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocations import Allocation, in_workers
+from mlscale.core.resources.allocations import Allocation, in_workers
+from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.memory import estimate_loader_workers, measure_task
-from mlscale.core.torchrun import torchrun_world
 from mlscale.interlock.config import BenchConfig, TrainConfig
 
 if TYPE_CHECKING:
-    from mlscale.core.size_checks import Estimator
+    from mlscale.core.resources.size_checks import Estimator
     from mlscale.core.tasks.base import TrainingTask
 
 STAGE_BYTES = 2_000

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.checkpoints import load_checkpoint
+from mlscale.core.runs.checkpoints import load_checkpoint
 from mlscale.core.tasks.evaluation import iter_evaluation
 from mlscale.interlock.runtime.activations import describe_activation_growth
 from mlscale.interlock.training.learner import load_eval_weights
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.interlock.config import TrainConfig
     from mlscale.interlock.training.checkpoints import StageCheckpoints
     from mlscale.interlock.training.learner import StageTrainer

@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import activate_device, set_torch_threads
 from mlscale.core.distributed.local import (
     EpochCollector,
     EpochCounter,
@@ -22,6 +20,8 @@ from mlscale.core.distributed.local import (
     make_local_checkpoint_timer,
 )
 from mlscale.core.engine.jobs import Progress
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import activate_device, set_torch_threads
 from mlscale.interlock.config import TrainConfig
 from mlscale.interlock.training.checkpoints import StageCheckpoints
 from mlscale.interlock.training.learner import build_stage_trainer

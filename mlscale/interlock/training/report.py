@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import SERIES_COLORS, add_legend, render_figure
 from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
+from mlscale.core.report.figures import SERIES_COLORS, add_legend, render_figure
 from mlscale.core.report.numbers import format_headline
 from mlscale.core.report.panels import Panel
 from mlscale.core.report.units import format_unit
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.interlock.runtime.runner import TraceSpan
 
 TASK_LABELS = {

@@ -13,19 +13,23 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import activate_device, describe_compute_setup, set_torch_threads
 from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
 from mlscale.core.distributed.training import CHECKPOINTS_DIR
 from mlscale.core.errors import WorkFailed
-from mlscale.core.interrupts import defer_interrupts
-from mlscale.core.results import Metric, Result
+from mlscale.core.resources.devices import (
+    activate_device,
+    describe_compute_setup,
+    set_torch_threads,
+)
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Metric, Result
 from mlscale.core.seeding import derive_seed
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.system.interrupts import defer_interrupts
+from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.fingerprint import report_task
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.tasks.saving import save_model
-from mlscale.core.torchrun import torchrun_world
-from mlscale.core.trust import format_resume_command
+from mlscale.core.user_code.trust import format_resume_command
 from mlscale.interlock.strategies import BASELINE_STRATEGIES
 from mlscale.interlock.training.checkpoints import (
     StageCheckpoints,
@@ -54,8 +58,8 @@ from mlscale.interlock.training.torchrun import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.interlock.config import TrainConfig
     from mlscale.interlock.training.setup import PipelineSetup
 

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.distributed import RankMonitor
 from mlscale.core.distributed.agreement import get_shared_settings
 from mlscale.core.distributed.collectives import gather_reports, run_until_all_finish
@@ -19,6 +18,7 @@ from mlscale.core.distributed.training import (
     join_training,
 )
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.training.precision import check_dtype_supported
 from mlscale.interlock.training.checkpoints import (
     STAGE_DIR_PREFIX,
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from mlscale.core.distributed import RankSession
-    from mlscale.core.runs import Run
-    from mlscale.core.torchrun import TorchrunWorld
+    from mlscale.core.runs.run import Run
+    from mlscale.core.system.torchrun import TorchrunWorld
     from mlscale.interlock.config import TrainConfig
     from mlscale.interlock.training.learner import StageTrainer
     from mlscale.interlock.training.observer import PipelineEvaluator

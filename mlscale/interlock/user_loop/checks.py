@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from mlscale.core.devices import resolve_device
 from mlscale.core.errors import UserError
-from mlscale.core.tensor_ops import get_version
+from mlscale.core.resources.devices import resolve_device
+from mlscale.core.training.tensor_ops import get_version
 from mlscale.interlock.routing import compute_gradient_routes
 from mlscale.interlock.strategies import BASELINE_STRATEGIES, parse_strategy_reach
 from mlscale.interlock.user_loop.calls import reword

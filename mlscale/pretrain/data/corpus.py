@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.data.source import DataSource
 from mlscale.core.errors import UserError
-from mlscale.core.files import to_json, translate_write_errors, write_atomic
+from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import WordAlignment
 from mlscale.pretrain.data.documents import is_unspaced, read_documents
 from mlscale.pretrain.data.holdout import hold_out_validation, iter_undeduplicated_documents
@@ -40,7 +40,7 @@ from mlscale.tokenize.encoding.writing import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.tokenize.encoding.token_codes import TokenCodes
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream

@@ -16,7 +16,7 @@ from mlscale.pretrain.data.tokenizer import load_or_train_tokenizer, prepare_enc
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.data.corpus import TokenizedCorpus
     from mlscale.pretrain.trained import LoadedEncoder

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from mlscale.core.data.corpus.read import Corpus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.training.config import DocumentMode
 
 MAX_MEAN_WORD_CHARS = 40

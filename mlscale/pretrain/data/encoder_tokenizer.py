@@ -15,7 +15,7 @@ from tokenizers import AddedToken, Regex, normalizers, pre_tokenizers, processor
 from tokenizers import Tokenizer as Backend
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import to_json
+from mlscale.core.system.files import to_json
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 from mlscale.tokenize.tokenizer.splitting import (
     BYTE_LEVEL_SPACE,

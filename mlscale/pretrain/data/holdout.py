@@ -16,7 +16,7 @@ from mlscale.pretrain.data.overlap import OverlapFilter
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.training.config import RunConfig
 
 VALIDATION_DOCUMENT_INTERVAL = 50

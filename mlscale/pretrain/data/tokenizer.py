@@ -10,7 +10,7 @@ import numpy as np
 
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
-from mlscale.core.files import translate_write_errors, write_atomic
+from mlscale.core.system.files import translate_write_errors, write_atomic
 from mlscale.pretrain.boundaries import check_tokenizer_compatibility
 from mlscale.pretrain.data.corpus import DOCUMENTS_PER_CHUNK, has_tokenized_corpus
 from mlscale.pretrain.data.documents import read_documents
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.data.encoder_tokenizer import EncoderTokenizer
     from mlscale.pretrain.training.config import RunConfig

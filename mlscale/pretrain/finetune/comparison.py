@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, NotRequired, Protocol
 
 import numpy as np
 
-from mlscale.core.comparison import (
+from mlscale.core.seeding import make_rng
+from mlscale.core.statistics.comparison import (
     SeedSummary,
     compute_combined_interval,
     get_interval_sign,
     summarize_seeds,
 )
-from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.job import BAG_OF_WORDS_BASELINE, PRETRAINED_MODEL
 from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, unpack
 from mlscale.pretrain.finetune.scores import POOLED_METRICS, compute_primary_metric, count_outcomes

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
-from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
+from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 TaskTypeName = Literal["classes", "regression", "tags", "multilabel"]

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.core.training.optimizers import (
     PARAMETER_KEY_PREFIX,

@@ -9,17 +9,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.data.labeled.columns import ColumnSelection
 from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_dataset
 from mlscale.core.data.labeled.stratify import sample_stratified, stratify_dataset
 from mlscale.core.data.model_names import HUB_PREFIX as HUB
 from mlscale.core.data.model_names import parse_hub_model_id
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.job_files import read_directory
 from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import set_torch_threads
 from mlscale.core.seeding import make_rng
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig

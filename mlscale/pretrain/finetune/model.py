@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from mlscale.core.files import translate_write_errors
+from mlscale.core.data.tokenizer_files import save_transformers_tokenizer
 from mlscale.core.seeding import derive_seed
-from mlscale.core.tokenizer_files import save_transformers_tokenizer
+from mlscale.core.system.files import translate_write_errors
 from mlscale.pretrain.export import (
     MODEL_DIR_NAME,
     move_files,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
     from mlscale.core.data.labeled.base import LabeledDataset, TaskType
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.model.build import ModelHead
     from mlscale.pretrain.trained import LoadedEncoder
 

@@ -11,8 +11,8 @@ from mlscale.core.report.numbers import format_fixed, format_summary_interval
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.finetune.results import BaselineComparisonRow, ClassMetricsRow
 
 SCORE_DECIMALS = 3

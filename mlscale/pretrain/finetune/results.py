@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import SeedSummary, summarize_values
 from mlscale.core.report.numbers import format_count
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.statistics.comparison import SeedSummary, summarize_values
 from mlscale.pretrain.finetune.comparison import ScoreDifference, TaskScores, get_significant_sign
 from mlscale.pretrain.finetune.job import PRETRAINED_MODEL, select_train_examples
 from mlscale.pretrain.finetune.predictions import collect_predictions
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.data.labeled.base import LabeledDataset
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.finetune.config import FinetuneConfig
     from mlscale.pretrain.finetune.predictions import Predictions
     from mlscale.pretrain.trained import LoadedEncoder

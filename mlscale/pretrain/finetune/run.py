@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
-from mlscale.core.files import remove_if_only_run_files
-from mlscale.core.grid import GridProgress, JobGrid, run_grid
-from mlscale.core.size_checks import Estimator, fit_sweep
+from mlscale.core.resources.size_checks import Estimator, fit_sweep
+from mlscale.core.sweeps.grid import GridProgress, JobGrid, run_grid
+from mlscale.core.system.files import remove_if_only_run_files
 from mlscale.pretrain.finetune.finetuner import tokenize_examples
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from mlscale.core.allocations import Allocation
     from mlscale.core.data.labeled.base import LabeledDataset
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.resources.allocations import Allocation
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.finetune.config import FinetuneConfig
 
 FINETUNE_JOB_FUNCTION = "mlscale.pretrain.finetune.job:run_finetune_job"

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from mlscale.core.data.labeled.base import Example, LabeledDataset
-    from mlscale.core.grid import JobGrid
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
+    from mlscale.core.sweeps.grid import JobGrid
 
 MODEL_ID_KEYS = ("task", "model", "seed", "scale", "tokenizer", "boundary")
 """Record keys that identify a fine-tuned model, also in `mlscale pretrain study`."""

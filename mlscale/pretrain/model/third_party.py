@@ -19,9 +19,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.seeding import make_rng
-from mlscale.core.transformers_models import quiet_transformers
 from mlscale.pretrain.model.batches import MaskedTokens, pack_sequences, split_into_sequences
 from mlscale.pretrain.model.build import enable_packed_attention
 from mlscale.pretrain.model.objective import (

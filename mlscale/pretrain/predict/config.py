@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import check_device_name
 
 OUTPUT_SUFFIXES = (".csv", ".jsonl")
 MASK_PLACEHOLDER = "[MASK]"

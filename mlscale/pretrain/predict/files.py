@@ -27,9 +27,9 @@ from mlscale.core.data.saved_datasets import is_saved_dataset
 from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES, detect_text_file, ensure_regular_file
 from mlscale.core.errors import UserError, find_closest_match
-from mlscale.core.files import to_json, translate_write_errors
-from mlscale.core.results import to_jsonable
-from mlscale.core.safe_text import escape_csv_cell
+from mlscale.core.runs.results import to_jsonable
+from mlscale.core.system.files import to_json, translate_write_errors
+from mlscale.core.system.safe_text import escape_csv_cell
 
 if TYPE_CHECKING:
     from typing import TextIO

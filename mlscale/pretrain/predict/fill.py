@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
+from mlscale.core.runs.results import Result
 from mlscale.pretrain.predict.config import MASK_PLACEHOLDER, MASK_SPELLINGS
 from mlscale.pretrain.runs import resolve_model_path
 from mlscale.pretrain.trained import load_trained
@@ -19,7 +19,7 @@ from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.data.model_inputs import TokenizedInput
     from mlscale.pretrain.predict.config import FillConfig
     from mlscale.pretrain.trained import LoadedEncoder

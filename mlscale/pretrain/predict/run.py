@@ -7,8 +7,8 @@ import itertools
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.devices import resolve_device
-from mlscale.core.results import Metric, Result
+from mlscale.core.resources.devices import resolve_device
+from mlscale.core.runs.results import Metric, Result
 from mlscale.pretrain.predict.files import open_prediction_inputs, open_prediction_writer
 from mlscale.pretrain.predict.predictor import Predictor
 from mlscale.pretrain.runs import resolve_model_path
@@ -17,7 +17,7 @@ from mlscale.pretrain.trained import FINETUNED_MODEL_HINT, load_tuned
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.predict.config import PredictConfig
     from mlscale.pretrain.predict.files import InputRow
     from mlscale.pretrain.predict.predictor import Prediction, PredictionType

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.engine.jobs import Record
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.data.corpus import TokenizedCorpus
     from mlscale.pretrain.study.config import StudyConfig
     from mlscale.tokenize.tokenizer.splitting import SpaceTreatment

@@ -8,8 +8,8 @@ from typing import Literal
 
 from mlscale.core.config import InvalidOptionError, opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
-from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
+from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
 from mlscale.pretrain.training.config import (

@@ -18,9 +18,9 @@ from mlscale.core.config import from_dict, to_dict
 from mlscale.core.data.labeled.base import LabeledDataset
 from mlscale.core.engine.jobs import Job, JobOutput, JobWorkspace, Progress, Record
 from mlscale.core.errors import DivergenceError, UserError, WorkFailed
-from mlscale.core.reporter import SilentReporter
-from mlscale.core.results import Result
-from mlscale.core.runs import Run
+from mlscale.core.runs.reporter import SilentReporter
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.data.corpus import CORPUS_DIR_NAME, TokenizedCorpus
 from mlscale.pretrain.finetune.job import (

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.corpus.read import open_configured_corpus
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
 from mlscale.pretrain.study.cells import make_grid_cells
 from mlscale.pretrain.study.run import load_study_tasks
 from mlscale.pretrain.training.config import MODEL_SCALES
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.study.config import StudyConfig
     from mlscale.pretrain.training.config import ScaleName
 

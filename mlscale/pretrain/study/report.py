@@ -6,7 +6,8 @@ import functools
 import itertools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import (
+from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
+from mlscale.core.report.figures import (
     MUTED_COLOR,
     TEXT_COLOR,
     add_legend,
@@ -15,7 +16,6 @@ from mlscale.core.figures import (
     plot_seed_summary,
     render_figure,
 )
-from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.core.report.numbers import format_summary_interval, get_scaled_mean
 from mlscale.pretrain.finetune.report import SCORE_DECIMALS
 from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.study.rows import BoundaryFindingRow, GridCellScoresRow, PretrainingRow
 
 FOREST_ROW_HEIGHT_IN, FOREST_MARGIN_IN = 0.27, 0.9

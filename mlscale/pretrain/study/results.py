@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
 from mlscale.pretrain.finetune.comparison import TaskScores, get_significant_sign
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
@@ -34,8 +34,8 @@ from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.finetune.comparison import PairedDifference
     from mlscale.pretrain.study.jobs import StudySetup
     from mlscale.pretrain.study.rows import BoundaryFindingRow, GridCellScoresRow, PretrainingRow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypedDict
 
-from mlscale.core.comparison import MeanDifference, SeedSummary
+from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
 
 if TYPE_CHECKING:
     from mlscale.pretrain.finetune.comparison import PairedDifference

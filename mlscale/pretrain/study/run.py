@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.errors import UserError
-from mlscale.core.files import remove_if_only_run_files
-from mlscale.core.grid import GridProgress, JobGrid, run_grid
-from mlscale.core.size_checks import fit_sweep, override
+from mlscale.core.resources.size_checks import fit_sweep, override
+from mlscale.core.sweeps.grid import GridProgress, JobGrid, run_grid
+from mlscale.core.system.files import remove_if_only_run_files
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.steps import DocumentSampler
@@ -40,11 +40,11 @@ from mlscale.pretrain.study.results import build_study_result
 from mlscale.pretrain.training.config import MODEL_SCALES, RunConfig
 
 if TYPE_CHECKING:
-    from mlscale.core.allocations import Allocation
     from mlscale.core.data.labeled.base import LabeledDataset
     from mlscale.core.engine.jobs import Job
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.resources.allocations import Allocation
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.study.config import StudyConfig
 
 GRID_CELL_JOB_FUNCTION = "mlscale.pretrain.study.jobs:run_cell_job"

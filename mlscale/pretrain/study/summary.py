@@ -7,7 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import compute_paired_difference, index_by_seed, summarize_seeds
+from mlscale.core.statistics.comparison import (
+    compute_paired_difference,
+    index_by_seed,
+    summarize_seeds,
+)
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
     PRETRAINED_MODEL,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from mlscale.core.config import opt, validate_fields
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.data.model_names import revision_option, subfolder_option
-from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 
 if TYPE_CHECKING:

@@ -16,13 +16,13 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from mlscale.core.devices import resolve_device, select_rank_device
 from mlscale.core.distributed import MissingRankError, RankMonitor, join_world
 from mlscale.core.distributed.agreement import ANY_PATH, get_shared_settings
 from mlscale.core.distributed.launch import explain_missing_rank
 from mlscale.core.distributed.monitor import is_transport_error
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.torchrun import torchrun_world
+from mlscale.core.resources.devices import resolve_device, select_rank_device
+from mlscale.core.system.torchrun import torchrun_world
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

@@ -14,9 +14,9 @@ import xxhash
 
 from mlscale.core.data.hub_models import download_hub_model, resolve_model_path
 from mlscale.core.data.model_names import BARE_ID_PATTERN, HubModel, qualify_model_name
+from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH, quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.seeding import derive_seed
-from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, quiet_transformers
 from mlscale.pretrain.boundaries import TOKENIZER_PROBE_TEXT, sample_whole_word_mask
 from mlscale.pretrain.export import MODEL_DIR_NAME
 from mlscale.pretrain.finetune.model import FINETUNE_METADATA_KEY
@@ -29,7 +29,7 @@ from mlscale.tokenize.tokenizer.third_party import wrap_third_party_backend
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.model.batches import SpecialTokenIds
     from mlscale.pretrain.trained import LoadedEncoder
     from mlscale.pretrain.training.config import RunConfig

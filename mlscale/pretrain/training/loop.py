@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.distributed import MissingRankError
 from mlscale.core.errors import DivergenceError, WorkFailed
-from mlscale.core.interrupts import InterruptState, defer_interrupts
-from mlscale.core.torchrun import AlreadyReportedError
+from mlscale.core.system.interrupts import InterruptState, defer_interrupts
+from mlscale.core.system.torchrun import AlreadyReportedError
 from mlscale.core.training.loop import CHECKPOINTS_DIR, CheckpointManager, add_step_context
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.data.steps import StepLoader
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.trainer import MaskedLMTrainer, StepStats

@@ -9,16 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.allocations import Allocation, estimate_torch_threads, in_workers
-from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.checkpoints import list_checkpoint_steps
-from mlscale.core.devices import count_cores_per_rank, describe_compute_setup, set_torch_threads
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.results import Metric, Result
-from mlscale.core.size_checks import check_sizes
-from mlscale.core.torchrun import torchrun_world
+from mlscale.core.resources.allocations import Allocation, estimate_torch_threads, in_workers
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import (
+    count_cores_per_rank,
+    describe_compute_setup,
+    set_torch_threads,
+)
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.training.loop import CHECKPOINTS_DIR
-from mlscale.core.transformers_models import quiet_transformers
 from mlscale.pretrain.boundaries import get_boundary_method, sample_whole_word_mask
 from mlscale.pretrain.data.corpus import open_corpus_directory
 from mlscale.pretrain.data.distributed import load_tokenizer_and_corpus
@@ -63,8 +67,8 @@ from mlscale.pretrain.training.validate import (
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.data.corpus import TokenizedCorpus
     from mlscale.pretrain.trained import LoadedEncoder

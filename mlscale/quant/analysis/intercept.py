@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
-from mlscale.core.transformers_models import EXPERTS_ATTRIBUTE, select_eager_experts
+from mlscale.core.data.transformers_models import EXPERTS_ATTRIBUTE, select_eager_experts
 from mlscale.quant.linears import Linear
 from mlscale.quant.streaming.tensor import materialize
 

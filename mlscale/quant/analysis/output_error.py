@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from mlscale.core.allocator import return_freed_memory
+from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.forward import LazyLogitsOutput
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from mlscale.core.allocator import return_freed_memory
+from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.core.errors import WorkFailed
+from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.training.precision import autocast
-from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.quant.analysis.forward import make_forward, make_lazy_logits_forward
 from mlscale.quant.analysis.inputs import InputStatisticsPass, ResidualStreamMonitor
 from mlscale.quant.analysis.intercept import intercept_matmuls
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
     from mlscale.quant.analysis.output_error import OutputComparison

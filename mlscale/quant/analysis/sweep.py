@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.comparison import spearman_correlation
+from mlscale.core.statistics.comparison import spearman_correlation
 from mlscale.quant.analysis.block_replay import replay_outputs
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.intercept import MatmulHandler
     from mlscale.quant.analysis.output_error import ErrorAccumulator

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY
 
 if TYPE_CHECKING:

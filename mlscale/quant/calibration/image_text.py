@@ -20,8 +20,8 @@ from torch.nn import functional as F
 from mlscale.core.data.image_folder import IMAGE_SUFFIXES
 from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.data.tables import open_table
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.calibration.examples import (
     IGNORE_INDEX,
     INPUT_IDS_KEY,
@@ -37,8 +37,8 @@ from mlscale.quant.calibration.images import (
 from mlscale.quant.calibration.sampling import sample_responses
 from mlscale.quant.calibration.sequences import get_max_length, load_sequences
 from mlscale.quant.calibration.text import TEXT_COLUMN_NAMES, get_special_token_ids, is_table_file
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.checkpoint import get_vocab_size
-from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.loading.tokenizers import has_processor
 from mlscale.quant.multimodal import is_prefix_lm
 
@@ -47,12 +47,11 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.reporter import Reporter
+    from mlscale.core.runs.reporter import Reporter
     from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.calibration.images import ImageArray
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.probe.config import ProbeConfig
-    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.options import CalibrationSettings
 
 INSTRUCTION = "Describe this image."
 MAX_IMAGE_SIDE = 896
@@ -67,7 +66,7 @@ PROCESSOR_HINT = (
 
 def load_image_text_examples(
     directory: Path,
-    config: ProbeConfig | QuantizeConfig,
+    config: CalibrationSettings,
     checkpoint: Checkpoint,
     reporter: Reporter | None = None,
 ) -> CalibrationData:

@@ -12,11 +12,11 @@ import numpy as np
 
 from mlscale.core.data.image_folder import IMAGE_SUFFIXES
 from mlscale.core.data.source import DataSource, hash_arrays
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.report.numbers import format_count
-from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.calibration.examples import CalibrationData
-from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

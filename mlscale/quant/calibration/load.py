@@ -16,11 +16,10 @@ from mlscale.quant.calibration.sequences import load_text_calibration_data
 from mlscale.quant.multimodal import is_vision_language_model
 
 if TYPE_CHECKING:
-    from mlscale.core.reporter import Reporter
+    from mlscale.core.runs.reporter import Reporter
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.probe.config import ProbeConfig
-    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.options import CalibrationSettings
 
 MODALITY_BY_INPUT_NAME = {
     INPUT_IDS_KEY: "text",
@@ -36,7 +35,7 @@ LANGUAGE_MODEL_ONLY_NOTE = (
 
 
 def load_calibration_data(
-    config: ProbeConfig | QuantizeConfig,
+    config: CalibrationSettings,
     checkpoint: Checkpoint,
     reporter: Reporter | None = None,
     *,

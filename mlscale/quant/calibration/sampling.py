@@ -16,9 +16,9 @@ import torch
 from transformers import GenerationConfig
 
 from mlscale.core.data.source import DataSource, hash_arrays
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.reporter import Reporter, SilentReporter
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.runs.reporter import Reporter, SilentReporter
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY, SCORED_MASK_KEY, CalibrationData
 from mlscale.quant.multimodal import get_text_config, is_vision_language_model
 

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from mlscale.core.allocations import Allocation
 from mlscale.core.data.source import DataSource, hash_arrays
+from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH, infer_context_length
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
-from mlscale.core.size_checks import check_sizes
-from mlscale.core.transformers_models import UNLIMITED_CONTEXT_LENGTH, infer_context_length
+from mlscale.core.resources.allocations import Allocation
+from mlscale.core.resources.size_checks import check_sizes
 from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY, CalibrationData
 from mlscale.quant.calibration.mixed_text import load_mixed_text
 from mlscale.quant.calibration.sampling import is_causal_lm, sample_sequences
@@ -40,10 +40,9 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
-    from mlscale.core.reporter import Reporter
+    from mlscale.core.runs.reporter import Reporter
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.probe.config import ProbeConfig
-    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.options import CalibrationSettings
 
     TokenArray = NDArray[np.int64]
 
@@ -56,7 +55,7 @@ MASKED_LM_SUFFIXES = ("ForMaskedLM", "ForPreTraining")
 
 
 def load_text_calibration_data(
-    config: ProbeConfig | QuantizeConfig,
+    config: CalibrationSettings,
     checkpoint: Checkpoint,
     reporter: Reporter | None = None,
     *,
@@ -108,9 +107,7 @@ def load_text_calibration_data(
     return mask_tokens(sequences, special, seed=config.seed)
 
 
-def _estimate_generated_tokens(
-    config: ProbeConfig | QuantizeConfig, *, max_length: int
-) -> list[Allocation]:
+def _estimate_generated_tokens(config: CalibrationSettings, *, max_length: int) -> list[Allocation]:
     num_bytes = config.sequences * min(config.length, max_length) * torch.int64.itemsize
     settings = ("sequences", "check_sequences", "length")
     return [Allocation("the calibration tokens", num_bytes, settings)]

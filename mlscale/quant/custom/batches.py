@@ -18,7 +18,7 @@ from torch import Tensor
 
 from mlscale.core.data.source import DataSource, hash_arrays
 from mlscale.core.errors import UserError
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData
 
 if TYPE_CHECKING:

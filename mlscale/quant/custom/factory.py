@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
-from mlscale.core.user_code import load_user_function, translate_user_errors
+from mlscale.core.user_code.loading import load_user_function, translate_user_errors
 from mlscale.quant.custom.batches import read_batches
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification
 from mlscale.quant.loading.checks import BUFFER_NAME_PATTERN, check_finite
 from mlscale.quant.loading.contents import drop_tied_weights, locate_checkpoint, read_weights
-from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.loading.tensor_names import describe_shape_mismatch
 from mlscale.quant.loading.unwrap import strip_wrapper_names
 
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.custom.batches import UserBatches
-    from mlscale.quant.probe.config import ProbeConfig
+    from mlscale.quant.options import CheckpointConfig
 
 MODEL_FACTORY_FLAG = "--model-factory"
 FACTORY_RETURN_HINT = (
@@ -32,13 +32,15 @@ FACTORY_RETURN_HINT = (
 )
 
 
-def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBatches]:
+def load_custom_model(
+    config: CheckpointConfig, reference: str, num_batches: int, run: Run
+) -> tuple[Checkpoint, UserBatches]:
     """Build the user's module, load `--ckpt` into it, and read its example batches.
 
     Raises:
         UserError: The factory fails or returns something else, or the weights do not fit.
     """
-    factory = load_user_function(config.model_factory, MODEL_FACTORY_FLAG)
+    factory = load_user_function(reference, MODEL_FACTORY_FLAG)
     source = locate_checkpoint(config.ckpt, run, config.revision, config.subfolder)
     if source.format == "gguf":
         raise UserError(
@@ -47,13 +49,13 @@ def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBa
         )
     weights = read_weights(source, trust=config.trust)
 
-    label = f"{MODEL_FACTORY_FLAG} {config.model_factory}"
+    label = f"{MODEL_FACTORY_FLAG} {reference}"
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(config.seed)  # random or shuffled batches follow --seed
         with translate_user_errors(label):
             returned = factory()
         model, batches = _unpack(returned, label)
-        examples = read_batches(batches, model, config.sequences, config.model_factory)
+        examples = read_batches(batches, model, num_batches, reference)
 
     notes = [*weights.notes, *load_weights(model, weights.state, source.file)]
     tensors = {

@@ -13,18 +13,18 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.analysis.forward import ForwardOutput
 from mlscale.quant.custom.batches import map_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import OutputKind
     from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.custom.batches import UserBatches
-    from mlscale.quant.probe.config import ModelOutput
+    from mlscale.quant.options import ModelOutput
 
 OUTPUT_KINDS: dict[str, OutputKind] = {
     "logits": "classes",

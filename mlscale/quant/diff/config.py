@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.devices import check_device_name
+from mlscale.core.resources.devices import check_device_name
 from mlscale.quant.options import HARDWARE_HELP_SECTION, ComputeDtype, parse_memory_size
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.quant.diff.rows import LayerDiffRow, MetricChange, ModelDiffRow
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

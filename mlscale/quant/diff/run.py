@@ -8,22 +8,22 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.allocator import get_peak_resident_memory, get_resident_memory
 from mlscale.core.data.hub_models import resolve_model_path
-from mlscale.core.devices import resolve_device
 from mlscale.core.errors import UserError
-from mlscale.core.resources import get_available_memory
-from mlscale.core.results import Metric, Result
+from mlscale.core.resources.allocator import get_peak_resident_memory, get_resident_memory
+from mlscale.core.resources.devices import resolve_device
+from mlscale.core.resources.limits import get_available_memory
+from mlscale.core.runs.results import Metric, Result
 from mlscale.quant.diff.checkpoints import read_checkpoint_pair
 from mlscale.quant.diff.probes import compare_probes, is_probe_run, read_probe_result
 from mlscale.quant.diff.tensors import compare_tensors, compute_total_relative_change
-from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.formatting import format_bytes
 from mlscale.quant.options import parse_memory_size
+from mlscale.quant.planning.placement import RESERVED_BYTES
 from mlscale.quant.streaming.pairs import count_unchunked_values
-from mlscale.quant.streaming.placement import RESERVED_BYTES
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.diff.config import DiffConfig
 
 CHUNK_MEMORY_BYTES = 200 * 10**6

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.metrics.outputs import power_ratio_db, sum_of_squares
 from mlscale.quant.streaming.pairs import iter_chunk_pairs
 

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from mlscale.core.errors import UserError
-from mlscale.core.user_code import translate_user_errors
+from mlscale.core.user_code.loading import translate_user_errors
 from mlscale.quant.custom.batches import (
     MAX_GRADIENT_BATCHES,
     PADDING_NOTE,

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import get_rng_states, seed_global_rngs, set_rng_states
-from mlscale.core.sharding import find_sharding, is_dtensor
+from mlscale.core.training.sharding import find_sharding, is_dtensor
 from mlscale.quant.streaming.sources import ComputedSource
 from mlscale.quant.streaming.tensor import LazyTensor, materialize, to_lazy
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.core.seeding import seed_global_rngs
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.custom.batches import UserBatches

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.in_memory.batches import build_calibration_data, take_batches
 from mlscale.quant.in_memory.model import borrow_model
 from mlscale.quant.in_memory.transformers_batches import is_transformers_model
@@ -22,7 +22,7 @@ from mlscale.quant.probe.config import ProbeConfig
 if TYPE_CHECKING:
     from torch import nn
 
-    from mlscale.core.results import Result
+    from mlscale.core.runs.results import Result
     from mlscale.quant.probe.config import ModelOutput
 
 IN_MEMORY_KIND = "in-memory model"

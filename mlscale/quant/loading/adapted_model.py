@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 import transformers
 
 from mlscale.core.data.model_names import parse_hub_model_id, qualify_model_name
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.adapter_merge import BASE_MODEL_HINT, merge_adapter
 from mlscale.quant.loading.adapters import complete_base_weights
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.contents import locate_checkpoint, read_weights, validate_weights
-from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.loading.identify.catalog import find_base_model_by_name
 from mlscale.quant.loading.identify.hub_files import HubFiles
 from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
@@ -31,7 +31,7 @@ from mlscale.quant.loading.model_classes import (
 from mlscale.quant.loading.tokenizers import has_tokenizer
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.loading.adapters import LoraAdapter
     from mlscale.quant.loading.checkpoint import Checkpoint, RawWeights
     from mlscale.quant.loading.contents import WeightsFile

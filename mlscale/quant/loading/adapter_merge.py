@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.adapters import LORA_TENSOR_PATTERN, PEFT_PREFIX
 from mlscale.quant.loading.checkpoint import takes_text
 from mlscale.quant.loading.contents import drop_tied_weights
-from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
-from mlscale.quant.streaming.placement import has_lazy_tensors
-from mlscale.quant.streaming.tensor import defer_operations, to_lazy
+from mlscale.quant.streaming.tensor import defer_operations, has_lazy_tensors, to_lazy
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.adapters import LoraAdapter

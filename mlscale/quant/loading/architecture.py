@@ -12,6 +12,7 @@ from torch import Tensor
 from transformers.activations import ACT2FN
 
 from mlscale.core.report.numbers import format_count
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.configs import ArchitectureHints, parse_architecture_hints
 from mlscale.quant.loading.families.albert import ALBERT_FAMILY
 from mlscale.quant.loading.families.base import ConfigInferenceError, ModelFamily, ModelTensors
@@ -24,7 +25,6 @@ from mlscale.quant.loading.families.gpt_neox import GPT_NEOX_FAMILY
 from mlscale.quant.loading.families.llama import LLAMA_FAMILY
 from mlscale.quant.loading.families.llama_meta import META_LLAMA_FAMILY
 from mlscale.quant.loading.families.opt import OPT_FAMILY
-from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checks import PartitionedTensors

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedConfig, PreTrainedModel
 
+from mlscale.core.data.transformers_models import quiet_transformers, select_eager_experts
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.report.numbers import format_count
-from mlscale.core.transformers_models import quiet_transformers, select_eager_experts
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.configs import CONFIG_FILE_NAMES
-from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.model_classes import (
     ConfigMismatchError,
     NoModelClassError,

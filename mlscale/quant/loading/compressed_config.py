@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.checkpoint import EMBEDDING_WEIGHT_SUFFIXES, get_text_settings
-from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 
 if TYPE_CHECKING:
     from pathlib import Path

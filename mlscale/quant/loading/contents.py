@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.data.model_files import find_snapshot
 from mlscale.core.data.model_names import qualify_model_name
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import ModelBuildResult, build_model
 from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, RawWeights
@@ -25,7 +26,6 @@ from mlscale.quant.loading.configs import read_adjacent_settings
 from mlscale.quant.loading.dequantize import dequantize_state_dict, is_compressed_tensors
 from mlscale.quant.loading.directories import resolve_run_model_dir, select_weights_file
 from mlscale.quant.loading.file_formats import FileFormat, detect_file_format
-from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.loading.pickled import read_pickled_weights
 from mlscale.quant.loading.shards import (
     count_shard_bytes,
@@ -37,7 +37,7 @@ from mlscale.quant.loading.unwrap import strip_wrapper_names
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.loading.configs import ModelConfigInfo
 
 MODEL_DTYPES = ("float32", "bfloat16", "float16")

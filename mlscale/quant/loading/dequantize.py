@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.compressed_config import find_layer_scheme, make_unsupported_error
 from mlscale.quant.streaming.sources import ComputedSource
 from mlscale.quant.streaming.tensor import LazyTensor, materialize

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, WEIGHT_FILES
 from mlscale.core.errors import UserError
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.file_formats import make_read_error
-from mlscale.quant.loading.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -13,8 +13,8 @@ import zipfile
 from typing import TYPE_CHECKING, BinaryIO, Literal
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.formatting import format_bytes
 from mlscale.quant.loading import unsupported_formats
-from mlscale.quant.loading.formatting import format_bytes
 
 if TYPE_CHECKING:
     from pathlib import Path

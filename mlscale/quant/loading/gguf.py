@@ -13,11 +13,11 @@ from typing import Any
 
 from transformers import PreTrainedConfig, PreTrainedModel
 
-from mlscale.core.allocator import get_resident_memory
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.resources import get_available_memory
-from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.formatting import format_bytes, format_name_list, sanitize_for_display
+from mlscale.core.resources.allocator import get_resident_memory
+from mlscale.core.resources.limits import get_available_memory
+from mlscale.quant.formatting import format_bytes, format_name_list, sanitize_for_display
 from mlscale.quant.loading.gguf_config import restore_gguf_config_values
 from mlscale.quant.loading.gguf_header import GgufHeader, read_gguf_header
 from mlscale.quant.loading.gguf_tensors import count_gguf_bytes, read_gguf_tensors_lazily

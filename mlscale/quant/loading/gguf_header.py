@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.file_formats import make_read_error
-from mlscale.quant.loading.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from mlscale.core.data.tokenizer_files import get_tokenizer_notes
 from mlscale.core.errors import UserError
-from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.quant.loading.adapted_model import load_with_adapter
 from mlscale.quant.loading.adapters import find_adapter
 from mlscale.quant.loading.checkpoint import (
@@ -33,16 +33,15 @@ from mlscale.quant.loading.tokenizers import read_tokenizer
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.loading.contents import WeightsFile
-    from mlscale.quant.probe.config import ProbeConfig
-    from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.options import CheckpointConfig
 
 WEIGHTS_ONLY_REASON = "--weights-only was given"
 
 
 def read_checkpoint(
-    config: ProbeConfig | QuantizeConfig,
+    config: CheckpointConfig,
     run: Run,
     *,
     weights_only: bool = False,

@@ -15,8 +15,8 @@ from torch import Tensor
 from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.errors import UserError, summarize_error
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.configs import drop_ignored_config_keys
-from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.multimodal import is_vision_language_class
 
 if TYPE_CHECKING:

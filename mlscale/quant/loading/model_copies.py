@@ -6,7 +6,7 @@ import re
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import RawWeights

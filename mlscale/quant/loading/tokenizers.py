@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.model_files import PROCESSOR_FILES, TOKENIZER_MAIN_FILES
+from mlscale.core.data.tokenizer_files import load_transformers_tokenizer
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import summarize_error
-from mlscale.core.tokenizer_files import load_transformers_tokenizer
-from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_count
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.checkpoint import RawWeights
 from mlscale.quant.loading.configs import extract_hyperparameters
-from mlscale.quant.loading.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.nn import functional as F
 
-from mlscale.core import intervals
+from mlscale.core.statistics import intervals
 from mlscale.quant.streaming.chunked import split_rows
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.intervals import ConfidenceInterval
+    from mlscale.core.statistics.intervals import ConfidenceInterval
 
 MIN_SEQUENCES_FOR_CI = 3
 """Sequences needed for a confidence interval; with two, its half-width is 12.7 standard errors."""

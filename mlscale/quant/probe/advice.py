@@ -11,18 +11,18 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.files import to_json
+from mlscale.core.system.files import to_json
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.fused import expand_to_fused_groups, split_into_fused_units
-from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.schemes.hadamard import RotatedW8A8
 from mlscale.quant.schemes.llm_int8 import OUTLIER_THRESHOLD
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import CalibrationStats, Prober
     from mlscale.quant.analysis.rows import AdviceTable, LayerRow, Remedy
     from mlscale.quant.linears import LayerCoverage

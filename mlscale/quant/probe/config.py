@@ -4,29 +4,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Literal
 
 from mlscale.core.config import get_display_name, opt, validate_fields
-from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
-from mlscale.quant.options import ModelExecutionConfig
+from mlscale.quant.options import MODEL_HELP_SECTION, CheckpointConfig, ModelOutput
 
-ModelOutput = Literal["auto", "logits", "scores", "features"]
 TRANSFORMERS_OPTIONS = ("text", "images", "audio", "like", "tokenizer", "model_config", "heads")
-MODEL_HELP_SECTION = "Model"
 DATA_HELP_SECTION = "Calibration data"
 ANALYSIS_HELP_SECTION = "Analysis"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeConfig(ModelExecutionConfig):
+class ProbeConfig(CheckpointConfig):
     """Configuration of `mlscale quant probe`."""
 
-    ckpt: Path = opt(
-        help="Checkpoint file, model directory, LoRA adapter or Hugging Face Hub model ID.",
-        metavar="PATH",
-        section=MODEL_HELP_SECTION,
-    )
     text: str = opt(
         "",
         help=(
@@ -104,34 +95,6 @@ class ProbeConfig(ModelExecutionConfig):
         cli_name="min-sqnr-db",
         section=ANALYSIS_HELP_SECTION,
     )
-    revision: str = revision_option("--ckpt", MODEL_HELP_SECTION)
-    subfolder: str = subfolder_option("--ckpt", MODEL_HELP_SECTION)
-    like: str = opt(
-        "",
-        help="Base model whose config and tokenizer to use. Default: inferred from the weights.",
-        metavar="HUB_ID_OR_DIR",
-        cli_name="base-model",
-        section=MODEL_HELP_SECTION,
-    )
-    tokenizer: str = opt(
-        "",
-        help="Tokenizer to use: a Hub ID, a directory or a tokenizer.json.",
-        metavar="NAME",
-        section=MODEL_HELP_SECTION,
-    )
-    model_config: Path | None = opt(
-        None,
-        help="Transformers config.json that describes the model architecture.",
-        metavar="FILE",
-        section=MODEL_HELP_SECTION,
-    )
-    heads: int | None = opt(
-        None,
-        help="Number of attention heads. Default: inferred.",
-        ge=1,
-        cli_name="num-heads",
-        section=MODEL_HELP_SECTION,
-    )
     model_factory: str = opt(
         "",
         help="Function that returns (module, batches), to probe any nn.Module.",
@@ -147,11 +110,6 @@ class ProbeConfig(ModelExecutionConfig):
         False,
         help="Analyze only the weights, without running the model.",
         section=ANALYSIS_HELP_SECTION,
-    )
-    trust: bool = opt(
-        False,
-        help="Allow a pickled checkpoint to execute arbitrary code. Use only with trusted files.",
-        section=MODEL_HELP_SECTION,
     )
     report: bool = opt(True, help="Write report.html and its figures.", flag=False)
 

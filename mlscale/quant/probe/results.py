@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.report.numbers import format_count
-from mlscale.core.results import Metric
+from mlscale.core.runs.results import Metric
 from mlscale.quant.analysis.inputs import LARGEST_ROWS_SAMPLE_FRACTION, MAX_INPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME, MAX_OUTPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME

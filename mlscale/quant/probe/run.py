@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocator import get_resident_memory, reuse_large_allocations
-from mlscale.core.devices import describe_compute_setup
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
-from mlscale.core.resources import get_available_memory
-from mlscale.core.results import Result
+from mlscale.core.resources.allocator import get_resident_memory, reuse_large_allocations
+from mlscale.core.resources.devices import describe_compute_setup
+from mlscale.core.resources.limits import get_available_memory
+from mlscale.core.runs.results import Result
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober, ProgressCounter
 from mlscale.quant.analysis.sensitivity import GRADIENT_RANKING_DESCRIPTION, select_gradient_inputs
@@ -19,6 +19,8 @@ from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.factory import load_custom_model
 from mlscale.quant.custom.forward import make_custom_forward
 from mlscale.quant.loading.load import read_checkpoint
+from mlscale.quant.planning.placement import Placement
+from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.probe.advice import write_quantization_advice
 from mlscale.quant.probe.results import (
     build_coverage_table,
@@ -30,11 +32,9 @@ from mlscale.quant.probe.results import (
 )
 from mlscale.quant.probe.weights import build_weight_tables, compute_weight_metrics, probe_weights
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
-from mlscale.quant.streaming.placement import Placement
-from mlscale.quant.streaming.workload import Workload, count_batch_tokens
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.outputs import OutputSqnrPass
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.loading.checkpoint import Checkpoint
@@ -97,7 +97,9 @@ def load_model_and_data(
     """
     examples: CalibrationData | None = None
     if config.model_factory:
-        checkpoint, examples = load_custom_model(config, run)
+        checkpoint, examples = load_custom_model(
+            config, config.model_factory, config.sequences, run
+        )
     else:
         checkpoint = read_checkpoint(
             config, run, weights_only=config.weights_only, max_eager_bytes=placement.max_eager_bytes

@@ -12,14 +12,14 @@ from mlscale.core.report.numbers import (
     format_magnitude,
     format_percent,
 )
-from mlscale.core.summary import (
+from mlscale.core.report.summary import (
     Document,
     StyledText,
     SummaryBlock,
     short_table,
     to_plain_text,
 )
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.probe.report.layers import build_sensitive_layers_table
 from mlscale.quant.probe.report.schemes import build_end_to_end_table
 from mlscale.quant.probe.report.weights import build_lowest_sqnr_table

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
 from mlscale.quant.metrics.outputs import none_if_lossless, power_ratio_db, sum_of_squares
 from mlscale.quant.metrics.values import gain_std, spectral_norm
 from mlscale.quant.schemes.plain import choose_group_size
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.rows import NormGainRow, WeightStatsRow
     from mlscale.quant.linears import LayerCoverage
     from mlscale.quant.loading.checkpoint import Checkpoint

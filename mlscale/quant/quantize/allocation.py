@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.formatting import format_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -14,7 +14,7 @@ from mlscale.core.data.model_files import (
     find_files,
     list_module_directories,
 )
-from mlscale.core.files import translate_write_errors
+from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.loading.checkpoint import takes_text
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ import xxhash
 from torch import Tensor, nn
 
 from mlscale.core.config import to_dict
-from mlscale.core.files import translate_write_errors
+from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.runtime.convert import QuantizedLayerInfo
 from mlscale.quant.runtime.restore import make_stored_layer
 from mlscale.quant.runtime.save import get_layer_metadata

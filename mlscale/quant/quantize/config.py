@@ -7,9 +7,8 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import opt, validate_fields
-from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
-from mlscale.quant.options import ModelExecutionConfig
+from mlscale.quant.options import CheckpointConfig
 
 SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"]
 ExportFormat = Literal["auto", "compressed-tensors", "gguf", "mlscale"]
@@ -20,14 +19,9 @@ GgufTypeName = Literal[
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class QuantizeConfig(ModelExecutionConfig):
+class QuantizeConfig(CheckpointConfig):
     """Config for `mlscale quant quantize`."""
 
-    ckpt: Path = opt(
-        help="Checkpoint to quantize: a file, a directory or a Hugging Face Hub model ID.",
-        metavar="PATH",
-        section="Model",
-    )
     scheme: SchemeName = opt(
         "w8a8", help="Quantization scheme for the linear layers.", section="Quantization"
     )
@@ -159,42 +153,6 @@ class QuantizeConfig(ModelExecutionConfig):
     )
     shard_gb: float = opt(
         4.0, help="Maximum size of a weight shard in GB.", gt=0, metavar="GB", section="Export"
-    )
-    revision: str = revision_option("--ckpt", "Model")
-    subfolder: str = subfolder_option("--ckpt", "Model")
-    like: str = opt(
-        "",
-        help="Base model whose config and tokenizer to use. Default: inferred from the weights.",
-        metavar="HUB_ID_OR_DIR",
-        cli_name="base-model",
-        section="Model",
-    )
-    tokenizer: str = opt(
-        "",
-        help="Tokenizer to use: a Hub ID, a directory or a tokenizer.json.",
-        metavar="NAME",
-        section="Model",
-    )
-    model_config: Path | None = opt(
-        None,
-        help=(
-            "Transformers config.json that defines the architecture (--config sets the options "
-            "of this command)."
-        ),
-        metavar="FILE",
-        section="Model",
-    )
-    heads: int | None = opt(
-        None,
-        help="Number of attention heads. Default: inferred.",
-        ge=1,
-        cli_name="num-heads",
-        section="Model",
-    )
-    trust: bool = opt(
-        False,
-        help="Allow pickled checkpoints to execute arbitrary code. Use only with files you trust.",
-        section="Model",
     )
     report: bool = opt(True, help="Write report.html for a GGUF type or a GGUF target.", flag=False)
 

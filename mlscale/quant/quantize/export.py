@@ -6,11 +6,11 @@ import shutil
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.model_files import find_files
+from mlscale.core.data.tokenizer_files import align_auto_tokenizer
 from mlscale.core.errors import WorkFailed
-from mlscale.core.files import translate_write_errors
-from mlscale.core.results import Result
-from mlscale.core.tokenizer_files import align_auto_tokenizer
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.core.runs.results import Result
+from mlscale.core.system.files import translate_write_errors
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.auxiliary_files import (
     AUXILIARY_PATTERNS,
     copy_auxiliary_files,
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.calibration.examples import ModelInputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig

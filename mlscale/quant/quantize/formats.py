@@ -16,11 +16,11 @@ from transformers.conversion_mapping import (
 from transformers.quantizers import base as quantizers_base
 
 from mlscale.core.data.model_files import GENERATION_CONFIG_FILE
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
-from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.multimodal import find_vision_prefixes
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.fold import apply_norm_folds, plan_norm_folds
@@ -42,7 +42,7 @@ from mlscale.quant.streaming.tensor import defer_operations
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.linears import Linear
     from mlscale.quant.loading.checkpoint import Checkpoint

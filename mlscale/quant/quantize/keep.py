@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, find_closest_match
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.fused import expand_to_fused_groups
-from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.quantize.transforms import SkippedLayer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.linears import Linear
 

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import WorkFailed
+from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.equivalence import preserves_layer_output
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.linears import is_expert
-from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.quantize.blocks import QuantizedPart
 from mlscale.quant.quantize.sequential import SequentialCalibrator, split_into_blocks
 from mlscale.quant.quantize.transforms import SkippedLayer
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationBatch
     from mlscale.quant.linears import Linear

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.output_error import ErrorAccumulator

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import describe_compute_setup
+from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.quant.analysis.output_error import make_output_comparison
 from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
@@ -36,10 +36,10 @@ from mlscale.quant.quantize.unfuse import (
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights
 from mlscale.quant.runtime.packing import describe_int8_backend
-from mlscale.quant.streaming.placement import has_lazy_tensors
+from mlscale.quant.streaming.tensor import has_lazy_tensors
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.prober import Prober, ProgressCounter
     from mlscale.quant.calibration.examples import CalibrationBatch

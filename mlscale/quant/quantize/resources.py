@@ -6,8 +6,9 @@ import shutil
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.quant.formatting import format_bytes
 from mlscale.quant.linears import find_linears
-from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.planning.workload import Workload, count_batch_tokens
 from mlscale.quant.quantize.allocation import get_size_budget
 from mlscale.quant.quantize.formats import FOUR_BIT_SCHEMES
 from mlscale.quant.quantize.gguf import compute_gguf_bytes
@@ -15,7 +16,6 @@ from mlscale.quant.quantize.mixed_precision import INT4_SCHEME, INT8_SCHEME, com
 from mlscale.quant.quantize.task import EVAL_BATCH_TOKENS
 from mlscale.quant.runtime.restore import MODEL_SUBDIR
 from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
-from mlscale.quant.streaming.workload import Workload, count_batch_tokens
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.data.hub_models import resolve_model_path
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
 from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.experts import ExpertsTable
@@ -23,7 +23,7 @@ from mlscale.quant.runtime.convert import QuantizedLayerInfo, get_half_precision
 if TYPE_CHECKING:
     from torch import nn
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.evaluation import Comparison

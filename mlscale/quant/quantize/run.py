@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.prober import Prober, ProgressCounter
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.calibration.load import load_calibration_data
 from mlscale.quant.loading.load import read_checkpoint
+from mlscale.quant.planning.placement import Placement, move_model
 from mlscale.quant.quantize.blocks import BlockStore, fingerprint_inputs
 from mlscale.quant.quantize.evaluation import Comparison, Evaluator
 from mlscale.quant.quantize.export import export_model
@@ -31,13 +32,12 @@ from mlscale.quant.quantize.task_tables import read_eval_task
 from mlscale.quant.quantize.unfuse import (
     unfuse_experts,
 )
-from mlscale.quant.streaming.placement import Placement, move_model
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.quant.calibration.examples import CalibrationData
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig

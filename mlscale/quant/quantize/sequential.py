@@ -21,7 +21,7 @@ from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.prober import TRACE_SEQ_LEN
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.linears import Linear, is_expert
-from mlscale.quant.streaming.workload import FLOAT32_BYTES, MAX_PART_BYTES
+from mlscale.quant.planning.workload import FLOAT32_BYTES, MAX_PART_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

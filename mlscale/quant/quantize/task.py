@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from mlscale.core.intervals import paired_accuracy_interval
-from mlscale.core.results import Metric
+from mlscale.core.runs.results import Metric
+from mlscale.core.statistics.intervals import paired_accuracy_interval
 from mlscale.quant.analysis.output_error import compute_example_nll
 from mlscale.quant.calibration.examples import IGNORE_INDEX
 from mlscale.quant.metrics.outputs import mean_confidence_interval, perplexity_change
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.intervals import ConfidenceInterval
+    from mlscale.core.statistics.intervals import ConfidenceInterval
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
     from mlscale.quant.quantize.rows import TaskMetricRow

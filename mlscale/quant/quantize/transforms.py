@@ -13,14 +13,14 @@ from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.prober import run_on_device
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, relative_error
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.prober import Prober

@@ -32,7 +32,7 @@ from mlscale.quant.runtime.standalone import BATCHED_EXPERTS_CLASS, install_expe
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.linears import Linear
 
 TEST_INPUT_SCALES = (1.0, 100.0)

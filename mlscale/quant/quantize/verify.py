@@ -26,12 +26,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import MlscaleError, WorkFailed, summarize_error
+from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, l2_norm, relative_error
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.linears import is_weight_transposed
-from mlscale.quant.loading.formatting import sanitize_for_display
 from mlscale.quant.quantize.consumers import get_loaders, silence_loaders
 from mlscale.quant.quantize.transforms import compute_output_error, is_output_finite
 from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.comparison import (
+from mlscale.core.statistics.comparison import (
     compute_paired_difference,
     index_by_seed,
     spearman_correlation,
@@ -30,7 +30,7 @@ from mlscale.quant.recipe.quantities import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.comparison import MeanDifference
+    from mlscale.core.statistics.comparison import MeanDifference
     from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
 
 

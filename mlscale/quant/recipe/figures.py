@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import (
+from mlscale.core.report.figures import (
     MUTED_COLOR,
     TEXT_COLOR,
     add_legend,

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.job_files import read_directory
 from mlscale.core.engine.jobs import JobFiles, JobOutput, Progress, Record
 from mlscale.core.errors import DivergenceError
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import set_torch_threads
 from mlscale.quant.recipe.conditions import parse_condition
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization

@@ -21,7 +21,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from mlscale.core.devices import detect_cpu_features
+from mlscale.core.resources.devices import detect_cpu_features
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training.foreach import foreach_copy_
 

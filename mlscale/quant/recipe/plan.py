@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
 from mlscale.core.training.schedules import compute_decay_factor
 from mlscale.quant.recipe.conditions import make_ablation_axes, make_conditions
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.recipe.config import RecipeConfig
 
 

@@ -5,9 +5,6 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-from mlscale.core.figures import (
-    render_figure,
-)
 from mlscale.core.report.blocks import (
     Cell,
     Column,
@@ -16,6 +13,9 @@ from mlscale.core.report.blocks import (
     MetricCard,
     Section,
     SortableTable,
+)
+from mlscale.core.report.figures import (
+    render_figure,
 )
 from mlscale.core.report.numbers import (
     format_count,
@@ -45,9 +45,9 @@ from mlscale.quant.recipe.quantities import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.comparison import SeedSummary
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.comparison import SeedSummary
     from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
 
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.baselines import warn_if_not_better
-from mlscale.core.comparison import (
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     summarize_seeds,
 )
-from mlscale.core.environment import get_package_version
-from mlscale.core.results import Metric, Result
+from mlscale.core.sweeps.baselines import warn_if_not_better
+from mlscale.core.system.environment import get_package_version
 from mlscale.quant.recipe.conditions import (
     RecipeCondition,
     get_control_condition,
@@ -41,10 +41,10 @@ from mlscale.quant.recipe.verdict import summarize_findings
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.core.baselines import TrivialBaseline
     from mlscale.core.data.source import DataSource
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
+    from mlscale.core.sweeps.baselines import TrivialBaseline
     from mlscale.quant.recipe.config import RecipeConfig
     from mlscale.quant.recipe.rows import ConditionRow
 

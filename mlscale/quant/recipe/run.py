@@ -15,10 +15,10 @@ from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.errors import UserError
-from mlscale.core.grid import GridProgress, JobGrid, run_grid
 from mlscale.core.report.numbers import format_compact
+from mlscale.core.resources.size_checks import fit_sweep, override
 from mlscale.core.seeding import derive_seed
-from mlscale.core.size_checks import fit_sweep, override
+from mlscale.core.sweeps.grid import GridProgress, JobGrid, run_grid
 from mlscale.quant.recipe.conditions import make_conditions, parse_condition
 from mlscale.quant.recipe.memory import estimate_training
 from mlscale.quant.recipe.plan import count_parameters, estimate_training_flops
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.engine.jobs import JobEngine
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.quant.recipe.config import RecipeConfig
 
 TRAIN_JOB_PATH = "mlscale.quant.recipe.job:train_job"

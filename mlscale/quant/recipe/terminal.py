@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.numbers import format_compact, format_count
-from mlscale.core.summary import (
+from mlscale.core.report.summary import (
     Document,
     SummaryBlock,
     plain_table,

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core.baselines import TrivialBaseline, score_bigram_table
 from mlscale.core.data.hub_models import resolve_model_path
 from mlscale.core.data.texts import load_text_dataset
 from mlscale.core.errors import UserError
-from mlscale.core.files import translate_write_errors, write_atomic
 from mlscale.core.inputs import track_digest
 from mlscale.core.seeding import make_rng
+from mlscale.core.sweeps.baselines import TrivialBaseline, score_bigram_table
+from mlscale.core.system.files import translate_write_errors, write_atomic
 from mlscale.quant.recipe.config import BYTE_VOCAB_SIZE
 
 if TYPE_CHECKING:
@@ -121,7 +121,7 @@ def _tokenize_splits(
     name: Path, train: Sequence[bytes], validation: Sequence[bytes]
 ) -> tuple[NDArray[np.int32], NDArray[np.int32], int]:
     """Tokenize both splits with a local or Hub tokenizer; also return its vocabulary size."""
-    from mlscale.core.tokenizer_files import read_tokenizer_json
+    from mlscale.core.data.tokenizer_files import read_tokenizer_json
 
     file = resolve_model_path(name, weights=False) / "tokenizer.json"
     if not file.is_file():

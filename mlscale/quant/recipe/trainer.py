@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import DivergenceError
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed
 from mlscale.core.training.optimizers import (
     build_weight_decay_groups,
@@ -23,7 +24,6 @@ from mlscale.core.training.optimizers import (
     load_training_state,
 )
 from mlscale.core.training.step import ManagedOptimizer, build_optimizer
-from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.recipe.model import (
     MasterWeights,
     compute_logits,

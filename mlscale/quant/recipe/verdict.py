@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.comparison import get_interval_sign
 from mlscale.core.report.numbers import format_count, format_fixed, format_mean_with_ci
+from mlscale.core.statistics.comparison import get_interval_sign
 from mlscale.quant.recipe.conditions import FACTOR_NAMES, format_factor_level
 from mlscale.quant.recipe.quantities import METRIC_SPECS, OUTLIER_METRICS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.comparison import SeedSummary
+    from mlscale.core.statistics.comparison import SeedSummary
     from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
 
 DEGRADATION_THRESHOLD = 0.01

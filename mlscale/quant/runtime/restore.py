@@ -15,10 +15,10 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.initialization import no_init_weights
 
-from mlscale.core.allocator import keep_freed_memory
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.formatting import format_name_list, sanitize_for_display
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.model_classes import NoModelClassError, make_config
 from mlscale.quant.loading.shards import read_safetensors, read_sharded_checkpoint
 from mlscale.quant.runtime.compressed import from_compressed_tensors

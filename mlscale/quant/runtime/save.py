@@ -23,7 +23,7 @@ import transformers
 from torch import nn
 from transformers.pytorch_utils import Conv1D
 
-from mlscale.core.files import to_json, translate_write_errors, write_atomic
+from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.quant.experts import find_routers, has_fused_experts
 from mlscale.quant.loading.checkpoint import takes_text
 from mlscale.quant.multimodal import find_vision_prefixes

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.files import translate_write_errors
+from mlscale.core.system.files import translate_write_errors
 from mlscale.quant.streaming.chunked import split_rows
 from mlscale.quant.streaming.sources import FileSource, compute_span
 from mlscale.quant.streaming.tensor import LazyStorage, LazyTensor, materialize, to_lazy

@@ -20,9 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
-from mlscale.core.allocator import enforce_memory_limit
+from mlscale.core.resources.allocator import enforce_memory_limit
 from mlscale.quant.streaming.chunked import CHUNKED_OPERATORS, MAX_UNCHUNKED_NUMEL
 from mlscale.quant.streaming.sources import (
     ComputedSource,
@@ -32,9 +31,12 @@ from mlscale.quant.streaming.sources import (
     TensorSource,
     compute_span,
 )
+from mlscale.quant.streaming.trees import iter_leaves, map_instances
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+
+    from torch import nn
 
 aten = torch.ops.aten
 CPU = torch.device("cpu")
@@ -89,7 +91,8 @@ class LazyTensor(Tensor):
     """
 
     lazy_storage: LazyStorage
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    # `Parameter` disables this method, so that results are not wrapped in the subclass.
+    __torch_function__ = torch.nn.Parameter.__torch_function__
 
     def __new__(
         cls, storage: LazyStorage, layout: Tensor, device: torch.device = CPU
@@ -200,6 +203,11 @@ def to_lazy(tensor: Tensor) -> LazyTensor:
     return LazyTensor.from_source(source, tensor.shape, tensor.device)
 
 
+def has_lazy_tensors(model: nn.Module) -> bool:
+    """Return whether any weight of a model is read from disk when it is used."""
+    return any(isinstance(tensor, LazyTensor) for tensor in (*model.parameters(), *model.buffers()))
+
+
 def update_(tensor: Tensor, function: Callable[[Tensor], Tensor]) -> None:
     """Replace a tensor's values with `function(values)`, on every read if the tensor is lazy."""
     if not isinstance(tensor, LazyTensor):
@@ -245,7 +253,7 @@ def _are_seekable(args: Sequence[Any]) -> bool:
 
 
 def _run_eagerly(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    args, kwargs = tree_map_only(LazyTensor, _read, (args, kwargs))
+    args, kwargs = map_instances(LazyTensor, _read, (args, kwargs))
     return func(*args, **kwargs)
 
 
@@ -253,7 +261,7 @@ def _make_views(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any
     base = args[0]
     # A view of an ordinary tensor must not be an inference tensor, and vice versa.
     with torch.inference_mode(base.is_inference()):
-        return tree_map_only(
+        return map_instances(
             Tensor,
             lambda layout: LazyTensor(base.lazy_storage, layout, base.device),
             func(_to_meta(base), *args[1:], **kwargs),
@@ -296,14 +304,14 @@ def _capture(arguments: Any) -> Callable[[], Any]:
             tensor if isinstance(tensor, LazyTensor) else to_lazy(tensor.to(CPU, copy=True))
         )
 
-    captured = tree_map_only(Tensor, capture_tensor, arguments)
-    return lambda: tree_map_only(_Snapshot, _Snapshot.read, captured)
+    captured = map_instances(Tensor, capture_tensor, arguments)
+    return lambda: map_instances(_Snapshot, _Snapshot.read, captured)
 
 
 def _defer(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Return an operator's result as a lazy tensor, or compute it if it is small or random."""
     try:
-        meta_args, meta_kwargs = tree_map_only(Tensor, _to_meta, (args, kwargs))
+        meta_args, meta_kwargs = map_instances(Tensor, _to_meta, (args, kwargs))
         layout = func(*meta_args, **meta_kwargs)
     except (NotImplementedError, RuntimeError):  # the result depends on the values
         layout = None
@@ -325,7 +333,7 @@ def _defer(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         result: Tensor = func(*values, **options)
         return result
 
-    device = next(arg.device for arg in tree_leaves((args, kwargs)) if isinstance(arg, LazyTensor))
+    device = next(arg.device for arg in iter_leaves((args, kwargs)) if isinstance(arg, LazyTensor))
     return LazyTensor.from_source(ComputedSource(compute, layout.dtype), layout.shape, device)
 
 

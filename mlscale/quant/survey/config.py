@@ -7,8 +7,8 @@ from pathlib import Path
 
 from mlscale.core.config import opt, validate_fields
 from mlscale.core.errors import UserError
-from mlscale.quant.options import ModelExecutionConfig
-from mlscale.quant.probe.config import DATA_HELP_SECTION, MODEL_HELP_SECTION, ProbeConfig
+from mlscale.quant.options import MODEL_HELP_SECTION, ModelExecutionConfig
+from mlscale.quant.probe.config import DATA_HELP_SECTION, ProbeConfig
 
 FINDINGS_MODELS = (
     "EleutherAI/pythia-70m",

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
-from mlscale.core.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
+from mlscale.core.report.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.numbers import format_compact, format_interval, format_magnitude
-from mlscale.core.summary import short_table
+from mlscale.core.report.summary import short_table
 from mlscale.quant.survey.results import METRIC_LABELS
 
 if TYPE_CHECKING:
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
-    from mlscale.core.summary import Document, SummaryBlock
+    from mlscale.core.report.summary import Document, SummaryBlock
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.quant.survey.results import ModelRow, SurveyMetric
 
 LOG_SCALE_METRICS = ("max_activation", "kl")

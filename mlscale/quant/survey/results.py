@@ -5,15 +5,15 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Literal, TypedDict, cast
 
-from mlscale.core.comparison import get_interval_sign, spearman_correlation
 from mlscale.core.report.numbers import format_mean_with_ci
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.statistics.comparison import get_interval_sign, spearman_correlation
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.intervals import ConfidenceInterval
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.intervals import ConfidenceInterval
     from mlscale.quant.survey.config import SurveyConfig
 
 SurveyMetric = Literal["outlier_features", "max_activation", "kl"]

@@ -9,21 +9,21 @@ from __future__ import annotations
 import gc
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
-from mlscale.core.runs import Run
+from mlscale.core.resources.allocator import return_freed_memory
+from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober
 from mlscale.quant.loading.contents import locate_checkpoint
+from mlscale.quant.planning.placement import Placement
 from mlscale.quant.probe.run import load_model_and_data
-from mlscale.quant.streaming.placement import Placement
 from mlscale.quant.survey.results import build_survey_result
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.reporter import Reporter
-    from mlscale.core.results import Result
+    from mlscale.core.runs.reporter import Reporter
+    from mlscale.core.runs.results import Result
     from mlscale.quant.probe.config import ProbeConfig
     from mlscale.quant.survey.config import SurveyConfig
     from mlscale.quant.survey.results import ModelRow

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.stored_runs import read_run
-from mlscale.core.trust import format_resume_command
+from mlscale.core.runs.stored import read_run
+from mlscale.core.user_code.trust import format_resume_command
 from mlscale.rl.atari.agents.registry import list_runnable_agents
 from mlscale.rl.atari.metrics.scoring import AgentRuns, filter_games
 from mlscale.rl.atari.published import (
@@ -27,8 +27,8 @@ from mlscale.rl.atari.scores.sources import is_score_file
 from mlscale.rl.atari.scores.table import read_scores
 
 if TYPE_CHECKING:
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.config import CompareConfig, ScoreConfig, ScoreFileOptions
 
 

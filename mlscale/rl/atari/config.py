@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import check_device_name
 from mlscale.rl.atari.observations import parse_observation
 
 MetricChoice = Literal["hwr", "hns", "saber", "all"]

@@ -17,11 +17,11 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, TypedDict
 
-from mlscale.core.checkpoints import list_checkpoint_steps
-from mlscale.core.files import to_json
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.system.files import to_json
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 EMULATOR_BUILDS_FILE = "emulator.json"
 EmulatorBuildKind = Literal["official", "modified", "unknown"]

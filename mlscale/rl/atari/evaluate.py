@@ -18,12 +18,12 @@ import numpy as np
 
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import JobProgressed, JobRecorded, Record
-from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
-from mlscale.core.grid import JobGrid, run_grid
 from mlscale.core.report.exports import ExportTable, to_csv
-from mlscale.core.results import Result
-from mlscale.core.size_checks import check_sizes, fit_sweep
+from mlscale.core.resources.size_checks import check_sizes, fit_sweep
+from mlscale.core.runs.results import Result
+from mlscale.core.sweeps.grid import JobGrid, run_grid
+from mlscale.core.system.environment import get_default_num_workers
 from mlscale.rl.atari.agents.base import PolicyOutputError
 from mlscale.rl.atari.agents.files import CLEANRL_SUFFIX, SB3_SUFFIX
 from mlscale.rl.atari.agents.registry import check_games_supported, choose_observation, find_agent
@@ -67,8 +67,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.engine.jobs import JobEngine, JobEvent
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.config import EvalConfig
     from mlscale.rl.atari.metrics.rows import (

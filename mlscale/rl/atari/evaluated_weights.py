@@ -6,12 +6,12 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import to_json
+from mlscale.core.system.files import to_json
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
     Weights = Mapping[str, Mapping[str, Any]]
 

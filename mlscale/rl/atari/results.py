@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core import stats
-from mlscale.core.results import Result
+from mlscale.core.runs.results import Result
+from mlscale.core.statistics import bootstrap as stats
 from mlscale.rl.atari.episode_notes import build_episode_notes
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics import atari5
@@ -22,8 +22,8 @@ from mlscale.rl.atari.report.labels import format_name_list
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.config import ScoringOptions
     from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
     from mlscale.rl.atari.metrics.rows import (

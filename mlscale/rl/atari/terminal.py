@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.blocks import Column
 from mlscale.core.report.numbers import format_compact
-from mlscale.core.summary import (
+from mlscale.core.report.summary import (
     Document,
     StyledText,
     SummaryBlock,

@@ -18,9 +18,9 @@ import numpy as np
 
 from mlscale.core.engine.work import limit_threads
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, Result
+from mlscale.core.report.video import add_frame_caption, check_video_format, save_run_video
+from mlscale.core.runs.results import Metric, Result
 from mlscale.core.seeding import derive_seed
-from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.network_agent import count_masked_policy_actions
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.agents.base import Agent, AgentEntry
     from mlscale.rl.atari.config import WatchConfig
     from mlscale.rl.atari.games import Game

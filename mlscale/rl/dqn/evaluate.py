@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError
-from mlscale.core.intervals import mean_interval
-from mlscale.core.results import Metric, Result
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.runs.stored import read_run
 from mlscale.core.seeding import derive_seed, make_rng
-from mlscale.core.size_checks import check_sizes
-from mlscale.core.stored_runs import read_run
-from mlscale.core.trust import format_resume_command
-from mlscale.core.user_code import isolate_user_output
+from mlscale.core.statistics.intervals import mean_interval
+from mlscale.core.user_code.loading import isolate_user_output
+from mlscale.core.user_code.trust import format_resume_command
 from mlscale.rl.dqn.config import TrainConfig
 from mlscale.rl.dqn.envs.inspection import (
     describe_environment,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.config import EvalConfig, StoredAgentConfig
     from mlscale.rl.dqn.envs.inspection import EnvInfo
     from mlscale.rl.dqn.training.environments import FinishedEpisode

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.config import apply_legacy_values, to_dict
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, Result
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Metric, Result
 from mlscale.core.seeding import make_rng
-from mlscale.core.size_checks import check_sizes
-from mlscale.core.user_code import isolate_user_output
+from mlscale.core.user_code.loading import isolate_user_output
 from mlscale.rl.dqn.config import DEFAULT_POLICIES
 from mlscale.rl.dqn.envs.inspection import (
     describe_environment,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.config import ExplorationConfig
     from mlscale.rl.dqn.envs.inspection import EnvInfo
     from mlscale.rl.dqn.exploration.base import ExplorationStrategy

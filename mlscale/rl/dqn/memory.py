@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocations import (
+from mlscale.core.resources.allocations import (
     ADAM_BYTES_PER_PARAM,
     FLOAT32_BYTES,
     Allocation,

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.config import apply_legacy_values, to_dict
-from mlscale.core.devices import describe_compute_setup, set_torch_threads
-from mlscale.core.results import Result
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Result
 from mlscale.core.training.loop import CheckpointManager
-from mlscale.core.user_code import isolate_user_output
+from mlscale.core.user_code.loading import isolate_user_output
 from mlscale.rl.dqn.envs.inspection import (
     describe_environment,
     inspect_environment,
@@ -24,8 +24,8 @@ from mlscale.rl.dqn.training.trainer import DqnTrainer
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.config import TrainConfig
     from mlscale.rl.dqn.envs.inspection import EnvInfo
 

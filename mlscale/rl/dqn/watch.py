@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, Result
+from mlscale.core.report.video import add_frame_caption, check_video_format, save_run_video
+from mlscale.core.runs.results import Metric, Result
 from mlscale.core.seeding import derive_seed
-from mlscale.core.user_code import isolate_user_output
-from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
+from mlscale.core.user_code.loading import isolate_user_output
 from mlscale.rl.dqn.end_reasons import EndReason, format_end_reason
 from mlscale.rl.dqn.envs.checked import CheckedEnv, EnvError
 from mlscale.rl.dqn.envs.inspection import note_capped_episodes
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.config import WatchConfig
     from mlscale.rl.dqn.evaluate import StoredAgent
 

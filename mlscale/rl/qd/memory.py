@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocations import FLOAT32_BYTES, Allocation
+from mlscale.core.resources.allocations import FLOAT32_BYTES, Allocation
 from mlscale.rl.qd.cells import CVT_PREFIX, CVT_SAMPLES_PER_CELL, count_cells
 from mlscale.rl.qd.emitters.cma_me import OFFSPRING_PER_STRATEGY
 from mlscale.rl.qd.emitters.registry import MAX_GENES_BY_ALGORITHM

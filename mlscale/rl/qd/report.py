@@ -14,7 +14,7 @@ from mlscale.core.report.numbers import (
     format_percent,
 )
 from mlscale.core.report.panels import Panel
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.rl.qd.page.pack import build_heatmap_widget
 from mlscale.rl.qd.results import build_search_result, generate_notes
 from mlscale.rl.qd.search_arguments import flags_to_keywords
@@ -22,7 +22,7 @@ from mlscale.rl.qd.search_state import HISTORY_KEYS
 
 if TYPE_CHECKING:
     from mlscale.core.report.blocks import Report
-    from mlscale.core.results import Result
+    from mlscale.core.runs.results import Result
     from mlscale.rl.qd.search_state import SearchState
 
 CURVE_PANELS = (

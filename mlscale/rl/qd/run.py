@@ -7,11 +7,11 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.errors import MlscaleError, UserError
-from mlscale.core.interrupts import is_stopping
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.system.interrupts import is_stopping
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
 from mlscale.rl.qd.archive_csv import ARCHIVE_FILE, elites_to_csv, read_archive_genomes
 from mlscale.rl.qd.cells import check_cells
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    from mlscale.core.results import Result, RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result, RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.rl.qd.run_config import RunConfig
 
 NUM_LOG_RECORDS = 100

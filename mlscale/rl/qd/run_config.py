@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt
-from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.qd.evaluation.config import EvaluationSettings
 from mlscale.rl.qd.search_config import SearchSettings

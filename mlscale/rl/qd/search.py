@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
-from mlscale.core.devices import resolve_device
 from mlscale.core.errors import UserError
-from mlscale.core.files import translate_write_errors, write_atomic
+from mlscale.core.resources.devices import resolve_device
+from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.seeding import derive_seed
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.system.files import translate_write_errors, write_atomic
 from mlscale.rl.qd.archive import EMPTY_FITNESS, Archive
 from mlscale.rl.qd.archive_csv import elites_to_csv
 from mlscale.rl.qd.cells import make_cell_partition

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.summary import Document, SummaryBlock, metrics_table
+from mlscale.core.report.summary import Document, SummaryBlock, metrics_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

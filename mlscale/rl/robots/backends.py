@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib.util
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import resolve_device
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import resolve_device
 from mlscale.rl.robots.physics import CpuPhysics
 from mlscale.rl.robots.warp_physics import WarpPhysics
 

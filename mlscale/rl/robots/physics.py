@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
-from mlscale.core.resources import count_usable_cpus
+from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.rl.robots.robot import NUM_FEET
 
 if TYPE_CHECKING:

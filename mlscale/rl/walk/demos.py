@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.core.results import Metric
+    from mlscale.core.runs.results import Metric
     from mlscale.rl.robots.robot import Floats, Robot
     from mlscale.rl.robots.terrain import TerrainTile, TerrainType
     from mlscale.rl.walk.config import CommandMode, TrainConfig

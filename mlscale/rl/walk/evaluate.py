@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.errors import UserError
 from mlscale.core.report.blocks import Column, SortableTable
-from mlscale.core.results import Metric, Result
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.runs.results import Metric, Result
 from mlscale.rl.walk.config import EvalConfig
 from mlscale.rl.walk.metrics import TERRAIN_TITLES
 from mlscale.rl.walk.rollouts import (
@@ -33,7 +33,7 @@ from mlscale.rl.walk.traversal import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.walk.gait import GaitMetrics
     from mlscale.rl.walk.trained import TrainedPolicy
 

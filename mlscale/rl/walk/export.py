@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
+from mlscale.core.runs.results import Result
 from mlscale.rl.walk.export_interface import build_interface, build_onnx_metadata, list_caveats
 from mlscale.rl.walk.observations import MAX_OBSERVATION
 from mlscale.rl.walk.policy import NUM_ACTIONS
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from onnx import NodeProto, TensorProto
     from torch import nn
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.walk.config import ExportConfig
     from mlscale.rl.walk.export_interface import PolicyInterface
 

@@ -11,15 +11,15 @@ from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.curves import build_curves_block, extract_curves
 from mlscale.core.report.panels import Panel
 from mlscale.core.report.units import format_unit
-from mlscale.core.safe_text import format_shell_command
-from mlscale.core.trust import format_resume_command
+from mlscale.core.system.safe_text import format_shell_command
+from mlscale.core.user_code.trust import format_resume_command
 from mlscale.rl.robots.motion import build_motion_widget
 from mlscale.rl.walk.demos import record_motion, select_report_grounds
 from mlscale.rl.walk.metrics import METRIC_TITLES, TERRAIN_TITLES, format_metric
 
 if TYPE_CHECKING:
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import TrainConfig
     from mlscale.rl.walk.rollouts import Policy

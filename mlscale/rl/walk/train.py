@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.config import apply_legacy_values, to_dict
-from mlscale.core.devices import describe_compute_setup, set_torch_threads
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.results import Metric, Result
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.devices import describe_compute_setup, set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Metric, Result
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
 from mlscale.rl.robots.backends import resolve_sim_device
 from mlscale.rl.robots.robot import load_default_robot
@@ -38,8 +38,8 @@ from mlscale.rl.walk.warm_start import load_warm_start
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import TrainConfig
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.config import fill_missing_defaults, from_dict
 from mlscale.core.errors import UserError
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.stored import read_run
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.core.training.optimizers import PARAMETER_KEY_PREFIX
-from mlscale.core.trust import format_resume_command
+from mlscale.core.user_code.trust import format_resume_command
 from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.observations import ObservationLayout

@@ -11,7 +11,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.resources import count_usable_cpus
+from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.core.seeding import derive_seed, restore_rng_state
 from mlscale.core.training.optimizers import collect_training_state, load_training_state
 from mlscale.rl.robots.robot import CONTROL_STEP_S
@@ -51,8 +51,6 @@ class PpoTrainer:
     ) -> None:
         import torch
 
-        from mlscale.core.training import eager
-
         self.step, self._robot = 0, robot
         self._config, self._log, self._lr = config, log, config.learn.lr
         self.environment = LocomotionEnv(config, robot, threads, device)
@@ -67,7 +65,7 @@ class PpoTrainer:
         if self._symmetry is not None:
             self._symmetry.initialize_weights()
         self._parameters = self.networks.parameters()
-        self._optimizer = eager.Adam(self._parameters.values(), lr=self._lr, fused=True)
+        self._optimizer = torch.optim.Adam(self._parameters.values(), lr=self._lr, fused=True)
         self._generator = torch.Generator(device).manual_seed(derive_seed(config.seed, "actions"))
         self._start_time_s, self._start_step = time.monotonic(), 0
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TypedDict
 import numpy as np
 
 from mlscale.core.report.blocks import Column, SortableTable
-from mlscale.core.results import Metric
+from mlscale.core.runs.results import Metric
 from mlscale.rl.walk.metrics import TERRAIN_TITLES
 from mlscale.rl.walk.rollouts import VelocityCommand, follow_commands, spawn_robots
 from mlscale.rl.walk.terrains import make_eval_terrain

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, Result
-from mlscale.core.video import add_frame_caption, check_video_format, save_run_video
+from mlscale.core.report.video import add_frame_caption, check_video_format, save_run_video
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.runs.results import Metric, Result
 from mlscale.rl.robots.video import configure_opengl, render_frames
 from mlscale.rl.walk.demos import (
     DEMO_COMMANDS,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.robots.terrain import TerrainType
     from mlscale.rl.walk.config import TrainConfig, WatchConfig
 

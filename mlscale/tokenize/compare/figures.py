@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import add_legend, get_series_style, hide_axes_frame, truncate_label
+from mlscale.core.report.figures import (
+    add_legend,
+    get_series_style,
+    hide_axes_frame,
+    truncate_label,
+)
 from mlscale.core.report.numbers import format_percent_tick
 
 if TYPE_CHECKING:

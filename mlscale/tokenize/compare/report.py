@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import render_figure
 from mlscale.core.report.blocks import (
     Column,
     FigureBlock,
@@ -15,6 +14,7 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import render_figure
 from mlscale.core.report.heat_map import HeatMap, HeatMapCell
 from mlscale.core.report.numbers import (
     format_interval,
@@ -38,8 +38,8 @@ from mlscale.tokenize.explorer.pack import build_explorer_widget, is_explorer_su
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.compare.results import MarkerChangeRow, MarkerFindingRow
     from mlscale.tokenize.compare.segmentations import DisagreementRow
     from mlscale.tokenize.evaluation.results import TokenizerRow

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from mlscale.core.comparison import get_interval_sign
 from mlscale.core.data.source import hash_texts
-from mlscale.core.files import to_json
 from mlscale.core.report.numbers import format_interval, format_percent, format_percentage_points
-from mlscale.core.results import to_jsonable
+from mlscale.core.runs.results import to_jsonable
+from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.system.files import to_json
 from mlscale.tokenize.compare.training import get_tokenizer_directory
 from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
 from mlscale.tokenize.evaluation.results import (
@@ -22,7 +22,7 @@ from mlscale.tokenize.evaluation.results import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.compare.config import CompareConfig
     from mlscale.tokenize.compare.training import TokenizerPair
     from mlscale.tokenize.evaluation.metrics import TokenizerMetrics

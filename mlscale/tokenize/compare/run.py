@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
 from mlscale.tokenize.compare.report import write_report
 from mlscale.tokenize.compare.results import TokenizerPairEvaluator, summarize_findings
 from mlscale.tokenize.compare.segmentations import build_segmentation_tables
@@ -23,7 +23,7 @@ from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.compare.config import CompareConfig
     from mlscale.tokenize.compare.results import MarkerChangeRow
     from mlscale.tokenize.compare.training import TokenizerPair

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.compare.config import CompareConfig
     from mlscale.tokenize.tokenizer.splitting import SpaceTreatment
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
-from mlscale.core.allocations import format_bytes
 from mlscale.core.errors import UserError
-from mlscale.core.resources import get_available_memory
+from mlscale.core.resources.allocations import format_bytes
+from mlscale.core.resources.limits import get_available_memory
 from mlscale.tokenize.encoding.token_codes import TokenCodes
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import UNIT_SEPARATOR

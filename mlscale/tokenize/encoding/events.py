@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
 
     from mlscale.core.engine.jobs import JobEvent
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.encoding.shards import CorpusShard
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.allocator import get_private_memory
+from mlscale.core.resources.allocator import get_private_memory
 from mlscale.tokenize.encoding.added_tokens import compile_added_token_pattern
 from mlscale.tokenize.encoding.pre_token_encoder import SEPARATOR_TOKEN
 from mlscale.tokenize.encoding.token_codes import TOKEN_ID_SHIFT, TokenCodes

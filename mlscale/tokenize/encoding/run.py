@@ -9,7 +9,6 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.allocations import in_workers
 from mlscale.core.config import to_dict
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.data.hub_models import resolve_model_path
@@ -20,11 +19,12 @@ from mlscale.core.engine.jobs import (
     JobRecorded,
     WorkerLost,
 )
-from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
-from mlscale.core.files import to_json, translate_write_errors, write_atomic
-from mlscale.core.results import Metric, Result
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.allocations import in_workers
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.system.environment import get_default_num_workers
+from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
 from mlscale.tokenize.encoding.events import ProgressTracker, run_in_process
 from mlscale.tokenize.encoding.selection import check_flota_support
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.data.corpus.read import Corpus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.encoding.config import EncodeConfig, NewlineMode
     from mlscale.tokenize.encoding.shards import CorpusShard
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer, TokenStream

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.data.corpus.records import (
     READ_CHUNK_BYTES,
@@ -28,6 +27,7 @@ from mlscale.core.data.corpus.records import (
 from mlscale.core.data.text_files import TextFile
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
 from mlscale.tokenize.encoding.chunk_encoder import find_chunk_split_point
 from mlscale.tokenize.encoding.config import EncodeConfig

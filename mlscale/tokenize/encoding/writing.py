@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import numpy as np
 
-from mlscale.core.files import to_json, translate_write_errors, write_atomic
+from mlscale.core.system.files import to_json, translate_write_errors, write_atomic
 from mlscale.tokenize.encoding.token_codes import (
     NON_WORD_BIT,
     TOKEN_ID_SHIFT,

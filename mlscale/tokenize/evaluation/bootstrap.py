@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from mlscale.core.allocations import Allocation
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.allocations import Allocation
+from mlscale.core.resources.size_checks import check_sizes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

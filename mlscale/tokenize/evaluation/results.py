@@ -16,7 +16,7 @@ from mlscale.tokenize.evaluation.token_counts import count_tokens
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.evaluation.boundaries import MetricDifference
     from mlscale.tokenize.evaluation.token_counts import TextCounts
     from mlscale.tokenize.gold.base import GoldSet

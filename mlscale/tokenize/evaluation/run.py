@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.corpus.read import open_configured_corpus
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
 from mlscale.tokenize.encoding.flota import make_flota_tokenizers
 from mlscale.tokenize.evaluation.bootstrap import check_bootstrap_memory, warn_about_small_samples
 from mlscale.tokenize.evaluation.boundaries import WORD_COUNT_FIELDS
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.data.corpus.read import Corpus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.evaluation.config import EvalConfig
     from mlscale.tokenize.evaluation.parallel import ParallelText
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer

@@ -12,9 +12,9 @@ import re
 import zlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mlscale.core.files import to_json
 from mlscale.core.report.assets import read_asset
 from mlscale.core.report.blocks import ReportWidget
+from mlscale.core.system.files import to_json
 from mlscale.tokenize.encoding.word_encoder import has_variant_normalizer
 from mlscale.tokenize.tokenizer.splitting import CONTINUATION_PREFIX, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.tokenizer_files import TOKENIZER_CONFIG, read_json_config
 from mlscale.core.errors import UserError, find_closest_match
-from mlscale.core.tokenizer_files import TOKENIZER_CONFIG, read_json_config
 from mlscale.tokenize.tokenizer.pipelines import list_steps
 
 if TYPE_CHECKING:

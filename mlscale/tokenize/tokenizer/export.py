@@ -13,8 +13,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import write_atomic
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.system.files import write_atomic
 from mlscale.tokenize.encoding.word_encoder import has_variant_normalizer
 from mlscale.tokenize.tokenizer.loading import load_tokenizer, parse_variant, parse_vocabulary
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
@@ -29,7 +29,7 @@ from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, UNK_TOKEN
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.tokenizer.export_config import ExportConfig
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
     from mlscale.tokenize.tokenizer.variants import TokenizerVariant

@@ -6,8 +6,8 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub_models import resolve_model_path
+from mlscale.core.data.tokenizer_files import is_legacy_model, read_tokenizer_json
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.tokenizer_files import is_legacy_model, read_tokenizer_json
 from mlscale.tokenize.tokenizer.config_files import describe_ignored_settings
 from mlscale.tokenize.tokenizer.saving import METADATA_FILE, TOKENIZER_JSON, parse_metadata
 from mlscale.tokenize.tokenizer.sentencepiece_import import load_sentencepiece_model

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tokenizers.processors import TemplateProcessing
 
-from mlscale.core.files import to_json
+from mlscale.core.system.files import to_json
 from mlscale.tokenize.tokenizer.variants import build_backend
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 

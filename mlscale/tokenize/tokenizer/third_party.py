@@ -11,8 +11,7 @@ import json
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.errors import UserError, find_closest_match, summarize_error
-from mlscale.core.tokenizer_files import (
+from mlscale.core.data.tokenizer_files import (
     LEGACY_TOKENIZATION_NOTE,
     describe_encoding_difference,
     find_encoding_difference,
@@ -21,6 +20,7 @@ from mlscale.core.tokenizer_files import (
     load_auto_tokenizer,
     read_tokenizer_json,
 )
+from mlscale.core.errors import UserError, find_closest_match, summarize_error
 from mlscale.tokenize.tokenizer.saving import TOKENIZER_JSON
 from mlscale.tokenize.tokenizer.sentencepiece_import import (
     load_sentencepiece_model,

@@ -7,7 +7,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, Result
+from mlscale.core.runs.results import Metric, Result
 from mlscale.tokenize.tokenizer.saving import (
     METADATA_FILE,
     is_saved_completely,
@@ -21,7 +21,7 @@ from mlscale.tokenize.train.words import count_corpus_words, select_alphabet
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.train.config import TrainConfig, VocabularyConfig
     from mlscale.tokenize.train.training import VocabularyTrainingOutput
     from mlscale.tokenize.train.words import WordCounts

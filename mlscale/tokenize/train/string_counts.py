@@ -19,7 +19,7 @@ import pyarrow as pa  # type: ignore[import-untyped]
 import pyarrow.compute as pc  # type: ignore[import-untyped]
 from numpy.typing import NDArray
 
-from mlscale.core.resources import count_usable_cpus
+from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.tokenize.train.word_arrays import IntArray
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from mlscale.core.resources import count_usable_cpus
+from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.string_counts import MEMORY_POOL
 from mlscale.tokenize.train.vocabularies import bpe_to_wordpiece, train_vocabulary

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from mlscale.core.data.corpus.read import Corpus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.tokenize.tokenizer.variants import UnicodeNormalization
     from mlscale.tokenize.train.config import VocabularyConfig
 

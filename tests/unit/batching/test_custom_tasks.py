@@ -25,9 +25,9 @@ from mlscale.batching.study.report import build_methods_table
 from mlscale.batching.training.batch_sizes import fit_batch_sizes
 from mlscale.batching.training.trainer import AdaptiveBatchTrainer, resolve_controller
 from mlscale.cli.main import run_command
-from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.errors import DivergenceError, UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.checkpoints import load_checkpoint, save_checkpoint
+from mlscale.core.runs.run import Run
 from mlscale.core.tasks.custom import prepare_task
 from mlscale.core.training.sampler import EpochSampler
 

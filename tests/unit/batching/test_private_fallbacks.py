@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from mlscale.batching.ddp import STATIC_GRAPH_FLAG
 from mlscale.batching.loop import Batching
 from mlscale.core.errors import UserError
-from mlscale.core.sharding import Sharding
+from mlscale.core.training.sharding import Sharding
 from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.overlap import OverlappedGossip
 

@@ -14,9 +14,9 @@ from mlscale.batching.study.tradeoff import (
     recommend_method,
 )
 from mlscale.cli.main import run_command
-from mlscale.core.comparison import summarize_values
 from mlscale.core.config import apply_legacy_values
-from mlscale.core.runs import open_run
+from mlscale.core.runs.run import open_run
+from mlscale.core.statistics.comparison import summarize_values
 
 
 def make_row(name, steps, losses):

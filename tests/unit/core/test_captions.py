@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import ImageFont
 
-from mlscale.core.video import CAPTION_BACKGROUND, add_frame_caption, truncate_to_width
+from mlscale.core.report.video import CAPTION_BACKGROUND, add_frame_caption, truncate_to_width
 
 
 def make_frame(height: int, width: int) -> np.ndarray:

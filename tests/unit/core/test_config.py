@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from mlscale.core.config import SeededConfig, from_dict, get_choices, opt, to_dict, validate_fields
 from mlscale.core.errors import UserError
-from mlscale.core.files import to_json
+from mlscale.core.system.files import to_json
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,7 +22,7 @@ from mlscale.core.distributed import monitor as distributed
 from mlscale.core.distributed.local import EpochCounter
 from mlscale.core.distributed.monitor import FAILURE_REPORT_KEY_PREFIX
 from mlscale.core.errors import UserError
-from mlscale.core.torchrun import TorchrunWorld
+from mlscale.core.system.torchrun import TorchrunWorld
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,8 +11,7 @@ from html.parser import HTMLParser
 
 import pytest
 
-from mlscale.core import colors
-from mlscale.core.report import numbers
+from mlscale.core.report import colors, numbers
 from mlscale.core.report.blocks import (
     CodeSnippet,
     Column,
@@ -26,9 +25,9 @@ from mlscale.core.report.blocks import (
 )
 from mlscale.core.report.build import build_report, render_html
 from mlscale.core.report.heat_map import HeatMap, HeatMapCell
-from mlscale.core.results import Result
-from mlscale.core.runs import Run
-from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run
+from mlscale.core.system.safe_text import escape_control_chars
 
 DASH, MINUS = "\N{EN DASH}", "\N{MINUS SIGN}"
 HOSTILE_TEXT = "<script>alert('x')</script>\"' onload=alert(1) {{ 7 * 7 }} a.\u202egpj\x1b[1m"

@@ -13,8 +13,8 @@ from mlscale.core.distributed.agreement import check_launch_configs_match, descr
 from mlscale.core.distributed.store import StoreUnreachableError, TimeoutStore
 from mlscale.core.distributed.training import explain_failures, find_shared_checkpoint_dir
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
-from mlscale.core.runs import Run
-from mlscale.core.torchrun import TorchrunWorld
+from mlscale.core.runs.run import Run
+from mlscale.core.system.torchrun import TorchrunWorld
 
 
 @pytest.fixture(autouse=True)

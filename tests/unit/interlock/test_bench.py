@@ -6,8 +6,8 @@ from inline_engine import InlineEngine
 from mlscale.commands.base import Invocation
 from mlscale.commands.interlock import INTERLOCK_BENCH_COMMAND
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
 from mlscale.interlock.bench import run as bench
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
 from mlscale.interlock.config import BenchConfig

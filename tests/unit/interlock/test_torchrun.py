@@ -8,7 +8,7 @@ import torch
 
 from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
-from mlscale.core.torchrun import TorchrunWorld
+from mlscale.core.system.torchrun import TorchrunWorld
 from mlscale.interlock.config import TrainConfig, make_tiny_config
 from mlscale.interlock.training.setup import build_pipeline_setup
 from mlscale.interlock.training.torchrun import (

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.texts import extract_docstrings
-from mlscale.core.environment import get_cache_dir, get_package_version
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.files import write_atomic
+from mlscale.core.system.environment import get_cache_dir, get_package_version
+from mlscale.core.system.files import write_atomic
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.corpus.config import CorpusConfig
     from mlscale.core.data.corpus.directories import CorpusListing, CorpusSplit
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 SPLITTABLE_ENCODINGS = (*UTF8_ENCODINGS, "cp1252")
 """Encodings in which byte 0x0A is always a newline, so that files can be split at lines."""

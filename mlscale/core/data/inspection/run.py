@@ -19,14 +19,14 @@ from mlscale.core.data.labeled.registry import BUILTIN_TASK_NAMES, load_labeled_
 from mlscale.core.data.resolve import read_column_names
 from mlscale.core.data.source import describe_usage
 from mlscale.core.data.splits import DatasetFiles
-from mlscale.core.results import Result
+from mlscale.core.runs.results import Result
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from mlscale.core.data.corpus.read import Corpus
     from mlscale.core.data.inspection.config import InspectConfig
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 TAGGING_SUFFIXES = frozenset({".conll", ".conllu", ".bio", ".iob", ".iob2"})
 TASK_TYPE_NAMES = {

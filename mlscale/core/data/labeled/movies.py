@@ -16,8 +16,8 @@ from pathlib import Path
 
 from mlscale.core.data.labeled.base import Example, LabeledDataset, make_labeled_dataset
 from mlscale.core.data.labeled.files import read_archive_members, read_tar_members
-from mlscale.core.environment import get_package_version
 from mlscale.core.errors import UserError
+from mlscale.core.system.environment import get_package_version
 
 VADER_SNIPPETS_PATTERN = r"movieReviewSnippets_GroundTruth\.txt"
 VADER_NESTED_ARCHIVE_PATTERN = r"hutto_ICWSM_2014\.tar\.gz"

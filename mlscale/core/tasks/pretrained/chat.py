@@ -19,7 +19,7 @@ from mlscale.core.data.labeled.base import Example, split_examples
 from mlscale.core.data.resolve import check_disjoint
 from mlscale.core.data.source import describe_usage, hash_arrays
 from mlscale.core.errors import UserError
-from mlscale.core.size_checks import override
+from mlscale.core.resources.size_checks import override
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import PretrainedTask, describe_data

@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from mlscale.core.allocations import (
-    ACTIVATIONS_PER_FEATURE,
-    FLOAT32_BYTES,
-    LOGIT_COPIES,
-    Allocation,
-)
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX
 from mlscale.core.data.resolve import check_disjoint
 from mlscale.core.data.source import describe_usage
 from mlscale.core.data.splits import DatasetFiles
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocations import (
+    ACTIVATIONS_PER_FEATURE,
+    FLOAT32_BYTES,
+    LOGIT_COPIES,
+    Allocation,
+)
+from mlscale.core.resources.size_checks import check_sizes, override
 from mlscale.core.seeding import make_rng
-from mlscale.core.size_checks import check_sizes, override
 from mlscale.core.tasks.definition import Task
 from mlscale.core.tasks.objective import IGNORE_INDEX
 from mlscale.core.tasks.pretrained.base import HELD_OUT_FRACTION, PretrainedTask, describe_data

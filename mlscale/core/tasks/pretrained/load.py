@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.hub import parse_dataset_spec
 from mlscale.core.data.model_names import HUB_PREFIX, parse_hub_model_id, qualify_model_name
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.custom import prepare_task
 from mlscale.core.tasks.pretrained.chat import build_chat_task
@@ -18,7 +19,6 @@ from mlscale.core.tasks.pretrained.models import open_pretrained_model
 from mlscale.core.tasks.pretrained.objectives import choose_objective
 from mlscale.core.tasks.pretrained.text_classification import build_text_classification_task
 from mlscale.core.tasks.text import compute_perplexity
-from mlscale.core.transformers_models import quiet_transformers
 
 if TYPE_CHECKING:
     from mlscale.core.tasks.base import TrainingTask

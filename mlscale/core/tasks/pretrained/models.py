@@ -17,6 +17,7 @@ from mlscale.core.data.model_names import (
     parse_hub_model,
     parse_hub_model_id,
 )
+from mlscale.core.data.transformers_models import infer_context_length
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.core.tasks.pretrained.lora import (
     ADAPTER_CONFIG_FILE,
@@ -25,7 +26,6 @@ from mlscale.core.tasks.pretrained.lora import (
     require_peft,
 )
 from mlscale.core.tasks.saving import PRETRAINED_DIR
-from mlscale.core.transformers_models import infer_context_length
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -21,9 +21,9 @@ from mlscale.core.data.corpus.config import TextReadOptions
 from mlscale.core.data.corpus.read import open_corpus
 from mlscale.core.data.corpus.records import DEFAULT_TEXT_COLUMN
 from mlscale.core.data.source import hash_arrays, hash_texts
-from mlscale.core.environment import get_cache_dir
 from mlscale.core.errors import MlscaleError
-from mlscale.core.files import write_atomic
+from mlscale.core.system.environment import get_cache_dir
+from mlscale.core.system.files import write_atomic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -15,9 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.distributed.local import (
     HEARTBEAT_INTERVAL_S,
     EpochCollector,
@@ -30,8 +28,10 @@ from mlscale.core.distributed.local import (
 )
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import DivergenceError
-from mlscale.core.resources import count_usable_cpus
-from mlscale.core.trust import format_resume_command
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.limits import count_usable_cpus
+from mlscale.core.user_code.trust import format_resume_command
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.training.checkpoints import (
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import JobFailed, Record
     from mlscale.core.errors import WorkFailed
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.training.observer import EpochEvaluator
     from mlscale.decentral.training.setup import TrainingSetup
 

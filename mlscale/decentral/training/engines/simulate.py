@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.distributed.checkpoint_timer import CheckpointTimer
-from mlscale.core.interrupts import defer_interrupts
+from mlscale.core.system.interrupts import defer_interrupts
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.training.checkpoints import (
     INTERRUPT_NOTE,
@@ -18,7 +18,7 @@ from mlscale.decentral.training.factory import build_simulated_trainer
 from mlscale.decentral.training.mean_model import SimulatedStates
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.decentral.training.observer import EpochEvaluator
     from mlscale.decentral.training.setup import TrainingSetup
 

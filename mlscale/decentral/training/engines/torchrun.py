@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.distributed.agreement import ANY_PATH, get_shared_settings
 from mlscale.core.distributed.collectives import (
     gather_reports,
@@ -26,6 +25,7 @@ from mlscale.core.distributed.training import (
     join_training,
 )
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.training.checkpoints import (
     ReplicaCheckpoints,
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.distributed import RankSession
-    from mlscale.core.runs import Run
-    from mlscale.core.torchrun import TorchrunWorld
+    from mlscale.core.runs.run import Run
+    from mlscale.core.system.torchrun import TorchrunWorld
     from mlscale.decentral.training.config import TrainConfig
     from mlscale.decentral.training.epochs import TrainedEpoch
     from mlscale.decentral.training.observer import EpochEvaluator

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import transformers
 
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.quant.loading.build import POOLER_PATTERN
 from mlscale.quant.loading.checkpoint import EMBEDDING_WEIGHT_SUFFIXES, find_embedding_table
 from mlscale.quant.loading.model_classes import (

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.nn import functional as F
 
-from mlscale.core.transformers_models import infer_context_length, quiet_transformers
+from mlscale.core.data.transformers_models import infer_context_length, quiet_transformers
 from mlscale.quant.loading.checkpoint import takes_text
 
 if TYPE_CHECKING:

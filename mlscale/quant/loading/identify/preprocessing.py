@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.data.tokenizer_files import get_tokenizer_notes
 from mlscale.core.errors import UserError
-from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.quant.loading.checkpoint import get_vocab_size, takes_text
 from mlscale.quant.loading.identify.catalog import (
     find_base_models_by_shapes,

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.configs import (
     ModelConfigInfo,
@@ -23,7 +24,6 @@ from mlscale.quant.loading.configs import (
     read_config,
 )
 from mlscale.quant.loading.contents import build_checkpoint
-from mlscale.quant.loading.formatting import format_name_list
 from mlscale.quant.loading.identify.attention_heads import (
     find_attention_width,
     list_head_counts,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import transformers
 
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.data.transformers_models import quiet_transformers
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import POOLER_PATTERN, load_model_as_class
 from mlscale.quant.loading.checkpoint import find_embedding_table

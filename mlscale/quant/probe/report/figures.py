@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
-from mlscale.core.figures import (
+from mlscale.core.report.figures import (
     MUTED_COLOR,
     TEXT_COLOR,
     get_series_style,

@@ -5,8 +5,6 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import render_figure
-from mlscale.core.files import to_json
 from mlscale.core.report.blocks import (
     Cell,
     CodeSnippet,
@@ -16,7 +14,9 @@ from mlscale.core.report.blocks import (
     Section,
     SortableTable,
 )
+from mlscale.core.report.figures import render_figure
 from mlscale.core.report.numbers import format_count, format_fixed, format_magnitude
+from mlscale.core.system.files import to_json
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
     build_table,
@@ -38,7 +38,7 @@ from mlscale.quant.probe.report.schemes import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.rows import AdviceTable, ErrorAdditivityTable, LayerRow
 
 

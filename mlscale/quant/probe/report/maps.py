@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core import colors
-from mlscale.core.figures import (
+from mlscale.core.report import colors
+from mlscale.core.report.figures import (
     FIGURE_WIDTH_IN,
     TEXT_COLOR,
     hide_axes_frame,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from matplotlib.colors import Colormap
     from matplotlib.figure import Figure
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 
 ZERO_ERROR_LABEL = "exact"

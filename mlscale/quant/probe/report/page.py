@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core import environment
 from mlscale.core.config import to_dict
 from mlscale.core.report.blocks import KeyValueList, Section
 from mlscale.core.report.build import build_report, write_html_report
@@ -15,11 +14,12 @@ from mlscale.core.report.numbers import (
     format_percent,
     format_significant,
 )
-from mlscale.core.results import to_jsonable
+from mlscale.core.runs.results import to_jsonable
+from mlscale.core.system import environment
 from mlscale.quant.experts import describe_unreached_experts
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
+from mlscale.quant.identification import build_identification_section
 from mlscale.quant.probe.report import weights
-from mlscale.quant.probe.report.identification import build_identification_section
 from mlscale.quant.probe.report.layers import (
     build_all_layers_table,
     build_ranking_section,
@@ -51,8 +51,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import PurePath
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.rows import LayerRow
     from mlscale.quant.probe.results import ProbeCoverageTable
 

@@ -6,7 +6,6 @@ import functools
 import statistics
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import render_figure
 from mlscale.core.report.blocks import (
     Cell,
     Column,
@@ -16,6 +15,7 @@ from mlscale.core.report.blocks import (
     Section,
     SortableTable,
 )
+from mlscale.core.report.figures import render_figure
 from mlscale.core.report.numbers import (
     format_fixed,
     format_interval,
@@ -38,8 +38,8 @@ from mlscale.quant.probe.report.figures import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from mlscale.core.results import Metric
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Metric
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.rows import LayerRow, SchemeErrorRow
 
 

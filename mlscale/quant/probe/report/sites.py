@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import render_figure
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
+from mlscale.core.report.figures import render_figure
 from mlscale.quant.probe.report.columns import (
     build_table,
     make_cell_getter,
@@ -22,7 +22,7 @@ from mlscale.quant.probe.report.figures import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.rows import (
         ActivationHeatmapRow,
         LayerRow,

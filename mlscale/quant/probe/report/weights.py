@@ -33,7 +33,7 @@ from mlscale.quant.probe.report.schemes import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.rows import NormGainRow, WeightStatsRow
 
 WEIGHT_SQNR_KEY: Final = "weight_sqnr_db"

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober, ProgressCounter
     from mlscale.quant.quantize.blocks import BlockStore
     from mlscale.quant.quantize.config import QuantizeConfig

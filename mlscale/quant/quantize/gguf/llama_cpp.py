@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from mlscale.core.errors import WorkFailed
-from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.formatting import sanitize_for_display
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from mlscale.core.devices import describe_compute_setup
+from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.quant.analysis.output_error import KLDivergenceAccumulator
 from mlscale.quant.quantize.allocation import SizeErrorFrontier
 from mlscale.quant.quantize.gguf.encoder import GgufEncoder
@@ -27,7 +27,7 @@ from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.prober import Prober, ProgressCounter
     from mlscale.quant.calibration.examples import CalibrationBatch

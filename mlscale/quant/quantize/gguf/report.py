@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import format_interval, format_magnitude
-from mlscale.quant.loading.formatting import format_bytes
+from mlscale.quant.formatting import format_bytes
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.quant.quantize.rows import GgufTable
 
 MIN_PLOTTED_KL_FRACTION = 1e-2

@@ -6,14 +6,14 @@ import math
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.quantize.allocation import Candidate, SizeErrorFrontier
 from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES, list_block_types
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.quantize.gguf.matrices import Matrix
 
 MAX_KL_SEARCH_ROUNDS = 3

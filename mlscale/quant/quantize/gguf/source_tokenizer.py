@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from tokenizers import Tokenizer
 
+from mlscale.core.data.tokenizer_files import read_tokenizer_json
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.tokenizer_files import read_tokenizer_json
-from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.gguf import APPROXIMATE_TOKENIZER_ATTRIBUTE
 from mlscale.quant.loading.gguf_vocabulary import SPACE_MARKER
 from mlscale.quant.quantize.gguf.architecture import USE_OTHER_FORMAT_HINT

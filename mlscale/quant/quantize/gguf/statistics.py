@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import WorkFailed
+from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN, GradientPass, watch_gradient
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
 from mlscale.quant.linears import Linear

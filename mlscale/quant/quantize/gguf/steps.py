@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.quantize.blocks import BlockStore
     from mlscale.quant.quantize.gguf.matrices import Matrix
 

@@ -22,7 +22,7 @@ from mlscale.quant.streaming.tensor import materialize
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.quant.schemes.gptq import HessianFactor
 
 TENSOR_ERRORS_FILE = "tensor_errors.bin"

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
-from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.gguf_vocabulary import (
     BYTE_LEVEL_TOKENIZER_MODEL,
     DIGIT_PATTERN,

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from tokenizers import Tokenizer
 
+from mlscale.core.data.tokenizer_files import get_auto_tokenizer
 from mlscale.core.errors import UserError
-from mlscale.core.tokenizer_files import get_auto_tokenizer
-from mlscale.quant.loading.formatting import format_name_list
+from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading.gguf_vocabulary import (
     ADDED_TOKEN_TYPES,
     SENTENCEPIECE_TOKENIZER_MODEL,

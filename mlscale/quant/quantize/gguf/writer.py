@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import translate_write_errors
-from mlscale.quant.loading.formatting import sanitize_for_display
+from mlscale.core.system.files import translate_write_errors
+from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.gguf_header import DEFAULT_GGUF_ALIGNMENT
 from mlscale.quant.quantize.gguf.architecture import (
     GGUF_ARCHITECTURES,

@@ -15,11 +15,11 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.errors import UserError, make_unknown_name_error, summarize_error
 from mlscale.core.inputs import watch_user_code
-from mlscale.core.stored_runs import read_run
-from mlscale.core.user_code import import_user_module
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.stored import read_run
+from mlscale.core.user_code.loading import import_user_module
 from mlscale.rl.atari.agents.base import Agent, AgentEntry, AgentFactory, Task
 from mlscale.rl.atari.agents.files import (
     AGENT_FILE_SUFFIXES,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.core import stats
+from mlscale.core.statistics import bootstrap as stats
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics.aggregates import AggregateScore, normalize_scores
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import ArrayLike
 
-    from mlscale.core.stats import FloatArray
+    from mlscale.core.statistics.bootstrap import FloatArray
 
 ATARI5_REGRESSION_WEIGHTS = {
     "battle_zone": 0.3819751237831753,

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core import stats
-from mlscale.core.stats import FloatArray
+from mlscale.core.statistics import bootstrap as stats
+from mlscale.core.statistics.bootstrap import FloatArray
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

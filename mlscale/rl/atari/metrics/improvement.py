@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
-from mlscale.core import stats
+from mlscale.core.statistics import bootstrap as stats
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.stats import FloatArray, IntArray
+    from mlscale.core.statistics.bootstrap import FloatArray, IntArray
     from mlscale.rl.atari.metrics.rows import (
         ImprovementRow,
     )

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core import stats
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric
+from mlscale.core.runs.results import Metric
+from mlscale.core.statistics import bootstrap as stats
 from mlscale.rl.atari.games import find_game, parse_games
 from mlscale.rl.atari.metrics import atari5
 from mlscale.rl.atari.metrics.aggregates import (

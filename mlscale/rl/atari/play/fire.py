@@ -14,7 +14,7 @@ from mlscale.rl.atari.agents.actions import get_action_sets, get_protocol_action
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.play.protocols import EvalProtocol
 

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 from threadpoolctl import threadpool_limits
 
-from mlscale.core.allocations import Allocation
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.work import limit_threads
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocations import Allocation
 from mlscale.core.seeding import derive_seed
 from mlscale.rl.atari.agents.actions import get_protocol_actions
 from mlscale.rl.atari.agents.base import Task

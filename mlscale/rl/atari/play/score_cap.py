@@ -11,7 +11,7 @@ from mlscale.rl.atari.scores.rollover import GAMES_WITH_NEGATIVE_SCORES
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.config import EvalConfig
     from mlscale.rl.atari.records import ReferenceScores
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine.jobs import Job, JobEngine, JobFailed, JobFinished, JobProgressed
 from mlscale.core.engine.local import LocalEngine
-from mlscale.core.resources import count_usable_cpus
+from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.rl.atari.play.async_env import get_chunk_length
 
 if TYPE_CHECKING:

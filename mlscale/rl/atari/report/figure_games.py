@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import (
+from mlscale.core.report.figures import (
     GRID_COLOR,
     MUTED_COLOR,
     TEXT_COLOR,

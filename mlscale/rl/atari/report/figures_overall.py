@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import (
+from mlscale.core.report.figures import (
     MUTED_COLOR,
     add_legend,
     get_series_style,

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import render_figure
 from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
 from mlscale.core.report.exports import to_csv, to_latex, to_markdown
+from mlscale.core.report.figures import render_figure
 from mlscale.core.report.numbers import format_count, format_fixed, format_interval, format_percent
 from mlscale.rl.atari.metrics.scales import SABER_SCALE, SCORE_SCALES, get_metric_scales
 from mlscale.rl.atari.report import figure_games, figures_overall
@@ -36,8 +36,8 @@ from mlscale.rl.atari.report.tables import (
 )
 
 if TYPE_CHECKING:
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
     from mlscale.rl.atari.metrics.rows import (
         AgentScoreRow,

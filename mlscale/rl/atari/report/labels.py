@@ -10,8 +10,8 @@ import itertools
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import FIGURE_WIDTH_IN
-from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.report.figures import FIGURE_WIDTH_IN
+from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.rl.atari.games import get_benchmark_games
 
 if TYPE_CHECKING:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import (
+from mlscale.core.report.blocks import Column, FigureBlock, Section, SortableTable
+from mlscale.core.report.figures import (
     TEXT_COLOR,
     add_legend,
     get_series_style,
     hide_axes_frame,
     render_figure,
 )
-from mlscale.core.report.blocks import Column, FigureBlock, Section, SortableTable
 from mlscale.core.report.numbers import format_compact, format_count, format_percent
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from mlscale.core.report.blocks import Cell
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
     from mlscale.rl.atari.metrics.rows import AgentScoreRow
     from mlscale.rl.atari.metrics.scales import ScoreScale

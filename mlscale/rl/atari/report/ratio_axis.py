@@ -7,7 +7,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import MUTED_COLOR, TEXT_COLOR
+from mlscale.core.report.figures import MUTED_COLOR, TEXT_COLOR
 from mlscale.core.report.numbers import format_percent_tick
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.exports import ExportTable
 from mlscale.core.report.numbers import format_fixed, format_interval
-from mlscale.core.safe_text import escape_control_chars
+from mlscale.core.system.safe_text import escape_control_chars
 from mlscale.rl.atari.episode_notes import count_truncated_episodes
 from mlscale.rl.atari.report.labels import format_origin, truncate_name
 

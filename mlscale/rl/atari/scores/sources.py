@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.tables import TABLE_SUFFIXES
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES
 from mlscale.core.errors import UserError, summarize_error
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.episode_notes import build_episode_notes
 from mlscale.rl.atari.games import is_benchmark_game
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION

@@ -8,8 +8,8 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.devices import resolve_dtype
 from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import resolve_dtype
 from mlscale.core.seeding import derive_seed, make_rng
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.density import KnnNovelty, LowRankGaussian

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.devices import check_device_name
+from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.atari.config import ProtocolName
 from mlscale.rl.dqn.config import (

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocations import (
+from mlscale.core.resources.allocations import (
     ADAM_BYTES_PER_PARAM,
     FLOAT32_BYTES,
     Allocation,
     count_mlp_parameters,
     estimate_torch_threads,
 )
-from mlscale.core.devices import resolve_dtype
+from mlscale.core.resources.devices import resolve_dtype
 from mlscale.rl.dqn.atari.frame_buffer import FRAME_BYTES, FRAME_SHAPE, FRAME_STACK_SIZE
 from mlscale.rl.dqn.atari.mbe import CANDIDATES_PER_SAMPLE
 from mlscale.rl.dqn.atari.networks import ENCODER_SPECS

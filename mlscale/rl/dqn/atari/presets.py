@@ -16,7 +16,7 @@ from mlscale.rl.dqn.config import ExploreConfig, LearnerConfig
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
 
 DEFAULT_GAME = "pong"  # every preset needs a game; `--game` overrides it
 

@@ -17,7 +17,7 @@ from mlscale.core.engine.process import (
     start_worker_process,
 )
 from mlscale.core.errors import MlscaleError, WorkFailed
-from mlscale.core.interrupts import INTERRUPT_SIGNALS, ignore_signals
+from mlscale.core.system.interrupts import INTERRUPT_SIGNALS, ignore_signals
 from mlscale.rl.dqn.atari.emulator_shard import EmulatorShard
 
 if TYPE_CHECKING:

@@ -10,46 +10,33 @@ runs. Existing entries for other games are kept.
 from __future__ import annotations
 
 import argparse
-import dataclasses
-import shlex
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-from numpy.typing import NDArray
-
-from mlscale.core.config import format_flag, from_dict
+from mlscale.core.config import from_dict
 from mlscale.core.errors import MlscaleError, UserError
-from mlscale.core.files import to_json, write_atomic
-from mlscale.core.intervals import mean_interval
-from mlscale.core.metrics_log import read_records
-from mlscale.core.stored_runs import StoredRun, read_run
+from mlscale.core.runs.stored import StoredRun, read_run
+from mlscale.core.system.files import to_json, write_atomic
 from mlscale.rl.atari.agents.actions import get_protocol_actions
-from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.emulator_build import UNKNOWN_BUILD, read_build
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari import shipped
+from mlscale.rl.dqn.atari.command_line import build_command_line
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
+from mlscale.rl.dqn.atari.evaluations import GameEvaluation, compute_mean_score, read_evaluations
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
 from mlscale.rl.dqn.atari.trained import read_trained_checkpoint
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
-
-    from _typeshed import DataclassInstance
+    from collections.abc import Mapping, Sequence
 
     from mlscale.rl.dqn.atari.trained import TrainedCheckpoint
-
-    Presets = Mapping[str, Callable[[], DataclassInstance]]
 
 DEFAULT_OUTPUT_DIR = Path(__file__).parent / "weights"
 MAX_BUNDLE_BYTES = 24_000_000
 WeightsManifest = dict[str, dict[str, dict[str, Any]]]
-EVAL_SCORE_SETTINGS = ("protocol", "episodes", "seeds", "seed", "lanes", "stop_at_record")
-"""The evaluation settings that affect the scores, besides the agent and the game."""
 
 
 def bundle_weights(
@@ -270,175 +257,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return error.exit_code
     sys.stdout.write(format_score_table(manifest))
     return 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GameEvaluation:
-    """The episodes of one game in a completed evaluation run.
-
-    Args:
-        stored: The evaluation run.
-        game: ROM ID.
-        sha256: SHA-256 of the evaluated weights.
-        scores_E: (E,) scores of all episodes of all seeds.
-    """
-
-    stored: StoredRun
-    game: str
-    sha256: str
-    scores_E: NDArray[np.float64]
-
-    def to_manifest_entry(self, agent: str) -> dict[str, Any]:
-        """Build the manifest's evaluation entry: score, confidence interval and settings."""
-        config, environment = self.stored.config, self.stored.result["environment"]
-        settings = {name: config[name] for name in EVAL_SCORE_SETTINGS if name in config}
-        replayed = EvalConfig(agent=agent, games=self.game, **settings)
-        mean, ci95 = compute_mean_score(self.scores_E)
-        return {
-            "command": build_command_line("mlscale atari eval", replayed),
-            **{name: environment[name] for name in ("git", "dirty", "mlscale", "torch")},
-            "emulator": read_build(self.stored.path),
-            "protocol": config["protocol"],
-            "mean": mean,
-            "ci95": ci95,
-            "interval": "95% t-interval over episodes",
-            "episodes": self.scores_E.size,
-            "seeds": config["seeds"],
-        }
-
-
-def compute_mean_score(scores_E: NDArray[np.float64]) -> tuple[float, list[float] | None]:
-    """Return the mean of a policy's episode scores (E,) and its 95% t-interval over episodes.
-
-    The interval measures the uncertainty of this policy's score, not variation between training
-    runs.
-    """
-    ci95 = mean_interval(scores_E)
-    return float(scores_E.mean()), list(ci95) if ci95 else None
-
-
-def read_evaluations(path: Path) -> list[GameEvaluation]:
-    """Read the per-game results of a completed evaluation of trained weights.
-
-    Raises:
-        UserError: The run is not such an evaluation, is incomplete, or used `--max-frames`.
-    """
-    stored = read_run(path)
-    if stored.study != "atari.eval":
-        raise UserError(f"{path} is a run of {stored.study}, expected atari.eval")
-    if stored.status != "complete":
-        raise UserError(f"evaluation {path} is not complete: its status is {stored.status}")
-    weights = stored.result["protocol"].get("weights")
-    if not weights:
-        raise UserError(f"{path} does not record which weights it evaluated")
-    if stored.config["max_frames"] is not None:
-        raise UserError(
-            f"{path} has episodes truncated by --max-frames {stored.config['max_frames']}"
-        )
-    records = read_records(path / "metrics.jsonl")
-    return [
-        GameEvaluation(
-            stored=stored,
-            game=game,
-            sha256=weight_info["sha256"],
-            scores_E=_collect_scores(records, game, stored),
-        )
-        for game, weight_info in weights.items()
-    ]
-
-
-def _collect_scores(
-    records: list[dict[str, Any]], game: str, stored: StoredRun
-) -> NDArray[np.float64]:
-    config: Mapping[str, Any] = stored.config
-    seeds = range(config["seed"], config["seed"] + config["seeds"])
-    scores = {
-        (record["seed"], record["episode"]): record["score"]
-        for record in records
-        if record["game"] == game
-        and record["seed"] in seeds
-        and record["episode"] < config["episodes"]
-    }
-    if len(scores) != config["seeds"] * config["episodes"]:
-        raise UserError(f"evaluation {stored.path} is missing episodes of {game}")
-    return np.array([scores[key] for key in sorted(scores)], dtype=np.float64)
-
-
-def build_command_line(
-    command: str,
-    config: DataclassInstance,
-    presets: Presets | None = None,
-    default_preset: str = "",
-) -> str | None:
-    """Return the shortest command line, with or without a preset, that reproduces a config.
-
-    Args:
-        command: The command, e.g. "mlscale atari train".
-        config: The config to reproduce.
-        presets: The command's presets.
-        default_preset: Name of the default preset.
-
-    Returns:
-        The command line, or None if a setting without a flag differs from every preset.
-    """
-    bases: dict[str, Any] = {"": type(config)}
-    for name, make in (presets or {}).items():
-        bases["" if name == default_preset else f" --preset {name}"] = make()
-    # An explicit preset supplies the required fields; the default preset does not.
-    required = {
-        field.name
-        for field in dataclasses.fields(config)
-        if field.default is field.default_factory is dataclasses.MISSING
-    }
-    flags_by_preset = {
-        preset_flag: _get_differing_flags(config, base, always=() if preset_flag else required)
-        for preset_flag, base in bases.items()
-    }
-    commands = [
-        command + preset_flag + "".join(f" {flag}" for flag in flags)
-        for preset_flag, flags in flags_by_preset.items()
-        if flags is not None
-    ]
-    return min(commands, key=len, default=None)
-
-
-def _get_differing_flags(
-    config: DataclassInstance, base: Any, prefix: str = "", always: Collection[str] = ()
-) -> list[str] | None:
-    """Return the flags of the fields that differ from `base`, or None if one has no flag.
-
-    Args:
-        config: The config to reproduce.
-        base: A config of the same type, or the type itself to compare with its defaults.
-        prefix: Key prefix of a nested config, e.g. "learn.".
-        always: Fields whose flags are included even if they equal `base`.
-    """
-    flags: list[str] = []
-    for field in dataclasses.fields(config):
-        value = getattr(config, field.name)
-        base_value = field.default if isinstance(base, type) else getattr(base, field.name)
-        if value == base_value and field.name not in always:
-            continue
-        if not field.metadata.get("flag", True):
-            return None
-        if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            nested = _get_differing_flags(value, base_value, f"{prefix}{field.name}.")
-            if nested is None:
-                return None
-            flags += nested
-        elif value is None:
-            return None
-        else:
-            flags.append(_format_flag(prefix + field.name, value))
-    return flags
-
-
-def _format_flag(name: str, value: Any) -> str:
-    if isinstance(value, bool):
-        *nesting, leaf = name.split(".")
-        return format_flag(name) if value else format_flag(".".join([*nesting, f"no-{leaf}"]))
-    text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
-    return f"{format_flag(name)} {shlex.quote(text)}"
 
 
 # Released names.

@@ -5,18 +5,18 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import apply_legacy_values, to_dict
-from mlscale.core.devices import (
+from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import (
     describe_compute_setup,
     resolve_device,
     resolve_dtype,
     set_torch_threads,
 )
-from mlscale.core.errors import UserError
-from mlscale.core.results import Result
-from mlscale.core.safe_text import format_shell_command
-from mlscale.core.size_checks import check_sizes
+from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.results import Result
+from mlscale.core.system.safe_text import format_shell_command
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.components import make_pqn_components, make_replay_components
@@ -31,8 +31,8 @@ from mlscale.rl.dqn.training.trainer import DqnTrainer
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.atari.config import AtariTrainConfig
     from mlscale.rl.dqn.training.loop import EpisodeTrainer
 

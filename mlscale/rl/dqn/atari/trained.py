@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.checkpoints import load_checkpoint_arrays
 from mlscale.core.errors import UserError
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.checkpoints import load_checkpoint_arrays
+from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import CHECKPOINTS_DIR, find_checkpoint
 from mlscale.rl.atari.games import find_game

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
-from mlscale.core.user_code import locate_user_error
+from mlscale.core.user_code.loading import locate_user_error
 from mlscale.rl.dqn.envs.observations import InvalidObservationError, ObservationFlattener
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from mlscale.rl.dqn.training.environments import SuccessCriterion
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.config import EnvConfig
 
 DEFAULT_EPISODE_CAP = 10_000

@@ -10,11 +10,15 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, make_unknown_name_error
-from mlscale.core.gym_envs import find_env_constructor, translate_env_creation_errors
-from mlscale.core.interrupts import shield_child_processes
 from mlscale.core.seeding import seed_global_rngs
-from mlscale.core.trust import is_file_reference
-from mlscale.core.user_code import import_user_module, load_user_function, translate_user_errors
+from mlscale.core.system.interrupts import shield_child_processes
+from mlscale.core.user_code.gym_envs import find_env_constructor, translate_env_creation_errors
+from mlscale.core.user_code.loading import (
+    import_user_module,
+    load_user_function,
+    translate_user_errors,
+)
+from mlscale.core.user_code.trust import is_file_reference
 from mlscale.rl.atari.games import find_game, is_benchmark_game
 
 if TYPE_CHECKING:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.fingerprints import compute_fingerprint, describe_change
-from mlscale.core.run_manifest import read_manifest
-from mlscale.core.stored_runs import read_run
-from mlscale.core.trust import is_file_reference, is_untrusted_env
+from mlscale.core.runs.manifest import read_manifest
+from mlscale.core.runs.stored import read_run
+from mlscale.core.user_code.trust import is_file_reference, is_untrusted_env
 
 if TYPE_CHECKING:
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.config import StoredAgentConfig, TrainConfig
 
 

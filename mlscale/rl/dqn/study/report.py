@@ -5,8 +5,6 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from mlscale.core.comparison import get_interval_sign
-from mlscale.core.figures import add_legend, render_figure
 from mlscale.core.report.blocks import (
     Column,
     FigureBlock,
@@ -16,8 +14,10 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import add_legend, render_figure
 from mlscale.core.report.numbers import format_count, format_headline, format_interval
-from mlscale.core.sweep_report import (
+from mlscale.core.statistics.comparison import get_interval_sign
+from mlscale.core.sweeps.report import (
     CI_BAND_CAPTION,
     make_estimate_cells,
     make_estimate_columns,
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.study.results import AgentDifferenceRow, AgentMetricsRow, StudyMetricName
 
 METRIC_TITLES: dict[StudyMetricName, str] = {

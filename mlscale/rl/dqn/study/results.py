@@ -11,13 +11,19 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 
 import numpy as np
 
-from mlscale.core.comparison import (
+from mlscale.core.runs.results import Result
+from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     summarize_seed_curves,
     summarize_values,
 )
-from mlscale.core.results import Result
-from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
+from mlscale.core.sweeps.seed_sweep import (
+    SeedSweep,
+    SeedValues,
+    compare_paired,
+    get_seeds,
+    make_metric,
+)
 from mlscale.rl.dqn.envs.inspection import describe_environment, note_unknown_success
 from mlscale.rl.dqn.training.episodes import (
     compute_learning_curve,
@@ -29,11 +35,11 @@ from mlscale.rl.dqn.training.episodes import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.comparison import MeanCurve, SeedSummary
-    from mlscale.core.intervals import ConfidenceInterval
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
-    from mlscale.core.sweep import RecordsBySeed
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.comparison import MeanCurve, SeedSummary
+    from mlscale.core.statistics.intervals import ConfidenceInterval
+    from mlscale.core.sweeps.seed_sweep import RecordsBySeed
     from mlscale.rl.dqn.config import StudyConfig
     from mlscale.rl.dqn.training.environments import SuccessCriterion
 

@@ -10,12 +10,12 @@ import dataclasses
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import apply_legacy_values, from_dict, to_dict
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
-from mlscale.core.size_checks import fit_sweep
-from mlscale.core.sweep import run_sweep
-from mlscale.core.user_code import isolate_user_output
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.size_checks import fit_sweep
+from mlscale.core.sweeps.seed_sweep import run_sweep
+from mlscale.core.user_code.loading import isolate_user_output
 from mlscale.rl.dqn.config import AgentConfig
 from mlscale.rl.dqn.envs.inspection import inspect_environment
 from mlscale.rl.dqn.memory import estimate_training
@@ -28,8 +28,8 @@ from mlscale.rl.dqn.training.trainer import DqnTrainer
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.config import StudyConfig
 
 JOB_FUNCTION_PATH = "mlscale.rl.dqn.study.run:train_job"

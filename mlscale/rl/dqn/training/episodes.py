@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.results import Metric
+from mlscale.core.runs.results import Metric
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.core.results import Result, RunStatus
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result, RunStatus
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.training.episodes import EpisodeRecord
 
     ResultFactory = Callable[[RunStatus], Result]

@@ -13,14 +13,19 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from mlscale.core.allocations import FLOAT32_BYTES, THREADS_PER_TORCH_THREAD, Allocation, in_workers
-from mlscale.core.devices import set_torch_threads
-from mlscale.core.environment import get_default_num_workers
 from mlscale.core.errors import UserError
 from mlscale.core.inputs.recorder import get_active_recorder
-from mlscale.core.interrupts import is_stopping
-from mlscale.core.size_checks import check_sizes, override
-from mlscale.core.user_code import isolate_user_output
+from mlscale.core.resources.allocations import (
+    FLOAT32_BYTES,
+    THREADS_PER_TORCH_THREAD,
+    Allocation,
+    in_workers,
+)
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.size_checks import check_sizes, override
+from mlscale.core.system.environment import get_default_num_workers
+from mlscale.core.system.interrupts import is_stopping
+from mlscale.core.user_code.loading import isolate_user_output
 from mlscale.rl.qd.dtypes import move_to_device
 from mlscale.rl.qd.evaluation.chunks import ChunkEvaluator, needs_tensors, split_batch
 from mlscale.rl.qd.tasks.base import TaskEvaluation

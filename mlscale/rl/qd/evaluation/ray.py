@@ -15,7 +15,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from mlscale.core.devices import list_job_devices
 from mlscale.core.engine.ray_cluster import open_cluster, uses_existing_cluster
 from mlscale.core.engine.ray_resources import Resources, list_node_resources, plan_job_resources
 from mlscale.core.engine.ray_worker import (
@@ -26,7 +25,8 @@ from mlscale.core.engine.ray_worker import (
 from mlscale.core.engine.work import JobFailureMessage, make_failure_message
 from mlscale.core.errors import UserError, WorkFailed, summarize_error
 from mlscale.core.inputs import get_current_fingerprints, pause_file_tracking
-from mlscale.core.size_checks import override
+from mlscale.core.resources.devices import list_job_devices
+from mlscale.core.resources.size_checks import override
 from mlscale.rl.qd.evaluation.worker import (
     CLOSE_TIMEOUT_S,
     LOST_WORKER_HINT,

@@ -8,11 +8,11 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.devices import activate_device
 from mlscale.core.engine.children import terminate_forked_children
 from mlscale.core.engine.work import JobFailureMessage, limit_threads, make_failure_message
 from mlscale.core.inputs.recorder import InputRecorder, WorkerInputReport, record_inputs
+from mlscale.core.resources.allocator import keep_freed_memory
+from mlscale.core.resources.devices import activate_device
 from mlscale.rl.qd.evaluation.chunks import ChunkEvaluator
 from mlscale.rl.qd.tasks.outputs import FloatArray
 from mlscale.rl.qd.tasks.registry import make_task

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core import colors
+from mlscale.core.report import colors
 from mlscale.core.report.assets import read_asset
 from mlscale.core.report.blocks import ReportWidget
 from mlscale.rl.qd.cells import CentroidCells, GridCells

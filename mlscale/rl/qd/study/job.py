@@ -12,9 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.config import from_dict
 from mlscale.core.engine.jobs import Progress, Record
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.rl.qd.run import make_search_loop
 from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.study.config import CHEAP_TASKS, uses_cpu_time

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.figures import add_legend, render_figure
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
-from mlscale.core.sweep_report import plot_mean_curve, use_compact_ticks
+from mlscale.core.report.figures import add_legend, render_figure
+from mlscale.core.sweeps.report import plot_mean_curve, use_compact_ticks
 from mlscale.rl.qd.study.results import VERDICT_LABELS, label_findings
 
 if TYPE_CHECKING:
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.qd.study.results import BatchSizeRow
 
 X_AXIS_LABELS = {"step": "evaluations", "generation": "generations", "seconds": "time (s)"}

@@ -10,19 +10,25 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import index_by_seed, summarize_values
 from mlscale.core.report.numbers import format_count, format_fixed, format_magnitude
-from mlscale.core.results import Result
-from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
+from mlscale.core.runs.results import Result
+from mlscale.core.statistics.comparison import index_by_seed, summarize_values
+from mlscale.core.sweeps.seed_sweep import (
+    SeedSweep,
+    SeedValues,
+    compare_paired,
+    get_seeds,
+    make_metric,
+)
 from mlscale.rl.qd.study.config import uses_cpu_time
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.comparison import SeedSummary
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
-    from mlscale.core.sweep import RecordsBySeed
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.comparison import SeedSummary
+    from mlscale.core.sweeps.seed_sweep import RecordsBySeed
     from mlscale.rl.qd.study.config import StudyConfig
     from mlscale.rl.qd.tasks.base import QdTask
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
-from mlscale.core.devices import list_job_devices
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import JobWorkspace
-from mlscale.core.size_checks import fit_sweep, override
-from mlscale.core.sweep import run_sweep
+from mlscale.core.resources.devices import list_job_devices
+from mlscale.core.resources.size_checks import fit_sweep, override
+from mlscale.core.sweeps.seed_sweep import run_sweep
 from mlscale.rl.qd.memory import estimate_search
 from mlscale.rl.qd.run import make_search_loop
 from mlscale.rl.qd.study.report import write_report
@@ -24,10 +24,10 @@ from mlscale.rl.qd.tasks.user_task import UserTask
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.allocations import Allocation
     from mlscale.core.engine.jobs import Job, JobEngine
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.resources.allocations import Allocation
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.qd.study.config import StudyConfig
     from mlscale.rl.qd.tasks.base import QdTask
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.numbers import format_count
-from mlscale.core.summary import Document, SummaryBlock, short_table, to_plain_text
+from mlscale.core.report.summary import Document, SummaryBlock, short_table, to_plain_text
 from mlscale.rl.qd.study.report import build_batch_sizes_table
 from mlscale.rl.qd.study.results import label_findings
 

@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.user_code import get_user_function, load_user_module
+from mlscale.core.user_code.loading import get_user_function, load_user_module
 from mlscale.rl.qd.cells import parse_cells
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, TaskEvaluation
 from mlscale.rl.qd.tasks.config import UNIT_BOUNDS, expand_descriptor_bounds

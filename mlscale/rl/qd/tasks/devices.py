@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.devices import resolve_device
+from mlscale.core.resources.devices import resolve_device
 from mlscale.rl.robots import backends
 
 if TYPE_CHECKING:

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 import gymnasium
 import numpy as np
 
-from mlscale.core.allocations import Allocation, count_mlp_parameters
 from mlscale.core.errors import MlscaleError, UserError, make_unknown_name_error
-from mlscale.core.gym_envs import find_env_constructor, translate_env_creation_errors
-from mlscale.core.interrupts import shield_child_processes
+from mlscale.core.resources.allocations import Allocation, count_mlp_parameters
+from mlscale.core.resources.size_checks import check_sizes
 from mlscale.core.seeding import make_rng
-from mlscale.core.size_checks import check_sizes
-from mlscale.core.user_code import load_user_module
+from mlscale.core.system.interrupts import shield_child_processes
+from mlscale.core.user_code.gym_envs import find_env_constructor, translate_env_creation_errors
+from mlscale.core.user_code.loading import load_user_module
 from mlscale.rl.qd.cells import parse_cells
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor
 from mlscale.rl.qd.tasks.config import (

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from gymnasium import spaces
 
-from mlscale.core.allocations import count_mlp_parameters
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocations import count_mlp_parameters
 from mlscale.rl.qd.tasks.config import DEFAULT_HIDDEN_SIZES
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.core.allocations import FLOAT32_BYTES
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.resources import count_usable_cpus
+from mlscale.core.resources.allocations import FLOAT32_BYTES
+from mlscale.core.resources.limits import count_usable_cpus
 from mlscale.rl.qd.tasks.base import BehaviorDescriptor, EliteVisualization, QdTask, TaskEvaluation
 from mlscale.rl.robots.backends import check_warp_installed, make_physics
 from mlscale.rl.robots.motion import MOTION_PLAYER_SCRIPT, MOTION_PLAYER_STYLE, pack_motion

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.allocator import get_private_memory
 from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import get_private_memory
 from mlscale.rl.qd.tasks.config import (
     BUILTIN_TASKS,
     QUADRUPED_DESCRIPTORS,

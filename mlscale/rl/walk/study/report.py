@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.blocks import (
     Column,
     FigureBlock,
@@ -15,8 +13,10 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import format_fixed, format_summary_interval
-from mlscale.core.sweep_report import (
+from mlscale.core.statistics.comparison import format_verdict
+from mlscale.core.sweeps.report import (
     make_estimate_cells,
     make_estimate_columns,
     plot_mean_curve,
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.walk.study.results import EnvCountRow
 
 

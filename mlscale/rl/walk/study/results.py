@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import INTERVAL_METHOD, summarize_values
-from mlscale.core.results import Result
-from mlscale.core.sweep import (
+from mlscale.core.runs.results import Result
+from mlscale.core.statistics.comparison import INTERVAL_METHOD, summarize_values
+from mlscale.core.sweeps.seed_sweep import (
     SeedSweep,
     SeedValues,
     compare_paired,
@@ -18,10 +18,10 @@ from mlscale.core.sweep import (
 )
 
 if TYPE_CHECKING:
-    from mlscale.core.comparison import MeanDifference, SeedSummary
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
-    from mlscale.core.sweep import RecordsBySeed
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
+    from mlscale.core.sweeps.seed_sweep import RecordsBySeed
     from mlscale.rl.walk.config import StudyConfig
 
 NUM_FINAL_UPDATES = 5

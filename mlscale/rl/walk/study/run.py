@@ -10,13 +10,13 @@ import math
 import time
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.baselines import warn_if_not_better
 from mlscale.core.config import apply_legacy_values, from_dict, to_dict
-from mlscale.core.devices import set_torch_threads
 from mlscale.core.engine.factory import make_engine
 from mlscale.core.engine.jobs import Job, Progress, Record
-from mlscale.core.size_checks import fit_sweep, override
-from mlscale.core.sweep import run_sweep
+from mlscale.core.resources.devices import set_torch_threads
+from mlscale.core.resources.size_checks import fit_sweep, override
+from mlscale.core.sweeps.baselines import warn_if_not_better
+from mlscale.core.sweeps.seed_sweep import run_sweep
 from mlscale.rl.robots.robot import load_default_robot
 from mlscale.rl.walk.config import LocomotionConfig
 from mlscale.rl.walk.memory import estimate_training
@@ -29,9 +29,9 @@ from mlscale.rl.walk.trainer import PpoTrainer
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.core.allocations import Allocation
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.resources.allocations import Allocation
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.walk.config import StudyConfig
 
 JOB_FUNCTION_PATH = "mlscale.rl.walk.study.run:train_job"

@@ -8,7 +8,7 @@ from mlscale.core.engine.attempts import JobAttempts
 from mlscale.core.engine.job_files import read_directory, split_into_chunks, write_job_files
 from mlscale.core.engine.jobs import Job, JobFailed, JobFiles
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 
 CONTENTS = {"model/weights": bytes(range(10)), "empty": b"", "whole": b"12345678"}
 

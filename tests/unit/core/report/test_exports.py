@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.exports import ExportTable, export_table, to_csv, to_latex, to_markdown
-from mlscale.core.safe_text import escape_csv_cell
+from mlscale.core.system.safe_text import escape_csv_cell
 
 TABLE = ExportTable(
     columns=("game", "a_1", "frames"),

@@ -17,7 +17,7 @@ import mlscale
 from mlscale.core.errors import DivergenceError, UserError
 from mlscale.core.gates.comparability import find_mismatches
 from mlscale.core.gates.declarations import MetricSet
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.core.tasks.batch import Batch
 from mlscale.core.tasks.custom import prepare_task
 from mlscale.core.tasks.evaluation import evaluate

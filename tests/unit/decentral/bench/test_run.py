@@ -11,10 +11,10 @@ from custom_tasks import task_reference
 from inline_engine import InlineEngine
 from safetensors.torch import load_file
 
-from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.run import Run, open_run
 from mlscale.core.tasks.evaluation import evaluate
 from mlscale.core.tasks.registry import load_task
 from mlscale.decentral.bench import run as bench
@@ -215,7 +215,7 @@ def write_training_run(path: Path, **settings: Any) -> Path:
     run = open_run("decentral.train", config, out=path)
     for epoch in (1, 2):
         run.log(make_epoch_record(epoch, 0.8, 1))
-    from mlscale.core.results import Result
+    from mlscale.core.runs.results import Result
 
     run.finish(Result(study="decentral.train"))
     return path

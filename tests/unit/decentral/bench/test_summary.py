@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from mlscale.cli.summary import print_summary
-from mlscale.core.results import to_jsonable
+from mlscale.core.runs.results import to_jsonable
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.figures import plot_metric_curves
 from mlscale.decentral.bench.quality import ACCURACY

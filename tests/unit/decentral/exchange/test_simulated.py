@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.core.metrics_log import read_records
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.run import Run, open_run
 from mlscale.decentral.compression.registry import CODECS
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.graphs.registry import make_graph

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.run import Run, open_run
 from mlscale.decentral.graphs.config import GraphsConfig
 from mlscale.decentral.graphs.mixing import MixingMatrix, PeriodicGraph
 from mlscale.decentral.graphs.plotting import (

@@ -6,7 +6,7 @@ import pytest
 
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.decentral.plan.config import PlanConfig
 from mlscale.decentral.plan.run import build_cost_rows, run, summarize_costs
 

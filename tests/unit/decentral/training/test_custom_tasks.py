@@ -17,9 +17,9 @@ from decentral_cases import (
 )
 from torch.nn import functional as F
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.run import Run
 from mlscale.core.tasks.registry import load_task
 from mlscale.decentral.training import setup
 from mlscale.decentral.training.config import TrainConfig

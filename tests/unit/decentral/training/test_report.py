@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.report.blocks import FigureBlock, KeyValueList, ReportBlock
-from mlscale.core.results import Result, RunStatus
-from mlscale.core.runs import Run
+from mlscale.core.runs.results import Result, RunStatus
+from mlscale.core.runs.run import Run
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.report import build_graph_sections, format_schedule_titles
 from mlscale.decentral.training.setup import build_topology_schedule

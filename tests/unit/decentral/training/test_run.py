@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
-from mlscale.core.torchrun import TorchrunWorld
+from mlscale.core.runs.run import Run
+from mlscale.core.system.torchrun import TorchrunWorld
 from mlscale.decentral.training import run as train
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.setup import build_training_setup

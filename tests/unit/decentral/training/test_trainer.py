@@ -15,8 +15,8 @@ from matrix import nightly
 from torch import nn
 from torch.nn import functional as F
 
-from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.errors import DivergenceError
+from mlscale.core.runs.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.training.loader import BatchLoader
 from mlscale.decentral.algorithms.registry import ALGORITHMS
 from mlscale.decentral.exchange.simulated import SimulatedMixer

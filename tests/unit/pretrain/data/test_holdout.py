@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.data.documents import is_unspaced, iter_document_lines
 from mlscale.pretrain.data.holdout import (
     Holdout,

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.data.corpus.read import open_corpus
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import (
     load_tokenized_corpus,

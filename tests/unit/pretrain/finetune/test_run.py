@@ -17,9 +17,9 @@ from mlscale.core.engine.jobs import (
     JobEvent,
 )
 from mlscale.core.errors import UserError
-from mlscale.core.grid import JobGrid
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
+from mlscale.core.sweeps.grid import JobGrid
 from mlscale.pretrain.finetune import run as study
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.job import (

@@ -15,7 +15,7 @@ from transformers import (
 )
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.predict.config import PredictConfig
 from mlscale.pretrain.predict.predictor import Predictor
 from mlscale.pretrain.predict.run import run

@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.boundaries import BOUNDARY_METHODS
 from mlscale.pretrain.study.cells import make_grid_cells, prepare_corpora
 from mlscale.pretrain.study.config import StudyConfig

@@ -18,8 +18,8 @@ from mlscale.core.engine.jobs import (
     Progress,
 )
 from mlscale.core.errors import DivergenceError, UserError, WorkFailed
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
 from mlscale.pretrain.study import cells
 from mlscale.pretrain.study import run as grid
 from mlscale.pretrain.study.config import StudyConfig

@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.model.batches import SpecialTokenIds
 from mlscale.pretrain.model.build import make_masked_lm
 from mlscale.pretrain.study.config import StudyConfig

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from mlscale.core.report.blocks import FigureBlock, Report, SortableTable
-from mlscale.core.results import Result
-from mlscale.core.runs import Run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.study import report
 from mlscale.pretrain.study.config import make_tiny_config
 from mlscale.pretrain.training.config import VALIDATION_NLL_KEY

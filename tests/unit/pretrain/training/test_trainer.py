@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from mlscale.core.errors import DivergenceError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.corpus import load_tokenized_corpus
 from mlscale.pretrain.data.steps import StepLoader

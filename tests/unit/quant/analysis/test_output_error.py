@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from mlscale.core.comparison import spearman_correlation
+from mlscale.core.statistics.comparison import spearman_correlation
 from mlscale.quant.analysis.forward import ForwardOutput, make_forward
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import OUTPUT_METRIC_NAMES, make_output_comparison

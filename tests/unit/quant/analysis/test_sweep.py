@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from torch import Tensor, nn
 
-from mlscale.core.comparison import spearman_correlation
 from mlscale.core.config import SeededConfig
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
+from mlscale.core.statistics.comparison import spearman_correlation
 from mlscale.quant.analysis.output_error import make_output_comparison
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sweep import SweepRunner, run_sensitivity_sweep

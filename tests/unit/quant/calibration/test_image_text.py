@@ -20,7 +20,7 @@ from vision_language import (
 )
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.analysis.output_error import compute_example_nll
 from mlscale.quant.calibration.examples import CalibrationData, to_truncated_batch

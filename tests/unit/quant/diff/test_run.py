@@ -13,7 +13,7 @@ from torch_features import requires_file_offsets
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.diff import run as diff
 from mlscale.quant.diff.checkpoints import StoredTensor, read_checkpoint_pair
 from mlscale.quant.diff.config import DiffConfig
@@ -28,7 +28,7 @@ from mlscale.quant.streaming.tensor import defer_operations, to_lazy
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.results import Result
+    from mlscale.core.runs.results import Result
 
 
 @pytest.fixture(autouse=True)

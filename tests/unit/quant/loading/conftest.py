@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.data.transformers_models import quiet_transformers
 
 os.environ["HF_HUB_OFFLINE"] = "1"
 

@@ -11,7 +11,7 @@ import torch
 import transformers
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.probe.config import ProbeConfig
 

@@ -25,8 +25,8 @@ from transformers import (
 )
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import GRADIENT_RANKING_DESCRIPTION
 from mlscale.quant.probe import run as probe

@@ -20,7 +20,7 @@ from transformers import (
 )
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import ProbeConfig

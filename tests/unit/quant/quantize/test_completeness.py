@@ -8,7 +8,7 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.quantize.auxiliary_files import find_auxiliary_files
 from mlscale.quant.quantize.config import QuantizeConfig

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.quantize import replacement
 from mlscale.quant.quantize.config import QUANTIZE_PRESETS
 from mlscale.quant.quantize.keep import REASON_FUSED_WITH_SKIPPED_LAYER, select_layers

@@ -19,7 +19,7 @@ from transformers import (
 from transformers.conversion_mapping import get_model_conversion_mapping
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.run import Run, open_run
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import kl_divergence_per_position
 from mlscale.quant.probe.advice import QUANTIZATION_TOOLS, build_tool_settings
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from mlscale.core.results import Result
+    from mlscale.core.runs.results import Result
 
     RunQuantize = Callable[..., tuple[Result, Run]]
     MakeModel = Callable[[str], Any]

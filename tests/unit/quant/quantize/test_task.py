@@ -14,7 +14,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from mlscale.core.errors import UserError
-from mlscale.core.intervals import paired_accuracy_interval
+from mlscale.core.statistics.intervals import paired_accuracy_interval
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.calibration.pairs import load_sentence_pairs
 from mlscale.quant.calibration.text import read_calibration_text

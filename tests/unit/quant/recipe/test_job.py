@@ -8,11 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mlscale.core.checkpoints import list_checkpoint_steps
 from mlscale.core.engine.job_files import write_job_files
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import DivergenceError
-from mlscale.core.runs import Run
+from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.run import Run
 from mlscale.quant.recipe import job
 from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.config import RecipeConfig

@@ -16,7 +16,7 @@ from mlscale.core.engine.jobs import (
     Record,
 )
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.run import Run, open_run
 from mlscale.quant.recipe import plan
 from mlscale.quant.recipe import run as recipe
 from mlscale.quant.recipe.config import RecipeConfig, make_410m_config

@@ -16,15 +16,15 @@ from matrix import nightly
 
 from mlscale.commands.registry import get_command
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.results import Result
-from mlscale.core.runs import open_run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import open_run
 from mlscale.quant.options import parse_memory_size
+from mlscale.quant.planning import placement
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.quantize import blocks, layers
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import QuantizeConfig
-from mlscale.quant.streaming import placement
 
 pytestmark = pytest.mark.slow
 

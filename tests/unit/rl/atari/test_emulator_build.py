@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari import emulator_build
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.emulator_build import identify_build, read_build, record_build

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.evaluate import check_weights_unchanged, save_weights_metadata
 

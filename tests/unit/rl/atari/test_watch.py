@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mlscale.core import video
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
-from mlscale.core.video import VideoInfo
+from mlscale.core.report import video
+from mlscale.core.report.video import VideoInfo
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari import watch
 from mlscale.rl.atari.config import WatchConfig
 from mlscale.rl.atari.play.async_env import Episode

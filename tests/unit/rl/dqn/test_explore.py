@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.rl.dqn import explore
 from mlscale.rl.dqn.config import ExplorationConfig
 from mlscale.rl.dqn.explore import StateCoverage

@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 from matrix import nightly, pairwise
 
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.metrics_log import read_records
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.run import Run, open_run
 from mlscale.rl.dqn.config import EnvConfig, ExploreConfig, LearnConfig, MbeConfig, TrainConfig
 from mlscale.rl.dqn.envs.inspection import inspect_environment
 from mlscale.rl.dqn.presets import TRAIN_PRESETS

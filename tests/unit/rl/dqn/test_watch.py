@@ -9,11 +9,11 @@ import gymnasium
 import numpy as np
 import pytest
 
-from mlscale.core import video
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
-from mlscale.core.video import VideoInfo
+from mlscale.core.report import video
+from mlscale.core.report.video import VideoInfo
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
 from mlscale.rl.dqn import watch
 from mlscale.rl.dqn.config import (
     EnvConfig,

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
-from mlscale.core.runs import Run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.config import RunConfig
 

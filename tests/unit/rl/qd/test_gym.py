@@ -11,7 +11,7 @@ import torch
 from gymnasium import spaces
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.run_config import RunConfig
 from mlscale.rl.qd.tasks.policy import make_policy

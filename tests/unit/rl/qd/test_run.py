@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.core.metrics_log import read_records
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import GridCells

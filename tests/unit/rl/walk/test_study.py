@@ -1,6 +1,6 @@
 from inline_engine import InlineEngine
 
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.rl.walk.config import PpoConfig, StudyConfig
 from mlscale.rl.walk.study import run as study
 from mlscale.rl.walk.study.results import compare_env_counts

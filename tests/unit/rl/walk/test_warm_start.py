@@ -5,10 +5,10 @@ import dataclasses
 import pytest
 import torch
 
-from mlscale.core.checkpoints import save_checkpoint
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
-from mlscale.core.runs import open_run
+from mlscale.core.runs.checkpoints import save_checkpoint
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import open_run
 from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import GroundConfig, PpoConfig, TrainConfig
 from mlscale.rl.walk.trained import load_trained_policy

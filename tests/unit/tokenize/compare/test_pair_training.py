@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
 from mlscale.tokenize.compare import training as trained
 from mlscale.tokenize.compare.config import CompareConfig
 from mlscale.tokenize.compare.training import (

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.data.corpus.read import open_corpus
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.tokenize.evaluation import run as evaluation
 from mlscale.tokenize.evaluation.config import EvalConfig
 from mlscale.tokenize.tokenizer.saving import serialize_tokenizer

@@ -6,8 +6,8 @@ import pytest
 from mismatched_tokenizer import write_tokenizer
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers
 
+from mlscale.core.data.tokenizer_files import load_auto_tokenizer
 from mlscale.core.errors import UserError
-from mlscale.core.tokenizer_files import load_auto_tokenizer
 from mlscale.tokenize.tokenizer.config_files import find_eos_token_id
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 

@@ -17,9 +17,9 @@ import numpy as np
 from mlscale.core.config import from_dict
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import MlscaleError, UserError
-from mlscale.core.files import translate_write_errors
-from mlscale.core.results import Result
-from mlscale.core.runs import Run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run
+from mlscale.core.system.files import translate_write_errors
 from mlscale.rl.dqn.atari.config import FRAME_SKIP, AtariTrainConfig
 from mlscale.rl.dqn.atari.train import make_training_budget, run
 from mlscale.rl.dqn.training.episodes import compute_learning_curve, summarize_episodes

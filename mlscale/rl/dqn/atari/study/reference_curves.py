@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.run import Run
     from mlscale.rl.atari.metrics.curves import LearningCurve
     from mlscale.rl.dqn.atari.study.results import ReferenceCurveRow
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.core.comparison import format_verdict
-from mlscale.core.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
 from mlscale.core.report.build import build_report, write_html_report
+from mlscale.core.report.figures import add_legend, get_series_style, render_figure, truncate_label
 from mlscale.core.report.numbers import format_json_value
-from mlscale.core.sweep_report import (
+from mlscale.core.statistics.comparison import format_verdict
+from mlscale.core.sweeps.report import (
     CI_BAND_CAPTION,
     make_estimate_cells,
     make_estimate_columns,
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
     from matplotlib.lines import Line2D
 
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.atari.study.results import (
         AgentDifferenceRow,
         GameReturnRow,

@@ -5,15 +5,21 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from mlscale.core.baselines import warn_if_not_better
-from mlscale.core.comparison import (
+from mlscale.core.runs.results import Result
+from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     MeanDifference,
     summarize_seed_curves,
     summarize_values,
 )
-from mlscale.core.results import Result
-from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
+from mlscale.core.sweeps.baselines import warn_if_not_better
+from mlscale.core.sweeps.seed_sweep import (
+    SeedSweep,
+    SeedValues,
+    compare_paired,
+    get_seeds,
+    make_metric,
+)
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.atari.study.job import compute_curve_steps
@@ -24,11 +30,11 @@ if TYPE_CHECKING:
 
     from numpy.typing import ArrayLike
 
-    from mlscale.core.comparison import SeedSummary, Verdict
-    from mlscale.core.intervals import ConfidenceInterval
-    from mlscale.core.results import RunStatus
-    from mlscale.core.runs import Run
-    from mlscale.core.sweep import RecordsBySeed
+    from mlscale.core.runs.results import RunStatus
+    from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.comparison import SeedSummary, Verdict
+    from mlscale.core.statistics.intervals import ConfidenceInterval
+    from mlscale.core.sweeps.seed_sweep import RecordsBySeed
     from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 
 

@@ -14,9 +14,9 @@ from mlscale.core.config import apply_legacy_values, to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, JobProgressed, JobWorkspace
 from mlscale.core.errors import UserError
-from mlscale.core.grid import GridProgress, JobGrid
-from mlscale.core.size_checks import fit_sweep
-from mlscale.core.sweep import run_sweep
+from mlscale.core.resources.size_checks import fit_sweep
+from mlscale.core.sweeps.grid import GridProgress, JobGrid
+from mlscale.core.sweeps.seed_sweep import run_sweep
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.memory import estimate_training
 from mlscale.rl.dqn.atari.study.job import count_training_frames
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.engine.jobs import JobEvent
-    from mlscale.core.results import Result
-    from mlscale.core.runs import Run
+    from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
     from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
     from mlscale.rl.dqn.config import AgentName
 

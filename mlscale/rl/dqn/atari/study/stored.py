@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError
-from mlscale.core.stored_runs import read_run
+from mlscale.core.runs.stored import read_run
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 
-from mlscale.core.checkpoints import list_checkpoint_steps, save_checkpoint
 from mlscale.core.distributed import LostRankError
 from mlscale.core.engine.jobs import Job, JobFailed, JobFinished, JobProgressed, JobRecorded
 from mlscale.core.errors import DivergenceError, MlscaleError, UserError, WorkFailed
-from mlscale.core.runs import Run
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, save_checkpoint
+from mlscale.core.runs.run import Run
 from mlscale.decentral.training.checkpoints import rewind_to_resume_point
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.engines.processes import ReplicaCollector

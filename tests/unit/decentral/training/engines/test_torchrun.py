@@ -8,13 +8,13 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from mlscale.core.checkpoints import load_checkpoint
 from mlscale.core.distributed import RankSession
 from mlscale.core.distributed.collectives import gather_reports
 from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
-from mlscale.core.torchrun import TorchrunWorld
+from mlscale.core.runs.checkpoints import load_checkpoint
+from mlscale.core.runs.run import Run
+from mlscale.core.system.torchrun import TorchrunWorld
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.engines import torchrun
 from mlscale.decentral.training.engines.torchrun import check_torchrun_config

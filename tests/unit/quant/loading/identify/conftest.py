@@ -12,7 +12,7 @@ import transformers
 from tokenizers import Tokenizer, models, pre_tokenizers
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.loading.identify import catalog, hub_files
 from mlscale.quant.loading.identify.evidence import SAMPLE_TEXT
 from mlscale.quant.loading.load import read_checkpoint

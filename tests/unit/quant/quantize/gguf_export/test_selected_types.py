@@ -13,7 +13,7 @@ import torch
 from gguf_sources import CORPUS, make_backend, make_model, save_tokenizer
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize import run as quantize

@@ -25,13 +25,13 @@ def test_decode_flax_checkpoint_reads_arrays_and_scalars() -> None:
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (b"", "truncated"),
-        (FLAX_CHECKPOINT[:-1], "truncated"),
-        (b"\xdd\xff\xff\xff\xff\x01", "truncated"),  # claims four billion list items
-        (FLAX_CHECKPOINT + b"\x00", "1 trailing bytes"),
-        (b"\x91" * 2_000, "nested too deeply"),
-        (b"\xc1", "type byte 0xc1"),
-        (b"\x81\x01\x01", "string as map key"),
+        (b"", "incomplete"),
+        (FLAX_CHECKPOINT[:-1], "incomplete"),
+        (b"\xdd\xff\xff\xff\xff\x01", "exceeds"),  # claims four billion list items
+        (FLAX_CHECKPOINT + b"\x00", "extra data"),
+        (b"\x91" * 2_000, "StackError"),
+        (b"\xc1", "FormatError"),
+        (b"\x81\x01\x01", "map key"),
         (b"\xd4\x02\x00", "extension type 2 is not a numeric array"),
         (b"\xc7\x0c\x01\x93\x91\x01\xa6object\xc4\x00", "extension type 1 is not a numeric array"),
     ],

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.core import stats
 from mlscale.core.errors import UserError
+from mlscale.core.statistics import bootstrap as stats
 from mlscale.rl.atari.metrics import aggregates
 
 if TYPE_CHECKING:

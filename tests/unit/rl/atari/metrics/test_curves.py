@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from mlscale.core import stats
+from mlscale.core.statistics import bootstrap as stats
 from mlscale.rl.atari.metrics import curves
 from mlscale.rl.atari.metrics.curves import (
     LearningCurve,

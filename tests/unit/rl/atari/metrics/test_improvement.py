@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 import pytest
 
-from mlscale.core import stats
+from mlscale.core.statistics import bootstrap as stats
 from mlscale.rl.atari.metrics import improvement
 from mlscale.rl.atari.metrics.improvement import (
     compute_improvement_probabilities,

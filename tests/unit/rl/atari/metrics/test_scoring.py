@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.results import Metric, to_jsonable
+from mlscale.core.runs.results import Metric, to_jsonable
 from mlscale.rl.atari.config import ScoreConfig
 from mlscale.rl.atari.metrics.curves import LearningCurve
 from mlscale.rl.atari.metrics.scales import HNS_SCALE, HWRNS_SCALE
@@ -354,7 +354,7 @@ def test_video_pinball_baseline_note_appears_only_for_evaluation_runs() -> None:
 
 
 def test_score_notes_report_reduced_bootstrap_resamples(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mlscale.core.stats.MAX_RESAMPLED_SCORES", 1500)
+    monkeypatch.setattr("mlscale.core.statistics.bootstrap.MAX_RESAMPLED_SCORES", 1500)
     assert build_score_notes(compute_tables(make_runs(alien=[1, 2] * 5)), REFERENCE) == [
         "bootstrap resamples reduced because of the large number of runs: a (150)"
     ]

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.fire import FireResetOverride, get_fire_reset_actions, resolve_fire_reset

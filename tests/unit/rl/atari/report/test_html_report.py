@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 
-from mlscale.core.figures import use_figure_style
+from mlscale.core.report.figures import use_figure_style
 from mlscale.core.report.numbers import format_percent
-from mlscale.core.results import Result
-from mlscale.core.runs import Run
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari.config import CompareConfig
 from mlscale.rl.atari.metrics.curves import LearningCurve
 from mlscale.rl.atari.metrics.scales import HWRNS_SCALE

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
-from mlscale.core.figures import use_figure_style
-from mlscale.core.runs import Run
+from mlscale.core.report.figures import use_figure_style
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.config import CompareConfig, EvalConfig
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari import compare
 from mlscale.rl.atari.config import CompareConfig, ScoreConfig
 from mlscale.rl.atari.games import get_benchmark_games

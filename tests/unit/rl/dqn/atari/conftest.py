@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import torch
 
-from mlscale.core.checkpoints import save_checkpoint
-from mlscale.core.results import Metric, Result
-from mlscale.core.runs import open_run
+from mlscale.core.runs.checkpoints import save_checkpoint
+from mlscale.core.runs.results import Metric, Result
+from mlscale.core.runs.run import open_run
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.networks import make_atari_q_network

@@ -9,8 +9,8 @@ import pytest
 
 from mlscale.core.config import SeededConfig, opt
 from mlscale.rl.atari.config import EVAL_PRESETS, EvalConfig
+from mlscale.rl.dqn.atari.command_line import build_command_line
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
-from mlscale.rl.dqn.atari.ship import build_command_line
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.core import gym_envs
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.runs import Run
+from mlscale.core.runs.run import Run
+from mlscale.core.user_code import gym_envs
 from mlscale.rl.dqn.config import EnvConfig, EvalConfig, TrainConfig
 from mlscale.rl.dqn.envs import loading
 from mlscale.rl.dqn.envs.checked import CheckedEnv

@@ -13,7 +13,7 @@ import mlscale
 from mlscale.commands import rl
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.metrics_log import read_records
+from mlscale.core.runs.metrics_log import read_records
 
 pytestmark = pytest.mark.usefixtures("lab")
 

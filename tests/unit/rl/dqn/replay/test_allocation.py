@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from mlscale.core import resources
 from mlscale.core.errors import UserError
-from mlscale.core.runs import Run
+from mlscale.core.resources import limits as resources
+from mlscale.core.runs.run import Run
 from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
 from mlscale.rl.dqn.atari.presets import make_tiny_preset
 from mlscale.rl.dqn.atari.train import run as train_atari

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from mlscale.core import interrupts
-from mlscale.core.checkpoints import list_checkpoint_steps, load_checkpoint
-from mlscale.core.metrics_log import read_records
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.run import Run, open_run
+from mlscale.core.system import interrupts
 from mlscale.rl.dqn.config import ExploreConfig, LearnConfig, MbeConfig, TrainConfig
 from mlscale.rl.dqn.train import run as train
 from mlscale.rl.dqn.training.trainer import DqnTrainer

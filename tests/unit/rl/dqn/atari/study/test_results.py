@@ -8,8 +8,8 @@ from rich.console import Console
 
 from mlscale.cli.summary import print_summary
 from mlscale.core.errors import UserError
-from mlscale.core.results import Result, build_result_document
-from mlscale.core.runs import Run
+from mlscale.core.runs.results import Result, build_result_document
+from mlscale.core.runs.run import Run
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 from mlscale.rl.dqn.atari.study.job import compute_curve_steps
 from mlscale.rl.dqn.atari.study.reference_curves import read_reference_curves

@@ -10,10 +10,10 @@ import pytest
 from mlscale.core.config import from_dict
 from mlscale.core.engine.jobs import JobProgressed
 from mlscale.core.errors import UserError
-from mlscale.core.grid import JobGrid
-from mlscale.core.metrics_log import read_records
-from mlscale.core.results import Result
-from mlscale.core.runs import Run, open_run
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.results import Result
+from mlscale.core.runs.run import Run, open_run
+from mlscale.core.sweeps.grid import JobGrid
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig, make_tiny_study_preset
 from mlscale.rl.dqn.atari.study.job import BufferedReporter, train_job

@@ -1,0 +1,1 @@
+"""Devices, memory and CPU limits, and checks that a run fits within them."""

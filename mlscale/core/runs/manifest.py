@@ -1,0 +1,110 @@
+"""`run_manifest.json`: the inputs that a run has read and the files that it has written."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+from pathlib import Path
+
+from mlscale.core.errors import UserError, summarize_error
+from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
+from mlscale.core.inputs.recorder import CHANGED_INPUT_HINT
+from mlscale.core.system.files import from_json, to_json, write_atomic
+
+RUN_MANIFEST_FILE = "run_manifest.json"
+MANIFEST_SCHEMA_ID = "mlscale.run_manifest/1"
+MAX_LISTED_INPUT_CHANGES = 3
+
+
+@dataclass(frozen=True, slots=True)
+class RunManifest:
+    """The content of `run_manifest.json`.
+
+    Attributes:
+        inputs: Fingerprints of everything that the run has read.
+        outputs: Files that the run has written, relative to its directory.
+        has_untracked_work: Whether the run began without a manifest, so that `inputs` may not
+            describe its earlier work.
+        launch_id: The torchrun launch that last opened the run, if any.
+        user_entries: Names of the files and directories that were there before the run.
+    """
+
+    inputs: tuple[Fingerprint, ...] = ()
+    outputs: tuple[str, ...] = ()
+    has_untracked_work: bool = False
+    launch_id: str = ""
+    user_entries: tuple[str, ...] = ()
+
+
+def read_manifest(run_path: Path) -> RunManifest | None:
+    """Return a run's manifest, or None if the run predates manifests.
+
+    Raises:
+        UserError: The file is corrupt.
+    """
+    file = run_path / RUN_MANIFEST_FILE
+    try:
+        document = from_json(file.read_bytes())
+        inputs = tuple(
+            Fingerprint(**{**entry, "suffixes": tuple(entry["suffixes"])})
+            for entry in document["inputs"]
+        )
+        outputs = tuple(document["outputs"])
+        user_entries = tuple(document.get("user_entries", ()))
+        names = (*outputs, *user_entries, *(fingerprint.name for fingerprint in inputs))
+        if not all(isinstance(name, str) for name in names):
+            raise TypeError("the manifest's input and output file names must be strings")
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        raise UserError(
+            f"{file} is corrupt: {summarize_error(error)}",
+            "delete it to resume without checking the inputs, or restart with --overwrite",
+        ) from None
+    has_untracked_work = bool(document.get("has_untracked_work"))
+    launch_id = str(document.get("launch_id", ""))
+    return RunManifest(inputs, outputs, has_untracked_work, launch_id, user_entries)
+
+
+def write_manifest(run_path: Path, manifest: RunManifest) -> None:
+    """Write a run's manifest atomically."""
+    document = {"schema": MANIFEST_SCHEMA_ID, **dataclasses.asdict(manifest)}
+    write_atomic(run_path / RUN_MANIFEST_FILE, to_json(document) + "\n")
+
+
+def verify_inputs(run_path: Path, manifest: RunManifest, *, allow_missing: bool) -> list[str]:
+    """Check that the files a run has read are unchanged.
+
+    Args:
+        run_path: The run directory.
+        manifest: Its manifest.
+        allow_missing: Accept inputs that no longer exist, because the run keeps a copy.
+
+    Returns:
+        The names of the missing inputs that were accepted.
+
+    Raises:
+        UserError: An input has changed.
+    """
+    changes, missing = [], []
+    for stored in manifest.inputs:
+        if stored.kind == "digest":
+            continue
+        current = compute_fingerprint(
+            Path(stored.name),
+            suffixes=stored.suffixes,
+            recursive=stored.recursive,
+            exclude=run_path.resolve(),
+        )
+        if current is None and allow_missing:
+            missing.append(stored.name)
+        elif change := describe_change(stored, current):
+            changes.append(change)
+    if changes:
+        named = "; ".join(changes[:MAX_LISTED_INPUT_CHANGES])
+        num_more = len(changes) - MAX_LISTED_INPUT_CHANGES
+        more = f" (and {num_more} more)" if num_more > 0 else ""
+        raise UserError(
+            f"cannot reuse the results in {run_path}: {named}{more}", CHANGED_INPUT_HINT
+        )
+    return missing

@@ -1,0 +1,191 @@
+"""The append-only `metrics.jsonl` log: one flat JSON object per line, readable after a crash."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.errors import UserError
+from mlscale.core.runs.results import to_jsonable
+from mlscale.core.system.files import (
+    from_json,
+    to_json,
+    translate_write_errors,
+    try_lock,
+    write_atomic,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+    from types import TracebackType
+    from typing import Self
+
+_O_BINARY = getattr(os, "O_BINARY", 0)  # Windows would otherwise translate line endings.
+_locked_logs: dict[int, Path] = {}
+"""The path of each open log, by file descriptor."""
+
+
+def _release_locks_in_child() -> None:
+    """Reopen the logs without their locks, which a forked worker would keep after a `kill -9`."""
+    for file, path in _locked_logs.items():
+        with contextlib.suppress(OSError):
+            unlocked = os.open(path, os.O_WRONLY | os.O_APPEND)
+            os.dup2(unlocked, file, inheritable=False)
+            os.close(unlocked)
+    _locked_logs.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_release_locks_in_child)
+
+
+class MetricsLog:
+    """Appends records to a JSON Lines file, never leaving a partial line.
+
+    A write that fails partway, e.g. on a full disk, is rolled back. Only a crash can leave a
+    partial last line, which `read_records` ignores. The file is created if missing, and is locked
+    so that two processes cannot write to the same run.
+
+    Raises:
+        UserError: The file is not writable, or another process is writing to it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        with translate_write_errors(path):
+            self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | _O_BINARY, 0o644)
+        if not try_lock(self._file):
+            os.close(self._file)
+            raise UserError(
+                f"another process is writing to {path.parent}",
+                "wait for it to finish, or choose another directory with --out DIR",
+            )
+        _locked_logs[self._file] = path.absolute()
+
+    def append(self, record: Mapping[str, Any]) -> None:
+        """Append one record to the log as a JSON line.
+
+        Raises:
+            WorkFailed: The disk is full. Earlier lines are unaffected.
+        """
+        line = (to_json(to_jsonable(record), indent=None) + "\n").encode()
+        with translate_write_errors(self._path):
+            start = os.fstat(self._file).st_size
+            try:
+                remaining = memoryview(line)
+                while remaining:
+                    remaining = remaining[os.write(self._file, remaining) :]
+            except BaseException:  # Ctrl-C can also arrive mid-line.
+                os.ftruncate(self._file, start)
+                raise
+
+    def truncate(self, num_records: int) -> None:
+        """Truncate the log to its first `num_records` lines."""
+        lines = _read(self._path).split(b"\n")[:num_records]
+        with translate_write_errors(self._path):
+            os.ftruncate(self._file, sum(len(line) + 1 for line in lines))
+
+    def close(self) -> None:
+        """Fsync and close the log file."""
+        _locked_logs.pop(self._file, None)
+        with translate_write_errors(self._path):
+            try:
+                os.fsync(self._file)
+            finally:
+                os.close(self._file)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()
+
+
+def read_records(path: Path) -> list[dict[str, Any]]:
+    """Read the records of a metrics log, skipping a last line that a crash left incomplete.
+
+    Raises:
+        UserError: The file is unreadable, or a complete line is not a JSON object.
+    """
+    lines = _read(path).split(b"\n")
+    return [_parse_record(path, number, line) for number, line in enumerate(lines[:-1], start=1)]
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}") from None
+
+
+def _parse_record(path: Path, number: int, line: bytes) -> dict[str, Any]:
+    try:
+        record = from_json(line)
+    except ValueError:
+        record = None
+    if not isinstance(record, dict):
+        raise _make_corrupt_line_error(path, number)
+    return record
+
+
+def _make_corrupt_line_error(path: Path, number: int) -> UserError:
+    return UserError(
+        f"{path} is corrupt: line {number} is not a JSON object",
+        "delete that line to resume without it, or restart in another directory",
+    )
+
+
+def replace_linked_log(path: Path) -> bool:
+    """Replace a metrics log that is a symbolic or hard link with a copy.
+
+    Appending and truncating then cannot modify the linked file, which may belong to another run or
+    to a backup.
+
+    Returns:
+        Whether the log was a link.
+
+    Raises:
+        UserError: The linked file is not a valid metrics log.
+    """
+    try:
+        is_link = path.is_symlink() or path.stat().st_nlink > 1
+    except OSError:  # The log does not exist, or opening it will report the error.
+        return False
+    if is_link:
+        content = _read(path)
+        read_records(path)
+        _count_complete_bytes(path, content)
+        write_atomic(path, content)
+    return is_link
+
+
+def drop_incomplete_line(path: Path) -> bool:
+    """Remove an incomplete last line left by a crash, and return whether there was one.
+
+    Raises:
+        UserError: The last line is not the start of a record, so no run wrote it.
+    """
+    content = _read(path)
+    complete_bytes = _count_complete_bytes(path, content)
+    if complete_bytes == len(content):
+        return False
+    with translate_write_errors(path):
+        os.truncate(path, complete_bytes)
+    return True
+
+
+def _count_complete_bytes(path: Path, content: bytes) -> int:
+    """Return the byte length of the complete lines. Any remainder must start like a record."""
+    complete_bytes = content.rfind(b"\n") + 1
+    if content[complete_bytes:].lstrip(b"\0")[:1] not in (b"", b"{"):  # Power loss can leave NULs.
+        raise _make_corrupt_line_error(path, content.count(b"\n") + 1)
+    return complete_bytes

@@ -1,0 +1,69 @@
+"""Callback interfaces through which a run reports notes, progress and logged records."""
+
+from __future__ import annotations
+
+import errno
+from typing import TYPE_CHECKING, Any, Protocol
+
+from mlscale.core.system.interrupts import discard_disconnected_output, is_stopping
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+
+class Reporter(Protocol):
+    """Receives the notes and progress updates of a run. A reporter never affects the result."""
+
+    def note(self, text: str) -> None:
+        """Report a one-sentence note about something that was skipped, defaulted or lost."""
+
+    def progress(self, done: float, total: float | None, text: str) -> None:
+        """Report progress: `done` of `total` units (None if unknown), with a status text."""
+
+
+class RecordListener(Protocol):
+    """Receives a run's records as they are logged. A listener never affects the result."""
+
+    def logged(self, records: Sequence[Mapping[str, Any]]) -> None:
+        """Handle the newest record, `records[-1]`. Earlier ones may predate a resume."""
+
+    def rewound(self, num_records: int) -> None:
+        """Handle a rollback of the log to its first `num_records` records."""
+
+
+class SilentReporter:
+    """A reporter that discards all notes and progress, for tests and library use."""
+
+    def note(self, text: str) -> None:
+        """Discard the note."""
+
+    def progress(self, done: float, total: float | None, text: str) -> None:
+        """Discard the progress update."""
+
+
+class HangupSafeReporter:
+    """Wraps a reporter so that losing its output cannot prevent a checkpoint.
+
+    A terminal disappears before its SIGHUP arrives, and a signal to the process group also ends
+    the reader of a pipe, such as `tee`.
+    """
+
+    def __init__(self, reporter: Reporter) -> None:
+        self._reporter = reporter
+
+    def note(self, text: str) -> None:
+        """Forward the note."""
+        self._forward(self._reporter.note, text)
+
+    def progress(self, done: float, total: float | None, text: str) -> None:
+        """Forward the progress update."""
+        self._forward(self._reporter.progress, done, total, text)
+
+    @staticmethod
+    def _forward(report: Callable[..., None], *arguments: Any) -> None:
+        try:
+            report(*arguments)
+        except (OSError, SystemExit) as error:  # Rich exits on a broken pipe.
+            if not is_stopping() and getattr(error, "errno", None) != errno.EIO:
+                raise
+            discard_disconnected_output()

@@ -1,0 +1,428 @@
+"""Run directories, which store a run's configuration, logged metrics, artifacts and result."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import glob
+import re
+import time
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.config import apply_legacy_values, fill_missing_defaults, to_dict
+from mlscale.core.errors import UserError
+from mlscale.core.inputs import InputRecorder
+from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
+from mlscale.core.runs.files import (
+    REPLACED_RUN_DIR,
+    RunPolicy,
+    discard_replaced_run,
+    has_reusable_state,
+    list_outputs,
+    list_user_entries,
+    remove_run_files,
+    restore_replaced_run,
+    set_aside_run,
+)
+from mlscale.core.runs.manifest import (
+    RUN_MANIFEST_FILE,
+    RunManifest,
+    read_manifest,
+    verify_inputs,
+    write_manifest,
+)
+from mlscale.core.runs.metrics_log import (
+    MetricsLog,
+    drop_incomplete_line,
+    read_records,
+    replace_linked_log,
+)
+from mlscale.core.runs.reporter import HangupSafeReporter, RecordListener, Reporter, SilentReporter
+from mlscale.core.runs.results import Result, build_result_document, to_jsonable
+from mlscale.core.runs.stored import DEFAULT_RUNS_DIR, get_elapsed_s, read_run
+from mlscale.core.runs.user_entries import check_no_collision, list_output_patterns
+from mlscale.core.system import environment
+from mlscale.core.system.files import from_json, to_json, translate_write_errors, write_atomic
+from mlscale.core.system.torchrun import get_launch_id
+from mlscale.core.trackers.options import TENSORBOARD_DIR, get_tracker_names
+from mlscale.core.user_code.trust import TRUST_FIELD, format_resume_command
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from _typeshed import DataclassInstance
+
+
+class Run:
+    """One execution of a study, optionally backed by a run directory.
+
+    Args:
+        study: Study name, e.g. "atari.eval".
+        config: The study's resolved configuration.
+        path: The run directory, or None for a run that writes no files.
+        reporter: Receives progress updates and notes.
+
+    Attributes:
+        device: Compute device to record in the result. Set by the study; a resumed run starts with
+            the one that it recorded.
+        records: The records of `metrics.jsonl`, including those from before a resume.
+        listeners: Additional consumers of the logged records.
+        get_series: Returns the name of the job that a record belongs to, if the run has jobs.
+        document: The content of `result.json`, once the run has finished.
+        notes: Notes reported so far.
+        artifacts: Names of the files written so far.
+        test_set: Identifies the test examples of a custom task, for the result.
+        higher_is_better: The declared directions of a custom task's metrics, by name.
+        inputs: Collects input fingerprints; see `keep_manifest`. None if nothing is reused.
+    """
+
+    def __init__(
+        self,
+        study: str,
+        config: DataclassInstance,
+        path: Path | None = None,
+        reporter: Reporter | None = None,
+    ) -> None:
+        self.study = study
+        self.config = config
+        self.path = path
+        self.reporter: Reporter = HangupSafeReporter(reporter) if reporter else SilentReporter()
+        self.notes: list[str] = []
+        self.artifacts: list[str] = []
+        self.records: list[dict[str, Any]] = []
+        self.listeners: list[RecordListener] = []
+        self.get_series: Callable[[Mapping[str, Any]], str] | None = None
+        self.document: dict[str, Any] | None = None
+        self._started_s = time.monotonic()
+        self._log: MetricsLog | None = None
+        self._is_new = False
+        self._original_files: dict[str, bytes] = {}  # Original files of a reopened run.
+        self._previous_elapsed_s = 0.0
+        self.device = "cpu"
+        self.test_set: dict[str, Any] = {}
+        self.higher_is_better: dict[str, bool] = {}
+        self.inputs: InputRecorder | None = None
+        self._policy: RunPolicy | None = None
+        self._manifest = RunManifest()
+
+    def keep_manifest(self, policy: RunPolicy, stored: RunManifest) -> None:
+        """Maintain `run_manifest.json` from now on, starting from the stored content."""
+        self._policy, self._manifest = (
+            policy,
+            dataclasses.replace(stored, launch_id=get_launch_id()),
+        )
+        if not policy.recomputes:
+            self.inputs = InputRecorder(
+                self.path, stored.inputs, self._save_manifest, stored.user_entries
+            )
+        self._save_manifest()
+
+    def _save_manifest(self) -> None:
+        if self.path is not None and self._policy is not None:
+            self._manifest = dataclasses.replace(
+                self._manifest,
+                inputs=tuple(self.inputs.fingerprints.values()) if self.inputs else (),
+                outputs=tuple(sorted({*self._manifest.outputs, *self.artifacts})),
+            )
+            write_manifest(self.path, self._manifest)
+
+    def log(self, record: Mapping[str, Any]) -> None:
+        """Append a flat record to `metrics.jsonl`, and its JSON-normalized form to `records`."""
+        record = to_jsonable(record)
+        if self.inputs is not None:
+            self.inputs.flush()
+        if not self.records and self.path is not None:
+            discard_replaced_run(self.path)
+        if self._log is not None:
+            self._log.append(record)
+        self.records.append(dict(record))
+        self._original_files.clear()
+        for listener in self.listeners:
+            listener.logged(self.records)
+
+    def rewind(self, num_records: int) -> None:
+        """Truncate `metrics.jsonl` and `records` to their first `num_records` entries.
+
+        A run that resumes from a checkpoint logs the later records again.
+        """
+        if num_records >= len(self.records):
+            return
+        self.records = self.records[:num_records]
+        for listener in self.listeners:
+            listener.rewound(num_records)
+        if self._log is not None:
+            self._log.truncate(num_records)
+        self._original_files.clear()
+
+    def note(self, text: str) -> None:
+        """Report a note, such as a skipped or approximated step, once and add it to the result."""
+        if text not in self.notes:
+            self.notes.append(text)
+            self.reporter.note(text)
+
+    def write(self, name: str, content: bytes | str) -> None:
+        """Write an artifact to the run directory atomically. Does nothing without a directory."""
+        if self.path is not None:
+            self._check_not_user_entry(self.path, name)
+            target = self.path / name
+            with translate_write_errors(target):
+                target.parent.mkdir(parents=True, exist_ok=True)
+            write_atomic(target, content)
+            self.add_artifacts([name])
+
+    def add_artifacts(self, names: Iterable[str]) -> None:
+        """List files of the run directory as this run's own, which `--overwrite` removes."""
+        new_names = [name for name in dict.fromkeys(names) if name not in self.artifacts]
+        if self.path is not None:
+            for name in new_names:
+                self._check_not_user_entry(self.path, name)
+        self.artifacts += new_names
+        if not set(self.artifacts).issubset(self._manifest.outputs):
+            self._save_manifest()
+
+    def _check_not_user_entry(self, path: Path, name: str) -> None:
+        check_no_collision(path, self._manifest.user_entries, [glob.escape(name.split("/")[0])])
+
+    def finish(self, result: Result) -> dict[str, Any]:
+        """Close the log, write `result.json` and return its content."""
+        self._close_log()
+        document = self.document = self._build_document(result)
+        if self.path is not None:
+            discard_replaced_run(self.path)
+            write_atomic(self.path / "result.json", to_json(document) + "\n")
+            self._save_manifest()
+        return document
+
+    def withdraw(self) -> None:
+        """Undo the creation or reopening of a run whose input was rejected before any output.
+
+        A directory that this run created is removed. One that it reopened or overwrote is
+        restored.
+        """
+        if self.path is None:
+            return
+        if self._policy is not None and (self.path / REPLACED_RUN_DIR).is_dir():
+            self._close_log()
+            self._save_manifest()
+            remove_run_files(self.path, self._policy)
+            restore_replaced_run(self.path)
+            return
+        if self.artifacts:
+            return
+        self._close_log()
+        if self._original_files and RUN_MANIFEST_FILE not in self._original_files:
+            (self.path / RUN_MANIFEST_FILE).unlink(missing_ok=True)
+        for name, content in self._original_files.items():
+            write_atomic(self.path / name, content)
+        if not self._original_files and self._is_new and not self.records:
+            for name in ("metrics.jsonl", "config.json", "result.json", RUN_MANIFEST_FILE):
+                (self.path / name).unlink(missing_ok=True)
+            with contextlib.suppress(OSError):  # It contains user files.
+                self.path.rmdir()
+
+    def _close_log(self) -> None:
+        log, self._log = self._log, None
+        if log is not None:
+            log.close()
+
+    def begin(self) -> None:
+        """Write the config and an "unfinished" result, so that a killed run can be resumed."""
+        if self.path is None:
+            return
+        metrics = self.path / "metrics.jsonl"
+        self._is_new = not metrics.exists()
+        if replace_linked_log(metrics):
+            self.note("metrics.jsonl was a link and has been replaced with a copy of its target")
+        self._log = MetricsLog(metrics)
+        try:
+            self._load_and_mark_unfinished(metrics)
+        except BaseException:
+            self._close_log()
+            raise
+
+    def _load_and_mark_unfinished(self, metrics: Path) -> None:
+        run_dir = metrics.parent
+        self.records = read_records(metrics)
+        if drop_incomplete_line(metrics):
+            self.note("dropped the last line of metrics.jsonl, which a crash left incomplete")
+        with contextlib.suppress(FileNotFoundError):
+            for name in ("config.json", "result.json"):
+                self._original_files[name] = (run_dir / name).read_bytes()
+            result = from_json(self._original_files["result.json"])
+            self._previous_elapsed_s = (
+                get_elapsed_s(result) if isinstance(result, dict) else None
+            ) or 0.0
+            with contextlib.suppress(LookupError, TypeError):
+                self.device = str(result["environment"]["device"])
+            self._original_files[RUN_MANIFEST_FILE] = (run_dir / RUN_MANIFEST_FILE).read_bytes()
+        write_atomic(run_dir / "config.json", to_json(to_dict(self.config)) + "\n")
+        unfinished = Result(study=self.study, status="unfinished")
+        document = to_json(self._build_document(unfinished)) + "\n"
+        write_atomic(run_dir / "result.json", document)
+
+    def _build_document(self, result: Result) -> dict[str, Any]:
+        config = to_dict(self.config)
+        notes = (*self.notes, *(note for note in result.notes if note not in self.notes))
+        return build_result_document(
+            dataclasses.replace(result, notes=notes),
+            seed=int(config.get("seed", 0)),
+            config=config,
+            artifacts=self.artifacts,
+            elapsed_s=self._previous_elapsed_s + time.monotonic() - self._started_s,
+            environment=environment.describe_environment(self.device),
+        )
+
+
+def open_run(
+    study: str,
+    config: DataclassInstance,
+    *,
+    out: Path | None = None,
+    name: str = "run",
+    reporter: Reporter | None = None,
+    policy: RunPolicy | None = None,
+    replace: RunPolicy | None = None,
+) -> Run:
+    """Create a run directory, or reopen the one at `out` if it has the same configuration.
+
+    Args:
+        study: Study name, e.g. "atari.eval".
+        config: The resolved configuration.
+        out: The run directory. Default: `runs/<study>/<UTC time>-<name>-s<seed>`.
+        name: Label used in the default directory name.
+        reporter: Receives progress updates and notes.
+        policy: The state that the study reuses. With a policy, the run keeps a manifest and is
+            reopened only if its inputs are unchanged.
+        replace: Policy of the existing run at `out`. Pass it to overwrite that run.
+
+    Raises:
+        UserError: `out` is not writable, contains a run with different settings or inputs, or
+            contains another file with the name of an output.
+    """
+    path = out or _create_default_run_dir(study, name, int(getattr(config, "seed", 0)))
+    with translate_write_errors(path):
+        is_unused = path.is_dir() and not _contains_run(path) and not _has_corrupt_run(path)
+        user_entries = (
+            tuple(sorted(entry.name for entry in path.iterdir()))
+            if is_unused
+            else list_user_entries(path)
+        )
+        patterns = list_output_patterns(study, policy)
+        if "tensorboard" in get_tracker_names(config):
+            patterns.append(TENSORBOARD_DIR)
+        check_no_collision(path, user_entries, patterns)
+        if replace is not None and _contains_run(path):
+            with MetricsLog(path / "metrics.jsonl"):  # fails if the run is still active
+                set_aside_run(path, replace)
+        elif path.exists() and not is_unused:
+            with contextlib.suppress(UserError):  # a new run, or an error that is reported next
+                config = apply_legacy_values(config, read_run(path).config)
+            _check_same_run(path, study, config)
+            discard_replaced_run(path)
+        path.mkdir(parents=True, exist_ok=True)
+    run = Run(study, config, path, reporter)
+    stored = _verify_manifest(run, path, policy) if policy else RunManifest()
+    run.begin()
+    if policy is not None:
+        run.keep_manifest(policy, dataclasses.replace(stored, user_entries=user_entries))
+    return run
+
+
+def _contains_run(path: Path) -> bool:
+    """Return whether a directory was written by a run, even if some of its files are corrupt."""
+    if any((path / REPLACED_RUN_DIR / name).exists() for name in RUN_METADATA_FILES):
+        return True
+    if (path / RUN_MANIFEST_FILE).is_file() and (path / "metrics.jsonl").exists():
+        return True
+    with contextlib.suppress(UserError):
+        if read_manifest(path) is not None:
+            return True
+    with contextlib.suppress(UserError):
+        read_run(path)
+        return True
+    return False
+
+
+def _has_corrupt_run(path: Path) -> bool:
+    """Return whether a directory that is not a readable run has the files of one."""
+    return sum((path / name).exists() for name in RUN_METADATA_FILES) > 1
+
+
+def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:
+    """Return the manifest to continue from, after checking the inputs of any reused work."""
+    outputs = tuple(list_outputs(path))
+    if not has_reusable_state(path, policy):
+        return RunManifest(outputs=outputs)
+    manifest = read_manifest(path) or RunManifest(has_untracked_work=True)
+    if manifest.has_untracked_work:
+        run.note(
+            "this run began with no input fingerprints, so its inputs are assumed to be "
+            "unchanged; if they have changed, restart with --overwrite"
+        )
+    for name in verify_inputs(path, manifest, allow_missing=policy.copies_inputs):
+        run.note(f"{name} no longer exists, so it is not compared with the copy in the run")
+    return dataclasses.replace(manifest, outputs=outputs)
+
+
+def _create_default_run_dir(study: str, name: str, seed: int) -> Path:
+    """Create the default run directory, adding a numeric suffix if its name is taken."""
+    stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
+    label = re.sub(r"[^A-Za-z0-9_.]+", "-", name).strip("-")[:40] or "run"
+    base = DEFAULT_RUNS_DIR / study / f"{stamp}-{label}-s{seed}"
+    path, number = base, 1
+    with translate_write_errors(base):
+        while True:
+            try:
+                path.mkdir(parents=True)
+            except FileExistsError:
+                number += 1
+                path = base.with_name(f"{base.name}-{number}")
+            else:
+                return path
+
+
+def _check_same_run(path: Path, study: str, config: DataclassInstance) -> None:
+    """Raise `UserError` unless `path` has a run of the same study and config."""
+    if not path.is_dir():
+        raise UserError(f"{path} is a file, not a directory", "choose a directory with --out DIR")
+    or_overwrite = ", or use --overwrite" if _contains_run(path) else ""
+    earlier = read_run(
+        path,
+        missing_hint=f"choose an empty or new directory with --out DIR{or_overwrite}",
+        corrupt_hint=f"restart in another directory with --out DIR{or_overwrite}",
+    )
+    if earlier.study != study:
+        raise UserError(
+            f"{path} contains a run of {earlier.study}, not {study}",
+            "choose another directory with --out DIR, or replace it with --overwrite",
+        )
+    changed = find_changed_fields(config, earlier.config)
+    if changed:
+        raise UserError(
+            f"{path} contains a run with different settings: {', '.join(changed)}",
+            "choose another directory with --out DIR, replace it with --overwrite, or "
+            f"resume it with `{format_resume_command(path, earlier.config)}`",
+        )
+
+
+def find_changed_fields(config: DataclassInstance, earlier: Mapping[str, Any]) -> list[str]:
+    """Return the config fields that differ from a stored config and prevent resuming.
+
+    `trust` and fields marked `may_change` are ignored. Nested fields have dotted names, like their
+    flags. A field missing from `earlier`, which an older version wrote, takes its default.
+    """
+    now, earlier = to_dict(config), fill_missing_defaults(type(config), earlier)
+    changed = []
+    for field in dataclasses.fields(config):
+        value, before = getattr(config, field.name), earlier.get(field.name)
+        may_change = field.metadata.get("may_change") or field.name == TRUST_FIELD
+        if now[field.name] == before or may_change:
+            continue
+        nested = dataclasses.is_dataclass(value) and not isinstance(value, type)
+        if nested and isinstance(before, Mapping):
+            changed += [f"{field.name}.{name}" for name in find_changed_fields(value, before)]
+        else:
+            changed.append(field.name)
+    return changed

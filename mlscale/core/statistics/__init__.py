@@ -1,0 +1,1 @@
+"""Confidence intervals and comparisons over seeds, runs and games."""

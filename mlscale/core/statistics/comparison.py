@@ -1,0 +1,224 @@
+"""The confidence-interval policy for results over seeds, and the verdicts that follow from it.
+
+- The unit is the seed: each training run contributes one value.
+- A mean gets a 95% t-interval, and a difference gets a t-interval paired by seed.
+- There is no interval for one seed, for a non-finite value, or for a few identical values (see
+  `intervals.mean_interval`).
+- Callers exclude diverged seeds and report them. A censored seed counts at its budget.
+- "Better" and "worse" need an interval that excludes zero (`get_interval_sign`). An interval that
+includes zero
+  is not evidence of equality: "no worse" needs a margin (`assess_noninferiority`).
+
+Return values are plain data for the tables of a result.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import TYPE_CHECKING, Literal, TypedDict
+
+import numpy as np
+
+from mlscale.core.statistics.intervals import ConfidenceInterval, mean_interval, t_interval
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from numpy.typing import ArrayLike, NDArray
+
+INTERVAL_METHOD = "95% t-interval over seeds; differences are paired by seed"
+
+
+class Verdict(StrEnum):
+    """The outcome of a paired comparison. Values are stored in results and must not change."""
+
+    BETTER = "better"
+    WORSE = "worse"
+    NOT_SIGNIFICANT = "not told apart"
+    TOO_FEW_SEEDS = "too few seeds to tell"
+
+
+VERDICT_BY_SIGN = {
+    1: Verdict.BETTER,
+    -1: Verdict.WORSE,
+    0: Verdict.NOT_SIGNIFICANT,
+    None: Verdict.TOO_FEW_SEEDS,
+}
+"""The verdict for each value of `get_interval_sign`, for a metric where higher is better."""
+_VERDICT_LABELS: dict[str, str] = {
+    Verdict.NOT_SIGNIFICANT: "not significant",
+    Verdict.TOO_FEW_SEEDS: "too few seeds",
+}
+
+
+def format_verdict(verdict: str) -> str:
+    """Return the display label of a stored verdict; other strings are returned unchanged."""
+    return _VERDICT_LABELS.get(verdict, str(verdict))
+
+
+class SeedSummary(TypedDict):
+    """A metric over seeds: the per-seed values, their mean, and its 95% CI if there is one."""
+
+    values: list[float]
+    mean: float
+    ci95: ConfidenceInterval | None
+
+
+class MeanDifference(SeedSummary):
+    """Per-seed differences between two methods, over the seeds that they have in common."""
+
+    seeds: list[int]
+
+
+class MeanCurve(TypedDict):
+    """A mean curve over seeds with its pointwise 95% band, if there is one."""
+
+    mean: list[float]
+    low: list[float] | None
+    high: list[float] | None
+
+
+def summarize_seeds(values: Sequence[float | None]) -> SeedSummary | None:
+    """Return the mean of one value per seed, with its t-interval.
+
+    Returns:
+        None if there are no values or one is missing.
+    """
+    present_R = [float(value) for value in values if value is not None]
+    if not present_R or len(present_R) < len(values):
+        return None
+    return summarize_values(present_R)
+
+
+def summarize_values(values: Iterable[float]) -> SeedSummary:
+    """Return the mean and t-interval of one value per seed; there must be at least one value."""
+    values_R = [float(value) for value in values]
+    return {"values": values_R, "mean": float(np.mean(values_R)), "ci95": mean_interval(values_R)}
+
+
+def summarize_seed_curves(curves_RK: ArrayLike) -> MeanCurve:
+    """Return the mean of R curves of K points, with a t-interval at each point.
+
+    The band has zero width at points where all seeds agree. There is no band for one seed or if
+    a value is missing or non-finite.
+    """
+    curves_RK = np.asarray(curves_RK, dtype=np.float64)
+    mean_K: list[float] = curves_RK.mean(axis=0).tolist()
+    if len(curves_RK) < 2 or not np.isfinite(curves_RK).all():
+        return {"mean": mean_K, "low": None, "high": None}
+    band = [
+        mean_interval(values_R) or (mean, mean)
+        for values_R, mean in zip(curves_RK.T, mean_K, strict=True)
+    ]
+    return {"mean": mean_K, "low": [low for low, _ in band], "high": [high for _, high in band]}
+
+
+def index_by_seed(seeds: Sequence[int], summary: SeedSummary | None) -> dict[int, float]:
+    """Map each seed to its value in a summary; empty if there is no summary."""
+    return {} if summary is None else dict(zip(seeds, summary["values"], strict=True))
+
+
+def compute_paired_difference(
+    first: Mapping[int, float], second: Mapping[int, float]
+) -> MeanDifference | None:
+    """Return the mean of `first` minus `second` over their common seeds, with a paired t-interval.
+
+    Both arguments map seeds to values. Returns None if they have no seed in common.
+    """
+    seeds = [seed for seed in first if seed in second]
+    if not seeds:
+        return None
+    values = [float(first[seed] - second[seed]) for seed in seeds]
+    ci95 = mean_interval(values, scale=max(abs(first[seed]) for seed in seeds))
+    return {"seeds": seeds, "values": values, "mean": float(np.mean(values)), "ci95": ci95}
+
+
+def compute_combined_interval(
+    summary: SeedSummary, variance: float, num_texts: int
+) -> ConfidenceInterval | None:
+    """Return a 95% CI of a mean difference that covers both seed and test-set sampling variance.
+
+    78 correct out of 80 does not beat 77, however many seeds agree. The two variances are added,
+    with Welch-Satterthwaite degrees of freedom.
+
+    Args:
+        summary: The difference, summarized over seeds.
+        variance: Variance of its mean due to sampling the evaluation texts.
+        num_texts: Number of evaluation texts.
+
+    Returns:
+        None if there are fewer than two seeds or two texts.
+    """
+    num_seeds = len(summary["values"])
+    if num_seeds < 2 or num_texts < 2:
+        return None
+    seed_variance = float(np.var(summary["values"], ddof=1)) / num_seeds
+    total_variance = seed_variance + variance
+    if not total_variance:
+        return summary["mean"], summary["mean"]
+    dof = total_variance**2 / (seed_variance**2 / (num_seeds - 1) + variance**2 / (num_texts - 1))
+    return t_interval(summary["mean"], total_variance, dof)
+
+
+def get_interval_sign(ci95: Sequence[float] | None) -> int | None:
+    """Return 1 if an interval is above zero, -1 if below, 0 if it includes zero, None if absent."""
+    if ci95 is None:
+        return None
+    return 1 if ci95[0] > 0 else -1 if ci95[1] < 0 else 0
+
+
+def assess_noninferiority(
+    ci95: Sequence[float] | None, margin: float
+) -> Literal["non-inferior", "inferior", "inconclusive"]:
+    """Test non-inferiority by comparing the CI of a difference with `-margin`.
+
+    Args:
+        ci95: Interval of candidate minus reference, for a metric where higher is better.
+        margin: Largest acceptable loss, in the unit of the metric.
+    """
+    if ci95 is not None and ci95[0] > -margin:
+        return "non-inferior"
+    if ci95 is not None and ci95[1] < -margin:
+        return "inferior"
+    return "inconclusive"
+
+
+def summarize_correlations(values: Sequence[float]) -> SeedSummary | None:
+    """Summarize one correlation coefficient per seed, with the interval clipped to [-1, 1]."""
+    summary = summarize_seeds(values)
+    if summary is None or summary["ci95"] is None:
+        return summary
+    low, high = summary["ci95"]
+    return {**summary, "ci95": (max(low, -1.0), min(high, 1.0))}
+
+
+def spearman_correlation(first_N: ArrayLike, second_N: ArrayLike) -> float | None:
+    """Return Spearman's rank correlation of two (N,) arrays, with average ranks for ties.
+
+    Equivalent to `scipy.stats.spearmanr`, whose module takes about a second to import.
+
+    Returns:
+        A value in [-1, 1], or None if either array is constant.
+
+    Raises:
+        ValueError: The arrays are not one-dimensional or differ in length.
+    """
+    first_N, second_N = np.asarray(first_N), np.asarray(second_N)
+    if first_N.ndim != 1 or first_N.shape != second_N.shape:
+        raise ValueError(
+            f"expected two arrays of the same shape (N,), got {first_N.shape} and {second_N.shape}"
+        )
+    first_ranks_N, second_ranks_N = (
+        _compute_centered_ranks(first_N),
+        _compute_centered_ranks(second_N),
+    )
+    scale = np.sqrt((first_ranks_N @ first_ranks_N) * (second_ranks_N @ second_ranks_N))
+    return float(first_ranks_N @ second_ranks_N / scale) if scale > 0 else None
+
+
+def _compute_centered_ranks(values_N: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the (N,) ranks minus their mean, with average ranks for ties."""
+    _, inverse_N, counts = np.unique(values_N, return_inverse=True, return_counts=True)
+    last = np.cumsum(counts)
+    ranks_N = (last - (counts - 1) / 2)[inverse_N]
+    return np.asarray(ranks_N - (len(values_N) + 1) / 2)

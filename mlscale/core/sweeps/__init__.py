@@ -1,0 +1,1 @@
+"""Resumable sweeps over settings and seeds, with learning rate tuning and baselines."""

@@ -1,0 +1,222 @@
+"""Seed sweeps: run every combination of settings with several seeds and compare the results.
+
+`SeedSweep` creates the jobs, runs them as a `JobGrid` and groups their records by seed. The
+functions select a learning rate and compare results under the interval policy of
+`mlscale.core.statistics.comparison`. `mlscale.core.sweeps.report` has the matching plots and table
+columns.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, Protocol, TypedDict, TypeVar
+
+from mlscale.core.engine.jobs import Job, JobFinished, Record
+from mlscale.core.runs.results import Metric
+from mlscale.core.statistics.comparison import (
+    VERDICT_BY_SIGN,
+    MeanDifference,
+    SeedSummary,
+    compute_paired_difference,
+    get_interval_sign,
+    index_by_seed,
+)
+from mlscale.core.sweeps.grid import GridProgress, JobGrid, has_outcome_record, run_grid
+from mlscale.core.sweeps.models import SweepModels
+
+if TYPE_CHECKING:
+    from mlscale.core.engine.jobs import JobEngine, JobEvent
+    from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.comparison import Verdict
+    from mlscale.core.sweeps.grid import GridOutcome
+    from mlscale.core.sweeps.models import ModelSelection
+
+RecordsBySeed = dict[int, list[dict[str, Any]]]
+"""The logged records of one combination of settings, by seed in ascending order."""
+
+LR_SELECTION_METHOD = "learning rate with the lowest mean final test loss"
+
+
+class SeedSettings(Protocol):
+    """A config with a first seed and a number of seeds."""
+
+    @property
+    def seed(self) -> int:
+        """The first random seed of the sweep."""
+
+    @property
+    def seeds(self) -> int:
+        """The number of consecutive seeds in the sweep."""
+
+
+def get_seeds(config: SeedSettings) -> range:
+    """Return the consecutive seeds of a sweep: `seed`, `seed + 1`, and so on."""
+    return range(config.seed, config.seed + config.seeds)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SeedSweep:
+    """The Cartesian product of seeds and settings, with one job per combination.
+
+    Attributes:
+        axes: Values of each swept setting, outermost loop first. Every record of a job must have
+            a field for each axis and a `seed` field.
+        seeds: Seeds of each combination. They vary slowest, so an interrupted sweep can already
+            compare all settings on its first seeds.
+        format_key: Builds a job key from the axis values and `seed`, passed as keywords. Job keys
+            appear in notes and may name directories, so they must stay stable across versions.
+        is_done: Returns whether a job with the given records needs no more work.
+        job_label: Plural noun for the jobs in messages.
+    """
+
+    axes: Mapping[str, Sequence[Any]]
+    seeds: range
+    format_key: Callable[..., str]
+    is_done: Callable[[Job, Sequence[Record]], bool] = has_outcome_record
+    job_label: str = "training runs"
+
+    def get_key(self, record: Mapping[str, Any]) -> str:
+        """Return the key of the job that logged a record; raise KeyError if a field is missing."""
+        return self.format_key(**{name: record[name] for name in ("seed", *self.axes)})
+
+    def make_jobs(self, make_payload: Callable[..., Mapping[str, Any]]) -> list[Job]:
+        """Create one job per seed and combination of settings.
+
+        Args:
+            make_payload: Builds a job's payload from the axis values and `seed`, passed as
+                keywords.
+        """
+        jobs = []
+        for values in itertools.product(self.seeds, *self.axes.values()):
+            point = dict(zip(("seed", *self.axes), values, strict=True))
+            jobs.append(Job(self.get_key(point), make_payload(**point)))
+        return jobs
+
+    def make_grid(self, work: str, jobs: Sequence[Job]) -> JobGrid:
+        """Create the grid that runs `jobs` with the `WorkFunction` named "module:function"."""
+        return JobGrid(
+            work=work,
+            jobs=jobs,
+            get_job_key=self.get_key,
+            is_done=self.is_done,
+            job_label=self.job_label,
+        )
+
+    def group_by_seed(
+        self,
+        records: Iterable[dict[str, Any]],
+        is_complete: Callable[[Sequence[Mapping[str, Any]]], bool],
+        **settings: Any,
+    ) -> RecordsBySeed:
+        """Group the records of one combination of settings by seed.
+
+        Args:
+            records: Records of all jobs. Those of seeds outside the sweep are ignored.
+            is_complete: Returns whether a job with the given records has a usable result. Other
+                jobs, such as diverged or unfinished ones, are omitted.
+            **settings: The value of each axis.
+        """
+        groups: RecordsBySeed = {seed: [] for seed in self.seeds}
+        for record in records:
+            if record["seed"] in groups and all(record[k] == v for k, v in settings.items()):
+                groups[record["seed"]].append(record)
+        return {seed: group for seed, group in groups.items() if group and is_complete(group)}
+
+
+def run_sweep(
+    run: Run,
+    grid: JobGrid,
+    engine: JobEngine,
+    *,
+    unit: str,
+    job_size: int | Mapping[str, int],
+    models: ModelSelection | None = None,
+    progress_type: type[GridProgress] = GridProgress,
+) -> GridOutcome:
+    """Run the unfinished jobs of a sweep and report their combined progress.
+
+    Args:
+        run: The run that stores the records.
+        grid: The jobs, from `SeedSweep.make_grid`.
+        engine: The engine that executes the jobs.
+        unit: Name of the counter in the jobs' `Progress` events, e.g. "epochs".
+        job_size: Value of that counter at the end of a job, for all jobs or by job key.
+        models: The models to keep. If given, each payload gets a `model_dir`. Unless that is None,
+            the job yields `JobFiles` for that directory before its outcome record.
+        progress_type: Class that handles the engine's events.
+    """
+    progress = progress_type(run, grid, unit, job_size)
+    if models is None:
+        return run_grid(run, grid, engine, take=progress.take)
+    saved = SweepModels(run, grid, models)
+
+    def take(event: JobEvent) -> None:
+        progress.take(event)
+        if isinstance(event, JobFinished):
+            saved.prune()
+
+    jobs = [saved.add_model_dir(job) for job in grid.jobs]
+    outcome = run_grid(run, replace(grid, jobs=jobs), engine, take=take)
+    return replace(outcome, model_dirs=saved.finish())
+
+
+def is_job_complete(records: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether a job's records end with the outcome "complete", i.e. it did not diverge."""
+    return records[-1].get("outcome") == "complete"
+
+
+class LearningRateRow(TypedDict):
+    """The results of one method at one learning rate, over the seeds that completed."""
+
+    lr: float
+    seeds: list[int]
+    test_loss: SeedSummary
+    accuracy: NotRequired[SeedSummary]
+
+
+LearningRateRowT = TypeVar("LearningRateRowT", bound=LearningRateRow)
+
+
+def select_best_lr(rows: Iterable[LearningRateRowT]) -> LearningRateRowT | None:
+    """Return the row with the lowest mean test loss among those with the most completed seeds.
+
+    A learning rate at which a seed diverged is therefore chosen only if no rate is more stable.
+    Ties go to the first row. Returns None if there are no rows.
+    """
+    return min(rows, key=lambda row: (-len(row["seeds"]), row["test_loss"]["mean"]), default=None)
+
+
+class SeedValues(NamedTuple):
+    """A metric's summary over seeds (None if not measured) and the seed of each value."""
+
+    seeds: Sequence[int]
+    summary: SeedSummary | None
+
+
+class PairedComparison(NamedTuple):
+    """A paired difference (None without common seeds) and the verdict of its interval."""
+
+    difference: MeanDifference | None
+    verdict: Verdict
+
+
+def compare_paired(
+    candidate: SeedValues, baseline: SeedValues, *, higher_is_better: bool = True
+) -> PairedComparison:
+    """Compare a candidate with a baseline on their common seeds, using a paired t-interval.
+
+    The difference is positive if the candidate is better: it is candidate minus baseline if
+    `higher_is_better`, and baseline minus candidate otherwise.
+    """
+    first, second = (candidate, baseline) if higher_is_better else (baseline, candidate)
+    paired = compute_paired_difference(index_by_seed(*first), index_by_seed(*second))
+    return PairedComparison(
+        paired, VERDICT_BY_SIGN[get_interval_sign(paired["ci95"] if paired else None)]
+    )
+
+
+def make_metric(summary: SeedSummary, unit: str) -> Metric:
+    """Convert a summary over seeds to a result metric with its interval and number of seeds."""
+    return Metric(summary["mean"], unit, len(summary["values"]), summary["ci95"])

@@ -1,0 +1,1 @@
+"""The process and its machine: files, signals, versions and the launch environment."""

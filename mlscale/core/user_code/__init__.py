@@ -1,0 +1,1 @@
+"""Loading of the user's code and environments, and the `--trust` policy."""

@@ -1,0 +1,155 @@
+"""Loading a function that the user names as `FILE.py:FUNCTION` or `module:function`."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.util
+import os
+import sys
+import traceback
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.errors import UserError, find_closest_match, summarize_error
+from mlscale.core.inputs import watch_user_code
+from mlscale.core.system.native_output import STDOUT_FD
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from types import ModuleType
+
+STDERR_FD = 2
+LIBRARY_PATH_PREFIXES = (str(Path(__file__).parents[2]), sys.prefix, sys.base_prefix, "<")
+"""Prefixes of source files that are not the user's own, for locating an error."""
+
+
+def load_user_function(reference: str, flag: str) -> Callable[..., Any]:
+    """Import and return the function that a flag names.
+
+    Args:
+        reference: `FILE.py:FUNCTION` or `module:function`.
+        flag: The flag's name, for error messages.
+
+    Raises:
+        UserError: The reference is malformed, importing fails, or there is no such function.
+    """
+    location, _, name = reference.rpartition(":")
+    if not location or not name.isidentifier():
+        raise UserError(
+            f"{flag} {reference} does not name a function",
+            "expected FILE.py:FUNCTION or module:function",
+        )
+    return get_user_function(load_user_module(location, flag), reference, flag)
+
+
+def load_user_module(location: str, flag: str) -> ModuleType:
+    """Import `FILE.py` or `module`.
+
+    Raises:
+        UserError: The file does not exist, or importing fails.
+    """
+    is_file = location.endswith(".py")
+    if is_file and not Path(location).is_file():
+        raise UserError(f"{flag}: {location} does not exist")
+    with translate_user_errors(f"{flag}: importing {location}"):
+        return _import_file(Path(location)) if is_file else import_user_module(location)
+
+
+def get_user_function(module: ModuleType, reference: str, flag: str) -> Callable[..., Any]:
+    """Return the function that a reference names in its imported module.
+
+    Raises:
+        UserError: There is no such function.
+    """
+    location, _, name = reference.rpartition(":")
+    function: Callable[..., Any] | None = getattr(module, name, None)
+    if not callable(function):
+        close = find_closest_match(
+            name, [key for key, value in vars(module).items() if callable(value)]
+        )
+        hint = f"did you mean {location}:{close}?" if close else None
+        raise UserError(f"{flag}: {location} has no function {name!r}", hint)
+    return function
+
+
+@contextlib.contextmanager
+def translate_user_errors(action: str) -> Iterator[None]:
+    """Run user code: its exceptions become a `UserError`, and what it prints goes to stderr.
+
+    Args:
+        action: What the code was asked to do, as the subject of "... failed".
+    """
+    try:
+        with contextlib.redirect_stdout(sys.stderr):
+            yield
+    except UserError:
+        raise
+    except (Exception, SystemExit) as error:  # a script may exit when it is imported
+        hint = locate_user_error(error)
+        raise UserError(f"{action} failed: {summarize_error(error)}", hint) from error
+
+
+def locate_user_error(error: BaseException) -> str | None:
+    """Return a hint with the last line of the user's own code in a traceback, if there is one."""
+    frames = traceback.extract_tb(error.__traceback__)
+    user_frames = [
+        frame for frame in frames if not frame.filename.startswith(LIBRARY_PATH_PREFIXES)
+    ]
+    if not user_frames:
+        return None
+    return f"raised at {user_frames[-1].filename}:{user_frames[-1].lineno}"
+
+
+@contextlib.contextmanager
+def isolate_user_output() -> Iterator[None]:
+    """Send everything that Python code, C code or a child process prints to stderr."""
+    _flush_stdout()
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # the process was started without stdout or stderr
+            saved_fd = os.dup(STDOUT_FD)
+            stack.callback(os.close, saved_fd)
+            os.dup2(STDERR_FD, STDOUT_FD)
+            stack.callback(os.dup2, saved_fd, STDOUT_FD)
+        stack.callback(_flush_stdout)
+        with contextlib.redirect_stdout(sys.stderr):
+            yield
+
+
+def _flush_stdout() -> None:
+    """Flush the stdout buffers of Python and of the C library."""
+    if sys.__stdout__ is not None:
+        with contextlib.suppress(OSError, ValueError):
+            sys.__stdout__.flush()
+    if os.name == "posix":
+        import ctypes
+
+        ctypes.CDLL(None).fflush(None)
+
+
+def import_user_module(name: str) -> ModuleType:
+    """Import a user's module and record it, and the files that it reads, as inputs of the run."""
+    _add_to_path(Path.cwd())  # console scripts do not search the working directory
+    with watch_user_code(name):
+        return importlib.import_module(name)
+
+
+def _import_file(path: Path) -> ModuleType:
+    """Execute a file as a module that, like a script, can import the files next to it."""
+    _add_to_path(Path.cwd())
+    _add_to_path(path.resolve().parent)
+    name = f"_mlscale_user_{path.stem}"  # never replaces an installed module of the same name
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None:
+        raise ImportError(f"{path} is not a Python file")
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    # Compile the source directly: cached bytecode can be stale within a second of an edit.
+    with watch_user_code():
+        code = compile(path.read_bytes(), str(path), "exec", dont_inherit=True)
+        exec(code, vars(module))  # noqa: S102
+    return module
+
+
+def _add_to_path(folder: Path) -> None:
+    if str(folder) not in sys.path:
+        sys.path.insert(0, str(folder))

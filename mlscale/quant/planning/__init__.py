@@ -1,0 +1,1 @@
+"""The memory that a command needs, and whether its model is loaded or streamed."""

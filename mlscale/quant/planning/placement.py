@@ -1,0 +1,204 @@
+"""Decide whether a model's weights are loaded or streamed, and move the model to its device."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import TYPE_CHECKING, Any, Self
+
+import torch
+from torch import nn
+
+from mlscale.core.errors import UserError
+from mlscale.core.resources.allocator import (
+    get_peak_resident_memory,
+    get_resident_memory,
+    limit_freed_memory,
+    reuse_large_allocations,
+)
+from mlscale.core.resources.devices import get_memory_bytes, resolve_device, set_torch_threads
+from mlscale.core.resources.limits import count_usable_cpus, get_available_memory
+from mlscale.core.resources.size_checks import are_size_checks_enabled
+from mlscale.core.training.precision import check_dtype_supported
+from mlscale.quant.formatting import format_bytes
+from mlscale.quant.options import parse_memory_size
+from mlscale.quant.planning.workload import FLOAT32_BYTES, ModelSize
+from mlscale.quant.streaming.tensor import has_lazy_tensors, materialize
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from torch import Tensor
+
+    from mlscale.core.runs.run import Run
+    from mlscale.quant.options import ModelExecutionConfig
+    from mlscale.quant.planning.workload import Workload
+
+RESERVED_BYTES = 350 * 10**6
+"""Memory for the libraries that are imported later, and for fragmentation of the heap."""
+MIN_ESTIMATE_FRACTION = 0.5
+"""Without a budget, a run is rejected only if even this fraction of its estimate does not fit."""
+FRAGMENTATION_FACTOR = 4
+"""Large allocations are reused only if this multiple of the working memory is free, because
+the heap then fragments."""
+EAGER_LOADING_FACTOR = 16
+"""A checkpoint this many times smaller than the available memory is loaded without an estimate."""
+
+
+class Placement:
+    """Places a model on its device within a memory budget.
+
+    Use it as a context manager. Call `load_if_fits` once the model is built, and `move_to_device`
+    once its data is known.
+
+    Attributes:
+        device: The device to run on.
+        is_streaming: Whether the weights stay on disk.
+        max_eager_bytes: Size above which a checkpoint must be read lazily.
+
+    Raises:
+        UserError: The device is not available, or does not support the dtype.
+    """
+
+    def __init__(self, config: ModelExecutionConfig, run: Run) -> None:
+        self._run, self._mode, self._flag_value = run, config.streaming, config.max_memory
+        self.device = run.device = resolve_device(config.device)
+        check_dtype_supported(config.dtype, self.device)
+        if torch.get_num_threads() > count_usable_cpus():  # PyTorch ignores a cgroup's CPU quota
+            set_torch_threads(count_usable_cpus())
+        self.is_streaming = False
+        self._allocator_settings = contextlib.ExitStack()
+        self._peak_at_start = get_peak_resident_memory()
+        self._budget = parse_memory_size(config.max_memory) if config.max_memory else None
+        is_eager = self._budget is None and self.device == "cpu" and self._mode != "always"
+        self.max_eager_bytes = get_available_memory() // EAGER_LOADING_FACTOR if is_eager else 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        """Restore the allocator's settings, and report it if the estimates were too low."""
+        self._allocator_settings.close()
+        peak = get_peak_resident_memory()
+        if (
+            self._budget is not None
+            and error_type is None
+            and peak > max(self._budget, self._peak_at_start)
+        ):
+            self._run.note(
+                f"WARNING: the peak memory of {format_bytes(peak)} exceeded --max-memory "
+                f"{self._flag_value}"
+            )
+
+    def load_if_fits(self, model: nn.Module, workload: Workload) -> None:
+        """Load the lazy weights of a model if they fit, or else prepare to stream them.
+
+        Args:
+            model: Model on the CPU.
+            workload: An upper bound on the work, as far as it is known before the data is loaded.
+
+        Raises:
+            UserError: The memory cannot hold even one layer.
+        """
+        if not has_lazy_tensors(model):
+            return
+        size = ModelSize.from_model(model)
+        self._check_fits(size, workload.without_data())
+        resident = size.estimate_resident_bytes(workload)
+        needed = resident + size.estimate_working_bytes(workload)
+        fits = needed <= self._get_free_bytes(self.device) and resident <= self._get_free_bytes()
+        self.is_streaming = self._mode == "always" or (self._mode == "auto" and not fits)
+        if self.is_streaming:
+            model.requires_grad_(False)  # autocast would cache a copy of each trainable weight
+            weights = format_bytes(FLOAT32_BYTES * size.num_weights)
+            self._run.note(f"streaming the weights from disk ({weights} in float32)")
+            return
+        if not fits:
+            raise UserError(
+                f'"streaming": "never" needs about {format_bytes(needed)} of free memory',
+                "remove the setting from the config file",
+            )
+        _transform_tensors(model, materialize)
+
+    def move_to_device(self, model: nn.Module, workload: Workload) -> None:
+        """Check that the memory suffices for the data, and move the model to the device.
+
+        Raises:
+            UserError: A batch does not fit.
+        """
+        size = ModelSize.from_model(model)
+        self._check_fits(size, workload)
+        if self.is_streaming:
+            working = size.estimate_working_bytes(workload)
+            limit = get_resident_memory() + (working + RESERVED_BYTES) // 2
+            self._allocator_settings.enter_context(limit_freed_memory(limit))
+            if FRAGMENTATION_FACTOR * working <= self._get_free_bytes():
+                self._allocator_settings.enter_context(reuse_large_allocations())
+        move_model(model, self.device)
+
+    def _get_free_bytes(self, device: str = "cpu") -> int:
+        """Return the memory that may still be allocated. MPS shares the memory of the host."""
+        free = get_memory_bytes(device)
+        if self._budget is not None and not device.startswith("cuda"):
+            free = min(free, self._budget - get_resident_memory())
+        return free - RESERVED_BYTES
+
+    def _check_fits(self, size: ModelSize, workload: Workload) -> None:
+        """Reject a workload that does not fit even if the weights are streamed."""
+        batch_hint = "lower --batch-tokens or --seq-len"
+        stages = (
+            ("one layer of this model", workload.without_data(), ""),
+            ("one batch", workload.without_cache(), batch_hint),
+            ("this data", workload, f"lower {workload.cache_flags} or --seq-len"),
+        )
+        for subject, work, hint in stages:
+            needed = size.estimate_working_bytes(work)
+            self._check_machine(subject, needed, hint)
+            # With a GPU, the host only reads, writes and verifies one layer at a time.
+            if not hint or not self.device.startswith("cuda"):
+                self._check_budget(subject, needed, hint)
+
+    def _check_machine(self, subject: str, needed: int, hint: str) -> None:
+        available = get_memory_bytes(self.device)
+        if needed * MIN_ESTIMATE_FRACTION > available and are_size_checks_enabled():
+            raise UserError(
+                f"processing {subject} needs about {format_bytes(needed)} of memory on "
+                f"{self.device}, but only {format_bytes(available)} is available",
+                hint or "free some memory, or use another machine or --device",
+            )
+
+    def _check_budget(self, subject: str, needed: int, hint: str) -> None:
+        total = get_resident_memory() + RESERVED_BYTES + needed
+        if self._budget is not None and total > self._budget:
+            advice = f"use at least --max-memory {math.ceil(total / 10**8 + 0.5) / 10:g}GB"
+            raise UserError(
+                f"--max-memory {self._flag_value} is too small: processing {subject} needs about "
+                f"{format_bytes(total)}",
+                f"{advice}, or {hint}" if hint else advice,
+            )
+
+
+def move_model(model: nn.Module, device: str) -> None:
+    """Move a model to a device, keeping its tied weights tied and its lazy weights lazy."""
+    target = torch.empty(0, device=device).device
+    if any(tensor.device != target for tensor in (*model.parameters(), *model.buffers())):
+        _transform_tensors(model, lambda tensor: tensor.to(device))
+
+
+def _transform_tensors(model: nn.Module, transform: Callable[[Tensor], Tensor]) -> None:
+    """Replace each parameter and buffer. Tensors that view the same values stay shared."""
+    replacements: dict[tuple[Any, ...], Tensor] = {}
+    for module in model.modules():
+        tensors = [
+            *module.named_parameters(recurse=False, remove_duplicate=False),
+            *module.named_buffers(recurse=False, remove_duplicate=False),
+        ]
+        for name, tensor in tensors:
+            is_parameter = isinstance(tensor, nn.Parameter)
+            key = (tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, is_parameter)
+            if key not in replacements:
+                replacement = transform(tensor.detach())
+                if is_parameter:
+                    replacement = nn.Parameter(replacement, requires_grad=tensor.requires_grad)
+                replacements[key] = replacement
+            setattr(module, name, replacements[key])

@@ -1,0 +1,168 @@
+"""Terminal summary of `mlscale quant quantize`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.report.numbers import format_count
+from mlscale.core.report.summary import (
+    Document,
+    StyledText,
+    SummaryBlock,
+    named_table,
+)
+from mlscale.quant.formatting import format_bytes, format_name_list
+from mlscale.quant.terminal import (
+    MAX_LISTED_NAMES,
+    NUM_WORST_LAYERS,
+    describe_examples,
+    summarize_experts,
+    summarize_identification,
+    wrap_line,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from mlscale.quant.quantize.rows import TaskMetricRow, VerificationTable
+
+SCHEME_LABELS = {"bits by matrix": "mixed precision"}
+"""Display labels for stored scheme names."""
+LOAD_INSTRUCTIONS = {
+    "mlscale": "saved to model/ in the run directory; load it with "
+    "mlscale.quant.load_quantized() or from_pretrained(..., trust_remote_code=True)",
+    "compressed-tensors": "saved to model/ in the run directory; load it with "
+    "mlscale.quant.load_quantized() or from_pretrained() (requires compressed-tensors)",
+    "gguf": "saved to model/model.gguf in the run directory, for llama.cpp and compatible runtimes",
+}
+
+
+def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize a quantized model: size, output error, lowest-SQNR layers and export status."""
+    tables, metrics, protocol = document["tables"], document["metrics"], document["protocol"]
+    if "layers" not in tables:
+        return
+    scheme = SCHEME_LABELS.get(protocol["scheme"], protocol["scheme"])
+    yield wrap_line(f"{protocol['model']}, {scheme}: {_describe_size(metrics)}")
+    yield from summarize_identification(protocol)
+    unquantized = [*tables["kept"], *tables["heads"]]
+    if gguf := tables.get("gguf"):
+        counts = Counter(row["type"] for row in gguf["tensors"]).most_common()
+        yield wrap_line(
+            f"{metrics['bits_per_weight']['value']:.2f} bits per weight; matrices by type: "
+            + ", ".join(f"{count} {name}" for name, count in counts)
+        )
+    else:
+        yield f"{format_count(len(tables['layers']), 'linear layer')} quantized"
+    if unquantized and tables["layers"]:
+        yield wrap_line(f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}")
+    yield from summarize_experts(tables.get("experts"))
+    yield from _summarize_output_error(document)
+    if tables.get("task"):
+        yield wrap_line(_describe_task(tables["task"]))
+    titles = ["lowest-SQNR layers", "inputs", "outputs", "weight SQNR, dB"]
+    rows = [
+        [
+            row["name"],
+            f"{row['features_in']:,}",
+            f"{row['features_out']:,}",
+            "exact" if row["weight_sqnr_db"] is None else f"{row['weight_sqnr_db']:.1f}",
+        ]
+        for row in tables["layers"][:NUM_WORST_LAYERS]
+    ]
+    if rows:
+        yield ""
+        yield named_table(titles, rows)
+    if document["artifacts"]:
+        yield ""
+        yield from _summarize_export(protocol.get("format", "mlscale"), tables.get("verification"))
+    if findings := tables.get("severe_degradation"):
+        yield from _summarize_degradation(findings)
+
+
+def _describe_size(metrics: Mapping[str, Any]) -> str:
+    if "input_bytes" not in metrics:  # older results
+        before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
+        return f"{format_bytes(after)} ({after / before:.0%} of {format_bytes(before)} in float32)"
+    before, after = metrics["input_bytes"]["value"], metrics["output_bytes"]["value"]
+    return f"{format_bytes(after)} ({after / before:.0%} of the {format_bytes(before)} input)"
+
+
+def _summarize_export(
+    export_format: str, verification: VerificationTable | None
+) -> Iterator[SummaryBlock]:
+    """Yield the export's location and the loaders that reproduced the in-memory model."""
+    lines = [LOAD_INSTRUCTIONS[export_format]]
+    if verification is not None:  # older results have none
+        for row in verification["loaders"]:
+            if row["status"] != "passed":
+                lines.append(f"NOT verified with {row['loader']}: {row['reason']}")
+            elif row["output_error"] is not None:
+                error = f"relative output error {row['output_error']:.1g}"
+                lines.append(f"verified with {row['loader']}: same weights, {error}")
+        if checks := verification.get("gguf", {}).get("checks"):
+            lines.append(f"verified: {', '.join(checks)}")
+        if verification["status"] == "skipped":
+            lines.append("NOT verified with any loader: none is installed")
+        if "vllm" in verification and verification["vllm"]["meets_requirements"]:
+            lines.append("layer schemes meet the requirements for vLLM (vLLM was not run)")
+    yield from map(wrap_line, lines)
+
+
+def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
+    yield ""
+    yield StyledText("WARNING: severe degradation compared with the original model", "bold red")
+    for finding in findings:
+        yield StyledText(f"  {finding}", "red")
+    yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
+
+
+def _describe_task(task: TaskMetricRow) -> str:
+    """Describe the task metric before and after quantization, with the CI of the change."""
+    is_accuracy = task["measured"] == "accuracy"
+    units = {"perplexity": (100, "%"), "accuracy": (100, " points")}
+    factor, unit = units.get(task["measured"], (1, ""))
+    format_value = "{:.1%}".format if is_accuracy else "{:.4g}".format
+    change = f"{factor * task['change']:+.2g}{unit}"
+    if task["ci95"]:
+        low, high = (f"{factor * bound:+.2g}" for bound in task["ci95"])
+        change += f", 95% CI {low} to {high}"
+    return (
+        f"task {task['measured']} on {format_count(task['texts'], 'example')}: "
+        f"{format_value(task['before'])} before, {format_value(task['after'])} after ({change})"
+    )
+
+
+def _summarize_output_error(document: Document) -> Iterator[SummaryBlock]:
+    row, protocol = document["tables"]["model"], document["protocol"]
+    if row is None:
+        return
+    compared = protocol["compared_on"]
+    examples = describe_examples(
+        compared["kind"], compared["num_tokens"], compared.get("examples", 0)
+    )
+    yield f"compared with float32 on {examples}:"
+    yield wrap_line(f"  {_describe_output_error(row)}")
+    if baseline := document["tables"].get("nearest"):
+        yield "round-to-nearest instead of GPTQ:"
+        yield wrap_line(f"  {_describe_output_error(baseline)}")
+
+
+def _describe_output_error(row: Mapping[str, Any]) -> str:
+    """Describe the error metrics that apply to the model's output type."""
+    parts = []
+    if row["kl"] is not None:
+        parts.append(f"KL {row['kl']:.2g} nats, top-1 agreement {row['top1']:.1%}")
+    if row.get("box_error") is not None:
+        parts.append(f"box error {100 * row['box_error']:.2g}% of the image size")
+    change = row["perplexity_change"]
+    if change is not None and change["value"] is not None:
+        parts.append(f"perplexity change {100 * change['value']:+.3g}%")
+    if row.get("score_error") is not None:
+        std = row["score_spread"]
+        context = "" if std is None else f" (score standard deviation {std:.2g})"
+        parts.append(f"score RMSE {row['score_error']:.2g}{context}")
+    if row["hidden_sqnr_db"] is not None:
+        parts.append(f"hidden state SQNR {row['hidden_sqnr_db']:.1f} dB")
+    return ", ".join(parts)

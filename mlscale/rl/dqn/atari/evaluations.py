@@ -1,0 +1,117 @@
+"""Read the completed evaluations of trained weights, for the manifest of the bundled agents."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mlscale.core.errors import UserError
+from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.stored import StoredRun, read_run
+from mlscale.core.statistics.intervals import mean_interval
+from mlscale.rl.atari.config import EvalConfig
+from mlscale.rl.atari.emulator_build import read_build
+from mlscale.rl.dqn.atari.command_line import build_command_line
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+
+EVAL_SCORE_SETTINGS = ("protocol", "episodes", "seeds", "seed", "lanes", "stop_at_record")
+"""The evaluation settings that affect the scores, besides the agent and the game."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GameEvaluation:
+    """The episodes of one game in a completed evaluation run.
+
+    Args:
+        stored: The evaluation run.
+        game: ROM ID.
+        sha256: SHA-256 of the evaluated weights.
+        scores_E: (E,) scores of all episodes of all seeds.
+    """
+
+    stored: StoredRun
+    game: str
+    sha256: str
+    scores_E: NDArray[np.float64]
+
+    def to_manifest_entry(self, agent: str) -> dict[str, Any]:
+        """Build the manifest's evaluation entry: score, confidence interval and settings."""
+        config, environment = self.stored.config, self.stored.result["environment"]
+        settings = {name: config[name] for name in EVAL_SCORE_SETTINGS if name in config}
+        replayed = EvalConfig(agent=agent, games=self.game, **settings)
+        mean, ci95 = compute_mean_score(self.scores_E)
+        return {
+            "command": build_command_line("mlscale atari eval", replayed),
+            **{name: environment[name] for name in ("git", "dirty", "mlscale", "torch")},
+            "emulator": read_build(self.stored.path),
+            "protocol": config["protocol"],
+            "mean": mean,
+            "ci95": ci95,
+            "interval": "95% t-interval over episodes",
+            "episodes": self.scores_E.size,
+            "seeds": config["seeds"],
+        }
+
+
+def compute_mean_score(scores_E: NDArray[np.float64]) -> tuple[float, list[float] | None]:
+    """Return the mean of a policy's episode scores (E,) and its 95% t-interval over episodes.
+
+    The interval measures the uncertainty of this policy's score, not variation between training
+    runs.
+    """
+    ci95 = mean_interval(scores_E)
+    return float(scores_E.mean()), list(ci95) if ci95 else None
+
+
+def read_evaluations(path: Path) -> list[GameEvaluation]:
+    """Read the per-game results of a completed evaluation of trained weights.
+
+    Raises:
+        UserError: The run is not such an evaluation, is incomplete, or used `--max-frames`.
+    """
+    stored = read_run(path)
+    if stored.study != "atari.eval":
+        raise UserError(f"{path} is a run of {stored.study}, expected atari.eval")
+    if stored.status != "complete":
+        raise UserError(f"evaluation {path} is not complete: its status is {stored.status}")
+    weights = stored.result["protocol"].get("weights")
+    if not weights:
+        raise UserError(f"{path} does not record which weights it evaluated")
+    if stored.config["max_frames"] is not None:
+        raise UserError(
+            f"{path} has episodes truncated by --max-frames {stored.config['max_frames']}"
+        )
+    records = read_records(path / "metrics.jsonl")
+    return [
+        GameEvaluation(
+            stored=stored,
+            game=game,
+            sha256=weight_info["sha256"],
+            scores_E=_collect_scores(records, game, stored),
+        )
+        for game, weight_info in weights.items()
+    ]
+
+
+def _collect_scores(
+    records: list[dict[str, Any]], game: str, stored: StoredRun
+) -> NDArray[np.float64]:
+    config: Mapping[str, Any] = stored.config
+    seeds = range(config["seed"], config["seed"] + config["seeds"])
+    scores = {
+        (record["seed"], record["episode"]): record["score"]
+        for record in records
+        if record["game"] == game
+        and record["seed"] in seeds
+        and record["episode"] < config["episodes"]
+    }
+    if len(scores) != config["seeds"] * config["episodes"]:
+        raise UserError(f"evaluation {stored.path} is missing episodes of {game}")
+    return np.array([scores[key] for key in sorted(scores)], dtype=np.float64)

@@ -1,0 +1,142 @@
+"""Device and dtype selection, and the errors for unavailable devices."""
+
+import pytest
+import torch
+
+from mlscale.core.errors import UserError
+from mlscale.core.resources.devices import (
+    check_device_name,
+    describe_compute_setup,
+    list_job_devices,
+    resolve_device,
+    resolve_dtype,
+    select_rank_device,
+)
+from mlscale.core.system.torchrun import TorchrunWorld
+
+
+@pytest.mark.parametrize("name", ["auto", "cpu", "cuda", "mps", "cuda:0", "cuda:12"])
+def test_check_device_name_accepts_valid_names(name: str) -> None:
+    check_device_name(name)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["", "gpu", "cuda:", "cuda:x", "cuda:-1", "cuda:1:2", "cpu:0", "CUDA", "cuda:²", "cuda:0\n"],
+)
+def test_check_device_name_rejects_invalid_names(name: str) -> None:
+    with pytest.raises(UserError) as caught:
+        check_device_name(name)
+    assert caught.value.message == f"unknown device {name!r}"
+    assert "choices: auto, cpu, cuda, mps, cuda:N" in (caught.value.hint or "")
+
+
+def test_check_device_name_suggests_closest_match() -> None:
+    with pytest.raises(UserError) as caught:
+        check_device_name("cud")
+    assert (caught.value.hint or "").startswith("did you mean 'cuda'? ")
+
+
+def mock_devices(monkeypatch: pytest.MonkeyPatch, *, cuda: int = 0, mps: bool = False) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: cuda > 0)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: cuda)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: mps)
+
+
+@pytest.mark.parametrize(
+    ("cuda", "mps", "best"), [(0, False, "cpu"), (0, True, "mps"), (2, False, "cuda")]
+)
+def test_resolve_device_auto_prefers_gpu(
+    monkeypatch: pytest.MonkeyPatch, cuda: int, mps: bool, best: str
+) -> None:
+    mock_devices(monkeypatch, cuda=cuda, mps=mps)
+    assert resolve_device("auto") == best
+    assert resolve_device("cpu") == "cpu"
+
+
+@pytest.mark.parametrize(
+    ("name", "cuda", "message"),
+    [
+        ("cuda", 0, "no CUDA device"),
+        ("cuda:0", 0, "no CUDA device"),
+        ("cuda:2", 2, "cuda:2 not found: this machine has 2"),
+        ("mps", 2, "no MPS device"),
+    ],
+)
+def test_resolve_device_rejects_unavailable_device(
+    monkeypatch: pytest.MonkeyPatch, name: str, cuda: int, message: str
+) -> None:
+    mock_devices(monkeypatch, cuda=cuda)
+    with pytest.raises(UserError) as caught:
+        resolve_device(name)
+    assert message in caught.value.message
+
+
+@pytest.mark.parametrize(
+    ("capabilities", "automatic"),
+    [
+        ({"avx2": True, "avx512_bf16": False, "amx_bf16": False}, "float32"),
+        ({"avx512_bf16": True}, "bfloat16"),
+        ({"amx_bf16": True}, "bfloat16"),
+        ({"neon": True}, "float32"),
+    ],
+)
+def test_auto_dtype_is_bfloat16_if_cpu_supports_it(
+    monkeypatch: pytest.MonkeyPatch, capabilities: dict[str, bool], automatic: str
+) -> None:
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
+    assert resolve_dtype("auto", "cpu") == automatic
+    assert resolve_dtype("auto", "mps") == "float32"
+    for requested in ("float32", "bfloat16"):
+        assert resolve_dtype(requested, "cpu") == requested
+
+
+def test_auto_dtype_is_float32_if_torch_cannot_report_cpu_features(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delattr(torch.cpu, "get_capabilities", raising=False)
+    assert resolve_dtype("auto", "cpu") == "float32"
+
+
+@pytest.mark.parametrize(("built_for_it", "automatic"), [(True, "bfloat16"), (False, "float32")])
+def test_auto_dtype_is_float32_if_gpu_only_emulates_bfloat16(
+    monkeypatch: pytest.MonkeyPatch, built_for_it: bool, automatic: str
+) -> None:
+    def is_bf16_supported(*, including_emulation: bool = True) -> bool:
+        return including_emulation or built_for_it
+
+    monkeypatch.setattr(torch.cuda, "is_bf16_supported", is_bf16_supported)
+    assert resolve_dtype("auto", "cuda:1") == automatic
+
+
+def test_job_devices_are_all_gpus_unless_one_is_specified(monkeypatch: pytest.MonkeyPatch) -> None:
+    mock_devices(monkeypatch, cuda=2)
+    assert list_job_devices("cuda") == ("cuda:0", "cuda:1")
+    assert list_job_devices("cuda:1") == ("cuda:1",)
+    assert list_job_devices("cpu") == ("cpu",)
+
+
+def test_each_torchrun_rank_gets_its_own_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = TorchrunWorld(rank=1, size=4, local_rank=1, local_size=2)
+    chosen: list[int] = []
+    monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
+    mock_devices(monkeypatch, cuda=2)
+    assert select_rank_device("auto", world) == "cuda:1"
+    assert chosen == [1]
+    assert select_rank_device("cuda:0", None) == "cuda:0"
+    with pytest.raises(UserError, match="cuda:0 is not supported under torchrun"):
+        select_rank_device("cuda:0", world)
+    mock_devices(monkeypatch, cuda=1)
+    with pytest.raises(UserError, match="2 processes on a machine with 1 GPUs"):
+        select_rank_device("auto", world)
+    assert select_rank_device("cpu", world) == "cpu"
+    assert chosen == [1]
+
+
+def test_compute_setup_note_lists_cpu_features_for_dtype(monkeypatch: pytest.MonkeyPatch) -> None:
+    import torch
+
+    capabilities = {"avx2": True, "amx_bf16": True}
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
+    assert "bfloat16 on the CPU (amx_bf16);" in describe_compute_setup("bfloat16", "cpu")
+    assert describe_compute_setup("bfloat16", "cuda:1") == "using bfloat16 on cuda:1"
