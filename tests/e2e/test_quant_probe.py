@@ -99,7 +99,7 @@ def outlier_feature_ids(document: dict[str, Any], pooling: str = "pooled") -> li
 
 @pytest.mark.parametrize("flags", [nightly(""), "--num-sequences 1 --seq-len 32"])
 def test_documented_probe_example_identifies_distilgpt2(flags: str, tmp_path: Path) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "reference" / "quant.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "guides" / "probe.md").read_text()
     lines = page.split("## Example")[1].split("```")[1].strip().splitlines()[:2]
     assert lines[0].startswith("python -c ")
     assert lines[1].startswith("mlscale quant probe --ckpt model.pt")
