@@ -172,6 +172,7 @@ class OverlappedGossip(Gossip):
         *,
         scaler: torch.amp.GradScaler | None = None,
         max_grad_norm: float | None = None,
+        samples: float = 1,
     ) -> None:
         """Step and send the remaining buckets, and wait for all exchanges.
 
@@ -179,6 +180,7 @@ class OverlappedGossip(Gossip):
             closure: Not supported.
             scaler: Not supported, because parameters are updated before gradients can be unscaled.
             max_grad_norm: Not supported, because parameters are updated before the norm is known.
+            samples: Has no effect, as in a `Gossip` without timed rounds.
 
         Raises:
             UserError: Gradients are stale or were modified after the backward pass, or an

@@ -69,7 +69,7 @@ class PeerGroup:
                 "use one of this machine's IP addresses",
             ) from None
         self.store_endpoint = Endpoint(address, listener.getsockname()[1])
-        self._store = dist.TCPStore(
+        self._store = dist.TCPStore(  # type: ignore[attr-defined]
             *self.store_endpoint,
             is_master=True,
             wait_for_workers=False,
@@ -89,8 +89,8 @@ class PeerGroup:
             gloo: Any = dist.ProcessGroupGloo  # Only its private options select an address.
             options = gloo._Options()
             options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
-            client = dist.TCPStore(*store, timeout=timeout, wait_for_workers=False)
-            return gloo(dist.PrefixStore(name, client), rank, len(members), options)
+            client = dist.TCPStore(*store, timeout=timeout, wait_for_workers=False)  # type: ignore[attr-defined]
+            return gloo(dist.PrefixStore(name, client), rank, len(members), options)  # type: ignore[attr-defined]
 
         self._group = self._call(create_group)
         self.name, self.members, self._rank = name, members, rank

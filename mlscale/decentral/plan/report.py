@@ -94,8 +94,8 @@ def write_report(run: Run, result: Result) -> None:
         )
         summary = KeyValueList({"Summary": " ".join(entry["sentences"])})
         sync_tables = [build_outer_sync_table(sync_rows)] if sync_rows else []
-        blocks = (summary, build_cost_table(plan_rows), *sync_tables)
-        sections.append(Section(f"n = {entry['n']}", blocks))
+        tables = [build_cost_table(plan_rows), *sync_tables]
+        sections.append(Section(f"n = {entry['n']}", (summary, *tables)))
     write_html_report(
         run,
         build_report(run, result, title="Communication cost per step", sections=tuple(sections)),

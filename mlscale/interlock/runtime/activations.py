@@ -40,7 +40,7 @@ class ActivationMonitor:
         """Combine the recorded micro-batches into the RMS of the latest batch."""
         if self._pending:
             self._latest = torch.stack(self._pending).square().mean().sqrt()
-            self._peak = torch.clamp(self._latest, min=self._peak)  # type: ignore[arg-type]
+            self._peak = torch.clamp(self._latest, min=self._peak)
             self._pending.clear()
             if self._initial is None:
                 self._initial = self._latest

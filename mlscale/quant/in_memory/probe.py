@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.core.runs.results import Result
-    from mlscale.quant.probe.config import ModelOutput
+    from mlscale.quant.options import ModelOutput
 
 IN_MEMORY_KIND = "in-memory model"
 

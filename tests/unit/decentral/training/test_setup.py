@@ -79,7 +79,7 @@ def test_optimizer_has_no_momentum_if_algorithm_provides_it() -> None:
     for name, kind in (("adam", torch.optim.Adam), ("adamw", torch.optim.AdamW)):
         config = TrainConfig(optimizer=name, weight_decay=0.5)  # type: ignore[arg-type]
         optimizer = make_optimizer(config, parameters)
-        assert type(optimizer).__base__ is kind
+        assert type(optimizer) is kind
         assert optimizer.param_groups[0]["weight_decay"] == 0.5
 
 
