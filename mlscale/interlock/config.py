@@ -17,7 +17,6 @@ from mlscale.interlock.strategies import (
     BASELINE_STRATEGIES,
     DEFAULT_STRATEGIES,
     TWO_STAGE_STRATEGIES,
-    check_pipeline_support,
     parse_method,
     parse_strategy_reach,
 )
@@ -203,7 +202,6 @@ class TrainConfig(TaskOptions, SeededConfig):
         for strategy in (self.strategy, self.finish):
             if strategy is not None:
                 parse_strategy_reach(strategy, self.stages)
-                check_pipeline_support(strategy)
         if self.batch % self.micro_batches:
             raise UserError(
                 f"--batch-size {self.batch} is not divisible by --micro-batches "

@@ -14,27 +14,6 @@ BASELINE_STRATEGIES = ("gpipe", "1f1b")
 DEFAULT_STRATEGIES = ("local", "pairwise", "pairwise@1", "3-wise", "end-to-end", "local+end-to-end")
 TWO_STAGE_STRATEGIES = ("local", "end-to-end", "local+end-to-end")
 """The default for two stages, where pairwise training is end to end."""
-MIN_TORCH_VERSION_FOR_PIPELINING = (2, 8)
-
-
-def check_pipeline_support(strategy: str) -> None:
-    """Reject GPipe and 1F1B on a torch whose schedules sum micro-batch gradients or hang.
-
-    Raises:
-        UserError: The strategy needs a newer torch.
-    """
-    if strategy not in BASELINE_STRATEGIES:
-        return
-    from importlib.metadata import version
-
-    installed = version("torch")
-    if tuple(map(int, re.findall(r"\d+", installed)[:2])) < MIN_TORCH_VERSION_FOR_PIPELINING:
-        required = ".".join(map(str, MIN_TORCH_VERSION_FOR_PIPELINING))
-        raise UserError(
-            f"{strategy} requires torch {required} or later: the pipeline schedules of torch "
-            f"{installed} compute wrong gradients or hang",
-            f"pip install 'torch>={required}', or use the end-to-end strategy",
-        )
 
 
 def parse_strategy_reach(strategy: str, num_stages: int) -> int:

@@ -8,6 +8,7 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.algorithms.registry import ALGORITHMS
+from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -55,9 +56,10 @@ def check_fault_tolerant(algorithm: str) -> None:
     """
     if ALGORITHMS[algorithm].requires_all_replicas:
         supported = [name for name, cls in ALGORITHMS.items() if not cls.requires_all_replicas]
+        alternative = "--elastic" if algorithm in OUTER_SYNC_ALGORITHMS else "--on-failure stop"
         raise UserError(
             f"--algorithm {algorithm} cannot continue after losing a replica",
-            f"use --on-failure stop, or one of {', '.join(supported)}",
+            f"use {alternative}, or one of {', '.join(supported)}",
         )
 
 

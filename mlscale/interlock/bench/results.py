@@ -263,10 +263,7 @@ def _describe_blowup(row: StrategyRow, config: BenchConfig) -> str:
     advice = "try lower --lrs"
     if config.training(name, row["lr"], config.seed).would_use_local_loss:
         advice = f"compare with {'+'.join(method.strategies)}@1, which adds each stage's own loss"
-    return (
-        f"{name}: the activations are exploding, with a final RMS of "
-        f"{format_magnitude(row['activation_rms'])} at a stage's output; {advice}"
-    )
+    return f"{name}: the activations of a stage were exploding during training; {advice}"
 
 
 def predict_speedup(strategy: str, config: BenchConfig) -> float:
