@@ -1,5 +1,11 @@
 """Run directories: their configuration, logged metrics, checkpoints and result."""
 
+from typing import TYPE_CHECKING
+
 from mlscale.core.lazy import lazy_exports
 
-__getattr__, __dir__ = lazy_exports(__name__, {"mlscale.core.runs.run": ("Run", "open_run")})
+if TYPE_CHECKING:
+    from mlscale.core.runs.run import Run as Run
+    from mlscale.core.runs.run import open_run as open_run
+else:  # Released names.
+    __getattr__, __dir__ = lazy_exports(__name__, {"mlscale.core.runs.run": ("Run", "open_run")})

@@ -224,7 +224,7 @@ def test_activation_monitor_keeps_first_and_latest_rms() -> None:
         for value in values:
             monitor.record(torch.full((4, 8), value, dtype=torch.float16))
         monitor.finish_batch()
-    assert monitor.state_dict() == pytest.approx({"rms": 300, "initial_rms": 5})
+    assert monitor.state_dict() == pytest.approx({"rms": 300, "initial_rms": 5, "peak_rms": 300})
 
 
 @pytest.mark.parametrize(

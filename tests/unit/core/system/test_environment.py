@@ -38,7 +38,7 @@ def test_describe_environment_records_python_m_as_mlscale(monkeypatch: pytest.Mo
 
 def test_describe_environment_imports_no_heavy_modules() -> None:
     code = (
-        "import sys; from mlscale.core import environment as e; "
+        "import sys; from mlscale.core.system import environment as e; "
         f"e.{environment.describe_environment.__name__}();"
         "print({'torch', 'numpy', 'gymnasium', 'transformers'} & sys.modules.keys())"
     )

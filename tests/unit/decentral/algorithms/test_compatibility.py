@@ -130,6 +130,5 @@ def test_check_fault_tolerant_accepts_only_pure_gossip_algorithms() -> None:
         with pytest.raises(UserError) as raised:
             check_fault_tolerant(name)
         assert f"--algorithm {name} cannot continue" in str(raised.value)
-        assert raised.value.hint == (
-            "use --on-failure stop, or one of atc, awc, sgp, qg-dsgdm, decentlam"
-        )
+        assert "atc, awc, sgp, qg-dsgdm, decentlam" in raised.value.hint
+        assert ("--elastic" in raised.value.hint) == (name in ("local", "diloco"))
