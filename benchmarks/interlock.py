@@ -206,18 +206,18 @@ def measure_period_s(config: TrainConfig, unit_s: float) -> tuple[float, float, 
     )
 
 
-def compare_real_compute(num_rounds: int) -> None:
+def compare_real_compute(num_rounds: int, strategies: list[str]) -> None:
     """Print each strategy's time per batch for a two-stage GPT."""
     single_process = TrainConfig(
         strategy="end-to-end", stages=2, batch=16, micro_batches=1, epochs=1, lr=0.01, engine="one"
     )
     torch.set_num_threads(1)
     load_text_task(single_process.batch)
-    settings = {"one process": single_process}
-    for name in ("local", "end-to-end", "gpipe", "1f1b"):
-        settings[name] = dataclasses.replace(
-            single_process, strategy=name, micro_batches=4, engine="processes"
-        )
+    pipelined = dataclasses.replace(single_process, micro_batches=4, engine="processes")
+    settings = {
+        name: single_process if name == "one" else dataclasses.replace(pipelined, strategy=name)
+        for name in (*strategies, "1f1b")
+    }
     periods = alternate(
         {name: partial(measure_period_s, config, 0) for name, config in settings.items()},
         num_rounds,
@@ -226,7 +226,7 @@ def compare_real_compute(num_rounds: int) -> None:
     print("| --- | ---: | ---: | ---: | --- | ---: |")
     for name, times in periods.items():
         period = {
-            "one process": 6.0,
+            "one": 6.0,
             "local": simulate_pipeline(2, 1, num_parts=4, head=HEAD_TIME).period,
         }
         predicted = compute_1f1b_period(2, 4) / period.get(name, compute_1f1b_period(2, 4))
@@ -249,9 +249,14 @@ def main() -> None:
     parser.add_argument(
         "--rounds", type=int, default=0, help="Rounds of the real two-stage GPT benchmark."
     )
+    parser.add_argument(
+        "--strategies",
+        default="one,local,end-to-end,gpipe",
+        help="Strategies that --rounds compares with 1F1B. one is a single process.",
+    )
     arguments = parser.parse_args()
     if arguments.rounds:
-        compare_real_compute(arguments.rounds)
+        compare_real_compute(arguments.rounds, arguments.strategies.split(","))
         return
     print("| stages | strategy | micro-batches | measured | predicted | ratio |")
     print("| ---: | --- | ---: | ---: | ---: | ---: |")

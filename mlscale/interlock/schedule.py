@@ -3,7 +3,8 @@
 Weights are updated once per batch, so a stage starts a batch only after finishing the previous one.
 Among ready tasks, it prioritizes those that other stages wait for over its own weight gradients. In
 local training no stage waits for a gradient, so each micro-batch is finished before the next
-starts, and only one is kept in memory.
+starts, and only one is kept in memory. The last stage of end-to-end training does the same, as in
+1F1B.
 """
 
 from __future__ import annotations
@@ -109,7 +110,9 @@ def iter_enabled_tasks(
         if route.has_head:
             yield stage, StageTask(_get_priority("head", route), batch, micro_batch, "head", stage)
         if route.is_last:
-            yield stage, _make_backward_task(batch, micro_batch, stage, route)
+            backward = _make_backward_task(batch, micro_batch, stage, route)
+            is_end_to_end = not any(other.has_head for other in stage_routes)
+            yield stage, backward._replace(rank=0) if is_end_to_end else backward
         else:
             yield stage + 1, finished
     elif finished.kind == "head":

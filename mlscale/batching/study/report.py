@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-    from mlscale.batching.study.results import MethodSummaryRow
+    from mlscale.batching.study.rows import MethodSummaryRow
     from mlscale.batching.study.tradeoff import Recommendation
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run

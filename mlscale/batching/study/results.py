@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mlscale.batching.study.tradeoff import (
-    NearestFixedComparison,
     compare_losses,
     compare_with_nearest_fixed,
     recommend_method,
@@ -18,14 +17,11 @@ from mlscale.core.report.numbers import format_fixed
 from mlscale.core.runs.results import Result
 from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
-    MeanDifference,
-    SeedSummary,
     format_verdict,
     summarize_values,
 )
 from mlscale.core.sweeps.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
 from mlscale.core.sweeps.seed_sweep import (
-    LearningRateRow,
     SeedSweep,
     get_seeds,
     is_job_complete,
@@ -37,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.batching.config import StudyConfig
+    from mlscale.batching.study.rows import MethodSummaryRow, TrainingCurve
     from mlscale.core.report.blocks import Column
     from mlscale.core.runs.results import Metric, RunStatus
     from mlscale.core.runs.run import Run
@@ -48,37 +45,6 @@ SINGLE_WORKER_CAVEAT = (
     "A larger batch saves no time on one worker, because its micro-batches run sequentially. Fewer "
     "steps pay off with many workers; the projected times exclude communication."
 )
-
-
-class TrainingCurve(TypedDict):
-    """A seed-averaged training curve; `step` counts samples and `steps` optimizer steps."""
-
-    step: list[float]
-    steps: list[float]
-    batch: list[float]
-    test_loss: list[float]
-
-
-class MethodSummaryRow(LearningRateRow):
-    """A row of the `contenders` table: a fixed batch size or controller at its best learning rate.
-
-    `metrics` holds the user's metrics, if the task has any. The other optional fields are present
-    if any fixed batch size completed, and `nearest_fixed` only for controllers.
-    """
-
-    contender: str
-    steps: float
-    mean_batch: float
-    rounds: dict[str, float]
-    each_s: float
-    curve: TrainingCurve
-    metrics: NotRequired[dict[str, SeedSummary | None]]
-    difference: NotRequired[MeanDifference | None]
-    verdict: NotRequired[str]
-    nearest_fixed: NotRequired[NearestFixedComparison]
-    samples_to_quality: NotRequired[float | None]
-    steps_to_quality: NotRequired[float | None]
-    projected_s: NotRequired[dict[str, float]]
 
 
 def make_batch_size_sweep(config: StudyConfig) -> SeedSweep:

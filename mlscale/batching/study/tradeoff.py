@@ -5,26 +5,14 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 
-from mlscale.core.statistics.comparison import MeanDifference, assess_noninferiority
+from mlscale.core.statistics.comparison import assess_noninferiority
 from mlscale.core.sweeps.seed_sweep import SeedValues, compare_paired
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.batching.study.results import MethodSummaryRow
+    from mlscale.batching.study.rows import MethodSummaryRow, NearestFixedComparison
     from mlscale.core.sweeps.seed_sweep import PairedComparison
-
-
-class NearestFixedComparison(TypedDict):
-    """A controller compared with the fixed batch size that takes the most similar number of steps.
-
-    `difference` is the reduction in test loss, so it is positive if the controller is better.
-    """
-
-    contender: str
-    steps_ratio: float
-    difference: MeanDifference | None
-    verdict: str
 
 
 class Recommendation(TypedDict):

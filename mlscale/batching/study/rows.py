@@ -1,0 +1,53 @@
+"""Typed rows of the `mlscale batch study` result. The keys are those of `result.json`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NotRequired, TypedDict
+
+from mlscale.core.sweeps.seed_sweep import LearningRateRow
+
+if TYPE_CHECKING:
+    from mlscale.core.statistics.comparison import MeanDifference, SeedSummary
+
+
+class TrainingCurve(TypedDict):
+    """A seed-averaged training curve; `step` counts samples and `steps` optimizer steps."""
+
+    step: list[float]
+    steps: list[float]
+    batch: list[float]
+    test_loss: list[float]
+
+
+class NearestFixedComparison(TypedDict):
+    """A controller compared with the fixed batch size that takes the most similar number of steps.
+
+    `difference` is the reduction in test loss, so it is positive if the controller is better.
+    """
+
+    contender: str
+    steps_ratio: float
+    difference: MeanDifference | None
+    verdict: str
+
+
+class MethodSummaryRow(LearningRateRow):
+    """A row of the `contenders` table: a fixed batch size or controller at its best learning rate.
+
+    `metrics` holds the user's metrics, if the task has any. The other optional fields are present
+    if any fixed batch size completed, and `nearest_fixed` only for controllers.
+    """
+
+    contender: str
+    steps: float
+    mean_batch: float
+    rounds: dict[str, float]
+    each_s: float
+    curve: TrainingCurve
+    metrics: NotRequired[dict[str, SeedSummary | None]]
+    difference: NotRequired[MeanDifference | None]
+    verdict: NotRequired[str]
+    nearest_fixed: NotRequired[NearestFixedComparison]
+    samples_to_quality: NotRequired[float | None]
+    steps_to_quality: NotRequired[float | None]
+    projected_s: NotRequired[dict[str, float]]
