@@ -5,7 +5,7 @@ Run as root: python benchmarks/decentral_slow_links.py [--tables link,straggler,
 Each machine is a network namespace with its own disk at a common path. All runs train an MLP on
 Fashion-MNIST with AdamW. Times are those that the runs log, which exclude start-up and evaluation.
 
-link: two machines under torchrun at 50 Mbit/s. All-reduce at half of the budget is timed against
+link: two machines under torchrun at 15 Mbit/s. All-reduce at half of the budget is timed against
 overlapped int8 DiLoCo. The losses and bytes of plain DiLoCo and of all-reduce at the full budget
 come from --engine simulate, which does the same arithmetic.
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 TRAIN = "-m mlscale decentral train --optimizer adamw --lr 0.001 --batch-size 64 --out run"
 BUILT_IN_TASK = "--task fashion_mnist-mlp"
 PACED_TASK = f"--task {Path(__file__).with_name('paced_task.py')}:make_task --algorithm diloco"
-EPOCHS, SLOW_MBIT, FAST_MBIT = 8, 50, 1_000
+EPOCHS, SLOW_MBIT, FAST_MBIT = 8, 15, 1_000
 STRAGGLER_STEP_SECONDS = (0.02, 0.02, 0.06)
 FAULT_STEP_SECONDS, FAULT_TIMEOUT_S = 0.05, 30
 RUN_LIMIT_S = 900
