@@ -337,7 +337,7 @@ def make_image_findings_config() -> StudyConfig:
         evaluations=5,
         fixed=(64, 128, 256, 512),
         controllers=FINDINGS_CONTROLLERS,
-        lrs=(0.01, 0.03, 0.1),
+        lrs=(0.01, 0.03, 0.1, 0.3),
         tuning_seeds=1,
     )
 

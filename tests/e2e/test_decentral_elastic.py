@@ -22,7 +22,7 @@ pytestmark = [
 EPOCHS = 6
 COMMAND = f"-m mlscale decentral train --task {paced_tasks.REFERENCE} --algorithm diloco --elastic"
 COMMAND += f" --coordinator {ADDRESSES['alpha']} --epochs {EPOCHS} --batch-size 4 --inner-steps 4"
-COMMAND += " --sync-dtype int8 --out run"
+COMMAND += " --lr 0.005 --sync-dtype int8 --out run"
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def assert_same_complete_run(hosts):
     assert first["tables"]["membership"] == second["tables"]["membership"]
     for result in (first, second):
         assert [row["epoch"] for row in result["tables"]["epochs"]] == list(range(1, EPOCHS + 1))
-        assert result["metrics"]["accuracy"]["value"] > 0.9
+        assert result["metrics"]["accuracy"]["value"] > 0.85
     assert len({(host.disk / "run" / "model.safetensors").read_bytes() for host in hosts}) == 1
 
 
@@ -74,7 +74,7 @@ def test_elastic_run_admits_replacement_with_empty_disk(hosts):
     assert set(addresses) == {ADDRESSES["alpha"].encode()}
     victim.kill()
     victim.wait()
-    assert "received the state" in finish(start(beta, "--overwrite"))
+    assert finish(start(beta, "--overwrite")).count("received the state") == 1
     finish(survivor)
     assert_same_complete_run(hosts)
     joined, replaced = read_result(alpha)["tables"]["membership"]

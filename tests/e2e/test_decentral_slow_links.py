@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 
 pytestmark = pytest.mark.slow
 
-TIMED = f"decentral train --task {paced_tasks.REFERENCE} --algorithm diloco --gpus 2 --out run"
+TIMED = f"decentral train --task {paced_tasks.REFERENCE} --algorithm local --gpus 2 --out run"
 TIMED += " --batch-size 4 --epochs 2 --round-seconds 0.2 --json"
 
 
