@@ -149,7 +149,7 @@ def build_nearest_fixed_table(rows: Sequence[MethodSummaryRow]) -> SortableTable
     cells = tuple(
         (
             row["contender"],
-            nearest["contender"],
+            nearest["method"],
             nearest["steps_ratio"],
             format_mean_with_ci(nearest["difference"], show) if nearest["difference"] else None,
             format_verdict(nearest["verdict"]),

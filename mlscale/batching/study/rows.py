@@ -25,7 +25,7 @@ class NearestFixedComparison(TypedDict):
     `difference` is the reduction in test loss, so it is positive if the controller is better.
     """
 
-    contender: str
+    method: str
     steps_ratio: float
     difference: MeanDifference | None
     verdict: str

@@ -90,7 +90,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     rows = {row["contender"]: row for row in result.tables["contenders"]}
     result = compare_with_baseline(run, result, baseline, rows)
     if run.path is not None and (choice := result.tables["recommendation"]):
-        settings = replace(methods[choice["contender"]], lr=choice["lr"], seed=config.seed)
+        settings = replace(methods[choice["method"]], lr=choice["lr"], seed=config.seed)
         run.write(RECOMMENDED_CONFIG_FILE, to_json(to_dict(settings)) + "\n")
         file = run.path / RECOMMENDED_CONFIG_FILE
         choice["command"] = format_shell_command(["mlscale", "batch", "train", "--config", file])

@@ -22,7 +22,7 @@ class Recommendation(TypedDict):
     the method is the best one.
     """
 
-    contender: str
+    method: str
     lr: float
     best: str
     margin: float
@@ -44,7 +44,7 @@ def compare_with_nearest_fixed(
     nearest = min(fixed_rows, key=lambda fixed: abs(math.log(row["steps"] / fixed["steps"])))
     difference, verdict = compare_losses(row, nearest)
     return {
-        "contender": nearest["contender"],
+        "method": nearest["contender"],
         "steps_ratio": row["steps"] / nearest["steps"],
         "difference": difference,
         "verdict": verdict,
@@ -78,7 +78,7 @@ def recommend_method(
     if chosen is not best and (difference := compare_losses(chosen, best).difference):
         noninferiority = assess_noninferiority(difference["ci95"], allowance)
     return {
-        "contender": chosen["contender"],
+        "method": chosen["contender"],
         "lr": chosen["lr"],
         "best": best["contender"],
         "margin": margin,
@@ -91,9 +91,9 @@ def describe_recommendation(choice: Recommendation | None) -> str:
     """Return the recommendation as a sentence."""
     if choice is None:
         return "none, because no method completed every seed; try lower --lrs"
-    method = f"{choice['contender']} at learning rate {choice['lr']:g}"
+    method = f"{choice['method']} at learning rate {choice['lr']:g}"
     margin = f"{100 * choice['margin']:g}%"
-    if choice["contender"] == choice["best"]:
+    if choice["method"] == choice["best"]:
         return (
             f"{method}. It has the lowest mean test loss, and no method with fewer steps is "
             f"within {margin} of it (--loss-margin)."

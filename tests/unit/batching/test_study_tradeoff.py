@@ -35,9 +35,9 @@ ROWS = [
 
 def test_nearest_fixed_size_is_chosen_by_ratio_of_steps():
     above, below = (compare_with_nearest_fixed(row, ROWS[:2]) for row in ROWS[2:4])
-    assert (above["contender"], above["steps_ratio"]) == ("fixed 16", 0.4)
+    assert (above["method"], above["steps_ratio"]) == ("fixed 16", 0.4)
     assert (above["difference"]["mean"], above["verdict"]) == (pytest.approx(-0.01), "worse")
-    assert (below["contender"], below["difference"]["mean"]) == ("fixed 256", pytest.approx(0.26))
+    assert (below["method"], below["difference"]["mean"]) == ("fixed 256", pytest.approx(0.26))
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_nearest_fixed_size_is_chosen_by_ratio_of_steps():
 )
 def test_recommendation_has_fewest_steps_within_margin_among_stable_methods(margin, method, phrase):
     choice = recommend_method(ROWS, margin, num_seeds=3)
-    assert choice["contender"] == method
+    assert choice["method"] == method
     assert phrase in describe_recommendation(choice)
     assert recommend_method(ROWS, margin, num_seeds=4) is None
 
@@ -65,7 +65,7 @@ def test_recommended_command_repeats_first_seed_of_study(tmp_path, monkeypatch, 
     run = open_run("batch.study", config, out=tmp_path / "my study")
     result = run.finish(study.run(config, run))
     choice = result["tables"]["recommendation"]
-    assert choice["contender"] == "simigrad"
+    assert choice["method"] == "simigrad"
     assert run_command([*shlex.split(choice["command"])[1:], "--json"]) == 0
     loss = json.loads(capsys.readouterr().out)["metrics"]["test_loss"]["value"]
     assert loss == pytest.approx(result["metrics"]["simigrad/test_loss"]["value"], rel=1e-6)
