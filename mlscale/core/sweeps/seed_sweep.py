@@ -1,9 +1,9 @@
 """Seed sweeps: run every combination of settings with several seeds and compare the results.
 
-`SeedSweep` creates the jobs, runs them as a `JobGrid` and groups their records by seed. The
-functions select a learning rate and compare results under the interval policy of
-`mlscale.core.statistics.comparison`. `mlscale.core.sweeps.report` has the matching plots and table
-columns.
+`run_sweep` runs a `JobGrid`. If the settings form a Cartesian product, `SeedSweep` creates that
+grid and groups its records by seed. The other functions select a learning rate and compare results
+under the interval policy of `mlscale.core.statistics.comparison`. See `outcomes` for diverged and
+unfinished seeds, and `report` for plots and table columns.
 """
 
 from __future__ import annotations
@@ -134,22 +134,24 @@ def run_sweep(
     job_size: int | Mapping[str, int],
     models: ModelSelection | None = None,
     progress_type: type[GridProgress] = GridProgress,
+    begin: Callable[[], None] | None = None,
 ) -> GridOutcome:
     """Run the unfinished jobs of a sweep and report their combined progress.
 
     Args:
         run: The run that stores the records.
-        grid: The jobs, from `SeedSweep.make_grid`.
+        grid: The jobs, e.g. from `SeedSweep.make_grid`.
         engine: The engine that executes the jobs.
         unit: Name of the counter in the jobs' `Progress` events, e.g. "epochs".
         job_size: Value of that counter at the end of a job, for all jobs or by job key.
         models: The models to keep. If given, each payload gets a `model_dir`. Unless that is None,
             the job yields `JobFiles` for that directory before its outcome record.
         progress_type: Class that handles the engine's events.
+        begin: Called once before the first new record is logged (see `run_grid`).
     """
     progress = progress_type(run, grid, unit, job_size)
     if models is None:
-        return run_grid(run, grid, engine, take=progress.take)
+        return run_grid(run, grid, engine, take=progress.take, begin=begin)
     saved = SweepModels(run, grid, models)
 
     def take(event: JobEvent) -> None:
@@ -158,7 +160,7 @@ def run_sweep(
             saved.prune()
 
     jobs = [saved.add_model_dir(job) for job in grid.jobs]
-    outcome = run_grid(run, replace(grid, jobs=jobs), engine, take=take)
+    outcome = run_grid(run, replace(grid, jobs=jobs), engine, take=take, begin=begin)
     return replace(outcome, model_dirs=saved.finish())
 
 
@@ -214,6 +216,16 @@ def compare_paired(
     paired = compute_paired_difference(index_by_seed(*first), index_by_seed(*second))
     return PairedComparison(
         paired, VERDICT_BY_SIGN[get_interval_sign(paired["ci95"] if paired else None)]
+    )
+
+
+def compute_row_difference(
+    row: Mapping[str, Any], reference: Mapping[str, Any], metric: str
+) -> MeanDifference | None:
+    """Return `row` minus `reference`, paired by seed, for result rows with `seeds` and `metric`."""
+    return compute_paired_difference(
+        index_by_seed(row["seeds"], row[metric]),
+        index_by_seed(reference["seeds"], reference[metric]),
     )
 
 

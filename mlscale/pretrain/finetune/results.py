@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import numpy as np
 
 from mlscale.core.report.numbers import format_count
-from mlscale.core.runs.results import Metric, Result
-from mlscale.core.statistics.comparison import SeedSummary, summarize_values
+from mlscale.core.runs.results import Result
+from mlscale.core.sweeps.outcomes import group_by_outcome
+from mlscale.core.sweeps.seed_sweep import make_metric
 from mlscale.pretrain.finetune.comparison import ScoreDifference, TaskScores, get_significant_sign
 from mlscale.pretrain.finetune.job import PRETRAINED_MODEL, select_train_examples
 from mlscale.pretrain.finetune.predictions import collect_predictions
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from mlscale.core.data.labeled.base import LabeledDataset
     from mlscale.core.runs.results import RunStatus
     from mlscale.core.runs.run import Run
+    from mlscale.core.statistics.comparison import SeedSummary
     from mlscale.pretrain.finetune.config import FinetuneConfig
     from mlscale.pretrain.finetune.predictions import Predictions
     from mlscale.pretrain.trained import LoadedEncoder
@@ -111,9 +113,7 @@ def build_finetune_result(
         "data": task.source.to_json(),
     }
     metrics = {
-        f"{row['model']}/{name}": Metric(
-            summary["mean"], METRIC_UNITS[name], len(row["seeds"]), summary["ci95"]
-        )
+        f"{row['model']}/{name}": make_metric(summary, METRIC_UNITS[name])
         for row in rows
         for name, summary in row["scores"].items()
     }
@@ -152,29 +152,14 @@ def build_model_rows(
     """
     rows: list[ModelScoresRow] = []
     for model in models:
-        final_by_seed = {
-            record["seed"]: record
-            for record in records
-            if record["model"] == model and "outcome" in record
-        }
-        completed = [
-            final_by_seed[seed]
-            for seed in sorted(final_by_seed)
-            if final_by_seed[seed]["outcome"] == "trained"
-        ]
-        names = [name for name in METRIC_UNITS if completed and name in completed[0]]
+        runs = group_by_outcome(records, model=model)
+        scores = {name: summary for name in METRIC_UNITS if (summary := runs.summarize(name))}
         rows.append(
             {
                 "model": model,
-                "seeds": [record["seed"] for record in completed],
-                "diverged": [
-                    seed
-                    for seed in sorted(final_by_seed)
-                    if final_by_seed[seed]["outcome"] == "diverged"
-                ],
-                "scores": {
-                    name: summarize_values([record[name] for record in completed]) for name in names
-                },
+                "seeds": list(runs.completed),
+                "diverged": list(runs.diverged),
+                "scores": scores,
             }
         )
     return rows

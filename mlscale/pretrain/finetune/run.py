@@ -12,7 +12,8 @@ from mlscale.core.config import to_dict
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.resources.size_checks import Estimator, fit_sweep
-from mlscale.core.sweeps.grid import GridProgress, JobGrid, run_grid
+from mlscale.core.sweeps.grid import JobGrid
+from mlscale.core.sweeps.seed_sweep import get_seeds, run_sweep
 from mlscale.core.system.files import remove_if_only_run_files
 from mlscale.pretrain.finetune.finetuner import tokenize_examples
 from mlscale.pretrain.finetune.job import (
@@ -99,19 +100,13 @@ def run(config: FinetuneConfig, run: Run) -> Result:
             record_tokenization(run)
         record_dtype(number_format, run)
 
-    grid_result = run_grid(
-        run,
-        grid,
-        engine,
-        take=GridProgress(run, grid, "step", steps).take,
-        begin=begin,
-    )
-    if checkpoint_dir is not None and not grid_result.failures:
+    outcome = run_sweep(run, grid, engine, unit="step", job_size=steps, begin=begin)
+    if checkpoint_dir is not None and not outcome.failures:
         remove_if_only_run_files(checkpoint_dir)
     # Compare the models and save the best one.
     records = collect_final_records(task, run.records, run.note)
     result = build_finetune_result(
-        run, config, task, trained, status=grid_result.status, records=records
+        run, config, task, trained, status=outcome.status, records=records
     )
     has_scores = any(row["seeds"] for row in result.tables["models"])
     if config.report and run.path is not None and has_scores:
@@ -122,7 +117,7 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     result = replace(result, protocol={**result.protocol, "model": best_model})
     if best_model and trained.for_finetuning().boundary.table:
         run.note("the model takes boundary_ids in addition to input_ids; see model/README.md")
-    return grid_result.raise_on_failure(result)
+    return outcome.raise_on_failure(result)
 
 
 def _count_truncated(
@@ -193,7 +188,7 @@ def make_finetune_jobs(
     """
     settings = to_dict(make_paths_absolute(config))
     jobs: list[Job] = []
-    for seed in range(config.seed, config.seed + config.seeds):
+    for seed in get_seeds(config):
         for model in (PRETRAINED_MODEL, *config.floors):
             if model == BAG_OF_WORDS_BASELINE and seed != config.seed:
                 continue

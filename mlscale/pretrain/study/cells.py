@@ -27,7 +27,7 @@ from mlscale.tokenize.tokenizer.variants import TokenizerVariant
 from mlscale.tokenize.train.run import get_variant_name
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
     from pathlib import Path
 
     from mlscale.core.engine.jobs import Record
@@ -87,11 +87,6 @@ def make_grid_cells(config: StudyConfig) -> list[GridCell]:
         for tokenizer in config.tokenizers
         for boundary in boundaries
     ]
-
-
-def get_cell_key(record: Mapping[str, object]) -> tuple[object, ...]:
-    """Return the (scale, tokenizer, boundary) key of a record or result row."""
-    return tuple(record[name] for name in GRID_CELL_KEYS)
 
 
 def get_tokenizer_dir(corpus_dir: Path, cell: GridCell) -> Path:

@@ -21,6 +21,7 @@ from mlscale.core.errors import DivergenceError, UserError, WorkFailed
 from mlscale.core.runs.reporter import SilentReporter
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run
+from mlscale.core.sweeps.seed_sweep import get_seeds
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.data.corpus import CORPUS_DIR_NAME, TokenizedCorpus
 from mlscale.pretrain.finetune.job import (
@@ -190,8 +191,7 @@ class StudySetup:
 
     def make_jobs(self) -> list[Job]:
         """Return the bag-of-words job, then one job per seed and cell, in seed-major order."""
-        seeds = range(self.config.seed, self.config.seed + self.config.seeds)
-        runs = itertools.product(seeds, self.cells)
+        runs = itertools.product(get_seeds(self.config), self.cells)
         return [
             self._make_bag_of_words_job(),
             *(self._make_cell_job(cell, seed) for seed, cell in runs),

@@ -7,16 +7,9 @@ import itertools
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.blocks import Column, FigureBlock, KeyValueList, Section, SortableTable
-from mlscale.core.report.figures import (
-    MUTED_COLOR,
-    TEXT_COLOR,
-    add_legend,
-    get_series_style,
-    hide_axes_frame,
-    plot_seed_summary,
-    render_figure,
-)
+from mlscale.core.report.figures import TEXT_COLOR, add_legend, get_series_style, render_figure
 from mlscale.core.report.numbers import format_summary_interval, get_scaled_mean
+from mlscale.core.sweeps.report import compute_forest_height_in, plot_forest, plot_mean_curve
 from mlscale.pretrain.finetune.report import SCORE_DECIMALS
 from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
@@ -30,7 +23,6 @@ if TYPE_CHECKING:
     from mlscale.core.runs.run import Run
     from mlscale.pretrain.study.rows import BoundaryFindingRow, GridCellScoresRow, PretrainingRow
 
-FOREST_ROW_HEIGHT_IN, FOREST_MARGIN_IN = 0.27, 0.9
 MAX_X_TICKS = 6
 MODEL_SHORT_LABELS = {"trained": "trained", "random-start": "random", "bag-of-words": "BoW"}
 """Short column header of each model in the task table."""
@@ -56,19 +48,16 @@ def plot_difference_forest(figure: Figure, rows: Sequence[GridCellScoresRow], xl
     Every row must have a `to_none` value. Rows are colored by tokenizer.
     """
     axes = figure.subplots()
-    tokenizers = list(dict.fromkeys(row["tokenizer"] for row in rows))
-    positions = range(len(rows), 0, -1)
-    for position, row in zip(positions, rows, strict=True):
-        if difference := row["to_none"]:
-            plot_seed_summary(
-                axes, position, difference, get_series_style(tokenizers.index(row["tokenizer"]))
-            )
-    axes.axvline(0.0, color=MUTED_COLOR, linewidth=0.9, linestyle=":")
+    tokenizers = dict.fromkeys(row["tokenizer"] for row in rows)
+    styles = {name: get_series_style(index) for index, name in enumerate(tokenizers)}
+    forest_rows = [
+        (f"{row['tokenizer']}, {row['boundary']}", row["to_none"], styles[row["tokenizer"]])
+        for row in rows
+    ]
+    plot_forest(axes, forest_rows, reference=0.0)
     axes.set_xlabel(xlabel)
     axes.locator_params(axis="x", nbins=MAX_X_TICKS)
     axes.set_ylim(0.5, len(rows) + 0.5)  # keep the last row off the axis line
-    hide_axes_frame(axes, grid="x")
-    axes.set_yticks(list(positions), [f"{row['tokenizer']}, {row['boundary']}" for row in rows])
 
 
 def plot_learning_curves(figure: Figure, rows: Sequence[PretrainingRow]) -> None:
@@ -94,15 +83,11 @@ def plot_learning_curves(figure: Figure, rows: Sequence[PretrainingRow]) -> None
 
 def _plot_curve(axes: Axes, row: PretrainingRow, style_index: int) -> Any:
     color = TEXT_COLOR if row["boundary"] == "none" else get_series_style(style_index).color
-    (handle,) = axes.plot(
-        [chars / 1e6 for chars in row["curve"]["chars"]],
-        row["curve"][VALIDATION_NLL_KEY],
-        color=color,
-        linestyle=get_series_style(style_index).dashes,
-        linewidth=1.2,
-        label=row["boundary"],
+    chars = [count / 1e6 for count in row["curve"]["chars"]]
+    nll = row["curve"][VALIDATION_NLL_KEY]
+    return plot_mean_curve(
+        axes, style_index, row["boundary"], chars, nll, color=color, linewidth=1.2
     )
-    return handle
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -245,7 +230,7 @@ def _build_forest_figure(
         run,
         "to-none-" + "".join(c if c.isalnum() else "-" for c in name.lower()),
         functools.partial(plot_difference_forest, rows=compared, xlabel=xlabel),
-        height_in=FOREST_MARGIN_IN + FOREST_ROW_HEIGHT_IN * len(compared),
+        height_in=compute_forest_height_in(len(compared)),
     )
     return (
         FigureBlock(

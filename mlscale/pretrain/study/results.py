@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.runs.results import Metric, Result
+from mlscale.core.sweeps.seed_sweep import make_metric
 from mlscale.pretrain.finetune.comparison import TaskScores, get_significant_sign
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
@@ -269,8 +270,8 @@ def _collect_metrics(
     rows: list[GridCellScoresRow], pretrained: list[PretrainingRow]
 ) -> dict[str, Metric]:
     metrics = {
-        f"{format_cell_name(row)}/{VALIDATION_NLL_KEY}": Metric(
-            nll["mean"], "nats a character of whole masked words", len(row["seeds"]), nll["ci95"]
+        f"{format_cell_name(row)}/{VALIDATION_NLL_KEY}": make_metric(
+            nll, "nats a character of whole masked words"
         )
         for row in pretrained
         if (nll := row[VALIDATION_NLL_KEY])
@@ -279,10 +280,7 @@ def _collect_metrics(
         scores = {PRETRAINED_MODEL: row["trained"], RANDOM_INIT_BASELINE: row["random-start"]}
         for model, summary in scores.items():
             if summary:
-                metrics[f"{format_cell_name(row)}/{row['task']}/{model}"] = Metric(
-                    summary["mean"],
-                    METRIC_UNITS[row["score"]],
-                    len(summary["values"]),
-                    summary["ci95"],
+                metrics[f"{format_cell_name(row)}/{row['task']}/{model}"] = make_metric(
+                    summary, METRIC_UNITS[row["score"]]
                 )
     return metrics

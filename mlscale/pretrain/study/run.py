@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING
 from mlscale.core.engine.factory import make_job_engine
 from mlscale.core.errors import UserError
 from mlscale.core.resources.size_checks import fit_sweep, override
-from mlscale.core.sweeps.grid import GridProgress, JobGrid, run_grid
+from mlscale.core.sweeps.grid import JobGrid
+from mlscale.core.sweeps.seed_sweep import run_sweep
 from mlscale.core.system.files import remove_if_only_run_files
 from mlscale.core.training.loop import CHECKPOINTS_DIR
 from mlscale.pretrain.data.corpus import open_corpus_directory
@@ -97,15 +98,15 @@ def run(config: StudyConfig, run: Run) -> Result:
         tasks.values(),
     )
     # Run the unfinished jobs and compare the results.
-    job_chars = {job.key: count_job_chars(job) for job in jobs}
-    ended = run_grid(
+    outcome = run_sweep(
         run,
         grid,
         engine,
-        take=GridProgress(run, grid, "chars", job_chars).take,
+        unit="chars",
+        job_size={job.key: count_job_chars(job) for job in jobs},
         begin=lambda: record_dtype(number_format, run),
     )
-    return ended.raise_on_failure(build_study_result(run, setup, status=ended.status))
+    return outcome.raise_on_failure(build_study_result(run, setup, status=outcome.status))
 
 
 def _estimate_job(config: StudyConfig, device: str) -> list[Allocation]:

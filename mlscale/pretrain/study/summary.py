@@ -12,13 +12,13 @@ from mlscale.core.statistics.comparison import (
     index_by_seed,
     summarize_seeds,
 )
+from mlscale.core.sweeps.outcomes import group_by_outcome
+from mlscale.core.sweeps.seed_sweep import compute_row_difference
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
     PRETRAINED_MODEL,
     RANDOM_INIT_BASELINE,
 )
-from mlscale.pretrain.finetune.results import build_model_rows
-from mlscale.pretrain.study.cells import get_cell_key
 from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
 if TYPE_CHECKING:
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from mlscale.pretrain.finetune.comparison import ScoresBySeed, TaskScores
     from mlscale.pretrain.study.cells import GridCell
     from mlscale.pretrain.study.rows import GridCellScoresRow, LearningCurve, PretrainingRow
-
-COMPARED_MODELS = (PRETRAINED_MODEL, RANDOM_INIT_BASELINE, BAG_OF_WORDS_BASELINE)
 
 
 def pair_scores_with_no_boundary_baseline(
@@ -49,23 +47,16 @@ def build_task_rows(
     """Return a row per task and cell, with its scores and differences from baselines and `none`."""
     rows: list[GridCellScoresRow] = []
     for task, score in primary_metrics.items():
-        task_records = [record for record in records if record.get("task") == task]
-        bag_records = [
-            record for record in task_records if record["model"] == BAG_OF_WORDS_BASELINE
-        ]
+        bag = group_by_outcome(records, task=task, model=BAG_OF_WORDS_BASELINE).summarize(score)
         for cell in cells:
-            cell_records = [
-                record
-                for record in task_records
-                if get_cell_key(record) == get_cell_key(cell.to_record())
-            ]
-            models = build_model_rows([*cell_records, *bag_records], COMPARED_MODELS)
-            pretrained, random, bag = (
-                index_by_seed(model_row["seeds"], model_row["scores"].get(score))
-                for model_row in models
-            )
-            if bag:  # its single score is paired with every seed
-                bag = dict.fromkeys(pretrained, next(iter(bag.values())))
+            names = cell.to_record()
+            pretraining = group_by_outcome(records, task=None, **names)
+            pretrained = group_by_outcome(records, task=task, model=PRETRAINED_MODEL, **names)
+            random = group_by_outcome(records, task=task, model=RANDOM_INIT_BASELINE, **names)
+            scores = index_by_seed(list(pretrained.completed), pretrained.summarize(score))
+            random_scores = index_by_seed(list(random.completed), random.summarize(score))
+            # The bag of words is fitted once and paired with every seed.
+            bag_scores = dict.fromkeys(scores, bag["values"][0]) if bag else {}
             rows.append(
                 {
                     "task": task,
@@ -73,36 +64,23 @@ def build_task_rows(
                     "scale": cell.scale,
                     "tokenizer": cell.tokenizer,
                     "boundary": cell.boundary,
-                    "seeds": models[0]["seeds"],
-                    "diverged": sorted(
-                        {*models[0]["diverged"], *_get_diverged_seeds(records, cell)}
-                    ),
-                    "trained": models[0]["scores"].get(score),
-                    "random-start": models[1]["scores"].get(score),
-                    "bag-of-words": models[2]["scores"].get(score),
+                    "seeds": list(pretrained.completed),
+                    "diverged": sorted({*pretraining.diverged, *pretrained.diverged}),
+                    "trained": pretrained.summarize(score),
+                    "random-start": random.summarize(score),
+                    "bag-of-words": bag,
                     "above": {
-                        RANDOM_INIT_BASELINE: compute_paired_difference(pretrained, random),
-                        BAG_OF_WORDS_BASELINE: compute_paired_difference(pretrained, bag),
+                        RANDOM_INIT_BASELINE: compute_paired_difference(scores, random_scores),
+                        BAG_OF_WORDS_BASELINE: compute_paired_difference(scores, bag_scores),
                     },
                     "to_none": None
                     if cell.boundary == "none"
                     else task_scores[task].compute_difference(
-                        [pair_scores_with_no_boundary_baseline(task_scores[task], cell.to_record())]
+                        [pair_scores_with_no_boundary_baseline(task_scores[task], names)]
                     ),
                 }
             )
     return rows
-
-
-def _get_diverged_seeds(records: Sequence[Mapping[str, Any]], cell: GridCell) -> list[int]:
-    """Return a cell's seeds whose pretraining diverged, leaving no encoder to fine-tune."""
-    return [
-        record["seed"]
-        for record in records
-        if "task" not in record
-        and record.get("outcome") == "diverged"
-        and get_cell_key(record) == get_cell_key(cell.to_record())
-    ]
 
 
 def build_pretraining_rows(
@@ -111,41 +89,24 @@ def build_pretraining_rows(
     """Return a row of pretraining results for each cell."""
     rows: list[PretrainingRow] = []
     for cell in cells:
-        cell_records = [
-            record
-            for record in records
-            if "task" not in record and get_cell_key(record) == get_cell_key(cell.to_record())
-        ]
-        outcomes = {record["seed"]: record for record in cell_records if "outcome" in record}
-        completed_seeds = sorted(
-            seed for seed, record in outcomes.items() if record["outcome"] == "pretrained"
-        )
-        steps = {
-            seed: sorted(
-                (record for record in cell_records if record["seed"] == seed and "step" in record),
-                key=lambda record: record["step"],
-            )
-            for seed in completed_seeds
-        }
-        final_validations = {seed: steps[seed][-1] for seed in completed_seeds if steps[seed]}
+        runs = group_by_outcome(records, task=None, **cell.to_record())
+        final_validations = [curve[-1] for curve in runs.curves.values() if curve]
         rows.append(
             {
                 "scale": cell.scale,
                 "tokenizer": cell.tokenizer,
                 "boundary": cell.boundary,
                 "task": None,
-                "seeds": completed_seeds,
-                "diverged": sorted(outcomes.keys() - set(completed_seeds)),
-                "parameters": outcomes[completed_seeds[0]]["parameters"]
-                if completed_seeds
-                else None,
-                "tokens": final_validations[completed_seeds[0]]["tokens"]
-                if final_validations
-                else None,
-                "validation_nll_per_char": summarize_seeds(
-                    [record[VALIDATION_NLL_KEY] for record in final_validations.values()]
+                "seeds": list(runs.completed),
+                "diverged": list(runs.diverged),
+                "parameters": next(
+                    (final["parameters"] for final in runs.completed.values()), None
                 ),
-                "curve": _mean_curve([steps[seed] for seed in completed_seeds]),
+                "tokens": final_validations[0]["tokens"] if final_validations else None,
+                "validation_nll_per_char": summarize_seeds(
+                    [record[VALIDATION_NLL_KEY] for record in final_validations]
+                ),
+                "curve": _mean_curve(list(runs.curves.values())),
                 "to_none": None,
             }
         )
@@ -169,11 +130,5 @@ def _compare_to_none(rows: Sequence[PretrainingRow]) -> None:
     base = {(row["scale"], row["tokenizer"]): row for row in rows if row["boundary"] == "none"}
     for row in rows:
         other = base.get((row["scale"], row["tokenizer"]), row)
-        row["to_none"] = (
-            None
-            if other is row
-            else compute_paired_difference(
-                index_by_seed(row["seeds"], row[VALIDATION_NLL_KEY]),
-                index_by_seed(other["seeds"], other[VALIDATION_NLL_KEY]),
-            )
-        )
+        if other is not row:
+            row["to_none"] = compute_row_difference(row, other, VALIDATION_NLL_KEY)

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.statistics.comparison import (
-    compute_paired_difference,
     index_by_seed,
     spearman_correlation,
     summarize_correlations,
     summarize_seeds,
 )
+from mlscale.core.sweeps.seed_sweep import compute_row_difference
 from mlscale.quant.recipe.conditions import (
     RECIPE_FACTORS,
     RecipeCondition,
@@ -22,6 +22,7 @@ from mlscale.quant.recipe.conditions import (
 )
 from mlscale.quant.recipe.quantities import (
     DISTRIBUTION_METRICS,
+    KL_METRICS,
     OUTLIER_METRICS,
     PAPER_METRICS,
     QUANTIZATION_ERROR_METRICS,
@@ -44,18 +45,8 @@ COMPARED_METRICS = (
 """Metrics that are compared with the control, and between the levels of each factor."""
 PREDICTOR_METRICS = ("loss", *PAPER_METRICS, *DISTRIBUTION_METRICS)
 """Metrics whose rank correlation with quantization error is computed."""
-KL_METRICS = ("w8a8_kl", "w4_kl")
 MIN_CONDITIONS_FOR_CORRELATION = 4
 """With fewer conditions, rank correlations are mostly chance."""
-
-
-def compute_condition_difference(
-    row: ConditionRow, base: ConditionRow, metric: str
-) -> MeanDifference | None:
-    """Return a metric's difference between two conditions, paired by seed."""
-    return compute_paired_difference(
-        _get_values_by_seed(row, metric), _get_values_by_seed(base, metric)
-    )
 
 
 def _get_values_by_seed(row: ConditionRow, metric: str) -> dict[int, float]:
@@ -116,7 +107,7 @@ def _average_paired_differences(
     pairs: Sequence[tuple[ConditionRow, ConditionRow]], metric: str
 ) -> MeanDifference | None:
     differences = [
-        compute_condition_difference(row, reference_row, metric) for row, reference_row in pairs
+        compute_row_difference(row, reference_row, metric) for row, reference_row in pairs
     ]
     per_pair = [index_by_seed(diff["seeds"], diff) for diff in differences if diff]
     if len(per_pair) < len(pairs):

@@ -96,3 +96,5 @@ ACTIVATION_SITES = {
 """Name of each linear layer's input site within a block, by layer name suffix."""
 PER_SITE_METRICS = ("rmse", "relative_rmse", "token_std", "crest", "kurtosis", "sqnr_db", "max_abs")
 """Metrics that are also recorded per site, under keys such as "crest/attention in"."""
+HEADLINE_METRICS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
+KL_METRICS = ("w8a8_kl", "w4_kl")

@@ -23,10 +23,9 @@ from mlscale.core.report.numbers import (
     format_summary_interval,
     get_scaled_mean,
 )
+from mlscale.core.sweeps.report import compute_forest_height_in
 from mlscale.quant.recipe.conditions import DISPLAY_LABELS, format_factor_level
 from mlscale.quant.recipe.figures import (
-    FIGURE_MARGIN_INCHES,
-    ROW_HEIGHT_INCHES,
     plot_kl_by_recipe,
     plot_kl_predictors,
     plot_training_losses,
@@ -34,6 +33,7 @@ from mlscale.quant.recipe.figures import (
 from mlscale.quant.recipe.quantities import (
     ACTIVATION_SITES,
     DISTRIBUTION_METRICS,
+    HEADLINE_METRICS,
     LOSS_METRICS,
     METRIC_SPECS,
     OUTLIER_METRICS,
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
 
 
-HEADLINE_METRICS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
 SHORT_TITLES = {
     "loss": "loss",
     "w8a8_change": "W8A8, %",
@@ -65,16 +64,7 @@ DETAIL_TABLE_METRICS = {
     "Activation and weight statistics": tuple(DISTRIBUTION_METRICS),
     "Outliers and training statistics": (*OUTLIER_METRICS, *TRAINING_METRICS),
 }
-EFFECT_METRICS = (
-    "loss",
-    "w8a8_change",
-    "w8a8_kl",
-    "w4_change",
-    "w4_kl",
-    "crest",
-    "kurtosis",
-    "sqnr_db",
-)
+EFFECT_METRICS = (*HEADLINE_METRICS, "crest", "kurtosis", "sqnr_db")
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -156,7 +146,7 @@ def _build_figures_section(run: Run, rows: Sequence[ConditionRow]) -> Section:
                 run,
                 "damage",
                 functools.partial(plot_kl_by_recipe, rows=rows),
-                height_in=FIGURE_MARGIN_INCHES + ROW_HEIGHT_INCHES * len(rows),
+                height_in=compute_forest_height_in(len(rows)),
             ),
             caption=(
                 "KL divergence from the unquantized model. Large markers are means with 95% "

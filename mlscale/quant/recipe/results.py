@@ -2,36 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.runs.results import Metric, Result
+from mlscale.core.runs.results import Result
 from mlscale.core.statistics.comparison import (
     INTERVAL_METHOD,
     summarize_seeds,
 )
 from mlscale.core.sweeps.baselines import warn_if_not_better
+from mlscale.core.sweeps.outcomes import group_by_outcome
+from mlscale.core.sweeps.seed_sweep import compute_row_difference, make_metric
 from mlscale.core.system.environment import get_package_version
 from mlscale.quant.recipe.conditions import (
-    RecipeCondition,
     get_control_condition,
     label_relative_to_control,
     make_ablation_axes,
     make_conditions,
-    parse_condition,
 )
 from mlscale.quant.recipe.effects import (
     COMPARED_METRICS,
-    compute_condition_difference,
     compute_error_correlations,
     compute_factor_effects,
 )
 from mlscale.quant.recipe.plan import count_parameters, sum_learning_rates
 from mlscale.quant.recipe.quantities import (
     ACTIVATION_SITES,
+    HEADLINE_METRICS,
     METRIC_SPECS,
     PER_SITE_METRICS,
     TRAINING_METRICS,
@@ -39,7 +37,7 @@ from mlscale.quant.recipe.quantities import (
 from mlscale.quant.recipe.verdict import summarize_findings
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Mapping, Sequence
 
     from mlscale.core.data.source import DataSource
     from mlscale.core.runs.results import RunStatus
@@ -49,7 +47,6 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.rows import ConditionRow
 
 
-HEADLINE_METRICS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
 METRIC_DEFINITIONS = {
     "W8A8": "per-token int8 activations and per-channel int8 weights, fake-quantized in float32; "
     "only the linear layers inside the blocks",
@@ -97,7 +94,7 @@ def build_result(
         baseline: The validation loss of a bigram table.
         status: "failed" if some training runs are missing.
     """
-    rows = build_condition_rows(collect_training_runs(run.records, config), config)
+    rows = build_condition_rows(run.records, config)
     effect_rows, correlation_rows = compute_factor_effects(rows), compute_error_correlations(rows)
     protocol: dict[str, Any] = {
         "parameters": count_parameters(config),
@@ -122,9 +119,7 @@ def build_result(
             higher_is_better=False,
         )
     metrics = {
-        f"{row['label']}/{name}": Metric(
-            row[name]["mean"], METRIC_SPECS[name].unit, len(row["seeds"]), row[name]["ci95"]
-        )
+        f"{row['label']}/{name}": make_metric(row[name], METRIC_SPECS[name].unit)
         for row in rows
         for name in HEADLINE_METRICS
         if row[name] is not None
@@ -153,127 +148,77 @@ FINAL_RECORD_METRICS = (
     *(f"{name}/{site}" for name in PER_SITE_METRICS for site in ACTIVATION_SITES.values()),
 )
 """Metrics in the final log record of a training run."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TrainingRun:
-    """The log records and outcome of one training run.
-
-    Args:
-        condition: Training recipe.
-        seed: Random seed.
-        outcome: "trained", "diverged" or "unfinished".
-        divergence_reason: Reason for divergence, or "".
-        curve: Periodic log records in step order.
-        final_record: Final record with the evaluation metrics.
-    """
-
-    condition: RecipeCondition
-    seed: int
-    outcome: str
-    divergence_reason: str
-    curve: Sequence[Mapping[str, Any]]
-    final_record: Mapping[str, Any]
-
-    def get_metrics(self) -> dict[str, float | None]:
-        """Return the run's evaluation metrics and its training statistics."""
-        num_steps = sum(record["steps"] for record in self.curve)
-        with_norms = [record for record in self.curve if record["grad_norm"] is not None]
-        num_counted_steps = sum(record["steps"] - record["skipped"] for record in with_norms)
-        norm_sum = sum(
-            record["grad_norm"] * (record["steps"] - record["skipped"]) for record in with_norms
-        )
-        return {
-            **{name: self.final_record.get(name) for name in FINAL_RECORD_METRICS},
-            "clipped": sum(record["large"] for record in self.curve) / max(1, num_steps),
-            "grad_norm": norm_sum / num_counted_steps if num_counted_steps else None,
-            "skipped": float(sum(record["skipped"] for record in self.curve)),
-        }
-
-
-def collect_training_runs(
-    records: Iterable[Mapping[str, Any]], config: RecipeConfig
-) -> list[TrainingRun]:
-    """Group a sweep's log records into training runs, ordered by condition and seed."""
-    curves: dict[tuple[RecipeCondition, int], dict[int, Mapping[str, Any]]] = {}
-    final_records: dict[tuple[RecipeCondition, int], Mapping[str, Any]] = {}
-    for record in records:
-        key = parse_condition(record), int(record["seed"])
-        curve = curves.setdefault(key, {})
-        if "outcome" in record:
-            final_records[key] = record
-        else:
-            curve[record["step"]] = record
-    order = {condition: index for index, condition in enumerate(make_conditions(config))}
-    runs = [
-        TrainingRun(
-            condition=condition,
-            seed=seed,
-            outcome=final_records.get((condition, seed), {}).get("outcome", "unfinished"),
-            divergence_reason=final_records.get((condition, seed), {}).get("why", ""),
-            curve=[curve[step] for step in sorted(curve)],
-            final_record=final_records.get((condition, seed), {}),
-        )
-        for (condition, seed), curve in curves.items()
-        if condition in order
-    ]
-    return sorted(runs, key=lambda training_run: (order[training_run.condition], training_run.seed))
-
-
 CONDITION_METRICS = tuple(dict.fromkeys((*METRIC_SPECS, *FINAL_RECORD_METRICS)))
 
 
-def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> list[ConditionRow]:
-    """Return one row per condition, with means, confidence intervals and the training loss curve.
+def build_condition_rows(
+    records: Sequence[Mapping[str, Any]], config: RecipeConfig
+) -> list[ConditionRow]:
+    """Return a row per started condition, with means, confidence intervals and the loss curve.
 
     Diverged and unfinished runs are listed, but excluded from the means.
     """
-    ablation_axes = make_ablation_axes(config)
+    control, ablation_axes = get_control_condition(config), make_ablation_axes(config)
     rows = []
-    for condition in dict.fromkeys(run.condition for run in runs):
-        condition_runs = [run for run in runs if run.condition == condition]
-        trained = [run for run in condition_runs if run.outcome == "trained"]
-        measured = [run.get_metrics() for run in trained]
+    for condition in make_conditions(config):
+        runs = group_by_outcome(records, **condition.to_dict())
+        if not (runs.completed or runs.diverged or runs.unfinished):
+            continue
+        measured = [
+            {**final, **_compute_training_metrics(runs.curves[seed])}
+            for seed, final in runs.completed.items()
+        ]
         rows.append(
             {
                 **condition.to_dict(),
                 "label": condition.label,
-                "beside": label_relative_to_control(condition, get_control_condition(config)),
-                "is_control": condition == get_control_condition(config),
+                "beside": label_relative_to_control(condition, control),
+                "is_control": condition == control,
                 "axes": [name for name, members in ablation_axes.items() if condition in members],
-                "seeds": [run.seed for run in trained],
-                "diverged": [run.seed for run in condition_runs if run.outcome == "diverged"],
-                "why": [
-                    run.divergence_reason for run in condition_runs if run.outcome == "diverged"
-                ],
-                "unfinished": [run.seed for run in condition_runs if run.outcome == "unfinished"],
+                "seeds": list(runs.completed),
+                "diverged": list(runs.diverged),
+                "why": [final.get("why", "") for final in runs.diverged.values()],
+                "unfinished": runs.unfinished,
                 **{
-                    name: summarize_seeds([metrics[name] for metrics in measured])
+                    name: summarize_seeds([metrics.get(name) for metrics in measured])
                     for name in CONDITION_METRICS
                 },
-                "curve": _average_loss_curves(trained),
+                "curve": _average_loss_curves(list(runs.curves.values())),
             }
         )
     control_row = next((row for row in rows if row["is_control"]), None)
     for row in rows:
         row["difference"] = (
-            {
-                name: compute_condition_difference(row, control_row, name)
-                for name in COMPARED_METRICS
-            }
+            {name: compute_row_difference(row, control_row, name) for name in COMPARED_METRICS}
             if control_row is not None and row is not control_row
             else {}
         )
     return rows
 
 
-def _average_loss_curves(runs: Sequence[TrainingRun]) -> dict[str, list[float]] | None:
+def _compute_training_metrics(curve: Sequence[Mapping[str, Any]]) -> dict[str, float | None]:
+    """Compute a run's `TRAINING_METRICS` from its periodic records."""
+    num_steps = sum(record["steps"] for record in curve)
+    with_norms = [record for record in curve if record["grad_norm"] is not None]
+    num_counted_steps = sum(record["steps"] - record["skipped"] for record in with_norms)
+    norm_sum = sum(
+        record["grad_norm"] * (record["steps"] - record["skipped"]) for record in with_norms
+    )
+    return {
+        "clipped": sum(record["large"] for record in curve) / max(1, num_steps),
+        "grad_norm": norm_sum / num_counted_steps if num_counted_steps else None,
+        "skipped": float(sum(record["skipped"] for record in curve)),
+    }
+
+
+def _average_loss_curves(
+    curves: Sequence[Sequence[Mapping[str, Any]]],
+) -> dict[str, list[float]] | None:
     """Return the training loss curve averaged over runs, or None if any loss is missing."""
-    if not runs:
+    if not curves:
         return None
-    shortest = min(runs, key=lambda run: len(run.curve)).curve
-    losses = [[record["train_loss"] for record in run.curve] for run in runs]
-    points = [values[: len(shortest)] for values in losses]
+    shortest = min(curves, key=len)
+    points = [[record["train_loss"] for record in curve[: len(shortest)]] for curve in curves]
     if any(value is None for values in points for value in values):
         return None
     return {

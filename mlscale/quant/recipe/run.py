@@ -18,7 +18,8 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.resources.size_checks import fit_sweep, override
 from mlscale.core.seeding import derive_seed
-from mlscale.core.sweeps.grid import GridProgress, JobGrid, run_grid
+from mlscale.core.sweeps.grid import JobGrid
+from mlscale.core.sweeps.seed_sweep import get_seeds, run_sweep
 from mlscale.quant.recipe.conditions import make_conditions, parse_condition
 from mlscale.quant.recipe.memory import estimate_training
 from mlscale.quant.recipe.plan import count_parameters, estimate_training_flops
@@ -77,9 +78,8 @@ def run(config: RecipeConfig, run: Run) -> Result:
         config, directory=work_dir, save_models=models_dir is not None, vocab_size=vocab_size
     )
     grid = JobGrid(work=TRAIN_JOB_PATH, jobs=jobs, get_job_key=get_job_key)
-    progress = GridProgress(run, grid, "step", config.steps)
-    grid_outcome = run_grid(run, grid, engine, take=progress.take)
-    if work_dir is not None and not grid_outcome.failures:
+    outcome = run_sweep(run, grid, engine, unit="step", job_size=config.steps)
+    if work_dir is not None and not outcome.failures:
         shutil.rmtree(work_dir, ignore_errors=True)
 
     result = build_result(
@@ -88,9 +88,9 @@ def run(config: RecipeConfig, run: Run) -> Result:
         source=source,
         epochs=epochs,
         baseline=score_bigram_baseline(tokens, config, vocab_size),
-        status=grid_outcome.status,
+        status=outcome.status,
     )
-    return grid_outcome.raise_on_failure(result)
+    return outcome.raise_on_failure(result)
 
 
 def _fit_to_machine(config: RecipeConfig, run: Run, engine: JobEngine) -> JobEngine:
@@ -146,7 +146,7 @@ def make_jobs(
     """
     config_dict = to_dict(config)
     jobs: list[Job] = []
-    for seed in range(config.seed, config.seed + config.seeds):
+    for seed in get_seeds(config):
         for condition in make_conditions(config):
             names: Record = {**condition.to_dict(), "seed": seed}
             key = get_job_key(names)

@@ -10,9 +10,16 @@ from scipy import stats
 from mlscale.core.config import SeededConfig
 from mlscale.core.engine.jobs import JobFinished, JobRecorded
 from mlscale.core.errors import UserError
+from mlscale.core.report.figures import get_series_style
 from mlscale.core.runs.run import Run
 from mlscale.core.statistics.comparison import Verdict, summarize_values
-from mlscale.core.sweeps.report import make_estimate_cells, make_estimate_columns, plot_mean_curve
+from mlscale.core.sweeps.outcomes import group_by_outcome
+from mlscale.core.sweeps.report import (
+    make_estimate_cells,
+    make_estimate_columns,
+    plot_forest,
+    plot_mean_curve,
+)
 from mlscale.core.sweeps.seed_sweep import (
     SeedSweep,
     SeedValues,
@@ -69,6 +76,25 @@ def test_group_by_seed_omits_diverged_and_unfinished_jobs(last_fields: dict[str,
     assert list(SWEEP.group_by_seed(records, is_job_complete)) == [4]
 
 
+def test_group_by_outcome_sorts_seeds_and_steps_and_keeps_last_duplicate() -> None:
+    records = [
+        {"seed": 3, "outcome": "trained", "loss": 4.0},
+        {"seed": 0, "step": 2},
+        {"seed": 0, "step": 1, "attempt": 1},
+        {"seed": 0, "step": 1, "attempt": 2},
+        {"seed": 0, "outcome": "diverged"},
+        {"seed": 0, "outcome": "trained", "loss": 2.0, "accuracy": 0.5},
+        {"seed": 1, "outcome": "diverged", "loss": 99.0},
+        {"seed": 2, "epoch": 1},
+        {"seed": 2, "outcome": "trained", "task": "other"},
+    ]
+    runs = group_by_outcome(records, task=None)
+    assert (list(runs.completed), list(runs.diverged), runs.unfinished) == ([0, 3], [1], [2])
+    assert runs.curves == {0: [records[3], records[1]], 3: []}
+    assert runs.summarize("loss")["values"] == [2.0, 4.0]
+    assert runs.summarize("accuracy") is None
+
+
 def test_run_sweep_runs_only_missing_jobs_and_reaches_full_progress() -> None:
     class CompletingEngine:
         device = None
@@ -85,7 +111,17 @@ def test_run_sweep_runs_only_missing_jobs_and_reaches_full_progress() -> None:
     updates = []
     run.reporter.progress = lambda done, total, _: updates.append((done, total))
     grid = SWEEP.make_grid("module:function", jobs)
-    assert run_sweep(run, grid, CompletingEngine(), unit="step", job_size=10).status == "complete"
+    counts = []
+    outcome = run_sweep(
+        run,
+        grid,
+        CompletingEngine(),
+        unit="step",
+        job_size=10,
+        begin=lambda: counts.append(len(run.records)),
+    )
+    assert outcome.status == "complete"
+    assert counts == [3]
     assert run.records == expected
     assert updates[-1] == (50, 50)
 
@@ -151,6 +187,16 @@ def test_plot_mean_curve_shades_band_only_if_given() -> None:
     assert (line.get_label(), line.get_xydata().tolist()) == ("b", [[1, 3], [2, 4]])
     vertices = set(map(tuple, axes.collections[0].get_paths()[0].vertices))
     assert vertices == {(1, 2), (1, 5), (2, 1), (2, 6)}
+
+
+def test_plot_forest_scales_values_and_labels_rows_from_the_top() -> None:
+    axes, style = Figure().subplots(), get_series_style(0)
+    rows = [("a", summarize_values([1.0, 3.0]), style), ("b", None, style)]
+    plot_forest(axes, rows, reference=0.5, factor=10)
+    seeds, mean, reference = (line.get_xydata().tolist() for line in axes.lines)
+    assert (seeds, mean, reference[0][0]) == ([[10, 2], [30, 2]], [[20, 2]], 5)
+    labels = {label.get_text(): label.get_position()[1] for label in axes.get_yticklabels()}
+    assert labels == {"a": 2, "b": 1}
 
 
 @pytest.mark.parametrize(("ci95", "bounds"), [((0.0, 2.0), (0.0, 2.0)), (None, (None, None))])

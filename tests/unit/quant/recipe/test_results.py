@@ -9,12 +9,7 @@ import pytest
 from mlscale.quant.recipe.conditions import RecipeCondition, make_conditions
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.effects import compute_error_correlations, compute_factor_effects
-from mlscale.quant.recipe.results import (
-    FINAL_RECORD_METRICS,
-    TrainingRun,
-    build_condition_rows,
-    collect_training_runs,
-)
+from mlscale.quant.recipe.results import FINAL_RECORD_METRICS, build_condition_rows
 from mlscale.quant.recipe.verdict import summarize_findings
 
 GRID = RecipeConfig(
@@ -66,25 +61,22 @@ def make_grid_records() -> list[dict[str, Any]]:
 
 @pytest.fixture
 def rows() -> list[dict[str, Any]]:
-    return build_condition_rows(collect_training_runs(make_grid_records(), GRID), GRID)
+    return build_condition_rows(make_grid_records(), GRID)
 
 
-def test_collect_training_runs_orders_by_condition_and_seed() -> None:
-    runs = collect_training_runs(make_grid_records(), GRID)
-    assert [(run.condition, run.seed) for run in runs] == list(
-        itertools.product(make_conditions(GRID), (0, 1, 2))
-    )
+def test_condition_rows_are_ordered_by_condition_and_seed(rows: list[dict[str, Any]]) -> None:
     assert make_conditions(GRID) == (A, B, C, D)
-    assert [record["step"] for record in runs[0].curve] == [5, 8]
+    assert [(row["label"], row["seeds"]) for row in rows] == [
+        (condition.label, [0, 1, 2]) for condition in (A, B, C, D)
+    ]
 
 
 def test_training_metrics_are_weighted_by_step_count() -> None:
-    (run,) = collect_training_runs(make_records(A, 0), GRID)
-    metrics = run.get_metrics()
-    assert metrics["clipped"] == pytest.approx(3 / 8)
-    assert metrics["grad_norm"] == pytest.approx((5 * 1.0 + 2 * 2.0) / 7)
-    assert metrics["skipped"] == 1
-    assert metrics["crest"] == 0.5
+    (row,) = build_condition_rows(make_records(A, 0), GRID)
+    assert row["clipped"]["mean"] == pytest.approx(3 / 8)
+    assert row["grad_norm"]["mean"] == pytest.approx((5 * 1.0 + 2 * 2.0) / 7)
+    assert row["skipped"]["mean"] == 1
+    assert row["crest"]["mean"] == 0.5
 
 
 def test_condition_rows_have_means_and_paired_differences(rows: list[dict[str, Any]]) -> None:
@@ -140,7 +132,7 @@ def test_condition_means_exclude_diverged_and_unfinished_runs() -> None:
         {**B.to_dict(), "seed": 0, "outcome": "diverged", "why": "x"},
     ]
     records += [*make_records(B, 1, w8a8_kl=7.0), *make_records(C, 0)[:2]]
-    a, b, c = build_condition_rows(collect_training_runs(records, GRID), GRID)
+    a, b, c = build_condition_rows(records, GRID)
     assert (b["seeds"], b["diverged"], b["why"], c["unfinished"]) == ([1], [0], ["x"], [0])
     assert b["difference"]["w8a8_kl"] == {"seeds": [1], "values": [4.0], "mean": 4.0, "ci95": None}
     assert c["w8a8_kl"] is None
@@ -151,7 +143,7 @@ def test_condition_means_exclude_diverged_and_unfinished_runs() -> None:
 
 
 def test_condition_rows_without_control_have_no_differences() -> None:
-    rows = build_condition_rows(collect_training_runs(make_records(C, 0), GRID), GRID)
+    rows = build_condition_rows(make_records(C, 0), GRID)
     assert rows[0]["difference"] == {}
     assert compute_factor_effects(rows) == []
 
@@ -185,21 +177,25 @@ def test_findings_report_direction_and_size_of_effects(rows: list[dict[str, Any]
 def test_findings_rule_out_degradation_only_if_ci_is_below_threshold(
     changes: tuple[float, ...], words: str
 ) -> None:
-    records = itertools.chain.from_iterable(
-        make_records(A, seed, w8a8_change=change) for seed, change in enumerate(changes)
+    records = list(
+        itertools.chain.from_iterable(
+            make_records(A, seed, w8a8_change=change) for seed, change in enumerate(changes)
+        )
     )
-    rows = build_condition_rows(collect_training_runs(records, GRID), GRID)
+    rows = build_condition_rows(records, GRID)
     assert summarize_findings(rows, [], [])["W8A8"].startswith(words)
 
 
 def test_findings_warn_when_kl_correlates_with_loss() -> None:
-    records = itertools.chain.from_iterable(
-        make_records(condition, seed, w8a8_kl=values[seed % 3], loss=9 - values[seed % 3])
-        for condition, values in KL.items()
-        for seed in range(6)
+    records = list(
+        itertools.chain.from_iterable(
+            make_records(condition, seed, w8a8_kl=values[seed % 3], loss=9 - values[seed % 3])
+            for condition, values in KL.items()
+            for seed in range(6)
+        )
     )
     config = dataclasses.replace(GRID, seeds=6)
-    rows = build_condition_rows(collect_training_runs(records, config), config)
+    rows = build_condition_rows(records, config)
     findings = summarize_findings(
         rows, compute_factor_effects(rows), compute_error_correlations(rows)
     )
@@ -210,17 +206,10 @@ def test_findings_warn_when_kl_correlates_with_loss() -> None:
 
 def test_findings_summarize_outlier_counts() -> None:
     counts = {"features_6": 0.0, "features_4_2": 2.0, "features_4_sigma": 0.0, "massive": 0.0}
-    rows = build_condition_rows(collect_training_runs(make_records(A, 0, **counts), GRID), GRID)
+    rows = build_condition_rows(make_records(A, 0, **counts), GRID)
     at_6, at_4_2, at_4_sigma, massive = summarize_findings(rows, [], [])["outliers"].split("; ")
     assert "4.2: up to 2.0 per model (decay 0.1, clip 1, dropout 0, bfloat16)" in at_4_2
     assert all("none in any condition" in text for text in (at_6, at_4_sigma, massive))
-
-
-def test_unfinished_training_run_has_no_loss() -> None:
-    run = TrainingRun(
-        condition=A, seed=0, outcome="unfinished", divergence_reason="", curve=[], final_record={}
-    )
-    assert run.get_metrics()["loss"] is None
 
 
 def test_outlier_verdict_uses_geometric_mean_of_ratios_for_each_factor() -> None:
@@ -236,7 +225,7 @@ def test_outlier_verdict_uses_geometric_mean_of_ratios_for_each_factor() -> None
             * (1.0 if condition.clip else 2.0 ** (seed - 1)),
         )
     ]
-    rows = build_condition_rows(collect_training_runs(records, GRID), GRID)
+    rows = build_condition_rows(records, GRID)
     decay, clipping = effects = compute_factor_effects(rows)
     half_width = 4.302653 / 3**0.5  # of the base-2 logarithms, whose standard deviation is 1
     assert decay["max_abs_ratio"]["mean"] == pytest.approx(8)
