@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import checkpoint_interval_option, device_option, seeds_option
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
-from mlscale.core.tasks.options import TASK_HELP, TaskOptions
-from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
+from mlscale.core.tasks.options import TaskOptions, task_option
+from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
+from mlscale.core.training.options import warmup_option, weight_decay_option
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,21 +42,7 @@ class TrainingRecipe(TaskOptions):
 
     __slots__ = ()  # only one base class may define nonempty slots
 
-    task: str = opt(
-        "digits-cnn",
-        help=TASK_HELP,
-        section="Task",
-    )
-    data_dir: Path | None = opt(
-        None, help="Directory that contains a built-in task's dataset.", section="Task"
-    )
-    max_train: int | None = opt(
-        None,
-        help="Maximum number of training examples to use.",
-        ge=1,
-        cli_name="max-train-samples",
-        section="Task",
-    )
+    task: str = task_option("digits-cnn")
     epochs: int = opt(20, help="Number of training epochs.", ge=1, section="Optimization")
     micro_batch: int = opt(
         8,
@@ -67,15 +55,13 @@ class TrainingRecipe(TaskOptions):
         "sgd", help="Optimizer to train with, unless the task defines one.", section="Optimization"
     )
     momentum: float = opt(0.9, help="Momentum of the SGD optimizer.", ge=0, le=1, flag=False)
-    weight_decay: float = opt(1e-4, help="Weight decay coefficient.", ge=0, flag=False)
+    weight_decay: float = weight_decay_option(1e-4)
     schedule: Literal["cosine", "linear", "constant"] = opt(
         "cosine",
         help="Learning rate decay schedule, as a function of the samples processed.",
         section="Optimization",
     )
-    warmup: float = opt(
-        0.05, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
-    )
+    warmup: float = warmup_option(0.05)
     lr_rule: LrRule = opt(
         "root",
         help="Rule that scales the learning rate with the batch size (root: square-root scaling).",
@@ -145,17 +131,9 @@ class TrainConfig(TrainingRecipe, SeededConfig):
     measure_every: int = opt(
         1, help="Number of optimizer steps between gradient noise measurements.", ge=1, flag=False
     )
-    device: str = opt(
-        "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
-    )
-    checkpoint_every_s: float = opt(
-        60.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
-    )
-    tensorboard: bool = opt(
-        False,
-        help="Same as --log-to tensorboard.",
-        may_change=True,
-    )
+    device: str = device_option()
+    checkpoint_every_s: float = checkpoint_interval_option(60.0, gt=0, flag=False)
+    tensorboard: bool = tensorboard_option()
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
@@ -202,12 +180,8 @@ class ProbeConfig(TrainingRecipe, SeededConfig):
     branch_seeds: int = opt(
         5, help="Number of data orders (seeds) per branch.", ge=2, section="Branches"
     )
-    device: str = opt(
-        "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
-    )
-    checkpoint_every_s: float = opt(
-        60.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
-    )
+    device: str = device_option()
+    checkpoint_every_s: float = checkpoint_interval_option(60.0, gt=0, flag=False)
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
@@ -245,27 +219,9 @@ class StudyConfig(TrainingRecipe, SweepSettings, SeededConfig):
         section="Batch size",
     )
     simigrad_target: float = _simigrad_target_option()
-    lrs: tuple[float, ...] = opt(
-        (0.02, 0.05, 0.15),
-        help="Comma-separated peak learning rates to try for each fixed batch size and controller.",
-        metavar="X,X",
-        gt=0,
-        may_change=True,
-        section="Optimization",
-    )
-    tuning_seeds: int | None = opt(
-        None,
-        help=(
-            "Number of seeds that try every learning rate. The other seeds use each method's best "
-            "rate. Default: all seeds."
-        ),
-        ge=1,
-        may_change=True,
-        flag=False,
-    )
-    seeds: int = opt(
-        5, help="Number of seeds per configuration, counting up from --seed.", ge=1, may_change=True
-    )
+    lrs: tuple[float, ...] = lrs_option((0.02, 0.05, 0.15))
+    tuning_seeds: int | None = tuning_seeds_option()
+    seeds: int = seeds_option(5, per="configuration")
     max_batch: int | None = opt(
         DEFAULT_MAX_BATCH_SIZE,
         help=(

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
-from mlscale.core.engine.config import SweepSettings
+from mlscale.core.config.options import checkpoint_interval_option, device_option, seeds_option
+from mlscale.core.engine.config import SweepSettings, heartbeat_timeout_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
+from mlscale.core.sweeps.options import lrs_option, tuning_seeds_option
 from mlscale.core.system.torchrun import get_torchrun_world_size
-from mlscale.core.tasks.options import TASK_HELP, TaskOptions
+from mlscale.core.tasks.options import TaskOptions, task_option
 from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.core.training.options import warmup_option, weight_decay_option
 from mlscale.interlock.strategies import (
     BASELINE_STRATEGIES,
     DEFAULT_STRATEGIES,
@@ -25,24 +27,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 TiedEmbeddingsMode = Literal["auto", "tie", "untie"]
-TIED_EMBEDDINGS_HELP = (
-    "Weights that several stages share: keep them tied, which synchronizes those stages, or train "
-    "separate copies. auto unties a Transformers model unless training is end to end."
-)
-
-
-def _split_points_option() -> Any:
-    return opt(
-        (),
-        help=(
-            "Comma-separated layer counts after which the network is split into stages. Default: "
-            "balanced automatically."
-        ),
-        metavar="N,N",
-        ge=1,
-        cli_name="split-points",
-        section="Pipeline",
-    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,8 +66,55 @@ class PlanConfig(SeededConfig):
     )
 
 
+@dataclass(frozen=True, kw_only=True)
+class TrainingRecipe(TaskOptions):
+    """Task, partition and optimizer settings shared by `interlock train` and `interlock bench`."""
+
+    __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
+
+    task: str = task_option("digits-resnet8")
+    cut: tuple[int, ...] = opt(
+        (),
+        help=(
+            "Comma-separated layer counts after which the network is split into stages. Default: "
+            "balanced automatically."
+        ),
+        metavar="N,N",
+        ge=1,
+        cli_name="split-points",
+        section="Pipeline",
+    )
+    head_layers: int = opt(
+        0, help="Number of extra blocks in each auxiliary head.", ge=0, le=8, section="Pipeline"
+    )
+    tied_embeddings: TiedEmbeddingsMode = opt(
+        "auto",
+        help=(
+            "Weights that several stages share: keep them tied, which synchronizes those stages, "
+            "or train separate copies. auto unties a Transformers model unless training is end to "
+            "end."
+        ),
+        section="Pipeline",
+    )
+    epochs: int = opt(10, help="Number of training epochs.", ge=1, section="Optimization")
+    batch: int = opt(
+        64,
+        help="Batch size per optimizer step.",
+        ge=1,
+        cli_name="batch-size",
+        section="Optimization",
+    )
+    optimizer: Literal["sgd", "adamw"] = opt(
+        "sgd", help="Optimizer used by each pipeline stage.", section="Optimization"
+    )
+
+    def get_recipe(self) -> dict[str, Any]:
+        """Return the shared settings, as keyword arguments for another command's config."""
+        return {field.name: getattr(self, field.name) for field in fields(TrainingRecipe)}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainConfig(TaskOptions, SeededConfig):
+class TrainConfig(TrainingRecipe, SeededConfig):
     """Configuration of `mlscale interlock train`."""
 
     strategy: str = opt(
@@ -123,7 +154,6 @@ class TrainConfig(TaskOptions, SeededConfig):
         legacy=0.0,
         section="Pipeline",
     )
-    cut: tuple[int, ...] = _split_points_option()
     balance: Literal["flops", "time"] = opt(
         "flops",
         help=(
@@ -132,65 +162,29 @@ class TrainConfig(TaskOptions, SeededConfig):
         ),
         section="Pipeline",
     )
-    head_layers: int = opt(
-        0, help="Number of extra blocks in each auxiliary head.", ge=0, le=8, section="Pipeline"
-    )
-    tied_embeddings: TiedEmbeddingsMode = opt("auto", help=TIED_EMBEDDINGS_HELP, section="Pipeline")
-    task: str = opt("digits-resnet8", help=TASK_HELP, section="Data")
-    data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
-    max_train: int | None = opt(
-        None,
-        help="Maximum number of training examples. Default: all.",
-        ge=1,
-        cli_name="max-train-samples",
-        section="Data",
-    )
-    epochs: int = opt(10, help="Number of training epochs.", ge=1, section="Optimization")
-    batch: int = opt(
-        64,
-        help="Batch size per optimizer step.",
-        ge=1,
-        cli_name="batch-size",
-        section="Optimization",
-    )
-    optimizer: Literal["sgd", "adamw"] = opt(
-        "sgd", help="Optimizer used by each pipeline stage.", section="Optimization"
-    )
     lr: float = opt(0.05, help="Peak learning rate.", gt=0, section="Optimization")
-    weight_decay: float = opt(1e-4, help="Weight decay of the optimizer.", ge=0, flag=False)
+    weight_decay: float = weight_decay_option(1e-4)
     schedule: Literal["cosine", "linear", "constant"] = opt(
         "cosine", help="Learning rate decay schedule after the warmup.", section="Optimization"
     )
-    warmup: float = opt(
-        0.05, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
-    )
+    warmup: float = warmup_option(0.05)
     engine: Literal["processes", "one"] = opt(
         "processes",
         help="Run one process per stage, or all stages in one process. The results are identical.",
         section="Pipeline",
     )
-    device: str = opt(
-        "auto",
+    device: str = device_option(
         help=(
             "Compute device: auto, cpu, cuda, cuda:N or mps. auto uses GPUs if each process can "
             "have one."
         ),
-        may_change=True,
         section="Execution",
     )
-    checkpoint_every_s: float = opt(
-        300.0,
-        help="Seconds between checkpoints within an epoch.",
-        gt=0,
-        flag=False,
-        may_change=True,
+    checkpoint_every_s: float = checkpoint_interval_option(
+        300.0, help="Seconds between checkpoints within an epoch.", gt=0, flag=False
     )
-    silence_limit_s: float = opt(
-        600.0,
-        help="Heartbeat timeout in seconds, after which a stage counts as failed.",
-        gt=0,
-        flag=False,
-        may_change=True,
+    silence_limit_s: float = heartbeat_timeout_option(
+        600.0, help="Heartbeat timeout in seconds, after which a stage counts as failed."
     )
     log_to: TrackerNames = log_to_option(section="Execution")
 
@@ -249,7 +243,7 @@ class TrainConfig(TaskOptions, SeededConfig):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
+class BenchConfig(TrainingRecipe, SweepSettings, SeededConfig):
     """Configuration of `mlscale interlock bench`."""
 
     strategies: tuple[str, ...] = opt(
@@ -288,7 +282,6 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
         flag=False,
     )
     stages: int = opt(4, help="Number of pipeline stages.", ge=2, section="Pipeline")
-    cut: tuple[int, ...] = _split_points_option()
     micro_batches: int = opt(
         4,
         help="Number of micro-batches per batch, for the speed and memory estimates.",
@@ -301,55 +294,9 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
         ge=0,
         flag=False,
     )
-    head_layers: int = opt(
-        0, help="Number of extra blocks in each auxiliary head.", ge=0, le=8, section="Pipeline"
-    )
-    tied_embeddings: TiedEmbeddingsMode = opt("auto", help=TIED_EMBEDDINGS_HELP, section="Pipeline")
-    task: str = opt("digits-resnet8", help=TASK_HELP, section="Data")
-    data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
-    max_train: int | None = opt(
-        None,
-        help="Maximum number of training examples. Default: all.",
-        ge=1,
-        cli_name="max-train-samples",
-        section="Data",
-    )
-    epochs: int = opt(10, help="Number of training epochs.", ge=1, section="Optimization")
-    batch: int = opt(
-        64,
-        help="Batch size per optimizer step.",
-        ge=1,
-        cli_name="batch-size",
-        section="Optimization",
-    )
-    optimizer: Literal["sgd", "adamw"] = opt(
-        "sgd", help="Optimizer used by each pipeline stage.", section="Optimization"
-    )
-    lrs: tuple[float, ...] = opt(
-        (0.02, 0.06, 0.2),
-        help="Comma-separated peak learning rates to try for each strategy.",
-        metavar="X,X",
-        gt=0,
-        may_change=True,
-        section="Optimization",
-    )
-    tuning_seeds: int | None = opt(
-        None,
-        help=(
-            "Number of seeds that try every learning rate. The other seeds use each method's best "
-            "rate. Default: all seeds."
-        ),
-        ge=1,
-        may_change=True,
-        flag=False,
-    )
-    seeds: int = opt(
-        5,
-        help="Number of seeds per strategy and learning rate, counting up from --seed.",
-        ge=1,
-        may_change=True,
-        section="Comparison",
-    )
+    lrs: tuple[float, ...] = lrs_option((0.02, 0.06, 0.2))
+    tuning_seeds: int | None = tuning_seeds_option()
+    seeds: int = seeds_option(5, per="strategy and learning rate", section="Comparison")
     accuracy_margin: float = opt(
         0.01,
         help="Non-inferiority margin: the largest acceptable accuracy loss (0.01 is one point).",
@@ -386,17 +333,11 @@ class BenchConfig(TaskOptions, SweepSettings, SeededConfig):
         """Build the configuration of one single-process run. Accuracy is engine-independent."""
         (first, *finish), weight = parse_method(strategy)
         return TrainConfig(
-            **self.get_task_options(),
+            **self.get_recipe(),
             strategy=first,
             finish=finish[0] if finish else None,
             local_loss_weight=self.local_loss_weight if weight is None else weight,
-            tied_embeddings=self.tied_embeddings,
             stages=self.stages,
-            cut=self.cut,
-            epochs=self.epochs,
-            batch=self.batch,
-            optimizer=self.optimizer,
-            head_layers=self.head_layers,
             lr=lr,
             seed=seed,
             micro_batches=micro_batches,

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Literal, Protocol
 
 from mlscale.core.config import SeededConfig, opt
+from mlscale.core.config.options import device_option
 from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
@@ -18,20 +20,28 @@ ModelOutput = Literal["auto", "logits", "scores", "features"]
 
 HARDWARE_HELP_SECTION = "Hardware"
 MODEL_HELP_SECTION = "Model"
+DATA_HELP_SECTION = "Calibration data"
 MEMORY_SIZE_PATTERN = re.compile(r"(\d{1,15}(?:\.\d*)?|\.\d+) *([KMGT])(i?)B?", re.IGNORECASE)
+
+trust_option = partial(
+    opt,
+    default=False,
+    help="Allow pickled checkpoints to execute arbitrary code. Use only with trusted files.",
+)
+num_sequences_option = partial(
+    opt,
+    help="Number of calibration sequences.",
+    ge=1,
+    cli_name="num-sequences",
+    section=DATA_HELP_SECTION,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelExecutionConfig(SeededConfig):
     """Options that select where a checkpoint's model runs, and how much memory it may use."""
 
-    device: str = opt(
-        "auto",
-        help="Device to run the model on: auto, cpu, cuda, cuda:N or mps.",
-        section=HARDWARE_HELP_SECTION,
-        may_change=True,
-        legacy="cpu",
-    )
+    device: str = device_option(section=HARDWARE_HELP_SECTION, legacy="cpu")
     dtype: ComputeDtype = opt(
         "float32",
         help="Autocast dtype of the forward passes. Statistics and scales stay in float32.",
@@ -98,10 +108,59 @@ class CheckpointConfig(ModelExecutionConfig):
         cli_name="num-heads",
         section=MODEL_HELP_SECTION,
     )
-    trust: bool = opt(
-        False,
-        help="Allow a pickled checkpoint to execute arbitrary code. Use only with trusted files.",
-        section=MODEL_HELP_SECTION,
+    trust: bool = trust_option(section=MODEL_HELP_SECTION)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TextCalibrationOptions:
+    """Config mixin for the calibration text and its batches. Use with `SeededConfig`.
+
+    The subclass declares `sequences` with `num_sequences_option`.
+    """
+
+    __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
+
+    text: str = opt(
+        "",
+        help=(
+            "Calibration text: a text file, hf:DATASET, or token IDs in a .npy file. Default: "
+            "built-in English prose."
+        ),
+        metavar="TEXT",
+        section=DATA_HELP_SECTION,
+    )
+    length: int = opt(
+        256,
+        help="Length of each calibration sequence, in tokens.",
+        ge=2,
+        cli_name="seq-len",
+        section=DATA_HELP_SECTION,
+    )
+    batch_tokens: int = opt(
+        1024, help="Maximum number of tokens per forward pass.", ge=1, section=DATA_HELP_SECTION
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CalibrationOptions(TextCalibrationOptions):
+    """Config mixin for calibration on text, images or audio. Use with `SeededConfig`."""
+
+    __slots__ = ()
+
+    images: Path | None = opt(
+        None,
+        help=(
+            "Directory of calibration images for vision and vision-language models. Default: "
+            "sample photographs, or only text for a vision-language model."
+        ),
+        metavar="DIR",
+        section=DATA_HELP_SECTION,
+    )
+    audio: Path | None = opt(
+        None,
+        help="Directory of calibration WAV files for audio models. Default: synthetic tones.",
+        metavar="DIR",
+        section=DATA_HELP_SECTION,
     )
 
 

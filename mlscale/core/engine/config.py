@@ -3,11 +3,35 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 from mlscale.core.config import opt
+from mlscale.core.config.options import device_option
 
+EngineName = Literal["local", "ray"]
 SaveModels = Literal["best", "all", "none"]
+
+engine_option = partial(
+    opt,
+    default="local",
+    help="Execution engine: run jobs in local processes or on a Ray cluster.",
+    may_change=True,
+)
+workers_option = partial(
+    opt,
+    default=None,
+    help="Maximum number of training runs to execute in parallel.",
+    ge=1,
+    may_change=True,
+)
+heartbeat_timeout_option = partial(
+    opt,
+    help="Heartbeat timeout in seconds. A job that is silent for this long is killed.",
+    gt=0,
+    may_change=True,
+    flag=False,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,27 +40,12 @@ class JobSettings:
 
     __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
 
-    device: str = opt(
-        "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
+    device: str = device_option()
+    workers: int | None = workers_option(
+        help="Number of training runs to execute in parallel. Default: one per GPU or CPU core."
     )
-    workers: int | None = opt(
-        None,
-        help="Number of training runs to execute in parallel. Default: one per GPU or CPU core.",
-        ge=1,
-        may_change=True,
-    )
-    engine: Literal["local", "ray"] = opt(
-        "local",
-        help="Execution engine: run jobs in local processes or on a Ray cluster.",
-        may_change=True,
-    )
-    silence_limit_s: float = opt(
-        600.0,
-        help="Heartbeat timeout in seconds. A job that is silent for this long is killed.",
-        gt=0,
-        may_change=True,
-        flag=False,
-    )
+    engine: EngineName = engine_option()
+    silence_limit_s: float = heartbeat_timeout_option(600.0)
 
 
 @dataclass(frozen=True, kw_only=True)

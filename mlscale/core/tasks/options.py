@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -19,13 +20,10 @@ ObjectiveName = Literal[
 ]
 TrainingDtype = Literal["float32", "bfloat16", "float16"]
 
-TASK_HELP = (
-    "Built-in task, e.g. digits, cifar10 or text-gpt, or FILE.py:FUNCTION or module:function "
-    "that returns an mlscale.Task."
-)
 PRETRAINED_TASK_NAME = "transformers"
 """The value of `task` in the configuration of a `--model` run."""
 LORA_LR_FACTOR = 4
+DATA_SECTION = "Data"
 PRETRAINED_SECTION = "Transformers model"
 PRETRAINED_FIELDS = (
     "revision",
@@ -41,12 +39,21 @@ PRETRAINED_FIELDS = (
 )
 """Options that apply only together with `--model`."""
 
+task_option = partial(
+    opt,
+    help=(
+        "Built-in task, e.g. digits, cifar10 or text-gpt, or FILE.py:FUNCTION or module:function "
+        "that returns an mlscale.Task."
+    ),
+    section=DATA_SECTION,
+)
+
 
 @dataclass(frozen=True, kw_only=True)
 class TaskOptions:
-    """Config mixin for `--model` tasks, data loading and precision. Use with `SeededConfig`.
+    """Config mixin for the task, data loading and precision. Use with `SeededConfig`.
 
-    The subclass declares `task`, `data_dir` and `max_train`, and calls `check_task_options`.
+    The subclass calls `check_task_options`, and may set another default with `task_option`.
     """
 
     __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
@@ -141,23 +148,32 @@ class TaskOptions:
         help="Whether the learning rate of Task.optimizer replaces the default learning rate.",
         flag=False,
     )
+    task: str = task_option("digits")
+    data_dir: Path | None = opt(
+        None, help="Directory that contains a built-in task's dataset.", section=DATA_SECTION
+    )
+    max_train: int | None = opt(
+        None,
+        help="Maximum number of training examples. Default: all.",
+        ge=1,
+        cli_name="max-train-samples",
+        section=DATA_SECTION,
+    )
 
     def check_task_options(self) -> None:
         """Reject combinations of options that do not select exactly one task."""
-        options = self.get_task_options()
         if self.model is None:
-            if options["task"] == PRETRAINED_TASK_NAME:
+            if self.task == PRETRAINED_TASK_NAME:
                 raise UserError(f"--task {PRETRAINED_TASK_NAME} requires --model and --data")
             for field in dataclasses.fields(TaskOptions):
-                if field.name in PRETRAINED_FIELDS and options[field.name] != field.default:
+                if field.name in PRETRAINED_FIELDS and getattr(self, field.name) != field.default:
                     hint = "built-in tasks use --data-dir" if field.name == "data" else None
                     raise UserError(f"{get_display_name(field)} requires --model", hint)
-        elif is_custom_task(options["task"]):
-            raise _make_conflict_error(options["task"])
+        elif is_custom_task(self.task):
+            raise _make_conflict_error(self.task)
         elif self.data is None:
             raise UserError("--model requires --data", "e.g. --data train.txt or --data hf:ID")
-        data_dir: Path | None = options["data_dir"]
-        if data_dir is not None and (self.model or is_custom_task(options["task"])):
+        if self.data_dir is not None and (self.model or is_custom_task(self.task)):
             raise UserError(
                 "--data-dir applies only to built-in tasks",
                 "use --data" if self.model else "load the data in the task's function",
@@ -165,18 +181,17 @@ class TaskOptions:
 
     def get_task_options(self) -> dict[str, Any]:
         """Return all options that define the task, as keyword arguments for a derived config."""
-        names = ["task", "data_dir", "max_train"]
-        names += [field.name for field in dataclasses.fields(TaskOptions)]
-        return {name: getattr(self, name) for name in names}
+        return {field.name: getattr(self, field.name) for field in dataclasses.fields(TaskOptions)}
 
     @property
     def task_label(self) -> str:
         """A short name of the task for run directories, without path separators."""
         if self.model is not None:
             return PurePath(self.model).name or "model"
-        task: str = self.get_task_options()["task"]
-        location, _, function = task.rpartition(":")
-        return f"{PurePath(location).name.removesuffix('.py')}-{function}" if location else task
+        location, _, function = self.task.rpartition(":")
+        if not location:
+            return self.task
+        return f"{PurePath(location).name.removesuffix('.py')}-{function}"
 
 
 def is_custom_task(task: str) -> bool:

@@ -1,4 +1,4 @@
-"""The `--log-to` option that all training commands share."""
+"""The tracker options that training commands share."""
 
 from __future__ import annotations
 
@@ -18,6 +18,11 @@ def log_to_option(section: str | None = None) -> Any:
         may_change=True,
         section=section,
     )
+
+
+def tensorboard_option(section: str | None = None) -> Any:
+    """Declare the `tensorboard` field, a shorthand for `--log-to tensorboard`."""
+    return opt(False, help="Same as --log-to tensorboard.", may_change=True, section=section)
 
 
 def get_tracker_names(config: Any) -> list[str]:

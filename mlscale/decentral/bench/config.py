@@ -11,11 +11,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import report_option, seeds_option
 from mlscale.core.engine.config import SweepSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
+from mlscale.decentral.options import (
+    evaluated_replicas_option,
+    mixing_form_option,
+    mixing_weights_option,
+)
 from mlscale.decentral.plan.config import check_graph_names, check_world_sizes
 from mlscale.decentral.training.config import AlgorithmName, EngineName, TrainConfig, TrainingRecipe
 
@@ -64,9 +70,7 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         section="Comparison",
         metavar="NAMES",
     )
-    seeds: int = opt(
-        5, help="Number of seeds per configuration.", ge=1, may_change=True, section="Comparison"
-    )
+    seeds: int = seeds_option(5, per="configuration", section="Comparison")
     epochs: int = opt(
         20,
         help=(
@@ -82,19 +86,10 @@ class BenchConfig(TrainingRecipe, SweepSettings):
         cli_name="replica-engine",
         section="Execution",
     )
-    weights: WeightingRuleName = opt(
-        "default", help="Weighting rule of the mixing matrices.", flag=False
-    )
-    form: MixingFormName = opt(
-        "plain", help="Form of the mixing matrices: plain W, or lazy (I + W) / 2.", flag=False
-    )
-    judged: int = opt(
-        64,
-        help="Maximum number of evenly spaced replicas that are evaluated individually.",
-        ge=1,
-        flag=False,
-    )
-    report: bool = opt(True, help="Write the figures and report.html.", flag=False)
+    weights: WeightingRuleName = mixing_weights_option(flag=False)
+    form: MixingFormName = mixing_form_option(flag=False)
+    judged: int = evaluated_replicas_option()
+    report: bool = report_option()
     log_to: TrackerNames = log_to_option(section="Execution")
 
     def __post_init__(self) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
+from mlscale.decentral.options import mixing_weights_option
 from mlscale.decentral.plan.config import check_graph_names, check_world_sizes
 
 MAX_ANALYZED_RANKS = 2048
@@ -31,9 +32,7 @@ class GraphsConfig(SeededConfig):
         ),
         metavar="NAMES",
     )
-    weights: WeightingRuleName = opt(
-        "default", help="Weighting rule of the mixing matrix. Each topology has a default."
-    )
+    weights: WeightingRuleName = mixing_weights_option()
     form: MixingFormName = opt(
         "plain",
         help="Form of the mixing matrix: plain W, lazy (I + W) / 2, or damped (1 - a) I + a W.",

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
+from mlscale.core.config.options import device_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.system.torchrun import get_torchrun_world_size
-from mlscale.core.tasks.options import TASK_HELP, TaskOptions, make_task_defaults
+from mlscale.core.tasks.options import TaskOptions, make_task_defaults
 from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.core.training.options import max_grad_norm_option, weight_decay_option
 from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS, SyncDtype, SyncOptions
 from mlscale.decentral.elastic.addresses import check_listen_address, parse_coordinator
 from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
+from mlscale.decentral.options import (
+    evaluated_replicas_option,
+    mixing_form_option,
+    mixing_weights_option,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -53,15 +59,6 @@ MIN_TIMEOUT_IN_ROUNDS = 6
 class TrainingRecipe(SeededConfig, TaskOptions):
     """Task and optimizer options that `decentral train` and `decentral bench` share."""
 
-    task: str = opt("digits", help=TASK_HELP, section="Data")
-    data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
-    max_train: int | None = opt(
-        None,
-        help="Maximum number of training examples. Default: all.",
-        ge=1,
-        cli_name="max-train-samples",
-        section="Data",
-    )
     k0: int | None = opt(
         None, help="Initial number of neighbors in the adaptive Ada topology.", ge=1, flag=False
     )
@@ -107,7 +104,7 @@ class TrainingRecipe(SeededConfig, TaskOptions):
         le=1,
         flag=False,
     )
-    weight_decay: float = opt(1e-4, help="Weight decay of the optimizer.", ge=0, flag=False)
+    weight_decay: float = weight_decay_option(1e-4)
     lr_scaling: LrScalingRule = opt(
         "none",
         help="Rule for scaling the learning rate with the number of replicas.",
@@ -128,9 +125,7 @@ class TrainingRecipe(SeededConfig, TaskOptions):
     schedule: Literal["cosine", "constant"] = opt(
         "cosine", help="Learning rate schedule after the warmup.", flag=False
     )
-    max_grad_norm: float | None = opt(
-        None, help="Maximum L2 norm for gradient clipping. Default: no clipping.", gt=0, flag=False
-    )
+    max_grad_norm: float | None = max_grad_norm_option(None)
     split: Literal["iid", "dirichlet"] = opt(
         "iid",
         help="Partition of the training data across replicas: IID, or Dirichlet label skew.",
@@ -158,9 +153,7 @@ class TrainingRecipe(SeededConfig, TaskOptions):
         may_change=True,
         section="Execution",
     )
-    device: str = opt(
-        "auto", help="Compute device: auto, cpu or cuda.", may_change=True, section="Execution"
-    )
+    device: str = device_option(help="Compute device: auto, cpu or cuda.", section="Execution")
 
     def __post_init__(self) -> None:
         """Validate the fields, the device name and the task options."""
@@ -178,14 +171,8 @@ class TrainConfig(TrainingRecipe):
         help="Communication topology, e.g. exp, ring, torus, onepeer, lattice-4, ada or file:PATH.",
         section="Gossip",
     )
-    weights: WeightingRuleName = opt(
-        "default",
-        help="Weighting rule of the mixing matrix. Each topology has a default.",
-        section="Gossip",
-    )
-    form: MixingFormName = opt(
-        "plain", help="Form of the mixing matrix: plain W, or lazy (I + W) / 2.", section="Gossip"
-    )
+    weights: WeightingRuleName = mixing_weights_option(section="Gossip")
+    form: MixingFormName = mixing_form_option(section="Gossip")
     algorithm: AlgorithmName = opt(
         "atc",
         help=(
@@ -261,12 +248,7 @@ class TrainConfig(TrainingRecipe):
         may_change=True,
         section="Execution",
     )
-    judged: int = opt(
-        64,
-        help="Maximum number of evenly spaced replicas that are evaluated individually.",
-        ge=1,
-        flag=False,
-    )
+    judged: int = evaluated_replicas_option()
     judged_every_epochs: int = opt(
         1,
         help=(

@@ -7,9 +7,12 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
+from mlscale.core.config.options import checkpoint_interval_option, report_option
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.core.training.options import max_grad_norm_option, warmup_option
+from mlscale.pretrain.options import activation_dtype_option
 
 TaskTypeName = Literal["classes", "regression", "tags", "multilabel"]
 BaselineName = Literal["random-start", "bag-of-words"]
@@ -117,14 +120,8 @@ class FinetuneConfig(SeededConfig, JobSettings):
         cli_name="max-train-samples",
         section="Task",
     )
-    number_format: Literal["auto", "float32", "bfloat16"] = opt(
-        "auto",
-        help="Activation dtype. auto selects bfloat16 if the device supports it natively.",
-        flag=False,
-    )
-    checkpoint_every_s: float = opt(
-        60.0, help="Seconds between checkpoints.", ge=0, may_change=True, flag=False
-    )
+    number_format: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(flag=False)
+    checkpoint_every_s: float = checkpoint_interval_option(60.0, ge=0, flag=False)
     length: int = opt(
         512,
         help="Maximum sequence length in tokens. Longer inputs are truncated.",
@@ -141,15 +138,9 @@ class FinetuneConfig(SeededConfig, JobSettings):
     weight_decay: float = opt(
         0.1, help="AdamW weight decay, applied to weight matrices only.", ge=0, flag=False
     )
-    warmup_frac: float = opt(
-        0.06, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
-    )
-    max_grad_norm: float = opt(
-        1.0, help="Maximum global L2 norm for gradient clipping.", gt=0, flag=False
-    )
-    report: bool = opt(
-        True, help="Write the HTML report (report.html).", may_change=True, flag=False
-    )
+    warmup_frac: float = warmup_option(0.06)
+    max_grad_norm: float = max_grad_norm_option(1.0)
+    report: bool = report_option(may_change=True)
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import device_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 
@@ -44,7 +45,7 @@ class PredictConfig(SeededConfig):
         None, help="Name of the text column. Default: detected from the header.", metavar="COLUMN"
     )
     batch: int = opt(32, help="Maximum number of texts per batch.", cli_name="batch-size", ge=1)
-    device: str = opt("auto", help="Device to run inference on: auto, cpu, cuda, cuda:N or mps.")
+    device: str = device_option(may_change=False)
     file: Path | None = opt(
         None, help="CSV or JSON Lines file to write the predictions to.", flag=False
     )

@@ -7,17 +7,18 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import InvalidOptionError, opt, validate_fields
+from mlscale.core.config.options import checkpoint_interval_option, report_option, seeds_option
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
+from mlscale.pretrain.options import corpus_option, documents_option, passage_chars_option
 from mlscale.pretrain.training.config import (
     BoundaryName,
     DocumentMode,
     RunConfig,
     ScaleName,
-    documents_option,
 )
 
 TokenizerAlgorithm = Literal["bpe", "wordpiece", "unigram"]
@@ -27,14 +28,7 @@ TokenizerAlgorithm = Literal["bpe", "wordpiece", "unigram"]
 class StudyConfig(CorpusConfig, JobSettings):
     """Config of `mlscale pretrain study`."""
 
-    corpus: tuple[str, ...] = opt(
-        (),
-        help=(
-            "Pretraining corpus: comma-separated files, directories (also from save_to_disk) or "
-            "hf:OWNER/NAME. Default: the docstrings of installed packages."
-        ),
-        metavar="CORPUS",
-    )
+    corpus: tuple[str, ...] = corpus_option()
     documents: DocumentMode = documents_option()
     tasks: tuple[str, ...] = opt(
         help=(
@@ -69,12 +63,8 @@ class StudyConfig(CorpusConfig, JobSettings):
         may_change=True,
         section="Grid",
     )
-    seeds: int = opt(
-        3,
-        help="Number of seeds per combination of model size, tokenizer and word-boundary method.",
-        ge=1,
-        may_change=True,
-        section="Grid",
+    seeds: int = seeds_option(
+        3, per="model size, tokenizer and word-boundary method", section="Grid"
     )
     stratify: bool = opt(
         False,
@@ -93,12 +83,7 @@ class StudyConfig(CorpusConfig, JobSettings):
         ge=2,
         flag=False,
     )
-    passage_chars: int = opt(
-        1_000,
-        help="Maximum length in characters of the documents that corpus lines are joined into.",
-        ge=1,
-        flag=False,
-    )
+    passage_chars: int = passage_chars_option()
     tune_epochs: int = opt(
         5,
         help="Number of fine-tuning epochs per task.",
@@ -124,12 +109,8 @@ class StudyConfig(CorpusConfig, JobSettings):
         ge=1,
         flag=False,
     )
-    checkpoint_every_s: float = opt(
-        300.0, help="Seconds between checkpoints.", ge=0, may_change=True, flag=False
-    )
-    report: bool = opt(
-        True, help="Write the figures and the HTML report (report.html).", flag=False
-    )
+    checkpoint_every_s: float = checkpoint_interval_option(300.0, ge=0, flag=False)
+    report: bool = report_option()
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:

@@ -7,11 +7,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from mlscale.core.config import opt, validate_fields
+from mlscale.core.config.options import checkpoint_interval_option, device_option
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.data.model_names import revision_option, subfolder_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
-from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
+from mlscale.core.training.options import final_lr_option, max_grad_norm_option, warmup_option
+from mlscale.pretrain.options import (
+    activation_dtype_option,
+    corpus_option,
+    documents_option,
+    passage_chars_option,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -72,18 +80,6 @@ CONTINUED_LR, CONTINUED_BATCH_CHARS = 5e-5, 16_384
 DEFAULT_SEQUENCE_LENGTH = 512
 
 
-def documents_option() -> Any:
-    """Declare the `--documents` option of the commands that pretrain."""
-    return opt(
-        "records",
-        help=(
-            "What is never joined into one sequence: JSON or table records, lines, or nothing "
-            "(joined)."
-        ),
-        legacy="joined",
-    )
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig(CorpusConfig):
     """Config of `mlscale pretrain run`."""
@@ -108,14 +104,7 @@ class RunConfig(CorpusConfig):
         metavar="DIR",
         section="Model",
     )
-    corpus: tuple[str, ...] = opt(
-        (),
-        help=(
-            "Training corpus: comma-separated files, directories (also from save_to_disk) or "
-            "hf:OWNER/NAME. Default: the docstrings of installed packages."
-        ),
-        metavar="CORPUS",
-    )
+    corpus: tuple[str, ...] = corpus_option()
     documents: DocumentMode = documents_option()
     validation: tuple[str, ...] = opt(
         (),
@@ -156,12 +145,7 @@ class RunConfig(CorpusConfig):
         ge=1,
         section="Training",
     )
-    passage_chars: int = opt(
-        1_000,
-        help="Maximum length in characters of the documents that corpus lines are joined into.",
-        ge=1,
-        flag=False,
-    )
+    passage_chars: int = passage_chars_option()
     length: int | None = opt(
         DEFAULT_SEQUENCE_LENGTH,
         help=(
@@ -187,18 +171,10 @@ class RunConfig(CorpusConfig):
         le=0.9,
         flag=False,
     )
-    number_format: Literal["auto", "float32", "bfloat16"] = opt(
-        "auto",
-        help="Activation dtype. auto selects bfloat16 if the device supports it natively.",
-        cli_name="dtype",
-        section="Execution",
+    number_format: Literal["auto", "float32", "bfloat16"] = activation_dtype_option(
+        cli_name="dtype", section="Execution"
     )
-    device: str = opt(
-        "auto",
-        help="Device to train on: auto, cpu, cuda, cuda:N or mps.",
-        may_change=True,
-        section="Execution",
-    )
+    device: str = device_option(section="Execution")
     threads: int | None = opt(
         None,
         help="Number of CPU threads. Default: all cores.",
@@ -206,9 +182,7 @@ class RunConfig(CorpusConfig):
         may_change=True,
         section="Execution",
     )
-    checkpoint_every_s: float = opt(
-        300.0, help="Seconds between checkpoints.", ge=0, may_change=True, section="Execution"
-    )
+    checkpoint_every_s: float = checkpoint_interval_option(300.0, ge=0, section="Execution")
     silence_limit_s: float = opt(
         1_800.0,
         help="Timeout in seconds when waiting for another rank under torchrun.",
@@ -234,12 +208,7 @@ class RunConfig(CorpusConfig):
         may_change=True,
         section="Execution",
     )
-    tensorboard: bool = opt(
-        False,
-        help="Same as --log-to tensorboard.",
-        may_change=True,
-        section="Execution",
-    )
+    tensorboard: bool = tensorboard_option(section="Execution")
     log_to: TrackerNames = log_to_option(section="Execution")
     vocab_size: int = opt(
         16_000,
@@ -264,12 +233,8 @@ class RunConfig(CorpusConfig):
     schedule: Literal["linear", "cosine", "constant"] = opt(
         "linear", help="Learning rate decay schedule after warmup.", flag=False
     )
-    warmup_frac: float = opt(
-        0.06, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
-    )
-    final_lr_frac: float = opt(
-        0.0, help="Final learning rate as a fraction of the peak.", ge=0, le=1, flag=False
-    )
+    warmup_frac: float = warmup_option(0.06)
+    final_lr_frac: float = final_lr_option(0.0)
     weight_decay: float = opt(
         0.01, help="AdamW weight decay, applied to weight matrices only.", ge=0, flag=False
     )
@@ -285,9 +250,7 @@ class RunConfig(CorpusConfig):
         gt=0,
         flag=False,
     )
-    max_grad_norm: float = opt(
-        1.0, help="Maximum global L2 norm for gradient clipping.", gt=0, flag=False
-    )
+    max_grad_norm: float = max_grad_norm_option(1.0)
     head_weight: float = opt(
         0.1,
         help="Weight of the auxiliary word-boundary loss of --boundary wb-head.",

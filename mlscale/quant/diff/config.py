@@ -6,8 +6,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import device_option
 from mlscale.core.resources.devices import check_device_name
-from mlscale.quant.options import HARDWARE_HELP_SECTION, ComputeDtype, parse_memory_size
+from mlscale.quant.options import (
+    HARDWARE_HELP_SECTION,
+    ComputeDtype,
+    parse_memory_size,
+    trust_option,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,10 +30,7 @@ class DiffConfig(SeededConfig):
     rows: int = opt(
         20, help="Maximum number of table rows to print. The JSON result contains all rows.", ge=1
     )
-    trust: bool = opt(
-        False,
-        help="Allow pickled checkpoints to execute arbitrary code. Use only with files you trust.",
-    )
+    trust: bool = trust_option()
     dtype: ComputeDtype = opt(
         "float32",
         help=(
@@ -35,13 +38,7 @@ class DiffConfig(SeededConfig):
             "a float32 checkpoint equals its bfloat16 copy."
         ),
     )
-    device: str = opt(
-        "auto",
-        help="Device to compare the tensors on: auto, cpu, cuda, cuda:N or mps.",
-        section=HARDWARE_HELP_SECTION,
-        may_change=True,
-        legacy="cpu",
-    )
+    device: str = device_option(section=HARDWARE_HELP_SECTION, legacy="cpu")
     max_memory: str = opt(
         "",
         help=(

@@ -6,58 +6,26 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from mlscale.core.config import get_display_name, opt, validate_fields
+from mlscale.core.config.options import report_option
 from mlscale.core.errors import UserError
-from mlscale.quant.options import MODEL_HELP_SECTION, CheckpointConfig, ModelOutput
+from mlscale.quant.options import (
+    MODEL_HELP_SECTION,
+    CalibrationOptions,
+    CheckpointConfig,
+    ModelOutput,
+    num_sequences_option,
+)
 
 TRANSFORMERS_OPTIONS = ("text", "images", "audio", "like", "tokenizer", "model_config", "heads")
-DATA_HELP_SECTION = "Calibration data"
 ANALYSIS_HELP_SECTION = "Analysis"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeConfig(CheckpointConfig):
+class ProbeConfig(CheckpointConfig, CalibrationOptions):
     """Configuration of `mlscale quant probe`."""
 
-    text: str = opt(
-        "",
-        help=(
-            "Calibration text: a text file, hf:DATASET, or token IDs in a .npy file. Default: "
-            "built-in English prose."
-        ),
-        metavar="TEXT",
-        section=DATA_HELP_SECTION,
-    )
-    images: Path | None = opt(
-        None,
-        help=(
-            "Directory of calibration images for vision and vision-language models. Default: "
-            "sample photographs, or only text for a vision-language model."
-        ),
-        metavar="DIR",
-        section=DATA_HELP_SECTION,
-    )
-    audio: Path | None = opt(
-        None,
-        help="Directory of calibration WAV files for audio models. Default: synthetic tones.",
-        metavar="DIR",
-        section=DATA_HELP_SECTION,
-    )
-    sequences: int = opt(
-        8,
-        help="Number of calibration sequences, images or --model-factory batches.",
-        ge=1,
-        cli_name="num-sequences",
-        section=DATA_HELP_SECTION,
-    )
-    length: int = opt(
-        256,
-        help="Length of each calibration sequence, in tokens.",
-        ge=2,
-        cli_name="seq-len",
-        section=DATA_HELP_SECTION,
-    )
-    batch_tokens: int = opt(
-        1024, help="Maximum number of tokens per forward pass.", ge=1, section=DATA_HELP_SECTION
+    sequences: int = num_sequences_option(
+        8, help="Number of calibration sequences, images or --model-factory batches."
     )
     full: bool = opt(
         False,
@@ -111,7 +79,7 @@ class ProbeConfig(CheckpointConfig):
         help="Analyze only the weights, without running the model.",
         section=ANALYSIS_HELP_SECTION,
     )
-    report: bool = opt(True, help="Write report.html and its figures.", flag=False)
+    report: bool = report_option()
 
     def __post_init__(self) -> None:
         """Validate the field values and reject incompatible options."""

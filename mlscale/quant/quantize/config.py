@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import opt, validate_fields
+from mlscale.core.config.options import report_option
 from mlscale.core.errors import UserError
-from mlscale.quant.options import CheckpointConfig
+from mlscale.quant.options import CalibrationOptions, CheckpointConfig, num_sequences_option
 
 SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"]
 ExportFormat = Literal["auto", "compressed-tensors", "gguf", "mlscale"]
@@ -19,7 +20,7 @@ GgufTypeName = Literal[
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class QuantizeConfig(CheckpointConfig):
+class QuantizeConfig(CheckpointConfig, CalibrationOptions):
     """Config for `mlscale quant quantize`."""
 
     scheme: SchemeName = opt(
@@ -94,30 +95,7 @@ class QuantizeConfig(CheckpointConfig):
         le=1,
         section="Quantization",
     )
-    text: str = opt(
-        "",
-        help=(
-            "Calibration text: a file, hf:DATASET or a .npy file of token IDs. Default: built-in "
-            "English prose."
-        ),
-        metavar="TEXT",
-        section="Calibration data",
-    )
-    images: Path | None = opt(
-        None,
-        help=(
-            "Directory of calibration images for vision and vision-language models. Default: "
-            "sample photographs, or only text for a vision-language model."
-        ),
-        metavar="DIR",
-        section="Calibration data",
-    )
-    audio: Path | None = opt(
-        None,
-        help="Directory of WAV files for calibrating audio models. Default: synthetic tones.",
-        metavar="DIR",
-        section="Calibration data",
-    )
+    sequences: int = num_sequences_option(16)
     task: Path | None = opt(
         None,
         help=(
@@ -126,23 +104,6 @@ class QuantizeConfig(CheckpointConfig):
         ),
         metavar="FILE",
         section="Evaluation",
-    )
-    sequences: int = opt(
-        16,
-        help="Number of calibration sequences.",
-        ge=1,
-        cli_name="num-sequences",
-        section="Calibration data",
-    )
-    length: int = opt(
-        256,
-        help="Length of each calibration sequence in tokens.",
-        ge=2,
-        cli_name="seq-len",
-        section="Calibration data",
-    )
-    batch_tokens: int = opt(
-        1024, help="Maximum number of tokens per forward pass.", ge=1, section="Calibration data"
     )
     check_sequences: int = opt(
         4,
@@ -154,7 +115,7 @@ class QuantizeConfig(CheckpointConfig):
     shard_gb: float = opt(
         4.0, help="Maximum size of a weight shard in GB.", gt=0, metavar="GB", section="Export"
     )
-    report: bool = opt(True, help="Write report.html for a GGUF type or a GGUF target.", flag=False)
+    report: bool = report_option(help="Write report.html for a GGUF type or a GGUF target.")
 
     def __post_init__(self) -> None:
         """Validate the fields and reject conflicting options."""

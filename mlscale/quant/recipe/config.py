@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.config import InvalidOptionError, SeededConfig, opt, validate_fields
+from mlscale.core.config.options import report_option, seeds_option
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.core.training.options import final_lr_option, warmup_option
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -68,13 +70,7 @@ class RecipeConfig(SeededConfig, JobSettings):
         ),
         section="Recipes",
     )
-    seeds: int = opt(
-        3,
-        help="Number of seeds per recipe, counting up from --seed.",
-        ge=1,
-        may_change=True,
-        section="Recipes",
-    )
+    seeds: int = seeds_option(3, per="recipe", section="Recipes")
     steps: int = opt(
         1200, help="Number of optimizer steps per training run.", ge=1, section="Training"
     )
@@ -121,12 +117,8 @@ class RecipeConfig(SeededConfig, JobSettings):
         ge=1,
         flag=False,
     )
-    warmup_frac: float = opt(
-        0.05, help="Fraction of the steps used for learning rate warmup.", ge=0, le=1, flag=False
-    )
-    final_lr_frac: float = opt(
-        0.1, help="Final learning rate as a fraction of the peak.", ge=0, le=1, flag=False
-    )
+    warmup_frac: float = warmup_option(0.05)
+    final_lr_frac: float = final_lr_option(0.1)
     beta2: float = opt(0.95, help="AdamW beta2; beta1 is 0.9.", ge=0, le=0.9999, flag=False)
     validation_sequences: int = opt(
         512, help="Number of sequences for computing the validation loss.", ge=2, flag=False
@@ -134,7 +126,7 @@ class RecipeConfig(SeededConfig, JobSettings):
     measured_sequences: int = opt(
         64, help="Number of validation sequences for activation statistics.", ge=1, flag=False
     )
-    report: bool = opt(True, help="Write the figures and report.html.", flag=False)
+    report: bool = report_option()
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:

@@ -6,9 +6,16 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from mlscale.core.config import opt, validate_fields
+from mlscale.core.config.options import report_option
 from mlscale.core.errors import UserError
-from mlscale.quant.options import MODEL_HELP_SECTION, ModelExecutionConfig
-from mlscale.quant.probe.config import DATA_HELP_SECTION, ProbeConfig
+from mlscale.quant.options import (
+    MODEL_HELP_SECTION,
+    ModelExecutionConfig,
+    TextCalibrationOptions,
+    num_sequences_option,
+    trust_option,
+)
+from mlscale.quant.probe.config import ProbeConfig
 
 FINDINGS_MODELS = (
     "EleutherAI/pythia-70m",
@@ -26,7 +33,7 @@ FINDINGS_MODELS = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SurveyConfig(ModelExecutionConfig):
+class SurveyConfig(ModelExecutionConfig, TextCalibrationOptions):
     """Configuration of `mlscale quant survey`."""
 
     ckpts: tuple[Path, ...] = opt(
@@ -35,35 +42,9 @@ class SurveyConfig(ModelExecutionConfig):
         may_change=True,
         section=MODEL_HELP_SECTION,
     )
-    text: str = opt(
-        "",
-        help="Calibration text: a text file or hf:DATASET. Default: built-in English prose.",
-        metavar="TEXT",
-        section=DATA_HELP_SECTION,
-    )
-    sequences: int = opt(
-        8,
-        help="Number of calibration sequences per model.",
-        ge=1,
-        cli_name="num-sequences",
-        section=DATA_HELP_SECTION,
-    )
-    length: int = opt(
-        256,
-        help="Length of each calibration sequence, in tokens.",
-        ge=2,
-        cli_name="seq-len",
-        section=DATA_HELP_SECTION,
-    )
-    batch_tokens: int = opt(
-        1024, help="Maximum number of tokens per forward pass.", ge=1, section=DATA_HELP_SECTION
-    )
-    trust: bool = opt(
-        False,
-        help="Allow pickled checkpoints to execute arbitrary code. Use only with trusted files.",
-        section=MODEL_HELP_SECTION,
-    )
-    report: bool = opt(True, help="Write report.html and its figure.", flag=False)
+    sequences: int = num_sequences_option(8)
+    trust: bool = trust_option(section=MODEL_HELP_SECTION)
+    report: bool = report_option()
 
     def __post_init__(self) -> None:
         """Validate the fields and the list of checkpoints."""

@@ -7,6 +7,13 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import device_option, resamples_option
+from mlscale.core.engine.config import (
+    EngineName,
+    engine_option,
+    heartbeat_timeout_option,
+    workers_option,
+)
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.rl.atari.observations import parse_observation
@@ -15,7 +22,6 @@ MetricChoice = Literal["hwr", "hns", "saber", "all"]
 SaberClipChoice = Literal["upper", "both"]
 RecordTieChoice = Literal["count", "strict"]
 ProtocolName = Literal["saber", "machado", "nature", "atari100k", "v5"]
-EngineName = Literal["local", "ray"]
 
 DEFAULT_RECORD_LIST = "saber-2019"
 GAME_FILTER_HELP = (
@@ -71,13 +77,7 @@ class ScoringOptions(SeededConfig):
         help="Whether tying a world record counts as breaking it (count) or not (strict).",
         may_change=True,
     )
-    resamples: int = opt(
-        10_000,
-        help="Number of bootstrap resamples for 95% confidence intervals.",
-        ge=100,
-        le=1_000_000,
-        may_change=True,
-    )
+    resamples: int = resamples_option(le=1_000_000, may_change=True)
     report: bool = opt(
         True, help="Write report.html and export its figures and tables.", may_change=True
     )
@@ -214,31 +214,14 @@ class EvalConfig(ScoringOptions):
         cli_name="num-envs",
         section="Execution",
     )
-    engine: EngineName = opt(
-        "local",
-        help="Run evaluation jobs in local processes or on a Ray cluster.",
-        may_change=True,
-        section="Execution",
-    )
-    workers: int | None = opt(
-        None,
+    engine: EngineName = engine_option(section="Execution")
+    workers: int | None = workers_option(
         help="Number of worker processes. Default: one per CUDA GPU or CPU core.",
-        ge=1,
-        may_change=True,
         section="Execution",
     )
-    silence_limit_s: float = opt(
-        120.0,
-        help="Heartbeat timeout in seconds, after which an unresponsive worker is killed.",
-        gt=0,
-        may_change=True,
-        flag=False,
-    )
-    device: str = opt(
-        "auto",
-        help="Device for policy inference: auto, cpu, cuda, cuda:N or mps.",
-        may_change=True,
-        section="Execution",
+    silence_limit_s: float = heartbeat_timeout_option(120.0)
+    device: str = device_option(
+        help="Device for policy inference: auto, cpu, cuda, cuda:N or mps.", section="Execution"
     )
     trust: bool = opt(False, help=TRUST_OPTION_HELP, may_change=True, section="Agent")
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt
+from mlscale.core.config.options import checkpoint_interval_option, device_option, report_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
@@ -44,15 +45,9 @@ class RunConfig(EvaluationSettings, SearchSettings, TaskSettings, SeededConfig):
         ),
         metavar="RUN",
     )
-    device: str = opt(
-        "auto", help="Device to run on: auto, cpu, cuda, cuda:N or mps.", may_change=True
-    )
-    report: bool = opt(
-        True, help="Write the HTML report (report.html).", may_change=True, flag=False
-    )
-    checkpoint_every_s: float = opt(
-        30.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
-    )
+    device: str = device_option()
+    report: bool = report_option(may_change=True)
+    checkpoint_every_s: float = checkpoint_interval_option(30.0, gt=0, flag=False)
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:

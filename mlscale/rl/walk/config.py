@@ -3,153 +3,35 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import checkpoint_interval_option, device_option, seeds_option
+from mlscale.core.engine.config import EngineName, engine_option, workers_option
 from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
-from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
+from mlscale.rl.walk.hyperparameters import MAX_STEP_HEIGHT_M as MAX_STEP_HEIGHT_M
+from mlscale.rl.walk.hyperparameters import TREAD_DEPTH_RANGE_M as TREAD_DEPTH_RANGE_M
+from mlscale.rl.walk.hyperparameters import GroundConfig as GroundConfig
+from mlscale.rl.walk.hyperparameters import PpoConfig as PpoConfig
+from mlscale.rl.walk.hyperparameters import RewardConfig as RewardConfig
 
 CommandMode = Literal["forward", "any"]
 RandomizationName = Literal["friction", "mass", "pushes", "noise"]
 TerrainName = Literal["flat", "rough", "stairs", "obstacles", "mixed"]
-EngineName = Literal["local", "ray"]
 ExportLayout = Literal["mlscale", "mjlab"]
 
-MAX_SCAN_GRID_SIDE = 64
-MAX_STEP_HEIGHT_M = 1
-TREAD_DEPTH_RANGE_M = (0.15, 2)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PpoConfig:
-    """PPO hyperparameters."""
-
-    hidden: tuple[int, ...] = opt(
-        (128, 64, 32), help="Comma-separated hidden layer sizes of the actor and critic MLPs.", ge=1
-    )
-    lr: float = opt(
-        1e-3, help="Initial learning rate; adapted to the KL divergence.", gt=0, cli_name="lr"
-    )
-    kl: float = opt(
-        0.01, help="Target KL divergence for the adaptive learning rate.", gt=0, flag=False
-    )
-    epochs: int = opt(5, help="Number of PPO epochs per rollout batch.", ge=1, flag=False)
-    minibatches: int = opt(4, help="Number of minibatches per PPO epoch.", ge=1, flag=False)
-    discount: float = opt(0.99, help="Discount factor (gamma).", ge=0, le=1, flag=False)
-    trace: float = opt(
-        0.95, help="Lambda for generalized advantage estimation (GAE).", ge=0, le=1, flag=False
-    )
-    clip: float = opt(
-        0.2,
-        help="PPO clipping range for the probability ratio and the value update.",
-        gt=0,
-        flag=False,
-    )
-    entropy: float = opt(0.005, help="Coefficient of the entropy bonus.", ge=0, flag=False)
-    max_grad_norm: float = opt(
-        1.0, help="Maximum global L2 norm for gradient clipping.", gt=0, flag=False
-    )
-    first_noise: float = opt(
-        1.0, help="Initial standard deviation of the action noise.", gt=0, flag=False
-    )
-    symmetric: bool = opt(
-        True,
-        help="Tie the networks' weights so that they are left-right symmetric, if the robot is.",
-        legacy=False,
-        flag=False,
-    )
-    warm_start_noise: float = opt(
-        0.5,
-        help="Initial standard deviation of the action noise with --init-from.",
-        gt=0,
-        flag=False,
-    )
-
-    def __post_init__(self) -> None:
-        """Validate the field ranges."""
-        validate_fields(self)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RewardConfig:
-    """Weights of the locomotion reward terms, per second of simulated time; see `rewards`."""
-
-    tracking: float = opt(1.0, help="Reward weight for tracking the linear velocity command.")
-    turning: float = opt(0.5, help="Reward weight for tracking the yaw rate command.")
-    bouncing: float = opt(-2.0, help="Reward weight for the squared vertical base velocity.")
-    rolling: float = opt(-0.05, help="Reward weight for the squared roll and pitch rates.")
-    tilt: float = opt(-2.0, help="Reward weight for the squared tilt from the ground normal.")
-    jerks: float = opt(-2.5e-7, help="Reward weight for the squared joint accelerations.")
-    changes: float = opt(-0.01, help="Reward weight for the squared action rate.")
-    torques: float = opt(
-        -0.187,
-        help=(
-            "Reward weight for the squared joint torques, normalized by robot weight times height."
-        ),
-    )
-    strides: float = opt(0.5, help="Reward weight for foot air time in excess of `stride_s`.")
-    stride_s: float = opt(0.15, help="Foot air time, in seconds, that earns zero reward.", ge=0)
-    clearance: float = opt(
-        0.4, help="Reward weight for swinging the feet at `clearance_target`.", legacy=0.0
-    )
-    clearance_target: float = opt(
-        0.2, help="Target foot height during a swing, as a fraction of the standing height.", gt=0
-    )
-    slip: float = opt(
-        -0.1, help="Reward weight for the squared speed of feet on the ground.", legacy=0.0
-    )
-    base_height: float = opt(
-        -3.0, help="Reward weight for the squared relative error of the base height.", legacy=0.0
-    )
-    base_height_target: float = opt(
-        0.95, help="Target base height, as a fraction of the standing height.", gt=0
-    )
-    collisions: float = opt(
-        -1.0, help="Reward weight for ground contact of any part but the feet.", legacy=0.0
-    )
-
-    def __post_init__(self) -> None:
-        """Validate the field ranges."""
-        validate_fields(self)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GroundConfig:
-    """Dimensions of the terrain and of the height scan, in meters; see `scaling`."""
-
-    max_step_height: float = opt(
-        0.125,
-        help="Height of stairs and obstacles at the top curriculum level.",
-        gt=0,
-        le=MAX_STEP_HEIGHT_M,
-    )
-    tread_depth: float = opt(
-        0.31,
-        help="Depth of a stair tread, and cell size of all terrains.",
-        ge=TREAD_DEPTH_RANGE_M[0],
-        le=TREAD_DEPTH_RANGE_M[1],
-    )
-    height_scan: bool = opt(True, help="Whether the policy observes the terrain's heights.")
-    scan_x: tuple[float, ...] = opt(
-        (-0.3, -0.2, -0.1, 0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7),
-        help="Forward coordinates of the height scan grid, relative to the base.",
-    )
-    scan_y: tuple[float, ...] = opt(
-        (-0.2, -0.1, 0.0, 0.1, 0.2),
-        help="Leftward coordinates of the height scan grid, relative to the base.",
-    )
-
-    def __post_init__(self) -> None:
-        """Validate the field ranges and the scan grid."""
-        validate_fields(self)
-        for name, values in (("scan_x", self.scan_x), ("scan_y", self.scan_y)):
-            if not 0 < len(values) <= MAX_SCAN_GRID_SIDE or list(values) != sorted(set(values)):
-                raise UserError(
-                    f"ground.{name} requires 1 to {MAX_SCAN_GRID_SIDE} increasing coordinates",
-                    "to train without a height scan, set ground.height_scan to false",
-                )
+_commands_option = partial(
+    opt,
+    default="forward",
+    help="Velocity commands to train on: forward only, or any direction with turning.",
+)
+_run_argument = partial(
+    opt, help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,10 +54,7 @@ class LocomotionConfig(SeededConfig):
         may_change=True,
         legacy=3_072_000,
     )
-    commands: CommandMode = opt(
-        "forward",
-        help="Velocity commands to train on: forward only, or any direction with turning.",
-    )
+    commands: CommandMode = _commands_option()
     slopes: bool = opt(
         False, help="Train with a slope curriculum that gets steeper as each robot improves."
     )
@@ -278,10 +157,8 @@ class TrainConfig(LocomotionConfig):
         gt=0,
         section="Custom robot",
     )
-    device: str = opt(
-        "auto",
-        help="Device to train on: auto, cpu, cuda or cuda:N. CUDA requires the 'gpu' extra.",
-        may_change=True,
+    device: str = device_option(
+        help="Device to train on: auto, cpu, cuda or cuda:N. CUDA requires the 'gpu' extra."
     )
     threads: int | None = opt(
         None,
@@ -289,14 +166,8 @@ class TrainConfig(LocomotionConfig):
         ge=1,
         may_change=True,
     )
-    checkpoint_every_s: float = opt(
-        60.0, help="Seconds between checkpoints.", gt=0, may_change=True
-    )
-    tensorboard: bool = opt(
-        False,
-        help="Same as --log-to tensorboard.",
-        may_change=True,
-    )
+    checkpoint_every_s: float = checkpoint_interval_option(60.0, gt=0)
+    tensorboard: bool = tensorboard_option()
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:
@@ -320,7 +191,7 @@ class TrainConfig(LocomotionConfig):
 class EvalConfig(SeededConfig):
     """Configuration of `mlscale walk eval`."""
 
-    run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
+    run: Path = _run_argument()
     robots: int = opt(
         512,
         help="Number of robots to evaluate on flat ground.",
@@ -363,7 +234,7 @@ class EvalConfig(SeededConfig):
 class WatchConfig(SeededConfig):
     """Configuration of `mlscale walk watch`."""
 
-    run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
+    run: Path = _run_argument()
     terrain: Literal["flat", "stairs-up", "stairs-down", "rough", "obstacles"] | None = opt(
         None,
         help=(
@@ -403,7 +274,7 @@ class WatchConfig(SeededConfig):
 class ExportConfig(SeededConfig):
     """Configuration of `mlscale walk export`."""
 
-    run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
+    run: Path = _run_argument()
     layout: ExportLayout = opt(
         "mlscale",
         help="Convention for the ONNX tensor names, observation order and height scan.",
@@ -429,23 +300,12 @@ class StudyConfig(SeededConfig):
     samples: int = opt(
         1_241_088, help="Control steps per training run, summed over all environments.", ge=1
     )
-    seeds: int = opt(
-        3, help="Number of seeds per configuration, counting up from --seed.", ge=1, may_change=True
-    )
-    commands: CommandMode = opt(
-        "forward",
-        help="Velocity commands to train on: forward only, or any direction with turning.",
-    )
+    seeds: int = seeds_option(3, per="configuration")
+    commands: CommandMode = _commands_option()
     learn: PpoConfig = opt(PpoConfig(), help="PPO hyperparameters.", flag=False)
     reward: RewardConfig = opt(RewardConfig(), help="Weights of the reward terms.", flag=False)
-    engine: EngineName = opt(
-        "local",
-        help="Execution engine for the training runs: local processes or Ray.",
-        may_change=True,
-    )
-    workers: int | None = opt(
-        None, help="Number of training runs to execute in parallel.", ge=1, may_change=True
-    )
+    engine: EngineName = engine_option()
+    workers: int | None = workers_option()
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:

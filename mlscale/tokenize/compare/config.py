@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import opt
+from mlscale.core.config.options import resamples_option
+from mlscale.tokenize.options import gold_option
 from mlscale.tokenize.train.config import SUBWORD_MODELS, VocabularyConfig
 
 DEFAULT_EXAMPLE_WORDS = (
@@ -47,22 +49,13 @@ class CompareConfig(VocabularyConfig):
         ge=1,
         metavar="K",
     )
-    gold: tuple[str, ...] = opt(
-        (),
-        help=(
-            "Comma-separated gold morpheme segmentations, each NAME:FILE or FILE, or none. "
-            "Default: derived from the Hunspell dictionary."
-        ),
-        metavar="SETS",
-    )
+    gold: tuple[str, ...] = gold_option()
     words: tuple[str, ...] = opt(
         DEFAULT_EXAMPLE_WORDS,
         help="Comma-separated example words whose segmentations the report shows.",
         metavar="WORDS",
     )
-    resamples: int = opt(
-        10_000, help="Number of bootstrap resamples for the confidence intervals.", ge=100
-    )
+    resamples: int = resamples_option()
 
     @property
     def sizes(self) -> tuple[int, ...]:

@@ -6,8 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mlscale.core.config import opt, validate_fields
+from mlscale.core.config.options import resamples_option
 from mlscale.core.data.corpus.config import CorpusConfig
 from mlscale.core.errors import UserError
+from mlscale.tokenize.options import gold_option
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,14 +29,7 @@ class EvalConfig(CorpusConfig):
         ),
         metavar="CORPUS",
     )
-    gold: tuple[str, ...] = opt(
-        (),
-        help=(
-            "Comma-separated gold morpheme segmentations, each NAME:FILE or FILE, or none. "
-            "Default: derived from the Hunspell dictionary."
-        ),
-        metavar="SETS",
-    )
+    gold: tuple[str, ...] = gold_option()
     labelled: tuple[str, ...] = opt(
         (),
         help="Comma-separated labeled text files, for naive Bayes classification from tokens.",
@@ -58,9 +53,7 @@ class EvalConfig(CorpusConfig):
     alpha: float = opt(
         2.5, help="Order (alpha) of the Renyi efficiency metric.", gt=0, metavar="ORDER"
     )
-    resamples: int = opt(
-        10_000, help="Number of bootstrap resamples for the confidence intervals.", ge=100
-    )
+    resamples: int = resamples_option()
 
     def __post_init__(self) -> None:
         """Validate that at least one tokenizer is given."""

@@ -6,16 +6,12 @@ from dataclasses import dataclass
 from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
+from mlscale.core.config.options import device_option
 from mlscale.core.resources.devices import check_device_name
-from mlscale.core.trackers.options import TrackerNames, log_to_option
+from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
 from mlscale.rl.atari.config import ProtocolName
-from mlscale.rl.dqn.config import (
-    AgentName,
-    ExploreConfig,
-    LearnerConfig,
-    RndConfig,
-    RolloutConfig,
-)
+from mlscale.rl.dqn.config import AgentName, agent_option
+from mlscale.rl.dqn.hyperparameters import ExploreConfig, LearnerConfig, RndConfig, RolloutConfig
 
 FRAME_SKIP = 4
 ATARI_LEARNER_CONFIG = LearnerConfig(
@@ -128,9 +124,7 @@ class AtariAgentConfig(SeededConfig):
     checkpoint_every_frames: int = opt(
         100_000, help="Emulator frames between checkpoints.", ge=4, may_change=True, flag=False
     )
-    device: str = opt(
-        "cpu", help="Training device: auto, cpu, cuda, cuda:N or mps.", may_change=True
-    )
+    device: str = device_option(default="cpu")
 
     def __post_init__(self) -> None:
         """Validate the config fields."""
@@ -152,17 +146,7 @@ class AtariAgentConfig(SeededConfig):
 class AtariTrainConfig(AtariAgentConfig):
     """Config of `mlscale atari train`."""
 
-    agent: AgentName = opt(
-        "dqn_mbe",
-        help=(
-            "Agent to train: DQN with random exploration, model-based exploration (dqn_mbe) or "
-            "an RND bonus (dqn_rnd)."
-        ),
-    )
+    agent: AgentName = agent_option()
     game: str = opt(help="Atari game to train on, e.g. pong or ms_pacman.", metavar="GAME")
-    tensorboard: bool = opt(
-        False,
-        help="Same as --log-to tensorboard.",
-        may_change=True,
-    )
+    tensorboard: bool = tensorboard_option()
     log_to: TrackerNames = log_to_option()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
 
 from mlscale.core.config import opt
+from mlscale.core.engine.config import EngineName, engine_option
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,10 +24,8 @@ class EvaluationSettings:
         may_change=True,
         section="Parallel evaluation",
     )
-    engine: Literal["local", "ray"] = opt(
-        "local",
+    engine: EngineName = engine_option(
         help="Execution engine: run the workers on this machine or on a Ray cluster.",
-        may_change=True,
         section="Parallel evaluation",
     )
     eval_chunk_size: int | None = opt(

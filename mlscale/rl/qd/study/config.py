@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import SeededConfig, opt, to_dict
+from mlscale.core.config.options import checkpoint_interval_option, report_option, seeds_option
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
 from mlscale.core.trackers.options import TrackerNames, log_to_option
@@ -34,19 +35,15 @@ class StudyConfig(JobSettings, SearchSettings, TaskSettings, SeededConfig):
         cli_name="batch-sizes",
         ge=1,
     )
-    seeds: int = opt(10, help="Number of seeds to run per batch size.", ge=1, may_change=True)
+    seeds: int = seeds_option(10, per="batch size")
     evaluations: int = opt(8 * 131_072, help="Number of solutions to evaluate in each run.", ge=1)
     cells: str = opt(
         "64,64",
         metavar="N,N",
         help="Archive size: comma-separated cell counts, one per descriptor, or cvt:N.",
     )
-    report: bool = opt(
-        True, help="Write the HTML report (report.html).", may_change=True, flag=False
-    )
-    checkpoint_every_s: float = opt(
-        30.0, help="Seconds between checkpoints of a search.", gt=0, may_change=True, flag=False
-    )
+    report: bool = report_option(may_change=True)
+    checkpoint_every_s: float = checkpoint_interval_option(30.0, gt=0, flag=False)
     log_to: TrackerNames = log_to_option()
 
     def __post_init__(self) -> None:

@@ -25,8 +25,6 @@ SIZES = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config(TaskOptions, SeededConfig):
     task: str = "transformers"
-    data_dir: Path | None = None
-    max_train: int | None = None
     batch: int = 2
 
 

@@ -9,12 +9,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import opt
+from mlscale.core.config.options import seeds_option
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.rl.dqn.atari.config import ATARI_LEARNER_CONFIG, AtariAgentConfig, AtariTrainConfig
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, choose_default_preset
-from mlscale.rl.dqn.config import AgentName, LearnerConfig
+from mlscale.rl.dqn.config import AgentName
+from mlscale.rl.dqn.hyperparameters import LearnerConfig
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -30,14 +32,7 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
         may_change=True,
     )
     agents: tuple[AgentName, ...] = opt(("dqn_mbe",), help="Comma-separated agents to train.")
-    seeds: int = opt(
-        3,
-        help=(
-            "Number of training runs per agent and game, with consecutive seeds starting at --seed."
-        ),
-        ge=1,
-        may_change=True,
-    )
+    seeds: int = seeds_option(3, per="agent and game")
     beside: Path | None = opt(
         None,
         help=(
