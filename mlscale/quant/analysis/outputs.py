@@ -2,9 +2,10 @@
 
 Per-layer SQNR is estimated from a stratified sample of each call's rows. It excludes the bias,
 which no scheme quantizes. For end-to-end error, the model runs with its matmuls intercepted: each
-weight is quantized on use and then discarded, so no second copy of the model is held in memory.
+weight is quantized on use, and kept only within a fixed memory budget.
 
-Shape letters: R rows; S sampled rows; T tokens; I input and O output features.
+Shape letters: R rows; S sampled rows; T tokens; I input and O output features; K outlier
+features.
 """
 
 from __future__ import annotations
@@ -17,22 +18,14 @@ import torch
 from torch import Tensor
 
 from mlscale.quant.analysis.inputs import sample_rows_stratified
+from mlscale.quant.analysis.weight_cache import Int8WeightCache
 from mlscale.quant.linears import Linear
 from mlscale.quant.metrics.outputs import power_ratio_db
 from mlscale.quant.runtime.kernels import dequantize_accumulators, int8_matmul, quantize_per_token
-from mlscale.quant.schemes.llm_int8 import (
-    OUTLIER_THRESHOLD,
-    FakeLlmInt8Linear,
-    find_outlier_features,
-    round_to_float16,
-)
-from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows, quantize_rows
+from mlscale.quant.schemes.llm_int8 import find_outlier_features, round_to_float16
+from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 from mlscale.quant.schemes.registry import SCHEMES
-from mlscale.quant.schemes.smoothquant import (
-    FakeSmoothedLinear,
-    SmoothQuant,
-    compute_smoothquant_scales,
-)
+from mlscale.quant.schemes.smoothquant import FakeSmoothedLinear, compute_smoothquant_scales
 from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
@@ -42,7 +35,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.inputs import InputStatistics
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
     from mlscale.quant.analysis.wiring import LayerConnectivity
-    from mlscale.quant.schemes.registry import QuantizationScheme
+    from mlscale.quant.schemes.quantizers import QuantizedTensor
 
 
 MAX_OUTPUT_SAMPLE_ROWS = 128
@@ -229,34 +222,30 @@ def iter_quantized_outputs(
     rounded_OI = fake_quantize_rows(w_OI)
     rounded_SI = fake_quantize_rows(x_SI)
     w8a8_SO = rounded_SI @ rounded_OI.T
+    outliers_K = find_outlier_features(call_maxima_I[None])
+    inliers_SO = None
     for name in schemes:
         if name == "w8":
             yield name, x_SI @ rounded_OI.T
         elif name == "a8":
             yield name, rounded_SI @ w_OI.T
-        elif name == "w8a8" or (
-            name in MIXED_PRECISION_SCHEMES and not _has_outliers(call_maxima_I)
-        ):
+        elif name == "w8a8" or (name in MIXED_PRECISION_SCHEMES and not len(outliers_K)):
             yield name, w8a8_SO
         elif name in MIXED_PRECISION_SCHEMES:
+            if inliers_SO is None:
+                inliers_SO = fake_quantize_rows(x_SI.index_fill(1, outliers_K, 0.0)) @ rounded_OI.T
             outliers_OI = w_OI if name == "llm-int8" else rounded_OI
-            yield name, _llm_int8_matmul(x_SI, call_maxima_I, rounded_OI, outliers_OI)
+            yield name, _add_outliers_(inliers_SO.clone(), x_SI, outliers_OI, outliers_K)
         elif name == "smoothquant":
             yield name, FakeSmoothedLinear(fake_quantize_rows(w_OI * scale_I), scale_I).output(x_SI)
         else:
             yield name, SCHEMES[name].prepare(w_OI, maxima_I).output(x_SI)
 
 
-def _has_outliers(maxima_I: Tensor) -> bool:
-    return bool((maxima_I >= OUTLIER_THRESHOLD).any())
-
-
-def _llm_int8_matmul(
-    x_SI: Tensor, call_maxima_I: Tensor, rounded_OI: Tensor, w_OI: Tensor
-) -> Tensor:
-    """Compute the LLM.int8() matmul, appending a row of maxima so that no outlier is missed."""
-    rows = torch.cat((x_SI, call_maxima_I[None]))
-    return FakeLlmInt8Linear(rounded_OI, w_OI, OUTLIER_THRESHOLD).output(rows)[:-1]
+def _add_outliers_(y_TO: Tensor, x_TI: Tensor, w_OI: Tensor, outliers_K: Tensor) -> Tensor:
+    """Add the float16 matmul of the outlier features to the output (T, O), in place."""
+    x_TK, w_OK = x_TI[:, outliers_K], w_OI[:, outliers_K]
+    return y_TO.addmm_(round_to_float16(x_TK), round_to_float16(w_OK).T)
 
 
 class QuantizingHandler:
@@ -267,6 +256,7 @@ class QuantizingHandler:
         inputs: Input statistics by layer name.
         scales: SmoothQuant scales (I,) by layer name.
         kept: Names of the layers to leave unquantized.
+        weights: Int8 weights to share with other handlers. Default: keep none.
     """
 
     def __init__(
@@ -275,9 +265,10 @@ class QuantizingHandler:
         inputs: Mapping[str, InputStatistics],
         scales: Mapping[str, Tensor],
         kept: Collection[str] = (),
+        weights: Int8WeightCache | None = None,
     ) -> None:
         self._scheme, self._inputs, self._scales = scheme, inputs, scales
-        self._kept = frozenset(kept)
+        self._kept, self._weights = frozenset(kept), weights or Int8WeightCache()
 
     def __call__(self, product: MatmulCall) -> Tensor:
         """Return the layer's quantized output."""
@@ -287,43 +278,21 @@ class QuantizingHandler:
         return product.shaped(self._quantized_matmul(name, product.rows, product.load_weight()))
 
     def _quantized_matmul(self, name: str, x_TI: Tensor, w_OI: Tensor) -> Tensor:
-        if self._scheme in INTEGER_KERNEL_SCHEMES:
-            return integer_matmul(self._scheme, x_TI, w_OI, self._scales[name])
-        return self._get_scheme(name).prepare(w_OI, self._inputs[name].maxima_I).output(x_TI)
-
-    def _get_scheme(self, name: str) -> QuantizationScheme:
+        if self._scheme == "w8a8":
+            return _w8a8_matmul(x_TI, self._weights.quantize(name, w_OI))
         if self._scheme == "smoothquant":
-            return SmoothQuant(self._scales[name])
-        return SCHEMES[self._scheme]
+            scale_I = self._scales[name]
+            return _w8a8_matmul(x_TI / scale_I, self._weights.quantize(name, w_OI, scale_I))
+        if self._scheme == "llm-int8":
+            weight, outliers_K = self._weights.quantize(name, w_OI), find_outlier_features(x_TI)
+            if not len(outliers_K):
+                return _w8a8_matmul(x_TI, weight)
+            y_TO = _w8a8_matmul(x_TI.index_fill(1, outliers_K, 0.0), weight)
+            return _add_outliers_(y_TO, x_TI, w_OI, outliers_K)
+        return SCHEMES[self._scheme].prepare(w_OI, self._inputs[name].maxima_I).output(x_TI)
 
 
-INTEGER_KERNEL_SCHEMES = ("w8a8", "llm-int8", "smoothquant")
-
-
-def integer_matmul(scheme: str, x_TI: Tensor, w_OI: Tensor, scale_I: Tensor) -> Tensor:
-    """Compute a quantized matmul (T, O) with the int8 kernels, without bias.
-
-    Args:
-        scheme: One of `INTEGER_KERNEL_SCHEMES`.
-        x_TI: (T, I) float32 input.
-        w_OI: (O, I) float32 weight.
-        scale_I: (I,) SmoothQuant scales.
-    """
-    if scheme == "smoothquant":
-        return _w8a8_matmul(x_TI / scale_I, w_OI * scale_I)
-    if scheme == "w8a8":
-        return _w8a8_matmul(x_TI, w_OI)
-    outliers_K = find_outlier_features(x_TI)
-    if not len(outliers_K):
-        return _w8a8_matmul(x_TI, w_OI)
-    y_TO = _w8a8_matmul(x_TI.index_fill(1, outliers_K, 0.0), w_OI)
-    return y_TO.addmm_(
-        round_to_float16(x_TI[:, outliers_K]), round_to_float16(w_OI[:, outliers_K]).T
-    )
-
-
-def _w8a8_matmul(x_TI: Tensor, w_OI: Tensor) -> Tensor:
-    weight = quantize_rows(w_OI)
+def _w8a8_matmul(x_TI: Tensor, weight: QuantizedTensor) -> Tensor:
     codes_TI, scale_T1 = quantize_per_token(x_TI)
     return dequantize_accumulators(
         int8_matmul(codes_TI, weight.codes), scale_T1, weight.scale.flatten(), None

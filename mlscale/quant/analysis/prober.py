@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -37,6 +37,7 @@ from mlscale.quant.analysis.outputs import (
     compute_smoothing_scales,
 )
 from mlscale.quant.analysis.sensitivity import SensitivityEstimator, select_gradient_inputs
+from mlscale.quant.analysis.weight_cache import Int8WeightCache
 from mlscale.quant.analysis.wiring import trace_connectivity
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.linears import find_linears
@@ -107,12 +108,14 @@ class CalibrationStats:
         residual: Statistics of the block outputs.
         scales: SmoothQuant scales (I,) by layer name.
         cache: The unquantized model's outputs, if they were kept.
+        weights: The int8 weights that later passes keep.
     """
 
     inputs: InputStatisticsPass
     residual: ResidualStreamMonitor
     scales: dict[str, Tensor]
     cache: ReferenceCache | None = None
+    weights: Int8WeightCache = field(default_factory=Int8WeightCache)
 
 
 class Prober:
@@ -189,7 +192,8 @@ class Prober:
         """Run the first pass and return the input statistics of every layer.
 
         Args:
-            cache_bytes: Memory for keeping what `measure` would otherwise compute again.
+            cache_bytes: Memory for the unquantized model's outputs, and as much again for int8
+                weights, which `measure` would otherwise compute again.
 
         Raises:
             WorkFailed: The unquantized model produces non-finite activations.
@@ -205,7 +209,8 @@ class Prober:
             self._on_progress("input statistics")
         _check_finite(inputs, self._dtype)
         scales = compute_smoothing_scales(self.linears, self.wiring, inputs.by_name)
-        return CalibrationStats(inputs, residual, scales, cache if cache.is_complete else None)
+        reference = cache if cache.is_complete else None
+        return CalibrationStats(inputs, residual, scales, reference, Int8WeightCache(cache_bytes))
 
     def measure(
         self, calibration: CalibrationStats, *, schemes: Sequence[str], end_to_end: Sequence[str]
@@ -315,7 +320,9 @@ class Prober:
         self, calibration: CalibrationStats, scheme: str, kept: Collection[str] = ()
     ) -> QuantizingHandler:
         """Create a matmul handler that quantizes every layer except those in `kept`."""
-        return QuantizingHandler(scheme, calibration.inputs.by_name, calibration.scales, kept)
+        return QuantizingHandler(
+            scheme, calibration.inputs.by_name, calibration.scales, kept, calibration.weights
+        )
 
 
 def run_on_device(

@@ -184,7 +184,8 @@ def _compute_weight_sqnr(
 ) -> dict[str, float]:
     """Compute a weight's SQNR in dB under weight-only schemes, a few rows at a time."""
     signal, noise = 0.0, dict.fromkeys(schemes, 0.0)
-    for chunk_OI in iter_chunks(w_OI.float()):
+    for rows_OI in iter_chunks(w_OI.float()):
+        chunk_OI = rows_OI.contiguous()  # GPT-2 stores its weights transposed
         signal += sum_of_squares(chunk_OI)
         for scheme in noise:
             noise[scheme] += sum_of_squares(WEIGHT_QUANTIZERS[scheme](chunk_OI).sub_(chunk_OI))

@@ -22,6 +22,8 @@ SMALL_TENSOR_NUMEL = 1 << 14
 """Up to this size, the overhead per operation matters more than the number of memory passes."""
 LARGE_TENSOR_NUMEL = 1 << 21
 """Above this size, rows are processed in chunks, so that all passes read from the cache."""
+COLUMN_BLOCK_ROWS, MIN_BLOCKED_NUMEL = 16, 1 << 20
+"""Rows reduced at a time for the column maxima of a large matrix, which keeps reads sequential."""
 MIN_QUANTIZATION_SCALE = torch.finfo(torch.float32).tiny
 """Lower bound on scales, so that all-zero rows stay zero without a division by zero."""
 
@@ -56,6 +58,11 @@ def absmax(x: Tensor, dim: int, *, keepdim: bool = False) -> Tensor:
     """Return the maximum absolute value along a dimension. NaN propagates."""
     if x.numel() <= SMALL_TENSOR_NUMEL:
         return x.abs().amax(dim, keepdim)
+    if x.dim() == 2 and x.is_cpu and x.numel() > MIN_BLOCKED_NUMEL:
+        x_RC = x.movedim(dim, 0)
+        if x_RC.is_contiguous() and not len(x_RC) % COLUMN_BLOCK_ROWS:
+            blocks = x_RC.view(-1, COLUMN_BLOCK_ROWS, x_RC.shape[1])
+            return absmax(blocks, dim=1).movedim(0, dim).amax(dim, keepdim)
     # Two vectorized reductions: torch.aminmax is 20 times slower, and abs() allocates a tensor.
     return torch.maximum(x.amax(dim, keepdim), -x.amin(dim, keepdim))
 

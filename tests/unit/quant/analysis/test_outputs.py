@@ -16,11 +16,10 @@ from torch import Tensor, nn
 from mlscale.quant.analysis.inputs import InputStatistics
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.outputs import (
-    INTEGER_KERNEL_SCHEMES,
     MAX_OUTPUT_SAMPLE_ROWS,
     OutputSqnrPass,
+    QuantizingHandler,
     compute_smoothing_scales,
-    integer_matmul,
     iter_quantized_outputs,
 )
 from mlscale.quant.analysis.prober import CalibrationStats, Prober
@@ -215,7 +214,15 @@ def test_quantizing_handler_accepts_empty_input(calibrated: Any, scheme: str) ->
         assert layer(torch.empty(0, 32)).shape == (0, 48)
 
 
-@pytest.mark.parametrize("scheme", INTEGER_KERNEL_SCHEMES)
+def integer_matmul(scheme, x_TI, w_OI, scale_I):
+    layer = nn.Linear(w_OI.shape[1], len(w_OI), bias=False)
+    layer.weight = nn.Parameter(w_OI)
+    handler = QuantizingHandler(scheme, {}, {"": scale_I})
+    with torch.no_grad(), intercept_matmuls(layer, find_linears(layer).linears, handler):
+        return layer(x_TI)
+
+
+@pytest.mark.parametrize("scheme", ["w8a8", "llm-int8", "smoothquant"])
 @pytest.mark.parametrize("largest", [2.0, 80.0])
 @pytest.mark.parametrize("num_tokens", [1, 40])
 def test_integer_matmul_matches_simulated_quantization(

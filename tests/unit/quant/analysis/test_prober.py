@@ -123,12 +123,12 @@ def test_cached_and_tiled_results_equal_those_of_separate_passes(
     make_model, make_sequences, monkeypatch
 ):
     prober = Prober(make_model("llama"), make_sequences(4, 48), batch_tokens=144)
-    tables = []
+    schemes, tables = ("w4-group", "w8a8", "smoothquant", "llm-int8"), []
     for cache_bytes in (0, 1000, 2**28):
         calibration = prober.calibrate(cache_bytes=cache_bytes)
         assert (calibration.cache is not None) == (cache_bytes == 2**28)
-        outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=("w4-group",))
-        tables.append((outputs.by_name, whole["w4-group"].row()))
+        outputs, whole = prober.measure(calibration, schemes=("w8a8",), end_to_end=schemes)
+        tables.append((outputs.by_name, *(whole[name].row() for name in schemes)))
     assert tables[0] == tables[1] == tables[2]
     monkeypatch.setattr("mlscale.quant.analysis.output_error.can_tile_logits", lambda head: False)
     expected = prober.compare_outputs(calibration, "w4-group").row()

@@ -70,6 +70,13 @@ def test_int_mm_check_detects_wrong_or_missing_kernel(monkeypatch: pytest.Monkey
     assert not is_int_mm_correct.__wrapped__("cpu")
 
 
+@pytest.mark.parametrize(("token_s", "is_fast"), [(1e-4, True), (1e-2, False)])
+def test_int_mm_is_rejected_after_one_slow_token(monkeypatch, token_s, is_fast):
+    monkeypatch.setattr(kernels, "_measure_best_time", lambda work: token_s)
+    monkeypatch.setattr(kernels, "is_kernel_fast", lambda matmul: True)
+    assert kernels.is_int_mm_fast.__wrapped__("cpu") == is_fast
+
+
 def test_int8_matmul_avoids_slow_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     # Alternating times of the kernel and of float32
     seconds = iter([0.4, 1.0, 9.0, 1.0, 0.4, 1.0, *([2.1, 1.0] * kernels.MAX_TIMING_TRIALS)])

@@ -138,6 +138,19 @@ def test_absmax_and_row_scales_match_hand_computed_values() -> None:
     assert compute_row_scales(x_RC, bits=4)[0].item() == pytest.approx(254 / 7)
 
 
+@pytest.mark.parametrize("num_rows", [1040, 1041])
+@pytest.mark.parametrize("transposed", [False, True])
+@pytest.mark.parametrize("dim", [0, 1, -1, -2])
+@pytest.mark.parametrize("keepdim", [False, True])
+def test_absmax_of_large_matrix_matches_definition(num_rows, transposed, dim, keepdim):
+    x_RC = torch.randn(num_rows, 1024, generator=torch.Generator().manual_seed(0))
+    x_RC[3, 5], x_RC[-1, 7] = math.nan, -math.inf
+    x_RC = x_RC.T if transposed else x_RC
+    expected = x_RC.abs().amax(dim, keepdim)
+    actual = absmax(x_RC, dim, keepdim=keepdim)
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0, equal_nan=True)
+
+
 def test_quantizers_accept_empty_matrices() -> None:
     assert quantize_rows(torch.zeros(2, 0)).dequantize().shape == (2, 0)
     assert quantize_rows(torch.zeros(0, 3)).dequantize().shape == (0, 3)
