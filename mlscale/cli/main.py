@@ -18,6 +18,7 @@ import typer
 from typer.exceptions import TyperException
 
 from mlscale.cli.groups import RootGroup
+from mlscale.commands.base import freeze_imports
 from mlscale.core.errors import MlscaleError, UserError, find_closest_match
 from mlscale.core.system.files import DISK_FULL_ERRNOS
 from mlscale.core.system.safe_text import escape_control_chars
@@ -61,6 +62,7 @@ def main() -> None:
     sys.stderr = sys.stderr or io.StringIO()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # Do not fail on bar glyphs in an ASCII locale.
+    freeze_imports()
     code = run_command(sys.argv[1:])
     for stream in (sys.stdout, sys.stderr):
         _flush_or_discard(stream)

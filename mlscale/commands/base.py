@@ -124,6 +124,18 @@ def make_repeatable(option: Field[Any]) -> Any:
     return field(default=option.default, metadata={**option.metadata, "repeatable": True})
 
 
+_freezes_imports = False
+
+
+def freeze_imports() -> None:
+    """Make `import_reference` exempt all existing objects from garbage collection.
+
+    Only the command line does this, since a caller's objects with cycles would never be freed.
+    """
+    global _freezes_imports
+    _freezes_imports = True
+
+
 def import_reference(reference: str) -> Any:
     """Import and return the object that a "module:attribute" reference names.
 
@@ -136,5 +148,7 @@ def import_reference(reference: str) -> Any:
     try:
         return getattr(importlib.import_module(module_name), attribute)
     finally:
+        if _freezes_imports:
+            gc.freeze()
         if gc_was_enabled:
             gc.enable()
