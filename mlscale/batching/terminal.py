@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.report.method_comparison import summarize_findings, summarize_tables
 from mlscale.core.report.summary import (
     Document,
     StyledText,
@@ -48,7 +49,7 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
     if tables["branches"]:
         yield ""
         yield short_table(build_branches_table(tables["branches"]))
-    yield from _summarize_findings(tables["found"])
+    yield from summarize_findings(tables["found"])
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
@@ -61,22 +62,15 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     from mlscale.batching.study.tradeoff import describe_recommendation
 
     tables = document["tables"]
-    if tables.get("contenders"):
-        yield short_table(build_methods_table(tables["contenders"]))
-        if "metrics" in tables["contenders"][0]:
-            yield ""
-            yield short_table(build_custom_metrics_table(tables["contenders"]))
-        if nearest := build_nearest_fixed_table(tables["contenders"]):
-            yield ""
-            yield short_table(nearest)
-        yield from _summarize_findings(tables["found"])
+    if rows := tables.get("contenders"):
+        yield from summarize_tables(
+            build_methods_table(rows),
+            build_custom_metrics_table(rows),
+            build_nearest_fixed_table(rows),
+        )
+        yield from summarize_findings(tables["found"])
         if "recommendation" in tables:  # missing in older results
             choice = tables["recommendation"]
             yield to_plain_text(f"recommendation: {describe_recommendation(choice)}")
             if choice and "command" in choice:
                 yield StyledText(choice["command"], wrap=False)
-
-
-def _summarize_findings(findings: dict[str, str]) -> Iterator[SummaryBlock]:
-    for name, sentence in findings.items():
-        yield to_plain_text(f"{name}: {sentence}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from mlscale.core.report.method_comparison import summarize_tables
 from mlscale.core.report.numbers import format_count, format_headline
 from mlscale.core.report.summary import (
     Document,
@@ -16,8 +17,8 @@ from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.tables import (
+    build_metrics_table,
     build_quality_table,
-    build_task_metrics_tables,
     build_traffic_table,
 )
 from mlscale.decentral.graphs.report import build_properties_table
@@ -82,13 +83,12 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
             for row in size_rows
         ]
         yield f"n = {num_ranks}" + (f", {variant}" if variant else "")
-        for table in (
+        yield from summarize_tables(
             build_quality_table(labeled, quality),
-            *build_task_metrics_tables(labeled),
+            build_metrics_table(labeled),
             build_traffic_table(labeled),
-        ):
-            yield short_table(table)
-            yield ""
+        )
+        yield ""
         for entry in tables.get("verdict", []):
             if (entry["variant"], entry["n"]) == (variant, num_ranks):
                 prefix = f"{entry['algorithm']}: " if has_multiple_algorithms else ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.report.method_comparison import summarize_findings, summarize_tables
 from mlscale.core.report.summary import (
     Document,
     SummaryBlock,
@@ -37,16 +38,14 @@ def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
     )
 
     tables = document["tables"]
-    if tables.get("strategies"):
-        yield short_table(build_strategies_table(tables["strategies"]))
-        if "time_to_target" in tables["strategies"][0]:  # missing in older results
-            yield short_table(build_time_table(tables["strategies"]))
-        if metrics := build_metrics_table(tables["strategies"]):
-            yield short_table(metrics)
-        if tables.get("costs"):  # missing in older results
-            yield short_table(build_costs_table(tables["costs"]))
-        for name, sentence in tables["found"].items():
-            yield to_plain_text(f"{name}: {sentence}")
+    if rows := tables.get("strategies"):
+        yield from summarize_tables(
+            build_strategies_table(rows),
+            build_time_table(rows),
+            build_metrics_table(rows),
+            build_costs_table(tables.get("costs", [])),  # missing in older results
+        )
+        yield from summarize_findings(tables["found"])
         if tables.get("answer"):
             yield to_plain_text(f"recommendation (vs. 1F1B): {tables['answer']}")
 

@@ -7,18 +7,19 @@ from typing import TYPE_CHECKING, Literal
 
 from mlscale.batching.study.results import FIXED_BATCH_NAME_PREFIX, make_study_loss_column
 from mlscale.batching.study.tradeoff import describe_recommendation
-from mlscale.core.report.blocks import (
-    CodeSnippet,
-    Column,
-    FigureBlock,
-    KeyValueList,
-    MetricCard,
-    Section,
-    SortableTable,
+from mlscale.core.report.blocks import CodeSnippet, Column, KeyValueList, Section, SortableTable
+from mlscale.core.report.figures import add_legend
+from mlscale.core.report.method_comparison import (
+    ACCURACY_COLUMN,
+    LEARNING_RATE_FIELD,
+    SEEDS_FIELD,
+    build_figure_block,
+    make_mean_card,
+    plot_mean_with_ci,
+    write_comparison_report,
 )
-from mlscale.core.report.build import build_report, write_html_report
-from mlscale.core.report.figures import add_legend, get_series_style, render_figure
-from mlscale.core.report.numbers import format_interval, format_magnitude, format_mean_with_ci
+from mlscale.core.report.numbers import format_count, format_magnitude, format_mean_with_ci
+from mlscale.core.report.tables import Field, build_table, make_interval_field
 from mlscale.core.statistics.comparison import format_verdict
 from mlscale.core.sweeps.report import plot_mean_curve, use_compact_ticks
 
@@ -45,50 +46,49 @@ AXIS_LABELS = {
 }
 LOG_AXIS_LOSS_RATIO = 100
 """Ratio of the highest to the lowest test loss from which losses are plotted on a log scale."""
+METHOD_FIELD: Field = (Column("method", short="method"), "contender")
 
 
 def write_report(run: Run, result: Result, loss_unit: str) -> None:
     """Plot the training curves and write `report.html` to the run directory."""
-    rows, protocol = result.tables["contenders"], result.protocol
+    tables, rows = result.tables, result.tables["contenders"]
     loss_label = "test loss (nats)" if loss_unit == "nats" else "test loss"
-    show_loss = make_study_loss_column(rows).show
-    svg = render_figure(
+    loss = make_study_loss_column(rows)
+    tradeoff = build_figure_block(
+        run,
+        "tradeoff",
+        lambda figure: plot_tradeoff(figure, rows, loss_label),
+        caption="Means with 95% t-intervals over seeds. The line joins the fixed batch sizes. A "
+        "controller below it reaches a lower loss than a fixed batch size with as many steps.",
+        alt="Final test loss against optimizer steps",
+    )
+    curves = build_figure_block(
         run,
         "contenders",
         lambda figure: plot_training_curves(figure, rows, loss_label),
-        height_in=3.4,
+        caption="Means over seeds, with each method at its best learning rate. The last batch "
+        "contains only the remaining samples.",
+        alt="Test loss and batch size during training",
     )
-    caption = (
-        "Means over seeds, with each method at its best learning rate. "
-        "The last batch contains only the remaining samples."
-    )
-    block = FigureBlock(svg=svg, caption=caption, alt="Test loss and batch size during training")
-    cards = tuple(
-        MetricCard(
-            name=row["contender"],
-            value=show_loss(row["test_loss"]["mean"]),
-            interval=format_interval(row["test_loss"]["ci95"], show_loss),
-            unit=loss_label,
-        )
-        for row in rows
-    )
-    sections = [
-        _build_recommendation_section(result.tables["recommendation"]),
-        _build_tradeoff_section(run, rows, loss_label),
-        Section("Training curves", (block,)),
-        Section(
-            "Findings",
-            (KeyValueList(result.tables["found"]), build_methods_table(rows)),
-            export_name="contenders",
-        ),
-    ]
-    if "metrics" in rows[0]:
-        table = build_custom_metrics_table(rows)
-        sections.append(Section("Custom test metrics", (table,), export_name="metrics"))
-    sections.append(Section("Protocol", (KeyValueList.from_values(protocol),)))
-    title = f"Adaptive and fixed batch sizes on {protocol['task']}"
-    write_html_report(
-        run, build_report(run, result, title=title, cards=cards, sections=tuple(sections))
+    nearest = build_nearest_fixed_table(rows)
+    write_comparison_report(
+        run,
+        result,
+        title=f"Adaptive and fixed batch sizes on {result.protocol['task']}",
+        cards=[
+            make_mean_card(row["contender"], row["test_loss"], loss, unit=loss_label)
+            for row in rows
+        ],
+        findings=[
+            _build_recommendation_section(tables["recommendation"]),
+            Section("Findings", (KeyValueList(tables["found"]),)),
+        ],
+        evidence=[
+            Section("Loss against optimizer steps", (tradeoff, nearest), "nearest_fixed"),
+            Section("Training curves", (curves,)),
+            Section("Loss and cost by method", (build_methods_table(rows),), "contenders"),
+            Section("Custom test metrics", (build_custom_metrics_table(rows),), "metrics"),
+        ],
     )
 
 
@@ -102,20 +102,6 @@ def _build_recommendation_section(choice: Recommendation | None) -> Section:
     )
 
 
-def _build_tradeoff_section(run: Run, rows: Sequence[MethodSummaryRow], loss_label: str) -> Section:
-    svg = render_figure(
-        run, "tradeoff", lambda figure: plot_tradeoff(figure, rows, loss_label), height_in=3.4
-    )
-    caption = (
-        "Means with 95% t-intervals over seeds. The line joins the fixed batch sizes. A controller "
-        "below it reaches a lower loss than a fixed batch size with as many steps."
-    )
-    figure = FigureBlock(svg=svg, caption=caption, alt="Final test loss against optimizer steps")
-    table = build_nearest_fixed_table(rows)
-    blocks = (figure, table) if table else (figure,)
-    return Section("Loss against optimizer steps", blocks, export_name="nearest_fixed")
-
-
 def plot_tradeoff(figure: Figure, rows: Sequence[MethodSummaryRow], loss_label: str) -> None:
     """Plot each method's final test loss against its number of optimizer steps."""
     axes = figure.subplots()
@@ -125,52 +111,13 @@ def plot_tradeoff(figure: Figure, rows: Sequence[MethodSummaryRow], loss_label: 
         if row["contender"].startswith(FIXED_BATCH_NAME_PREFIX)
     )
     axes.plot([steps for steps, _ in fixed], [loss for _, loss in fixed], color="gray", linewidth=1)
-    handles = []
-    for series, row in enumerate(rows):
-        style, loss = get_series_style(series), row["test_loss"]
-        if loss["ci95"]:
-            axes.vlines(row["steps"], *loss["ci95"], color=style.color)
-        handles += axes.plot(
-            row["steps"],
-            loss["mean"],
-            color=style.color,
-            marker=style.marker,
-            linestyle="none",
-            label=row["contender"],
-        )
+    handles = [
+        plot_mean_with_ci(axes, series, row["contender"], row["steps"], row["test_loss"])
+        for series, row in enumerate(rows)
+    ]
     axes.set(xscale="log", xlabel=AXIS_LABELS["steps"], ylabel=f"final {loss_label}")
     use_compact_ticks(axes.xaxis)
     add_legend(figure, handles)
-
-
-def build_nearest_fixed_table(rows: Sequence[MethodSummaryRow]) -> SortableTable | None:
-    """Build the table of controllers against fixed batch sizes, or return None if it is empty."""
-    show = partial(format_magnitude, digits=2)
-    cells = tuple(
-        (
-            row["contender"],
-            nearest["method"],
-            nearest["steps_ratio"],
-            format_mean_with_ci(nearest["difference"], show) if nearest["difference"] else None,
-            format_verdict(nearest["verdict"]),
-        )
-        for row in rows
-        if (nearest := row.get("nearest_fixed"))
-    )
-    if not cells:
-        return None
-    return SortableTable(
-        caption="Each controller compared with the fixed batch size that takes the most similar "
-        "number of steps. The reduction in final test loss is paired by seed, with its 95% CI.",
-        columns=(
-            Column("controller", short="controller"),
-            Column("nearest fixed batch size", short="nearest"),
-            Column("ratio of steps", "number", 2, short="steps (x)"),
-            Column("loss reduction", short="loss reduction [95% CI]"),
-            Column("verdict"),
-        ),
-        rows=cells,
-    )
 
 
 def plot_training_curves(figure: Figure, rows: Sequence[MethodSummaryRow], loss_label: str) -> None:
@@ -196,69 +143,75 @@ def plot_training_curves(figure: Figure, rows: Sequence[MethodSummaryRow], loss_
 def build_methods_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
     """Build the table with one row per fixed batch size or controller."""
     loss = make_study_loss_column(rows)
-    accuracy = [Column("accuracy (%)", "percent", 1, short="acc. %")] * ("accuracy" in rows[0])
+    accuracy: list[Field] = [(ACCURACY_COLUMN, "accuracy")] if "accuracy" in rows[0] else []
     is_wide = bool(accuracy) and loss.kind == "magnitude"
-    return SortableTable(
-        caption="Each method at its best learning rate. The target is the final loss of the best "
-        "fixed batch size plus the tolerance; cells are empty if it was never reached. Times are "
+    return build_table(
+        "Each method at its best learning rate. The target is the final loss of the best fixed "
+        "batch size plus the tolerance; cells are empty if it was never reached. Times are "
         "projected.",
-        columns=(
-            Column("method", short="method"),
-            Column("learning rate", "magnitude", 2, short="lr"),
-            Column("seeds", "number", 0),
-            loss,
-            Column("95% CI", short="95% CI"),
+        rows,
+        [
+            METHOD_FIELD,
+            LEARNING_RATE_FIELD,
+            SEEDS_FIELD,
+            (loss, "test_loss"),
+            make_interval_field(loss, "test_loss"),
             *accuracy,
-            Column("mean batch size", "number", 0, short="" if is_wide else "batch"),
-            Column("steps", "number", 0, short="steps"),
-            Column("steps to target", "number", 0, short="to target"),
-            Column("samples to target", "number", 0),
-            Column("loss vs. best fixed"),
-            Column("time, 1 worker (s)", "number", 1),
-            Column("time, 8 workers (s)", "number", 1),
-            Column("time, 64 workers (s)", "number", 1),
-        ),
-        rows=tuple(
             (
-                row["contender"],
-                row["lr"],
-                len(row["seeds"]),
-                row["test_loss"]["mean"],
-                format_interval(row["test_loss"]["ci95"], loss.show),
-                *([row["accuracy"]["mean"]] if accuracy else []),
-                row["mean_batch"],
-                row["steps"],
-                row.get("steps_to_quality"),
-                row.get("samples_to_quality"),
-                format_verdict(row["verdict"]) if "verdict" in row else None,
-                *(row.get("projected_s", {}).get(workers) for workers in row["rounds"]),
-            )
-            for row in rows
-        ),
+                Column("mean batch size", "number", 0, short="" if is_wide else "batch"),
+                "mean_batch",
+            ),
+            (Column("steps", "number", 0, short="steps"), "steps"),
+            (Column("steps to target", "number", 0, short="to target"), "steps_to_quality"),
+            (Column("samples to target", "number", 0), "samples_to_quality"),
+            (
+                Column("loss vs. best fixed"),
+                lambda row: format_verdict(row.get("verdict", "")) or None,
+            ),
+            *map(_make_time_field, rows[0]["rounds"]),
+        ],
+    )
+
+
+def _make_time_field(workers: str) -> Field:
+    column = Column(f"time, {format_count(int(workers), 'worker')} (s)", "number", 1)
+    return column, lambda row: row.get("projected_s", {}).get(workers)
+
+
+def build_nearest_fixed_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
+    """Build the table of controllers against fixed batch sizes, with one row per controller."""
+    show = partial(format_magnitude, digits=2)
+    return build_table(
+        "Each controller compared with the fixed batch size that takes the most similar number "
+        "of steps. The reduction in final test loss is paired by seed, with its 95% CI.",
+        [{**row, **nearest} for row in rows if (nearest := row.get("nearest_fixed"))],
+        [
+            (Column("controller", short="controller"), "contender"),
+            (Column("nearest fixed batch size", short="nearest"), "method"),
+            (Column("ratio of steps", "number", 2, short="steps (x)"), "steps_ratio"),
+            (
+                Column("loss reduction", short="loss reduction [95% CI]"),
+                lambda row: row["difference"] and format_mean_with_ci(row["difference"], show),
+            ),
+            (Column("verdict"), lambda row: format_verdict(row["verdict"])),
+        ],
     )
 
 
 def build_custom_metrics_table(rows: Sequence[MethodSummaryRow]) -> SortableTable:
     """Build the table of the user's metrics, with one row per metric and method."""
-    return SortableTable(
-        caption="Final test metrics as means over seeds, at the learning rates above.",
-        columns=(
-            Column("method", short="method"),
-            Column("metric", short="metric"),
-            Column("mean", "magnitude", 4, short="mean"),
-            Column("95% CI", short="95% CI"),
-        ),
-        rows=tuple(
-            (
-                row["contender"],
-                key,
-                summary["mean"] if summary else None,
-                format_interval(
-                    summary["ci95"] if summary else None, partial(format_magnitude, digits=4)
-                ),
-            )
-            for key in rows[0]["metrics"]
+    mean = Column("mean", "magnitude", 4, short="mean")
+    return build_table(
+        "Final test metrics as means over seeds, at the learning rates above.",
+        [
+            {"contender": row["contender"], "metric": name, "summary": row["metrics"][name]}
+            for name in rows[0].get("metrics", {})
             for row in rows
-            for summary in [row["metrics"][key]]
-        ),
+        ],
+        [
+            METHOD_FIELD,
+            (Column("metric", short="metric"), "metric"),
+            (mean, "summary"),
+            make_interval_field(mean, "summary"),
+        ],
     )

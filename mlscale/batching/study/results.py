@@ -67,14 +67,12 @@ def compare_methods(
     sweep = make_batch_size_sweep(config)
     rows = []
     for method in sweep.axes["contender"]:
-        runs = {
-            (method, lr, seed): records
+        row = select_best_lr(
+            _build_row(method, lr, runs, metrics)
             for lr in config.lrs
-            for seed, records in sweep.group_by_seed(
-                run.records, is_job_complete, contender=method, lr=lr
-            ).items()
-        }
-        if (row := summarize_at_best_lr(method, config, runs, metrics)) is None:
+            if (runs := sweep.group_by_seed(run.records, is_job_complete, contender=method, lr=lr))
+        )
+        if row is None:
             continue
         rows.append(row)
         if len(row["seeds"]) < config.seeds:
@@ -124,23 +122,6 @@ def _make_metrics(row: MethodSummaryRow, loss_unit: str) -> dict[str, Metric]:
         if summary is not None:
             metrics[name] = make_metric(summary, "on the test set")
     return metrics
-
-
-def summarize_at_best_lr(
-    method: str,
-    config: StudyConfig,
-    runs: dict[tuple[str, float, int], list[dict[str, Any]]],
-    metrics: TaskMetrics,
-) -> MethodSummaryRow | None:
-    """Summarize a method at its best learning rate; return None if it has no completed run.
-
-    `runs` maps (method, learning rate, seed) to the records of a completed training run.
-    """
-    return select_best_lr(
-        _build_row(method, lr, by_seed, metrics)
-        for lr in config.lrs
-        if (by_seed := {key[2]: run for key, run in runs.items() if key[:2] == (method, lr)})
-    )
 
 
 def _build_row(

@@ -8,8 +8,10 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.figures import TEXT_COLOR, add_legend, get_series_style, truncate_label
+from mlscale.core.report.figures import TEXT_COLOR, add_legend, get_series_style
+from mlscale.core.report.method_comparison import plot_mean_with_ci
 from mlscale.core.report.numbers import format_percent_tick
+from mlscale.core.sweeps.report import plot_mean_curve
 from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.summary import find_baseline_row, group_comparable_rows
 from mlscale.decentral.rows import BenchCellRow, get_metric_summary, get_row_value
@@ -19,8 +21,6 @@ if TYPE_CHECKING:
 
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
-
-    from mlscale.core.statistics.comparison import SeedSummary
 
 PANELS_PER_ROW = 2
 PANEL_HEIGHT_IN = 2.7
@@ -45,31 +45,14 @@ def plot_quality_vs_metric(
 
     # One topology: its seeds, and its mean with confidence intervals.
     def plot_row(axes: Axes, row: BenchCellRow, k: int) -> Any:
-        style, x, y = (
-            get_series_style(k),
-            get_metric_summary(row, metric),
-            get_metric_summary(row, quality.key),
-        )
+        style = get_series_style(k)
+        x, y = get_metric_summary(row, metric), get_metric_summary(row, quality.key)
         axes.plot(
             x["values"], y["values"], style.marker, color=style.color, alpha=0.35, markersize=3.5
         )
-        (handle,) = axes.plot(
-            x["mean"],
-            y["mean"],
-            style.marker,
-            color=style.color,
-            label=truncate_label(row["label"]),
-        )
-        axes.errorbar(
-            x["mean"],
-            y["mean"],
-            xerr=_get_error_bars(x),
-            yerr=_get_error_bars(y),
-            color=style.color,
-            linewidth=1.0,
-            capsize=2,
-        )
-        return handle
+        if x["ci95"]:
+            axes.hlines(y["mean"], *x["ci95"], color=style.color, linewidth=1.2)
+        return plot_mean_with_ci(axes, k, row["label"], x["mean"], y)
 
     handles = _plot_panels(figure, rows, plot_row, required_metrics=(metric, quality.key))
     # Label each panel, and add the all-reduce baseline with its confidence band.
@@ -120,14 +103,7 @@ def plot_metric_curves(
         mean = [
             y if is_shown else math.nan for y, is_shown in zip(curve["mean"], shown, strict=True)
         ]
-        (handle,) = axes.plot(
-            epochs,
-            mean,
-            color=style.color,
-            linestyle=style.dashes,
-            label=truncate_label(row["label"]),
-        )
-        return handle
+        return plot_mean_curve(axes, k, row["label"], epochs, mean)
 
     from matplotlib.ticker import MaxNLocator
 
@@ -167,14 +143,6 @@ def _iter_panels(
 ) -> Iterator[tuple[Axes, list[BenchCellRow], tuple[str, int, str]]]:
     for axes, (key, group_rows) in zip(figure.axes, group_comparable_rows(rows), strict=False):
         yield axes, group_rows, key
-
-
-def _get_error_bars(summary: SeedSummary) -> list[list[float]] | None:
-    """Return the distances from the mean to the lower and upper confidence bounds."""
-    if summary["ci95"] is None:
-        return None
-    low, high = summary["ci95"]
-    return [[max(summary["mean"] - low, 0.0)], [max(high - summary["mean"], 0.0)]]
 
 
 def _add_legend_if_any(figure: Figure, handles: dict[str, Any]) -> None:

@@ -9,11 +9,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.report.numbers import (
-    format_interval,
     format_magnitude,
     format_mean_with_ci,
     format_percentage_points,
-    format_summary_interval,
 )
 
 if TYPE_CHECKING:
@@ -48,12 +46,6 @@ class QualityMetric:
                 difference, lambda value: format_percentage_points(value, 2), " points"
             )
         return format_mean_with_ci(difference, format_magnitude, " in test loss")
-
-    def format_ci(self, summary: Mapping[str, Any] | None) -> str:
-        """Format the CI of a value or difference. Accuracies are in percent."""
-        if self.is_accuracy:
-            return format_summary_interval(summary, factor=100)
-        return format_interval(summary["ci95"] if summary else None, format_magnitude)
 
 
 ACCURACY = QualityMetric("accuracy", "accuracy", "percentage points")

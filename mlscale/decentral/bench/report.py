@@ -8,15 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.blocks import FigureBlock, KeyValueList, MetricCard, Section
-from mlscale.core.report.build import build_report, write_html_report
-from mlscale.core.report.figures import render_figure
-from mlscale.core.report.numbers import (
-    format_count,
-    format_fixed,
-    format_headline,
-    format_percent,
-    format_summary_interval,
+from mlscale.core.report.method_comparison import (
+    build_figure_block,
+    make_mean_card,
+    write_comparison_report,
 )
+from mlscale.core.report.numbers import format_count
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.figures import (
     compute_figure_height,
@@ -26,9 +23,11 @@ from mlscale.decentral.bench.figures import (
 from mlscale.decentral.bench.quality import choose_quality_metric
 from mlscale.decentral.bench.summary import group_comparable_rows
 from mlscale.decentral.bench.tables import (
+    CORRELATION_COLUMN,
+    QUALITY_COLUMNS,
     build_correlations_table,
+    build_metrics_table,
     build_quality_table,
-    build_task_metrics_tables,
     build_tensor_dispersion_table,
     build_traffic_table,
     build_training_length_table,
@@ -53,46 +52,27 @@ def write_report(
     tables = result.tables
     rows: Sequence[BenchCellRow] = tables["cells"]
     quality = choose_quality_metric(rows)
-    sections = [*_build_figure_sections(run, rows), *_build_finding_sections(tables["verdict"])]
-    sections.append(
-        Section(
-            f"{quality.label.capitalize()} and cost by topology",
-            (build_quality_table(rows, quality), build_traffic_table(rows)),
-            "cells",
-        )
-    )
-    sections += [Section("Task metrics", (table,)) for table in build_task_metrics_tables(rows)]
-    if tables["correlations"]:
-        sections.append(
-            Section("Correlations", (build_correlations_table(tables["correlations"], quality),))
-        )
-    if tables["tensors"]:
-        sections.append(
-            Section("Dispersion by tensor", (build_tensor_dispersion_table(tables["tensors"]),))
-        )
-    if graphs := select_graphs_to_plot(plotted_configs):
-        sections.append(_build_topology_section(run, graphs))
-    sections.append(Section("Protocol", (KeyValueList.from_values(result.protocol),)))
-    if tables["scales"]:
-        sections.append(
-            Section("Training length", (build_training_length_table(tables["scales"]),), "scales")
-        )
-    report = build_report(
+    graphs = select_graphs_to_plot(plotted_configs)
+    comparison = (build_quality_table(rows, quality), build_traffic_table(rows))
+    write_comparison_report(
         run,
         result,
         title=title,
         cards=_build_cards(rows, tables["correlations"]),
-        sections=tuple(sections),
+        findings=[
+            Section(f"Findings {_describe_group(entry)}", (KeyValueList(entry["sentences"]),))
+            for entry in tables["verdict"]
+        ],
+        evidence=[
+            *_build_figure_sections(run, rows),
+            Section(f"{quality.label.capitalize()} and cost by topology", comparison, "cells"),
+            Section("Task metrics", (build_metrics_table(rows),)),
+            Section("Correlations", (build_correlations_table(tables["correlations"], quality),)),
+            Section("Dispersion by tensor", (build_tensor_dispersion_table(tables["tensors"]),)),
+            *([_build_topology_section(run, graphs)] if graphs else []),
+            Section("Training length", (build_training_length_table(tables["scales"]),), "scales"),
+        ],
     )
-    write_html_report(run, report)
-
-
-def _build_finding_sections(verdict: Sequence[Mapping[str, Any]]) -> list[Section]:
-    return [
-        Section(f"Findings {_describe_group(entry)}", (KeyValueList(entry["sentences"]),))
-        for entry in verdict
-        if entry["sentences"]
-    ]
 
 
 def _describe_group(entry: Mapping[str, Any]) -> str:
@@ -141,13 +121,19 @@ def _build_figure_sections(run: Run, rows: Sequence[BenchCellRow]) -> list[Secti
             "averaged over tensors and seeds.",
         ),
     )
-    blocks = []
-    for name, plot, metric, title, caption in figures:
-        if metric != "neighbours" or any(row["neighbours"] for row in rows):
-            plot_figure = functools.partial(plot, rows=rows, metric=metric, title=title)
-            svg = render_figure(run, name, plot_figure, height_in=compute_figure_height(rows))
-            blocks.append(FigureBlock(svg=svg, caption=caption, alt=caption.split(".")[0]))
-    return [Section(f"{label} and consensus", tuple(blocks))]
+    blocks = tuple(
+        build_figure_block(
+            run,
+            name,
+            functools.partial(plot, rows=rows, metric=metric, title=title),
+            caption=caption,
+            alt=caption.split(".")[0],
+            height_in=compute_figure_height(rows),
+        )
+        for name, plot, metric, title, caption in figures
+        if metric != "neighbours" or any(row["neighbours"] for row in rows)
+    )
+    return [Section(f"{label} and consensus", blocks)]
 
 
 def _build_cards(
@@ -155,27 +141,21 @@ def _build_cards(
 ) -> tuple[MetricCard, ...]:
     quality = choose_quality_metric(rows)
     baselines = (
-        MetricCard(
-            name=f"{row['label']}, n = {row['n']}: {quality.label}",
-            value=(
-                format_percent(summary["mean"], 4)
-                if quality.is_accuracy
-                else format_headline(summary["mean"])
-            ),
-            interval=quality.format_ci(summary),
+        make_mean_card(
+            f"{row['label']}, n = {row['n']}: {quality.label}",
+            summary,
+            QUALITY_COLUMNS[quality.key][0],
             n=format_count(len(row["seeds"]), "seed"),
         )
         for row in rows
         if row["algorithm"] == BASELINE_ALGORITHM and (summary := row[quality.key]) is not None
     )
     correlation_cards = (
-        MetricCard(
-            name=(
-                f"{get_metric_label(row['measure'])} vs. {quality.label}, n = {row['n']}, "
-                f"{row['algorithm']}"
-            ),
-            value=format_fixed(row["mean"]),
-            interval=format_summary_interval(row),
+        make_mean_card(
+            f"{get_metric_label(row['measure'])} vs. {quality.label}, n = {row['n']}, "
+            f"{row['algorithm']}",
+            row,
+            CORRELATION_COLUMN,
             n=f"{row['graphs']} graphs, {format_count(len(row['seeds']), 'seed')}",
             unit="rank correlation",
         )

@@ -12,10 +12,11 @@ from mlscale.batching.probe.results import (
     estimate_noise_scale,
     forecast_batch_sizes,
 )
-from mlscale.batching.study.results import summarize_at_best_lr
+from mlscale.batching.study.results import compare_methods
 from mlscale.batching.training.metrics import TaskMetrics
 from mlscale.batching.training.trainer import AdaptiveBatchTrainer
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.runs.run import Run
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.training.sampler import EpochSampler
 
@@ -91,21 +92,16 @@ def test_compare_branches_classifies_by_confidence_interval() -> None:
     assert verdicts == {64: "as before", 128: "no harm", 256: "harm"}
 
 
-def test_best_learning_rate_excludes_rates_with_diverged_seeds() -> None:
-    def run(loss: float) -> list:
-        tested = {"step": 8, "steps": 1, "batch": 8, "test_loss": loss, "accuracy": 0.5}
-        rounds = {"rounds_1": 1, "rounds_8": 1, "rounds_64": 1}
-        return [tested, {"outcome": "complete", "seconds": 1.0, **rounds}]
-
-    trained = {
-        ("seesaw", 0.1, 0): run(2.0),
-        ("seesaw", 0.1, 1): run(2.2),
-        ("seesaw", 0.2, 0): run(1.0),  # the other one diverged
-        ("seesaw", 0.05, 0): run(2.1),
-        ("seesaw", 0.05, 1): run(2.3),
-    }
-    config = StudyConfig(lrs=(0.05, 0.1, 0.2), seeds=2)
-    row = summarize_at_best_lr("seesaw", config, trained, TaskMetrics())
+def test_compare_methods_excludes_learning_rates_with_diverged_seeds() -> None:
+    config = StudyConfig(controllers=("seesaw",), lrs=(0.05, 0.1, 0.2), seeds=2)
+    run = Run("batch.study", config)
+    rounds = {"rounds_1": 1, "rounds_8": 1, "rounds_64": 1}
+    for lr, losses in {0.05: (2.1, 2.3), 0.1: (2.0, 2.2), 0.2: (1.0,)}.items():
+        for seed, loss in enumerate(losses):
+            job = {"contender": "seesaw", "lr": lr, "seed": seed}
+            run.log({**job, "step": 8, "steps": 1, "batch": 8, "test_loss": loss, "accuracy": 0.5})
+            run.log({**job, "outcome": "complete", "seconds": 1.0, **rounds})
+    (row,) = compare_methods(config, run, TaskMetrics(), status="complete").tables["contenders"]
     assert (row["lr"], row["test_loss"]["mean"]) == (0.1, pytest.approx(2.1))
 
 

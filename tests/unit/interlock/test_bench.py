@@ -6,11 +6,13 @@ from inline_engine import InlineEngine
 from mlscale.commands.base import Invocation
 from mlscale.commands.interlock import INTERLOCK_BENCH_COMMAND
 from mlscale.core.errors import UserError
+from mlscale.core.report.summary import TextTable
 from mlscale.core.runs.results import Result
 from mlscale.core.runs.run import Run, open_run
 from mlscale.interlock.bench import run as bench
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
 from mlscale.interlock.config import BenchConfig
+from mlscale.interlock.terminal import summarize_bench
 
 
 def make_records(strategy: str, lr: float, accuracies: tuple[float, ...]) -> list[dict]:
@@ -110,6 +112,13 @@ def test_accuracy_margin_affects_noninferiority_but_not_significance() -> None:
     assert (row["verdict"], row["noninferiority"]) == ("not told apart", "inconclusive")
     row, _ = compute_tables({"local": NOISY}, margin=0.3)["strategies"]
     assert (row["verdict"], row["noninferiority"]) == ("not told apart", "non-inferior")
+
+
+def test_summarize_bench_separates_tables_with_blank_lines() -> None:
+    cost = {"strategy": "local", "speedup": 1.5, "activation_bytes": [1, 2], "hop_bytes": [3]}
+    blocks = summarize_bench({"tables": compute_tables({"local": CLOSE}) | {"costs": [cost]}})
+    layout = ["table" if isinstance(block, TextTable) else block for block in blocks]
+    assert layout[:5] == ["table", "", "table", "", "table"]
 
 
 def test_predict_speedup_averages_both_halves_of_switching_strategy() -> None:
