@@ -7,7 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from mlscale.cli.markdown import to_markdown
-from mlscale.cli.render import TerminalReporter, make_console, print_document
+from mlscale.cli.render import TerminalReporter, make_console, print_document, print_prose
 from mlscale.cli.summary import print_summary
 from mlscale.commands.base import Invocation, import_reference
 from mlscale.commands.execution import execute
@@ -160,5 +160,5 @@ def _print_stored_run(path: Path, *, as_json: bool, as_markdown: bool) -> None:
             f"to print the raw file: {json_command}",
         ) from error
     if stored.status != "complete":
-        console.print(f"{stored.study}: {stored.status}")
-        console.print(f"resume with: {format_resume_command(stored.path, stored.config)}")
+        print_prose(console, f"{stored.study}: {stored.status}")
+        print_prose(console, f"resume with: {format_resume_command(stored.path, stored.config)}")

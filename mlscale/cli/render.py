@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.text import Text
 
+from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.system.files import to_json
 from mlscale.core.system.safe_text import escape_control_chars
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from rich.segment import Segment
 
 PROGRESS_LINE_INTERVAL_S = 15.0
-PIPE_WIDTH = 1000  # Wide enough that piped output is never wrapped.
 MIN_ABBREVIATED_COUNT = 1_000_000  # Larger counts are printed as e.g. 20.5M.
 
 
@@ -64,6 +64,12 @@ def make_console(*, stderr: bool = False) -> Console:
     return PlainConsole(stderr=stderr, width=width, highlight=False, markup=False, emoji=False)
 
 
+def print_prose(console: Console, text: str, style: str = "") -> None:
+    """Print text that is wrapped at the width of a terminal, and not wrapped if it is piped."""
+    wrapped = wrap_text(escape_control_chars(text, keep="\n\t"), console.width)
+    console.print(wrapped, style=style or None, soft_wrap=True)
+
+
 def print_document(document: Mapping[str, Any]) -> None:
     """Print a result as JSON on stdout."""
     sys.stdout.write(to_json(document, encoding=sys.stdout.encoding or "utf-8") + "\n")
@@ -72,10 +78,11 @@ def print_document(document: Mapping[str, Any]) -> None:
 
 def print_error(message: str, hint: str | None) -> None:
     """Print an error and its hint to stderr, ignoring write failures."""
-    with contextlib.suppress(OSError):
-        sys.stderr.write(f"error: {to_single_line(message)}\n")
-        if hint:
-            sys.stderr.write(f"hint: {to_single_line(hint)}\n")
+    text = f"error: {to_single_line(message)}"
+    if hint:
+        text += f"\nhint: {to_single_line(hint)}"
+    with contextlib.suppress(OSError):  # Bypass Rich, which exits on a broken pipe.
+        sys.stderr.write(wrap_text(text, make_console(stderr=True).width) + "\n")
 
 
 def to_single_line(text: str) -> str:
@@ -135,9 +142,9 @@ class TerminalReporter:
             self._bar = None
 
     def note(self, text: str) -> None:
-        """Print a one-line note, e.g. about a skipped input or a chosen default."""
+        """Print a note, e.g. about a skipped input or a chosen default."""
         if not self._quiet:
-            self._console.print(f"note: {to_single_line(text)}")
+            print_prose(self._console, f"note: {to_single_line(text)}")
 
     def progress(self, done: float, total: float | None, text: str) -> None:
         """Report that `done` of `total` units of work are complete."""
@@ -157,7 +164,7 @@ class TerminalReporter:
         if now_s - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
             self._last_line_s = now_s
             count = _format_count(done, total) if total else f"{math.floor(done):,}"
-            self._console.print(f"{count} {text}{phase.describe_remaining_time(now_s)}")
+            print_prose(self._console, f"{count} {text}{phase.describe_remaining_time(now_s)}")
 
     def _update_bar(self, done: float, total: float | None, text: str) -> None:
         count = _format_count(done, total)

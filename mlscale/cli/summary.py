@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from rich.cells import cell_len
 from rich.table import Table
 from rich.text import Text
 
+from mlscale.cli.render import print_prose
 from mlscale.core.report.summary import StyledText, TextTable
 
 if TYPE_CHECKING:
@@ -28,13 +30,20 @@ def print_summary(blocks: Iterable[SummaryBlock], console: Console) -> None:
         if isinstance(block, TextTable):
             width = min(console.width, block.max_width or console.width)
             console.print(_to_rich_table(block, width), width=width)
-        elif isinstance(block, StyledText):
-            console.print(block.text, style=block.style or None, soft_wrap=not block.wrap)
+        elif isinstance(block, str):
+            print_prose(console, block)
+        elif block.wrap:
+            print_prose(console, block.text, block.style)
         else:
-            console.print(block)
+            console.print(block.text, style=block.style or None, soft_wrap=True)
 
 
 def _to_rich_table(table: TextTable, width: int) -> Table:
+    name_width = None
+    if table.columns[0].overflow == "dots":
+        if _get_name_width(table, width) < _get_longest_name_part(table):
+            table = _stack_headers(table)
+        name_width = max(MIN_NAME_WIDTH, _get_name_width(table, width))
     rich_table = Table(box=None, pad_edge=False, show_header=table.show_header)
     for column in table.columns:
         truncates = column.overflow == "truncate"
@@ -45,7 +54,6 @@ def _to_rich_table(table: TextTable, width: int) -> Table:
             overflow="ellipsis" if truncates else "fold",
             style=column.style or None,
         )
-    name_width = _get_name_width(table, width) if table.columns[0].overflow == "dots" else None
     for row in table.rows:
         cells = [cell if isinstance(cell, str) else Text(cell.text, cell.style) for cell in row]
         if name_width is not None:
@@ -58,11 +66,29 @@ def _get_name_width(table: TextTable, width: int) -> int:
     """Return the width that remains for the first column when no other column wraps."""
     headers = [column.header for column in table.columns]
     _, *other_columns = zip(headers, *table.rows, strict=True)
-    used_width = sum(
-        max(cell_len(cell if isinstance(cell, str) else cell.text) for cell in cells) + COLUMN_GAP
-        for cells in other_columns
-    )
-    return max(MIN_NAME_WIDTH, width - used_width)
+    return width - sum(max(map(_get_cell_width, cells)) + COLUMN_GAP for cells in other_columns)
+
+
+def _get_cell_width(cell: str | StyledText) -> int:
+    text = cell if isinstance(cell, str) else cell.text
+    return max(map(cell_len, text.split("\n")))
+
+
+def _get_longest_name_part(table: TextTable) -> int:
+    """Return the width that the first column needs if it wraps only at spaces and dots."""
+    parts = (part for row in table.rows for part in re.split(r" |(?<=\.)", str(row[0])))
+    return max(map(cell_len, parts), default=0)
+
+
+def _stack_headers(table: TextTable) -> TextTable:
+    """Narrow the numeric columns by moving the last word of each header to a second line."""
+    columns = [
+        replace(column, header="\n".join(column.header.rsplit(" ", 1)))
+        if column.align == "right"
+        else column
+        for column in table.columns
+    ]
+    return replace(table, columns=columns)
 
 
 def wrap_at_dots(name: str, width: int) -> str:

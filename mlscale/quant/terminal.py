@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import format_count
@@ -20,16 +19,10 @@ if TYPE_CHECKING:
 
 NUM_WORST_LAYERS = 10
 MAX_LISTED_NAMES = 3
-TERMINAL_WIDTH = 80
 
 
 TOKEN_KIND_PREFIXES = {"text": "", "ids": "", "random": "RANDOM ", "sampled": "sampled "}
 """Adjective for each kind of token input, which flags tokens that are not real text."""
-
-
-def wrap_line(text: str) -> str:
-    """Wrap a line at the terminal width, indenting its continuation lines."""
-    return textwrap.fill(text, TERMINAL_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
 
 
 def describe_examples(kind: str, num_tokens: int, num_examples: int) -> str:
@@ -46,8 +39,7 @@ def describe_examples(kind: str, num_tokens: int, num_examples: int) -> str:
 
 def summarize_identification(protocol: Mapping[str, Any]) -> Iterator[SummaryBlock]:
     """Yield what was inferred about the checkpoint, and how."""
-    for line in describe_identification(protocol.get("identification") or {}):
-        yield wrap_line(line)
+    yield from describe_identification(protocol.get("identification") or {})
 
 
 def summarize_experts(table: ExpertsTable | None) -> Iterator[SummaryBlock]:
@@ -55,6 +47,6 @@ def summarize_experts(table: ExpertsTable | None) -> Iterator[SummaryBlock]:
     if table is None:
         return
     if table["routers"]:
-        yield wrap_line(f"routers kept in full precision: {format_name_list(table['routers'], 2)}")
+        yield f"routers kept in full precision: {format_name_list(table['routers'], 2)}"
     if description := describe_unreached_experts(table):
-        yield wrap_line(description)
+        yield description

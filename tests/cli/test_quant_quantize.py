@@ -91,7 +91,7 @@ def test_quantize_and_diff_print_expected_summaries(capsys: Capture, work_dir: P
     assert lines[0].startswith("LlamaForCausalLM, w8a8: ")
     assert lines.pop(1).startswith("architecture: ")
     assert lines.pop(1) == "12 linear layers quantized"
-    assert " ".join([lines.pop(1), lines[1].strip()]) == (
+    assert lines[1] == (
         "kept in 16 bits: model.layers.0.mlp.down_proj, model.layers.1.mlp.down_proj, lm_head"
     )
     assert lines[2] == "compared with float32 on 128 sampled tokens:"
@@ -183,7 +183,6 @@ def test_quantize_prints_severe_degradation_warning_last(capsys: Capture) -> Non
     lines = quant_stdout(capsys, "quantize", *arguments, "--num-eval-sequences", "0").splitlines()
     assert lines[-3] == "WARNING: severe degradation compared with the original model"
     assert lines[-2].startswith("  logits have ")
-    assert all(len(line) <= 80 for line in lines)
 
 
 def test_quantize_exits_1_and_leaves_no_model_if_verification_fails(

@@ -40,6 +40,14 @@ def test_named_table_fits_names_into_remaining_width(width: int) -> None:
     assert (len(lines) == 3) == (len(name) + len("  1,000.25  remedy") <= width)
 
 
+def test_named_table_stacks_headers_instead_of_splitting_names() -> None:
+    stream = io.StringIO()
+    table = named_table(["graph", "step ms", "overlap ms"], [["all-reduce", "12,402", "12,345"]])
+    print_summary([table], Console(file=stream, width=27))
+    lines = [line.split() for line in stream.getvalue().splitlines()]
+    assert lines == [["step", "overlap"], ["graph", "ms", "ms"], ["all-reduce", "12,402", "12,345"]]
+
+
 def test_short_table_keeps_columns_with_short_headers() -> None:
     table = SortableTable(
         caption="",
@@ -72,7 +80,7 @@ def test_metrics_table_shows_labels_and_intervals() -> None:
 
 def test_print_summary_wraps_only_wrappable_text() -> None:
     stream = io.StringIO()
-    blocks = ["pip install mlscale", StyledText("pip install mlscale", wrap=False)]
+    blocks = ["one two three", StyledText("one two three"), StyledText("one two three", wrap=False)]
     print_summary(blocks, Console(file=stream, width=12))
     lines = [line.rstrip() for line in stream.getvalue().splitlines()]
-    assert lines == ["pip install", "mlscale", "pip install mlscale"]
+    assert lines == ["one two", "  three", "one two", "  three", "one two three"]

@@ -2,7 +2,7 @@
 
 Each study's `terminal.py` turns a result document into a sequence of blocks, and the CLI prints
 them with `mlscale.cli.summary.print_summary`. A plain string is a paragraph, and an empty string
-is a blank line.
+is a blank line. The CLI wraps paragraphs at the terminal width, so do not wrap them in advance.
 """
 
 from __future__ import annotations

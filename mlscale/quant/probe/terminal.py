@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +24,6 @@ from mlscale.quant.probe.report.schemes import build_end_to_end_table
 from mlscale.quant.probe.report.weights import build_lowest_sqnr_table
 from mlscale.quant.terminal import (
     MAX_LISTED_NAMES,
-    TERMINAL_WIDTH,
     TOKEN_KIND_PREFIXES,
     describe_examples,
     summarize_experts,
@@ -34,6 +32,10 @@ from mlscale.quant.terminal import (
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+MAX_LAYER_TABLE_WIDTH = 80
+UNNAMED_DATA_KINDS = ("random", "sampled", "tones", "batches")
+"""Kinds of data whose description already states their source."""
 
 
 def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
@@ -71,6 +73,8 @@ def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
         calibration_data += (
             f" in {format_count(tokens['sequences'], 'sequence')} of {tokens['length']}"
         )
+    if tokens["kind"] not in UNNAMED_DATA_KINDS:
+        calibration_data += f": {protocol['text']['name']}"
     yield calibration_data
     yield from summarize_experts(coverage.get("experts"))
     yield ""
@@ -79,17 +83,17 @@ def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
 def _summarize_end_to_end_error(document: Document) -> Iterator[SummaryBlock]:
     table = build_end_to_end_table(document["tables"]["model"])
     yield short_table(table)
-    yield textwrap.fill(to_plain_text(table.caption), TERMINAL_WIDTH)
+    yield to_plain_text(table.caption)
     yield ""
 
 
 def _summarize_sensitive_layers(document: Document) -> Iterator[SummaryBlock]:
     tables, protocol = document["tables"], document["protocol"]
     table = build_sensitive_layers_table(tables["layers"], protocol)
-    yield replace(short_table(table), max_width=TERMINAL_WIDTH)
+    yield replace(short_table(table), max_width=MAX_LAYER_TABLE_WIDTH)
     yield f"ranked by {protocol['ranking']}"
     if warning := protocol.get("ranking_warning"):
-        yield StyledText(textwrap.fill(f"WARNING: {warning}", TERMINAL_WIDTH), "bold red")
+        yield StyledText(f"WARNING: {warning}", "bold red")
     yield "dB: output SQNR (- if lossless); error: with only that layer quantized"
     additivity = tables["additivity"]
     if additivity:
@@ -153,11 +157,9 @@ def _summarize_weights(document: Document) -> Iterator[SummaryBlock]:
     total = sum(row["features_in"] * row["features_out"] for row in rows)
     layers = format_count(len(rows), "linear layer")
     yield f"weights only: {layers}, {format_compact(total)} weights"
-    yield textwrap.fill(
-        document["protocol"]["weights_only"], TERMINAL_WIDTH, break_on_hyphens=False
-    )
+    yield document["protocol"]["weights_only"]
     yield ""
-    yield replace(short_table(build_lowest_sqnr_table(rows)), max_width=TERMINAL_WIDTH)
+    yield replace(short_table(build_lowest_sqnr_table(rows)), max_width=MAX_LAYER_TABLE_WIDTH)
     yield "weight SQNR in dB (- if lossless); activations were not measured"
 
 

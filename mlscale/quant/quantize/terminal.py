@@ -19,7 +19,6 @@ from mlscale.quant.terminal import (
     describe_examples,
     summarize_experts,
     summarize_identification,
-    wrap_line,
 )
 
 if TYPE_CHECKING:
@@ -44,23 +43,23 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
     if "layers" not in tables:
         return
     scheme = SCHEME_LABELS.get(protocol["scheme"], protocol["scheme"])
-    yield wrap_line(f"{protocol['model']}, {scheme}: {_describe_size(metrics)}")
+    yield f"{protocol['model']}, {scheme}: {_describe_size(metrics)}"
     yield from summarize_identification(protocol)
     unquantized = [*tables["kept"], *tables["heads"]]
     if gguf := tables.get("gguf"):
         counts = Counter(row["type"] for row in gguf["tensors"]).most_common()
-        yield wrap_line(
+        yield (
             f"{metrics['bits_per_weight']['value']:.2f} bits per weight; matrices by type: "
             + ", ".join(f"{count} {name}" for name, count in counts)
         )
     else:
         yield f"{format_count(len(tables['layers']), 'linear layer')} quantized"
     if unquantized and tables["layers"]:
-        yield wrap_line(f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}")
+        yield f"kept in 16 bits: {format_name_list(unquantized, MAX_LISTED_NAMES)}"
     yield from summarize_experts(tables.get("experts"))
     yield from _summarize_output_error(document)
     if tables.get("task"):
-        yield wrap_line(_describe_task(tables["task"]))
+        yield _describe_task(tables["task"])
     titles = ["lowest-SQNR layers", "inputs", "outputs", "weight SQNR, dB"]
     rows = [
         [
@@ -107,7 +106,7 @@ def _summarize_export(
             lines.append("NOT verified with any loader: none is installed")
         if "vllm" in verification and verification["vllm"]["meets_requirements"]:
             lines.append("layer schemes meet the requirements for vLLM (vLLM was not run)")
-    yield from map(wrap_line, lines)
+    yield from lines
 
 
 def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
@@ -143,10 +142,10 @@ def _summarize_output_error(document: Document) -> Iterator[SummaryBlock]:
         compared["kind"], compared["num_tokens"], compared.get("examples", 0)
     )
     yield f"compared with float32 on {examples}:"
-    yield wrap_line(f"  {_describe_output_error(row)}")
+    yield f"  {_describe_output_error(row)}"
     if baseline := document["tables"].get("nearest"):
         yield "round-to-nearest instead of GPTQ:"
-        yield wrap_line(f"  {_describe_output_error(baseline)}")
+        yield f"  {_describe_output_error(baseline)}"
 
 
 def _describe_output_error(row: Mapping[str, Any]) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import textwrap
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.blocks import Column
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.metrics.scales import ScoreScale
 
 
-SUMMARY_WIDTH = 80
 SCORE_BAR_WIDTH = 12
 MAX_AGENT_COLUMNS = 5
 
@@ -188,4 +186,4 @@ def _summarize_protocol(
     for scale in scales:
         yield f"{scale.title}: 100% is the {scale.full}"
     for name, games in describe_scored_games(agents).items():
-        yield textwrap.fill(f"{name}: {games}", SUMMARY_WIDTH, subsequent_indent="  ")
+        yield f"{name}: {games}"
