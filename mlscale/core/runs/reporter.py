@@ -11,6 +11,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
 
+class InfoNote(str):
+    """A note that is recorded in the result and the HTML report, but is not printed.
+
+    Use it for provenance, such as a data hash. A note that a user may need to act on, or that
+    changes how a number must be read, is a plain string.
+    """
+
+    __slots__ = ()
+
+
 class Reporter(Protocol):
     """Receives the notes and progress updates of a run. A reporter never affects the result."""
 

@@ -39,7 +39,13 @@ from mlscale.core.runs.metrics_log import (
     read_records,
     replace_linked_log,
 )
-from mlscale.core.runs.reporter import HangupSafeReporter, RecordListener, Reporter, SilentReporter
+from mlscale.core.runs.reporter import (
+    HangupSafeReporter,
+    InfoNote,
+    RecordListener,
+    Reporter,
+    SilentReporter,
+)
 from mlscale.core.runs.results import Result, build_result_document, to_jsonable
 from mlscale.core.runs.stored import DEFAULT_RUNS_DIR, get_elapsed_s, read_run
 from mlscale.core.runs.user_entries import check_no_collision, list_output_patterns
@@ -157,9 +163,14 @@ class Run:
         self._original_files.clear()
 
     def note(self, text: str) -> None:
-        """Report a note, such as a skipped or approximated step, once and add it to the result."""
-        if text not in self.notes:
-            self.notes.append(text)
+        """Add a note, such as a skipped or approximated step, to the result.
+
+        The note is also reported once, unless it is an `InfoNote`.
+        """
+        if text in self.notes:
+            return
+        self.notes.append(str(text))
+        if not isinstance(text, InfoNote):
             self.reporter.note(text)
 
     def write(self, name: str, content: bytes | str) -> None:

@@ -16,6 +16,7 @@ from mlscale.core.resources.devices import (
     set_torch_threads,
 )
 from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.system.torchrun import torchrun_world
 from mlscale.core.tasks.fingerprint import report_task
@@ -89,11 +90,11 @@ def run(config: TrainConfig, run: Run) -> Result:
                 report_task(run, setup.task)
         for note in (
             *setup.warnings,
-            setup.task.source.format_summary(),
+            InfoNote(setup.task.source.format_summary()),
             *_generate_notes(config, run.device),
         ):
             run.note(note)
-        run.reporter.note(describe_compute_setup(config.dtype, run.device))
+        run.note(InfoNote(describe_compute_setup(config.dtype, run.device)))
 
         # Train from the last checkpoint, evaluating after each epoch.
         elastic = ElasticEngine(setup, run, observer) if config.elastic and observer else None
@@ -151,10 +152,11 @@ def build_checked_model(setup: TrainingSetup, device: str) -> nn.Module:
 def _generate_notes(config: TrainConfig, device: str) -> Iterator[str]:
     """Yield notes about unused GPUs and about which replicas are evaluated."""
     if config.engine == "processes" and device == "cpu" and not config.elastic:
-        yield (
+        note = (
             f"no GPU is used: {config.gpus} replicas are CPU processes that communicate over gloo"
             + _describe_unused_gpus(config)
         )
+        yield InfoNote(note) if config.device == "cpu" else note
     if config.judged < config.gpus:
         yield (
             f"per-replica accuracy is evaluated on {config.judged} evenly spaced replicas of "

@@ -12,6 +12,7 @@ from torch import Tensor
 from transformers.activations import ACT2FN
 
 from mlscale.core.report.numbers import format_count
+from mlscale.core.runs.reporter import InfoNote
 from mlscale.quant.formatting import format_name_list, sanitize_for_display
 from mlscale.quant.loading.configs import ArchitectureHints, parse_architecture_hints
 from mlscale.quant.loading.families.albert import ALBERT_FAMILY
@@ -84,7 +85,7 @@ def find_architecture(
         )
     match, why_not = _try_match_family(tensors, hints)
     if config_info.model_type:
-        notes.append(f"architecture from {config_info.source}")
+        notes.append(InfoNote(f"architecture from {config_info.source}"))
         return Architecture(
             config=config_info.settings,
             family=config_info.model_type,

@@ -9,6 +9,7 @@ from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.resources.allocator import get_resident_memory, reuse_large_allocations
 from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.core.resources.limits import get_available_memory
+from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Result
 from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober, ProgressCounter
@@ -79,7 +80,7 @@ def _probe_checkpoint(config: ProbeConfig, run: Run, placement: Placement) -> Re
         run.note(f"weights only: {checkpoint.why_no_model}")
         return probe_weights(checkpoint, run, placement.device)
     track_digest("the probe data", examples.source.sha256)
-    run.reporter.note(describe_compute_setup(config.dtype, run.device))
+    run.note(InfoNote(describe_compute_setup(config.dtype, run.device)))
     has_spare_memory = not config.max_memory and get_resident_memory() < get_available_memory() // 4
     if placement.is_streaming or not has_spare_memory:
         return probe_model(config, run, checkpoint, examples)
@@ -108,7 +109,7 @@ def load_model_and_data(
         return checkpoint, None
     placement.load_if_fits(checkpoint.model, _describe_workload(config, checkpoint, examples))
     examples = examples or load_calibration_data(config, checkpoint, run.reporter)
-    for note in (*examples.notes, examples.source.format_summary()):
+    for note in (*examples.notes, InfoNote(examples.source.format_summary())):
         run.note(note)
     placement.move_to_device(checkpoint.model, _describe_workload(config, checkpoint, examples))
     return checkpoint, examples

@@ -135,8 +135,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     num_finished = sum(
         len(_index_episodes(records, config)) for records in grid.group_records(run).values()
     )
-    if entry.note:
-        run.note(entry.note)
+    _add_agent_notes(config, run, entry)
     _add_protocol_notes(config, run, num_finished)
 
     # Run the remaining episodes
@@ -247,6 +246,13 @@ def _index_episodes(records: Sequence[Record], config: EvalConfig) -> dict[int, 
     """Index a job's records by episode, dropping duplicates and those beyond `--episodes`."""
     by_number = {int(record["episode"] or 0): record for record in records}
     return {number: r for number, r in by_number.items() if number < config.episodes}
+
+
+def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry) -> None:
+    if entry.note:
+        run.note(entry.note)
+    if entry.default_games_note and not config.games:
+        run.note(entry.default_games_note)
 
 
 def _add_protocol_notes(config: EvalConfig, run: Run, num_finished: int) -> None:

@@ -115,6 +115,7 @@ class AgentEntry:
             and an evaluation cannot be resumed with different weights.
         checkpoints: Checkpoint path by game, for agents loaded from training runs.
         default_games: The games to evaluate without `--games`. Default: `games`.
+        default_games_note: Message shown before an evaluation without `--games`.
     """
 
     name: str
@@ -131,3 +132,4 @@ class AgentEntry:
     weights: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     checkpoints: Mapping[str, Path] = field(default_factory=dict)
     default_games: Sequence[str] | None = None
+    default_games_note: str = ""

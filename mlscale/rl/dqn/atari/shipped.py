@@ -12,6 +12,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.reporter import InfoNote
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.games import RECORD_GAMES
 from mlscale.rl.atari.observations import DEFAULT_OBSERVATION
@@ -67,16 +68,27 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
     num_modified = sum(_get_build(entry, "training") == "modified" for entry in games.values())
     modified = f"; {num_modified} trained on a modified ale-py build" if num_modified else ""
     default_games = tuple(game for game in games if game not in RECORD_GAMES)
-    records = (
-        ". The world-record games have long episodes, so they run only with `mlscale atari eval "
-        f"--agent {name} --games records --stop-at-record 2`; they were chosen because their "
-        "records are within reach"
-    ) * (len(default_games) < len(games))
+    default_games_note, records = f"{name} has weights for only {coverage}", ""
+    if len(default_games) < len(games):
+        command = f"`mlscale atari eval --agent {name} --games records --stop-at-record 2`"
+        default_games_note += (
+            f", and {len(default_games)} run by default; the world-record games have long "
+            f"episodes, so they run only with {command}"
+        )
+        records = (
+            f". The world-record games have long episodes, so they run only with {command}; they "
+            "were chosen because their records are within reach"
+        )
+    provenance = (
+        f"{name} has bundled weights for {coverage}, trained on {budget} frames each: "
+        f"{', '.join(games)}{records}{_describe_builds(games)}"
+    )
     return AgentEntry(
         name=name,
         factory=functools.partial(_make_agent, weights_dir, games),
         games=tuple(games),
         default_games=default_games,
+        default_games_note=default_games_note,
         description=f"{BUNDLED_AGENT_DESCRIPTIONS[name]}, "
         + (
             f"{budget} frames per game, {coverage}{modified}"
@@ -86,10 +98,7 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
         train_frames=frames[0] if len(frames) == 1 else None,
         uses_torch=True,
         observation=str(DEFAULT_OBSERVATION),
-        note=f"{name} has bundled weights for {coverage}, trained on {budget} frames each: "
-        f"{', '.join(games)}{records}{_describe_builds(games)}"
-        if games
-        else "",
+        note=InfoNote(provenance) if games else "",
         other_games=(
             f"train one with `mlscale atari train --agent {name} --game GAME`, then evaluate it "
             "with `mlscale atari eval --ckpt RUN`"

@@ -15,6 +15,7 @@ import pytest
 from mlscale.core.config import SeededConfig, opt, to_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import run as runs
+from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Metric, Result
 from mlscale.core.runs.run import find_changed_fields, open_run
 from mlscale.core.runs.stored import read_run
@@ -134,6 +135,15 @@ def test_open_run_drops_incomplete_last_line_with_note(tmp_path: Path) -> None:
     assert "dropped the last line of metrics.jsonl" in note
     assert run.finish(Result(study="t.study"))["notes"] == reporter.notes
     assert (tmp_path / "run" / "metrics.jsonl").read_text() == '{"step": 1}\n'
+
+
+def test_run_records_info_note_without_reporting_it() -> None:
+    reporter = RecordingReporter()
+    run = runs.Run("t.study", Config(), reporter=reporter)
+    run.note(InfoNote("data: digits"))
+    run.note("skipped 2 rows")
+    assert reporter.notes == ["skipped 2 rows"]
+    assert run.finish(Result(study="t.study"))["notes"] == ["data: digits", "skipped 2 rows"]
 
 
 def test_open_run_rejects_changed_config_without_modifying_files(

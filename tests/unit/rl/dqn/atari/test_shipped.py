@@ -171,4 +171,4 @@ def test_record_games_are_bundled_but_not_evaluated_by_default() -> None:
     for game in parse_games("records"):
         evaluation = read_manifest()["dqn_mbe"][game.rom_id]["evaluation"]
         assert evaluation["episodes"] == 100
-    assert "--games records" in entry.note
+    assert "--games records" in entry.default_games_note
