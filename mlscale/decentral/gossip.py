@@ -19,17 +19,14 @@ from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
-from mlscale.core.training.sharding import find_fsdp_modules, find_sharding
+from mlscale.core.training.sharding import find_sharding
 from mlscale.decentral.algorithms.base import Algorithm
-from mlscale.decentral.algorithms.choco import ChocoSGD
 from mlscale.decentral.algorithms.compatibility import check_graph_compatible
 from mlscale.decentral.algorithms.diloco import DEFAULT_OUTER_LR, DEFAULT_OUTER_MOMENTUM
-from mlscale.decentral.algorithms.outer_sync import OuterSync
-from mlscale.decentral.algorithms.registry import find_algorithm, find_codec, make_algorithm
+from mlscale.decentral.algorithms.registry import find_algorithm
 from mlscale.decentral.algorithms.sync_options import SyncOptions
-from mlscale.decentral.compression.sharded import shard_codec
 from mlscale.decentral.exchange.consensus import compute_consensus_distance, compute_mean_state
-from mlscale.decentral.exchange.flat import FlatModel, MasterWeights
+from mlscale.decentral.exchange.flat import FlatModel
 from mlscale.decentral.exchange.group import (
     all_reduce_mean,
     broadcast_from_source_rank,
@@ -39,17 +36,17 @@ from mlscale.decentral.exchange.group import (
 )
 from mlscale.decentral.exchange.replicas import resolve_gossip_group, resolve_graph
 from mlscale.decentral.exchange.sharded import ShardedFlatModel, check_sharding_supported
-from mlscale.decentral.exchange.timed_rounds import TimedRounds
-from mlscale.decentral.exchange.user_loop import (
-    GradientModificationTracker,
-    UnevenInputsJoinable,
+from mlscale.decentral.graphs.topology import TopologySchedule
+from mlscale.decentral.user_loop.checks import (
     check_model_supported,
     check_optimizer_supported,
     check_process_group,
     check_sync_options,
-    is_plain_sgd,
 )
-from mlscale.decentral.graphs.topology import TopologySchedule
+from mlscale.decentral.user_loop.gradient_trackers import GradientModificationTracker
+from mlscale.decentral.user_loop.join import UnevenInputsJoinable
+from mlscale.decentral.user_loop.state import build_state_dict, restore_state_dict
+from mlscale.decentral.user_loop.stepper import AlgorithmStepper
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -63,8 +60,6 @@ if TYPE_CHECKING:
     from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
 _WRAPPED_MODULES: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-UNSHARDED = "an unsharded model"
-DEFAULT_SYNC = "the default synchronization"
 RANK_TIMEOUT_HINT = (
     "if ranks have uneven inputs, train inside `with gossip.join():`; for slow ranks, increase "
     "the timeout in init_process_group"
@@ -132,13 +127,6 @@ class Gossip(UnevenInputsJoinable):
         super().__init__()
         self._name, self._algorithm_class = algorithm, find_algorithm(algorithm)
         self._sync = SyncOptions(sync_dtype, overlap_sync, round_seconds)
-        self._settings: dict[str, Any] = {
-            "sync": None if self._sync.is_default else self._sync,
-            "codec": codec,
-            "inner_steps": inner_steps,
-            "outer_lr": outer_lr,
-            "outer_momentum": outer_momentum,
-        }
         self._sharding = sharding = find_sharding(model)
         if sharding is not None:
             check_sharding_supported(model, sharding)
@@ -175,10 +163,21 @@ class Gossip(UnevenInputsJoinable):
             broadcast_model(model, self._flat.x, gossip_group, sharding)
             self._flat.write_parameters()
 
-        self._algorithm: Algorithm | None = None
-        self._rounds: TimedRounds | None = None
-        self._is_released = False
-        self._step_in_progress = self._is_shadow = False
+        self._stepper = AlgorithmStepper(
+            algorithm,
+            model,
+            self._flat,
+            self._mixer,
+            sharding=sharding,
+            sync=self._sync,
+            settings={
+                "codec": codec,
+                "inner_steps": inner_steps,
+                "outer_lr": outer_lr,
+                "outer_momentum": outer_momentum,
+            },
+        )
+        self._is_released = self._is_shadow = False
         self._register_hooks(num_ranks)
         _WRAPPED_MODULES.update(model.modules())
 
@@ -254,14 +253,8 @@ class Gossip(UnevenInputsJoinable):
         if not self._sync.overlap and self._sync.round_seconds is None:
             return
         with torch.no_grad():
-            algorithm = self._begin_step()
-            if self._rounds is not None:
-                self._rounds.finish()
-            if isinstance(algorithm, OuterSync):
-                algorithm.flush()
-            self._master.sync_to_model()
-            self._flat.write_parameters()
-        self._step_in_progress = False
+            self._begin_step()
+            self._stepper.flush()
 
     def check_accumulation(self) -> None:
         """Check that `Batching` can accumulate gradients for `step_accumulated`.
@@ -293,32 +286,9 @@ class Gossip(UnevenInputsJoinable):
     def _step_and_mix(
         self, step: Callable[[], object], max_grad_norm: float | None = None, samples: float = 1
     ) -> None:
-        """Run the algorithm's hooks around an optimizer step, and mix the parameters."""
-        algorithm_class, flat = self._algorithm_class, self._flat
         with torch.no_grad():
-            algorithm = self._begin_step()
-            if max_grad_norm is not None and not algorithm_class.averages_gradients:
-                flat.clip_gradients(max_grad_norm)
-            if algorithm_class.transform_gradient is not Algorithm.transform_gradient:
-                gradients = flat.gather_gradients()
-                algorithm.transform_gradient(
-                    gradients if algorithm_class.averages_gradients else gradients[: len(flat.x)]
-                )
-                flat.scatter_gradients()
-            if max_grad_norm is not None and algorithm_class.averages_gradients:
-                flat.clip_gradients(max_grad_norm)
-            if algorithm_class.before_step is not Algorithm.before_step:
-                algorithm.before_step()
-                flat.write_parameters()
-            step()
-            flat.read_parameters()
-            self._master.sync_from_model()
-            algorithm.after_step(self._get_lr())
-            if self._rounds is not None:
-                self._rounds.after_step(samples)
-            self._master.sync_to_model()
-            flat.write_parameters()
-        self._step_in_progress = False
+            self._begin_step()
+            self._stepper.complete_step(self.optimizer, step, max_grad_norm, samples)
 
     @property
     def join_device(self) -> torch.device:
@@ -367,20 +337,7 @@ class Gossip(UnevenInputsJoinable):
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's gossip state, to be saved with the model and optimizer states."""
-        algorithm = self._algorithm
-        state = {
-            "algorithm": self._name,
-            "step": algorithm.step if algorithm else 0,
-            "tensors": algorithm.state_dict() if algorithm else {},
-        }
-        if algorithm and algorithm.x is not self._flat.x:
-            state["precise"] = algorithm.x
-        if not self._sync.is_default:
-            state["sync"] = self._describe_sync()
-            state["examples"] = self._rounds.num_examples if self._rounds else 0.0
-        if self._sharding is not None:
-            state["shard"] = self._describe_shard()
-        return state
+        return build_state_dict(self._stepper)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`. Load the model's state first.
@@ -388,32 +345,7 @@ class Gossip(UnevenInputsJoinable):
         Raises:
             UserError: The state belongs to another algorithm or shard, or a step is in progress.
         """
-        if state["algorithm"] != self._name:
-            raise UserError(
-                f"cannot load a state saved with algorithm {state['algorithm']} into a Gossip "
-                f"that uses {self._name}"
-            )
-        if (sync := state.get("sync", DEFAULT_SYNC)) != self._describe_sync():
-            raise UserError(
-                f"cannot load a state saved with {sync} into a Gossip with {self._describe_sync()}"
-            )
-        if (shard := state.get("shard", UNSHARDED)) != self._describe_shard():
-            raise UserError(
-                f"cannot load the state of {shard} into a Gossip that has {self._describe_shard()}",
-                "save and load one state per rank, with the same device mesh",
-            )
-        if self._step_in_progress:
-            raise UserError(
-                "cannot load a state while a step is in progress (the forward pass has run)",
-                "call load_state_dict() directly after Gossip(...) or after step()",
-            )
-        self._algorithm = self._make_algorithm()
-        if self._rounds is not None:
-            self._rounds.num_examples = state["examples"]
-        if state["tensors"] if "sync" in state else state["step"]:
-            self._algorithm.load_state_dict(state["tensors"], int(state["step"]))
-        if "precise" in state:
-            self._algorithm.x.copy_(state["precise"])
+        restore_state_dict(self._stepper, state)
 
     def release(self) -> None:
         """Detach the model, to train it locally or wrap it in a new `Gossip`.
@@ -421,7 +353,7 @@ class Gossip(UnevenInputsJoinable):
         Raises:
             UserError: A step is in progress.
         """
-        if self._step_in_progress:
+        if self._stepper.is_in_step:
             raise UserError(
                 "cannot release the model while a step is in progress",
                 "call release() directly after step()",
@@ -431,18 +363,6 @@ class Gossip(UnevenInputsJoinable):
         self._is_released = True
         for module in self.model.modules():
             _WRAPPED_MODULES.discard(module)
-
-    def _describe_sync(self) -> str:
-        sync = self._sync
-        if sync.is_default:
-            return DEFAULT_SYNC
-        timed = " and timed rounds" if sync.round_seconds else ""
-        return f"sync_dtype={sync.dtype!r}, overlap_sync={sync.overlap}{timed}"
-
-    def _describe_shard(self) -> str:
-        if self._sharding is None:
-            return UNSHARDED
-        return f"shard {self._sharding.shard_index} of {self._sharding.num_shards}"
 
     def _check_can_step(self, closure: Any) -> None:
         """Raise `UserError` if the model was released or moved, or if a closure was passed."""
@@ -463,44 +383,7 @@ class Gossip(UnevenInputsJoinable):
         self._flat.check_unchanged()
 
     def _begin_step(self) -> Algorithm:
-        """Begin a step. The algorithm is built lazily, so that weights can be loaded first."""
-        if self._algorithm is None:
-            self._algorithm = self._make_algorithm()
-        if not self._step_in_progress:
-            if not self._is_shadow:
-                self.announce()
-            self._flat.read_parameters()
-            self._master.sync_from_model()
-            self._algorithm.before_forward()
-            self._step_in_progress = True
-        return self._algorithm
-
-    def _make_algorithm(self) -> Algorithm:
-        settings = dict(self._settings)
-        if self._sharding is None and find_fsdp_modules(self.model):
-            raise UserError(
-                "the model was sharded after Gossip(...)",
-                "call fully_shard first, then create the optimizer and Gossip(...)",
-            )
-        if self._sharding is not None and self._algorithm_class is ChocoSGD:
-            settings["codec"] = shard_codec(
-                find_codec(settings["codec"]),
-                sum(param.numel() for param in self._flat.parameters),
-                self._sharding.shard_group,
-                self._mixer.group,
-            )
-        self._flat.read_parameters()
-        needs_master = self._algorithm_class.needs_master_weights or not self._sync.is_default
-        self._master = MasterWeights(self._flat.x, enabled=needs_master)
-        algorithm = make_algorithm(self._name, self._master.x, self._mixer, **settings)
-        if isinstance(algorithm, OuterSync) and self._sync.round_seconds is not None:
-            self._rounds = TimedRounds(algorithm, self._sync.round_seconds)
-        return algorithm
-
-    def _get_lr(self) -> float:
-        if self._algorithm_class.has_builtin_momentum and not is_plain_sgd(self.optimizer):
-            raise UserError(f"{self._name} requires a single learning rate for all parameters")
-        return float(self.optimizer.param_groups[0]["lr"])
+        return self._stepper.begin_step(None if self._is_shadow else self.announce)
 
 
 def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:

@@ -22,8 +22,8 @@ import torch
 from mlscale.core.errors import UserError
 from mlscale.core.training.sharding import find_fsdp_modules
 from mlscale.core.training.tensor_ops import get_version
-from mlscale.decentral.exchange.user_loop import StaleGradientTracker
 from mlscale.decentral.gossip import Gossip
+from mlscale.decentral.user_loop.gradient_trackers import StaleGradientTracker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -230,7 +230,7 @@ class OverlappedGossip(Gossip):
             for part, wait in zip(self._parts, self._waits, strict=True):
                 wait(into=part)
             self._begin_step().step += 1
-        self._step_in_progress = self._defers = False
+        self._stepper.is_in_step = self._defers = False
         self._stale_tracker.mark_used()
         self._reset()
 

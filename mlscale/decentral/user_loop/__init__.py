@@ -1,0 +1,1 @@
+"""The parts of `Gossip` and `OverlappedGossip`, which run in a custom training loop."""

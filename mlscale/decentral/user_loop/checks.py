@@ -1,0 +1,114 @@
+"""Validation of the model, optimizer and options that are passed to `Gossip`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+import torch.distributed as dist
+
+from mlscale.core.errors import UserError
+from mlscale.decentral.algorithms.sync_options import OUTER_SYNC_ALGORITHMS
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from mlscale.decentral.algorithms.base import Algorithm
+    from mlscale.decentral.algorithms.sync_options import SyncOptions
+
+
+DATA_PARALLEL_WRAPPERS = ("DistributedDataParallel", "DataParallel")
+
+
+def check_process_group() -> None:
+    """Raise `UserError` if the default process group is not initialized."""
+    if not (dist.is_available() and dist.is_initialized()):
+        raise UserError(
+            "Gossip requires an initialized process group",
+            'call torch.distributed.init_process_group("gloo") first, and start the script with '
+            "torchrun",
+        )
+
+
+def check_model_supported(model: nn.Module) -> None:
+    """Check that gossip supports a model.
+
+    Raises:
+        UserError: The model is wrapped in DDP or DataParallel, or has sparse or complex parameters.
+    """
+    wrapper = type(model).__name__
+    if wrapper in DATA_PARALLEL_WRAPPERS:
+        raise UserError(
+            f"Gossip replaces {wrapper} and cannot wrap it", "pass the unwrapped model to Gossip"
+        )
+    for name, parameter in model.named_parameters():
+        if parameter.layout != torch.strided:
+            raise UserError(
+                f"parameter {name} is sparse, but Gossip supports only dense parameters",
+                "convert it with parameter.to_dense()",
+            )
+        if parameter.is_complex():
+            raise UserError(
+                f"parameter {name} is complex, but Gossip supports only real parameters",
+                "store it as real pairs with torch.view_as_real(parameter)",
+            )
+
+
+def check_optimizer_supported(
+    optimizer: torch.optim.Optimizer, model: nn.Module, name: str, algorithm_class: type[Algorithm]
+) -> None:
+    """Check that an optimizer is compatible with a model and a decentralized algorithm.
+
+    Raises:
+        UserError: It is not a torch optimizer, needs a closure, has parameters from outside the
+            model, or conflicts with the algorithm's built-in momentum.
+    """
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        raise UserError(f"expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
+    if isinstance(optimizer, torch.optim.LBFGS):
+        raise UserError(
+            "Gossip does not support LBFGS, which evaluates the loss several times per step",
+            "choose an optimizer whose step() takes no closure",
+        )
+    model_ids = set(map(id, model.parameters()))
+    num_foreign = sum(
+        id(param) not in model_ids for group in optimizer.param_groups for param in group["params"]
+    )
+    if num_foreign:
+        raise UserError(
+            f"the optimizer has {num_foreign} tensors that are not parameters of the model",
+            "create the optimizer from model.parameters(), after model.to(...) and fully_shard",
+        )
+    if algorithm_class.has_builtin_momentum and not is_plain_sgd(optimizer):
+        raise UserError(
+            f"{name} has built-in momentum and requires plain SGD",
+            "use torch.optim.SGD(model.parameters(), lr=...) with a single learning rate",
+        )
+
+
+def check_sync_options(
+    options: SyncOptions, algorithm: str, inner_steps: int | None, *, is_sharded: bool
+) -> None:
+    """Raise `UserError` if the options for slow links conflict with the other arguments."""
+    if not options.is_default and algorithm not in OUTER_SYNC_ALGORITHMS:
+        raise UserError(
+            "sync_dtype, overlap_sync and round_seconds require the algorithm 'diloco' or 'local', "
+            f"got {algorithm!r}"
+        )
+    if options.round_seconds is not None and inner_steps is not None:
+        raise UserError("round_seconds replaces inner_steps", "pass only one of them")
+    if options.round_seconds is not None and is_sharded:
+        raise UserError(
+            "round_seconds does not support FSDP, whose ranks must end a round at the same step",
+            "use inner_steps",
+        )
+
+
+def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer is SGD with no momentum and a single learning rate."""
+    groups = optimizer.param_groups
+    return (
+        type(optimizer) is torch.optim.SGD
+        and not any(group["momentum"] for group in groups)
+        and len({float(group["lr"]) for group in groups}) == 1
+    )

@@ -1,0 +1,168 @@
+"""Run a decentralized algorithm around the steps of a torch optimizer."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.errors import UserError
+from mlscale.core.training.sharding import find_fsdp_modules
+from mlscale.decentral.algorithms.base import Algorithm
+from mlscale.decentral.algorithms.choco import ChocoSGD
+from mlscale.decentral.algorithms.outer_sync import OuterSync
+from mlscale.decentral.algorithms.registry import find_algorithm, find_codec, make_algorithm
+from mlscale.decentral.compression.sharded import shard_codec
+from mlscale.decentral.exchange.flat import MasterWeights
+from mlscale.decentral.exchange.timed_rounds import TimedRounds
+from mlscale.decentral.user_loop.checks import is_plain_sgd
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    import torch
+    from torch import nn
+
+    from mlscale.core.training.sharding import Sharding
+    from mlscale.decentral.algorithms.sync_options import SyncOptions
+    from mlscale.decentral.exchange.flat import FlatModel
+    from mlscale.decentral.exchange.processes import ProcessMixer
+
+
+class AlgorithmStepper:
+    """Calls an algorithm's hooks, and keeps its parameters consistent with the model's.
+
+    The methods that take part in a step must be called under `torch.no_grad`.
+
+    Args:
+        name: The algorithm, a key of `ALGORITHMS`.
+        model: The model of this replica.
+        flat: The flattened parameters of the model.
+        mixer: Exchanges tensors with the other replicas.
+        sharding: How FSDP has sharded the model, if it has.
+        sync: The options of local and diloco for slow links.
+        settings: The other keyword arguments of `make_algorithm`.
+
+    Attributes:
+        algorithm: None until it is first needed, so that weights can be loaded first.
+        rounds: The clock of timed rounds, once the algorithm is built.
+        is_in_step: Whether a step has begun and has not ended.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        model: nn.Module,
+        flat: FlatModel,
+        mixer: ProcessMixer,
+        *,
+        sharding: Sharding | None,
+        sync: SyncOptions,
+        settings: Mapping[str, Any],
+    ) -> None:
+        self.name, self._algorithm_class = name, find_algorithm(name)
+        self._model, self.flat, self._mixer = model, flat, mixer
+        self.sharding, self.sync, self._settings = sharding, sync, settings
+        self.algorithm: Algorithm | None = None
+        self.rounds: TimedRounds | None = None
+        self.is_in_step = False
+
+    def build_algorithm(self) -> Algorithm:
+        """Build the algorithm from the model's current weights, replacing any earlier one.
+
+        Raises:
+            UserError: The model was sharded after its parameters were flattened.
+        """
+        settings = {**self._settings, "sync": None if self.sync.is_default else self.sync}
+        if self.sharding is None and find_fsdp_modules(self._model):
+            raise UserError(
+                "the model was sharded after Gossip(...)",
+                "call fully_shard first, then create the optimizer and Gossip(...)",
+            )
+        if self.sharding is not None and self._algorithm_class is ChocoSGD:
+            settings["codec"] = shard_codec(
+                find_codec(self._settings["codec"]),
+                sum(param.numel() for param in self.flat.parameters),
+                self.sharding.shard_group,
+                self._mixer.group,
+            )
+        self.flat.read_parameters()
+        needs_master = self._algorithm_class.needs_master_weights or not self.sync.is_default
+        self._master = MasterWeights(self.flat.x, enabled=needs_master)
+        algorithm = make_algorithm(self.name, self._master.x, self._mixer, **settings)
+        if isinstance(algorithm, OuterSync) and self.sync.round_seconds is not None:
+            self.rounds = TimedRounds(algorithm, self.sync.round_seconds)
+        self.algorithm = algorithm
+        return algorithm
+
+    def begin_step(self, announce: Callable[[], None] | None = None) -> Algorithm:
+        """Begin a step unless one is in progress, and return the algorithm.
+
+        Args:
+            announce: Called before the first exchange of a new step.
+        """
+        algorithm = self.algorithm or self.build_algorithm()
+        if not self.is_in_step:
+            if announce is not None:
+                announce()
+            self._read_model()
+            algorithm.before_forward()
+            self.is_in_step = True
+        return algorithm
+
+    def complete_step(
+        self,
+        optimizer: torch.optim.Optimizer,
+        step: Callable[[], object],
+        max_grad_norm: float | None,
+        samples: float,
+    ) -> None:
+        """Run the algorithm's hooks around an optimizer step, and mix the parameters.
+
+        Args:
+            optimizer: Supplies the learning rate.
+            step: Steps the optimizer.
+            max_grad_norm: Clipping threshold of the gradient.
+            samples: The number of examples in the step.
+        """
+        algorithm, algorithm_class, flat = self.begin_step(), self._algorithm_class, self.flat
+        if max_grad_norm is not None and not algorithm_class.averages_gradients:
+            flat.clip_gradients(max_grad_norm)
+        if algorithm_class.transform_gradient is not Algorithm.transform_gradient:
+            gradients = flat.gather_gradients()
+            algorithm.transform_gradient(
+                gradients if algorithm_class.averages_gradients else gradients[: len(flat.x)]
+            )
+            flat.scatter_gradients()
+        if max_grad_norm is not None and algorithm_class.averages_gradients:
+            flat.clip_gradients(max_grad_norm)
+        if algorithm_class.before_step is not Algorithm.before_step:
+            algorithm.before_step()
+            flat.write_parameters()
+        step()
+        self._read_model()
+        algorithm.after_step(self._get_lr(optimizer))
+        if self.rounds is not None:
+            self.rounds.after_step(samples)
+        self._end_step()
+
+    def flush(self) -> None:
+        """Take part in the remaining timed rounds, and apply the updates that are in flight."""
+        algorithm = self.begin_step()
+        if self.rounds is not None:
+            self.rounds.finish()
+        if isinstance(algorithm, OuterSync):
+            algorithm.flush()
+        self._end_step()
+
+    def _read_model(self) -> None:
+        self.flat.read_parameters()
+        self._master.sync_from_model()
+
+    def _end_step(self) -> None:
+        self._master.sync_to_model()
+        self.flat.write_parameters()
+        self.is_in_step = False
+
+    def _get_lr(self, optimizer: torch.optim.Optimizer) -> float:
+        if self._algorithm_class.has_builtin_momentum and not is_plain_sgd(optimizer):
+            raise UserError(f"{self.name} requires a single learning rate for all parameters")
+        return float(optimizer.param_groups[0]["lr"])
