@@ -28,11 +28,11 @@ from mlscale.core.distributed.session import (
 from mlscale.core.distributed.store import (
     POST_FAILURE_STORE_TIMEOUT_S,
     StoreUnreachableError,
-    call_with_timeout,
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.system.native_output import discard_native_stdout
+from mlscale.core.system.threads import call_with_timeout
 from mlscale.core.system.torchrun import AlreadyReportedError
 
 if TYPE_CHECKING:

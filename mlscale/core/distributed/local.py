@@ -9,10 +9,8 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import signal
-import threading
 import time
 from abc import ABC, abstractmethod
-from concurrent.futures import Future
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -29,6 +27,7 @@ from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import WorkFailed
 from mlscale.core.system.interrupts import defer_interrupts
 from mlscale.core.system.native_output import discard_native_stdout
+from mlscale.core.system.threads import poll_in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -153,21 +152,7 @@ def wait_until_all_stop() -> Iterator[Progress]:
 
 def call_with_heartbeats(function: Callable[[], T]) -> Generator[None, None, T]:
     """Call a slow function, such as loading a dataset, in a thread while yielding heartbeats."""
-    future: Future[T] = Future()
-
-    def call() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as error:  # noqa: BLE001 - re-raised in the caller's thread
-            future.set_exception(error)
-
-    thread = threading.Thread(target=call, daemon=True)
-    thread.start()
-    while True:
-        thread.join(HEARTBEAT_INTERVAL_S)
-        if not thread.is_alive():
-            return future.result()
-        yield
+    return poll_in_thread(function, HEARTBEAT_INTERVAL_S)
 
 
 def init_local_process_group(

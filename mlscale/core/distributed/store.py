@@ -6,10 +6,9 @@ is suspended, and it cannot be interrupted. Each call therefore runs in a daemon
 
 from __future__ import annotations
 
-import threading
-import time
-from concurrent.futures import Future
 from typing import TYPE_CHECKING, TypeVar
+
+from mlscale.core.system.threads import call_with_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,39 +24,6 @@ POST_FAILURE_STORE_TIMEOUT_S = 3.0
 
 class StoreUnreachableError(RuntimeError):
     """The store closed the connection or did not respond in time."""
-
-
-def call_with_timeout(
-    function: Callable[[], T], timeout_s: float, on_poll: Callable[[], None] = lambda: None
-) -> T:
-    """Call a blocking function in a daemon thread, which is abandoned if it takes too long.
-
-    Args:
-        function: The function to call.
-        timeout_s: Maximum time to wait for it.
-        on_poll: Called periodically while waiting. It can raise to end the wait.
-
-    Raises:
-        TimeoutError: The function did not return in time.
-    """
-    future: Future[T] = Future()
-
-    def call() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as error:  # noqa: BLE001 - re-raised in the caller's thread
-            future.set_exception(error)
-
-    thread = threading.Thread(target=call, daemon=True)
-    deadline_s = time.monotonic() + timeout_s
-    thread.start()
-    while True:
-        thread.join(POLL_INTERVAL_S)
-        if future.done():
-            return future.result()
-        if time.monotonic() >= deadline_s:
-            raise TimeoutError(f"no response within {timeout_s:g} s")
-        on_poll()
 
 
 class TimeoutStore:

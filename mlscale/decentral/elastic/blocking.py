@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import threading
-import time
-from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, TypeVar
 
 from mlscale.core.errors import summarize_error
+from mlscale.core.system.threads import call_with_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 T = TypeVar("T")
 
-POLL_INTERVAL_S = 0.05
-
 
 class ConnectionLostError(Exception):
     """A peer or the coordinator has failed or has not responded in time."""
 
 
-def call_with_timeout(
+def call_peer(
     function: Callable[[], T], timeout_s: float, check_interrupt: Callable[[], None]
 ) -> T:
     """Call a native network function in a thread, which is abandoned after a timeout.
@@ -36,20 +32,18 @@ def call_with_timeout(
     Raises:
         ConnectionLostError: The function has failed or timed out.
     """
-    outcome: Future[tuple[T] | str] = Future()
 
-    def call() -> None:
+    def call() -> tuple[T] | str:
         try:
-            outcome.set_result((function(),))
+            return (function(),)
         except Exception as error:  # noqa: BLE001 - its traceback would keep sockets open
-            outcome.set_result(summarize_error(error))
+            return summarize_error(error)
 
-    threading.Thread(target=call, daemon=True).start()
-    deadline_s = time.monotonic() + timeout_s
-    while not wait([outcome], POLL_INTERVAL_S).done:
-        check_interrupt()
-        if time.monotonic() >= deadline_s:
-            raise ConnectionLostError("timed out")
-    if isinstance(result := outcome.result(), str):
-        raise ConnectionLostError(result)
-    return result[0]
+    try:
+        outcome = call_with_timeout(call, timeout_s, check_interrupt)
+    except TimeoutError:
+        check_interrupt()  # an interrupt during the last poll takes precedence
+        outcome = "timed out"
+    if isinstance(outcome, str):
+        raise ConnectionLostError(outcome)
+    return outcome[0]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError, summarize_error
 from mlscale.decentral.elastic.addresses import Endpoint
-from mlscale.decentral.elastic.blocking import ConnectionLostError, call_with_timeout
+from mlscale.decentral.elastic.blocking import ConnectionLostError, call_peer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -113,14 +113,14 @@ class Membership:
         limit = timedelta(seconds=max(timeout_s, HEARTBEAT_INTERVAL_S))
         if self._client is None:
             connect_limit = min(limit, timedelta(seconds=CONNECT_TIMEOUT_S))
-            self._client = call_with_timeout(
+            self._client = call_peer(
                 lambda: self._torchft.LighthouseClient(self._url, connect_limit),
                 limit.total_seconds(),
                 self._check_interrupt,
             )
         client = self._client
         try:
-            quorum = call_with_timeout(
+            quorum = call_peer(
                 lambda: client.quorum(self.replica_id, limit, data=report),
                 limit.total_seconds(),
                 self._check_interrupt,

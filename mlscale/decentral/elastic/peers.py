@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.elastic.addresses import Endpoint
-from mlscale.decentral.elastic.blocking import call_with_timeout
+from mlscale.decentral.elastic.blocking import call_peer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -124,4 +124,4 @@ class PeerGroup:
 
     def _call(self, function: Callable[[], Any]) -> Any:
         timeout_s = self._timeout.total_seconds() + TIMEOUT_GRACE_S
-        return call_with_timeout(function, timeout_s, self._check_interrupt)
+        return call_peer(function, timeout_s, self._check_interrupt)

@@ -7,7 +7,7 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.decentral.elastic.addresses import parse_coordinator
 from mlscale.decentral.elastic.admission import ReplicaReport, admit_replicas, choose_source
-from mlscale.decentral.elastic.blocking import ConnectionLostError, call_with_timeout
+from mlscale.decentral.elastic.blocking import ConnectionLostError, call_peer
 from mlscale.decentral.training.config import TrainConfig
 
 ELASTIC = {"algorithm": "diloco", "elastic": True, "coordinator": "a", "address": "127.0.0.1"}
@@ -72,17 +72,17 @@ def test_train_config_rejects_conflicting_sync_options(options, named):
         TrainConfig(**options)
 
 
-def test_call_with_timeout_abandons_blocked_call_and_reports_errors():
+def test_call_peer_abandons_blocked_call_and_reports_errors():
     released = threading.Event()
 
     def interrupt():
         raise KeyboardInterrupt
 
-    assert call_with_timeout(lambda: "value", 60, lambda: None) == "value"
+    assert call_peer(lambda: "value", 60, lambda: None) == "value"
     with pytest.raises(ConnectionLostError, match="timed out"):
-        call_with_timeout(released.wait, 0, lambda: None)
+        call_peer(released.wait, 0, lambda: None)
     with pytest.raises(KeyboardInterrupt):
-        call_with_timeout(released.wait, 60, interrupt)
+        call_peer(released.wait, 60, interrupt)
     with pytest.raises(ConnectionLostError, match="division"):
-        call_with_timeout(lambda: 1 / 0, 60, lambda: None)
+        call_peer(lambda: 1 / 0, 60, lambda: None)
     released.set()
