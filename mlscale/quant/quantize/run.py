@@ -19,6 +19,7 @@ from mlscale.quant.quantize.formats import (
     check_export_format,
 )
 from mlscale.quant.quantize.gguf import check_gguf_installed
+from mlscale.quant.quantize.gguf.encoder import GgufEncoder
 from mlscale.quant.quantize.gguf.layout import plan_gguf_layout
 from mlscale.quant.quantize.gguf.quantize import GgufQuantizer
 from mlscale.quant.quantize.layers import CALIBRATED_SCHEMES
@@ -89,8 +90,8 @@ def _quantize_checkpoint(config: QuantizeConfig, run: Run, placement: Placement)
             plan = plan_quantization(config, prober, unfused, progress, run, *held_out)
         summary = apply_plan(config, prober, plan, progress, run, store)
     else:
-        quantizer = GgufQuantizer(config, prober, gguf_layout, store, progress, run)
-        summary = quantizer.quantize(fingerprint, *held_out)
+        encoder = GgufEncoder(config, prober, gguf_layout, store, progress, run)
+        summary = GgufQuantizer(encoder).quantize(fingerprint, *held_out)
     with progress.track_blocks(model, prober.wiring.blocks):
         comparison = evaluator.compare()
     _note_high_error(config, comparison, run)

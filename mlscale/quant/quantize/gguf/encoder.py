@@ -61,8 +61,8 @@ class GgufEncoder:
         progress: ProgressCounter,
         run: Run,
     ) -> None:
-        self._config, self._prober, self._layout = config, prober, layout
-        self._progress, self._run = progress, run
+        self.config, self.prober, self.layout = config, prober, layout
+        self.progress, self.run = progress, run
         self._steps = StepStore(store, layout.matrices, run)
         self._gradients: GradientStatistics | None = None
 
@@ -73,18 +73,18 @@ class GgufEncoder:
             UserError: `--reuse-errors` does not match.
             WorkFailed: The statistics are not finite, or the disk is full.
         """
-        errors, device = None, self._prober.device
-        if self._config.reuse_errors is not None:
-            errors = TensorErrors.load(self._config.reuse_errors, fingerprint, device)
-        elif self._run.path is not None:  # a resumed run
+        errors, device = None, self.prober.device
+        if self.config.reuse_errors is not None:
+            errors = TensorErrors.load(self.config.reuse_errors, fingerprint, device)
+        elif self.run.path is not None:  # a resumed run
             with contextlib.suppress(UserError):
-                errors = TensorErrors.load(self._run.path, fingerprint, device)
+                errors = TensorErrors.load(self.run.path, fingerprint, device)
         if errors is None:
             errors = TensorErrors(self._predict_errors(), self._get_gradients())
         else:
-            self._run.note("reusing the per-tensor errors of an earlier run")
+            self.run.note("reusing the per-tensor errors of an earlier run")
         self._gradients = errors.gradients
-        errors.save(self._run, fingerprint)
+        errors.save(self.run, fingerprint)
         return errors.by_name
 
     def encode(self, types: Mapping[Matrix, str]) -> dict[Matrix, Tensor]:
@@ -97,43 +97,43 @@ class GgufEncoder:
         """
         steps = [(matrix, name) for matrix, name in types.items() if name in BLOCK_TYPES]
         pending = [matrix for matrix, name in steps if (matrix, name) not in self._steps]
-        self._progress.total -= len(types) - len(pending)
+        self.progress.total -= len(types) - len(pending)
         factors: Iterable[tuple[Matrix, HessianFactor | None]] = ((item, None) for item in pending)
-        if pending and self._config.uses_gptq:
-            batches = list(self._prober.examples.batches(self._config.batch_tokens))
-            factors = iter_hessian_factors(self._prober, pending, batches, self._get_gradients())
+        if pending and self.config.uses_gptq:
+            batches = list(self.prober.examples.batches(self.config.batch_tokens))
+            factors = iter_hessian_factors(self.prober, pending, batches, self._get_gradients())
         for matrix, factor in factors:
             rows = _encode_rows(matrix.weight, types[matrix], factor)
             self._steps.save((matrix, types[matrix]), {"rows": rows})
-            self._progress(f"encoding {matrix.gguf_name}")
+            self.progress(f"encoding {matrix.gguf_name}")
             del factor, rows
         return {step[0]: self._steps.load(step)[0]["rows"] for step in steps}
 
     def _get_gradients(self) -> GradientStatistics:
-        step, prober = (None, GRADIENTS_STEP), self._prober
+        step, prober = (None, GRADIENTS_STEP), self.prober
         if self._gradients is None and step in self._steps:
             tensors = self._steps.load(step)[0]
             self._gradients = GradientStatistics.from_state_dict(tensors, prober.device)
         if self._gradients is None:
-            self._progress.total += len(select_gradient_batches(prober.examples))
+            self.progress.total += len(select_gradient_batches(prober.examples))
             self._gradients = compute_gradient_statistics(
-                prober, self._layout.matrices, self._run.path, self._progress
+                prober, self.layout.matrices, self.run.path, self.progress
             )
             self._steps.save(step, self._gradients.state_dict())
         return self._gradients
 
     def _predict_errors(self) -> dict[str, dict[str, float]]:
-        matrices = self._layout.quantizable
+        matrices = self.layout.quantizable
         pending = [matrix for matrix in matrices if (matrix, ERRORS_STEP) not in self._steps]
-        self._progress.total += len(pending)
-        gradients, examples = self._get_gradients(), self._prober.examples
+        self.progress.total += len(pending)
+        gradients, examples = self._get_gradients(), self.prober.examples
         num_examples = -(-PREDICTION_TOKENS * examples.num_examples // examples.num_positions)
-        batches = list(examples.split(num_examples)[0].batches(self._config.batch_tokens))
-        for matrix, factor in iter_hessian_factors(self._prober, pending, batches, gradients):
+        batches = list(examples.split(num_examples)[0].batches(self.config.batch_tokens))
+        for matrix, factor in iter_hessian_factors(self.prober, pending, batches, gradients):
             row_weights_O = gradients.row_weights[matrix.name]
             errors = predict_matrix_errors(matrix.weight, row_weights_O, factor)
             self._steps.save((matrix, ERRORS_STEP), {}, errors)
-            self._progress(f"predicting the errors of {matrix.gguf_name}")
+            self.progress(f"predicting the errors of {matrix.gguf_name}")
             del factor
         return {matrix.name: self._steps.load((matrix, ERRORS_STEP))[1] for matrix in matrices}
 

@@ -11,7 +11,6 @@ import torch
 from mlscale.core.resources.devices import describe_compute_setup
 from mlscale.quant.analysis.output_error import KLDivergenceAccumulator
 from mlscale.quant.quantize.allocation import SizeErrorFrontier
-from mlscale.quant.quantize.gguf.encoder import GgufEncoder
 from mlscale.quant.quantize.gguf.matrices import Matrix, use_weights
 from mlscale.quant.quantize.gguf.selection import (
     list_candidates,
@@ -27,13 +26,9 @@ from mlscale.quant.schemes.ggml.block_types import BLOCK_TYPES
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardOutput
-    from mlscale.quant.analysis.prober import Prober, ProgressCounter
     from mlscale.quant.calibration.examples import CalibrationBatch
-    from mlscale.quant.quantize.blocks import BlockStore
-    from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.gguf.layout import GgufLayout
+    from mlscale.quant.quantize.gguf.encoder import GgufEncoder
     from mlscale.quant.quantize.rows import GgufTable, GgufTensorRow
 
 DEFAULT_GPTQ_TYPE = "Q4_0"
@@ -45,26 +40,13 @@ class GgufQuantizer:
     """Selects a type for each matrix, encodes it and gives the model the decoded values.
 
     Args:
-        config: Quantization config.
-        prober: Holds the model and the calibration data.
-        layout: The matrices of the model.
-        store: Receives each finished step, and supplies those of an interrupted run.
-        progress: Progress counter.
-        run: The current run.
+        encoder: Encodes the matrices, and holds the config, model and run that they belong to.
     """
 
-    def __init__(
-        self,
-        config: QuantizeConfig,
-        prober: Prober,
-        layout: GgufLayout,
-        store: BlockStore | None,
-        progress: ProgressCounter,
-        run: Run,
-    ) -> None:
-        self._config, self._prober, self._run, self._progress = config, prober, run, progress
-        self._layout = layout
-        self._encoder = GgufEncoder(config, prober, layout, store, progress, run)
+    def __init__(self, encoder: GgufEncoder) -> None:
+        self._encoder = encoder
+        self._config, self._prober, self._layout = encoder.config, encoder.prober, encoder.layout
+        self._progress, self._run = encoder.progress, encoder.run
 
     def quantize(
         self,
