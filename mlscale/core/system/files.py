@@ -42,20 +42,35 @@ def translate_write_errors(path: Path) -> Iterator[None]:
         ) from error
 
 
-def write_atomic(path: Path, content: bytes | memoryview | str) -> None:
-    """Write a file atomically: write a temporary sibling file, fsync it and rename it."""
-    data = content.encode() if isinstance(content, str) else content
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
+@contextmanager
+def replace_atomically(path: Path, *, per_process: bool = True) -> Iterator[Path]:
+    """Yield a temporary sibling of a file, which replaces it on success and is removed otherwise.
+
+    Write errors are raised as in `translate_write_errors`.
+
+    Args:
+        path: The file to create or replace.
+        per_process: Whether the temporary name contains the process ID, which allows concurrent
+            writers. Without it, the next attempt overwrites what a killed process has left.
+    """
+    suffix = f".{os.getpid()}.tmp" if per_process else ".tmp"
+    temporary = path.with_name(f".{path.name}{suffix}")
     with translate_write_errors(path):
         try:
-            with temporary.open("wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(file.fileno())
+            yield temporary
             temporary.replace(path)
         except BaseException:
             temporary.unlink(missing_ok=True)
             raise
+
+
+def write_atomic(path: Path, content: bytes | memoryview | str) -> None:
+    """Write a file atomically: write a temporary sibling file, fsync it and rename it."""
+    data = content.encode() if isinstance(content, str) else content
+    with replace_atomically(path) as temporary, temporary.open("wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def try_lock(file: int) -> bool:

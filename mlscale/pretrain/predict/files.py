@@ -28,7 +28,7 @@ from mlscale.core.data.tables import TABLE_SUFFIXES, open_table
 from mlscale.core.data.text_files import COMPRESSED_SUFFIXES, detect_text_file, ensure_regular_file
 from mlscale.core.errors import UserError, find_closest_match
 from mlscale.core.runs.results import to_jsonable
-from mlscale.core.system.files import to_json, translate_write_errors
+from mlscale.core.system.files import replace_atomically, to_json
 from mlscale.core.system.safe_text import escape_csv_cell
 
 if TYPE_CHECKING:
@@ -215,17 +215,14 @@ def open_prediction_writer(
         WorkFailed: The disk is full.
         UserError: The file is not writable.
     """
-    temp_path = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     make_writer = _make_csv_writer if path.suffix.lower() == ".csv" else _make_jsonl_writer
-    with translate_write_errors(path):
-        try:
-            with temp_path.open("w", encoding="utf-8", newline="") as file:
-                yield make_writer(file, columns, keys)
-                file.flush()
-                os.fsync(file.fileno())
-            temp_path.replace(path)
-        finally:
-            temp_path.unlink(missing_ok=True)
+    with (
+        replace_atomically(path) as temporary,
+        temporary.open("w", encoding="utf-8", newline="") as file,
+    ):
+        yield make_writer(file, columns, keys)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def _make_csv_writer(

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.system.files import translate_write_errors
+from mlscale.core.system.files import replace_atomically, translate_write_errors
 from mlscale.quant.streaming.chunked import split_rows
 from mlscale.quant.streaming.sources import FileSource, compute_span
 from mlscale.quant.streaming.tensor import LazyStorage, LazyTensor, materialize, to_lazy
@@ -124,19 +124,12 @@ def write_safetensors(
         }
     encoded = json.dumps(header, separators=(",", ":")).encode()
     encoded += b" " * (-len(encoded) % HEADER_LENGTH_BYTES)
-    temporary = path.with_name(f".{path.name}.tmp")
-    with translate_write_errors(path):
-        try:
-            with temporary.open("wb") as file:
-                file.write(len(encoded).to_bytes(HEADER_LENGTH_BYTES, "little") + encoded)
-                for name in names:
-                    file.writelines(iter_tensor_bytes(tensors[name]))
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(path)
-        except BaseException:
-            temporary.unlink(missing_ok=True)
-            raise
+    with replace_atomically(path, per_process=False) as temporary, temporary.open("wb") as file:
+        file.write(len(encoded).to_bytes(HEADER_LENGTH_BYTES, "little") + encoded)
+        for name in names:
+            file.writelines(iter_tensor_bytes(tensors[name]))
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def iter_chunks(tensor: Tensor) -> Iterator[Tensor]:

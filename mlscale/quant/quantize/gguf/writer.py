@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.core.system.files import translate_write_errors
+from mlscale.core.system.files import replace_atomically, translate_write_errors
 from mlscale.quant.formatting import sanitize_for_display
 from mlscale.quant.loading.gguf_header import DEFAULT_GGUF_ALIGNMENT
 from mlscale.quant.quantize.gguf.architecture import (
@@ -128,21 +128,16 @@ def write_gguf(
     ]
     header = _serialize_header(model, tokenizer, tensors, name)
     num_written, total = 0, sum(tensor.num_bytes for tensor in tensors)
-    path, temporary = directory / GGUF_FILE_NAME, directory / f".{GGUF_FILE_NAME}.tmp"
+    path = directory / GGUF_FILE_NAME
     with translate_write_errors(path):
         directory.mkdir(parents=True, exist_ok=True)
-        try:
-            with temporary.open("wb") as file:
-                file.write(header + _get_padding(len(header)))
-                for tensor in tensors:
-                    file.writelines(tensor.iter_bytes())
-                    file.write(_get_padding(tensor.num_bytes))
-                    num_written += tensor.num_bytes
-                    on_progress(num_written, total, f"writing {tensor.name}")
-            temporary.replace(path)
-        except BaseException:
-            temporary.unlink(missing_ok=True)
-            raise
+    with replace_atomically(path, per_process=False) as temporary, temporary.open("wb") as file:
+        file.write(header + _get_padding(len(header)))
+        for tensor in tensors:
+            file.writelines(tensor.iter_bytes())
+            file.write(_get_padding(tensor.num_bytes))
+            num_written += tensor.num_bytes
+            on_progress(num_written, total, f"writing {tensor.name}")
     return [GGUF_FILE_NAME]
 
 
