@@ -15,6 +15,11 @@ from mlscale.core.report.numbers import format_count, format_fixed, format_inter
 from mlscale.rl.atari.metrics.scales import SABER_SCALE, SCORE_SCALES, get_metric_scales
 from mlscale.rl.atari.report import figure_games, figures_overall
 from mlscale.rl.atari.report.curves import build_learning_curve_figures
+from mlscale.rl.atari.report.export_tables import (
+    build_aggregates_csv_table,
+    build_games_csv_table,
+    build_publication_table,
+)
 from mlscale.rl.atari.report.labels import (
     describe_scored_games,
     get_extra_legend_height,
@@ -23,13 +28,10 @@ from mlscale.rl.atari.report.labels import (
 from mlscale.rl.atari.report.published_comparison import build_published_section
 from mlscale.rl.atari.report.tables import (
     build_agents_table,
-    build_aggregates_csv_table,
     build_aggregates_table,
     build_comparison_table,
-    build_games_csv_table,
     build_games_table,
     build_improvement_table,
-    build_publication_table,
     count_aggregate_games,
     format_aggregate_title,
     is_count_aggregate,

@@ -10,7 +10,7 @@ from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.network_agent import NetworkAgent
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.config import EvalConfig
-from mlscale.rl.atari.report.tables import build_games_csv_table
+from mlscale.rl.atari.report.export_tables import build_games_csv_table
 from mlscale.rl.atari.scores.table import read_scores
 
 

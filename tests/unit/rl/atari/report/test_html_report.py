@@ -27,13 +27,13 @@ from mlscale.rl.atari.metrics.scoring import (
 )
 from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report import figure_games, figures_overall
+from mlscale.rl.atari.report.export_tables import build_publication_table
 from mlscale.rl.atari.report.html_report import write_scoring_report
 from mlscale.rl.atari.report.tables import (
     build_aggregates_table,
     build_comparison_table,
     build_games_table,
     build_improvement_table,
-    build_publication_table,
     format_aggregate_title,
 )
 from mlscale.rl.atari.scores.table import read_scores
