@@ -43,8 +43,6 @@ class Algorithm:
     """Default number of steps between communications."""
     uses_global_average: ClassVar[bool] = False
     """Whether the algorithm takes a global average every `inner_steps` steps."""
-    vectors_per_step: ClassVar[float] = 1.0
-    """Number of parameter-sized vectors sent to each neighbor per step."""
 
     def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         self.x, self.mixer = x, mixer

@@ -30,7 +30,6 @@ class DiLoCo(Algorithm):
     requires_all_replicas: ClassVar[bool] = True
     needs_master_weights: ClassVar[bool] = True
     uses_global_average: ClassVar[bool] = True
-    vectors_per_step: ClassVar[float] = 0.0
 
     def __init__(
         self,

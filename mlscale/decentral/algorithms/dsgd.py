@@ -57,7 +57,6 @@ class AllReduce(Algorithm):
     summary: ClassVar[str] = "centralized baseline: all-reduced gradients"
     requires_all_replicas: ClassVar[bool] = True
     averages_gradients: ClassVar[bool] = True
-    vectors_per_step: ClassVar[float] = 0.0
 
     def transform_gradient(self, g: Tensor) -> None:
         """Replace the gradient with its mean over all replicas."""

@@ -23,7 +23,6 @@ class GradientTracking(Algorithm):
     summary: ClassVar[str] = "tracks the global mean gradient (gradient tracking)"
     requires_all_replicas: ClassVar[bool] = True
     needs_master_weights: ClassVar[bool] = True
-    vectors_per_step: ClassVar[float] = 2.0
 
     def __init__(self, x: Tensor, mixer: GossipMixer) -> None:
         super().__init__(x, mixer)

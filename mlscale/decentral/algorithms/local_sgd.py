@@ -26,7 +26,6 @@ class LocalSGD(Algorithm):
     period_steps: ClassVar[int] = DEFAULT_INNER_STEPS
     requires_all_replicas: ClassVar[bool] = True
     uses_global_average: ClassVar[bool] = True
-    vectors_per_step: ClassVar[float] = 0.0
 
     def __init__(
         self, x: Tensor, mixer: GossipMixer, inner_steps: int = DEFAULT_INNER_STEPS
@@ -49,7 +48,6 @@ class GossipPGA(LocalSGD):
 
     summary: ClassVar[str] = f"gossip with a global average every {DEFAULT_INNER_STEPS} steps"
     period_steps: ClassVar[int] = 1
-    vectors_per_step: ClassVar[float] = 1.0
 
     def after_step(self, lr: float) -> None:
         """Average with the neighbors, or with all replicas every `inner_steps` steps."""

@@ -51,11 +51,6 @@ def apply_metropolis_weights(links: EdgeSet, name: str) -> MixingMatrix:
     return _assemble_mixing(links, weights_E, 1 - neighbor_weights_N)
 
 
-def make_lazy_mixing(mixing: MixingMatrix) -> MixingMatrix:
-    """Return the lazy matrix (I + W) / 2, whose eigenvalues are nonnegative if W is symmetric."""
-    return make_damped_mixing(mixing, 0.5)
-
-
 def make_damped_mixing(mixing: MixingMatrix, damping: float) -> MixingMatrix:
     """Return the damped mixing matrix (1 - a) I + a W, for a = `damping` in (0, 1]."""
     rows_E = mixing.entry_rows

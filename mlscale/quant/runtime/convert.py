@@ -176,11 +176,6 @@ def is_lossless_in(values: Tensor, dtype: torch.dtype) -> bool:
     return all(torch.equal(chunk.to(dtype).float(), chunk.float()) for chunk in iter_chunks(values))
 
 
-def replace_module(model: nn.Module, old: nn.Module, new: nn.Module) -> None:
-    """Replace a submodule in place, under every name by which the model refers to it."""
-    replace_modules(model, {old: new})
-
-
 def find_modules_sharing_weight(model: nn.Module, linear: Linear) -> list[tuple[str, nn.Module]]:
     """Return the layer's module and the modules of its class that share its weight, by name."""
     if isinstance(linear.module, ExpertLinear):

@@ -7,7 +7,7 @@ stays in float32 because Q-values often differ by less than bfloat16 can resolve
 from __future__ import annotations
 
 import copy
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 
@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import Tensor, nn
-
-InferenceDtype = Literal["float32", "bfloat16"]
 
 
 def acting_network(network: nn.Module, number_format: str) -> Callable[[Tensor], Tensor]:

@@ -12,7 +12,6 @@ from mlscale.decentral.graphs.weights import (
     apply_metropolis_weights,
     apply_uniform_weights,
     make_damped_mixing,
-    make_lazy_mixing,
 )
 
 PATH_GRAPH = EdgeSet.from_undirected(3, [0, 1], [1, 2])
@@ -62,7 +61,6 @@ def test_star_graph_with_uniform_weights_does_not_preserve_mean() -> None:
 
 def test_lazy_and_damped_mixing_matrices_interpolate_with_identity() -> None:
     swap = mixing_from_dense(np.array([[0.0, 1.0], [1.0, 0.0]]))
-    assert make_lazy_mixing(swap).to_dense().tolist() == [[0.5, 0.5], [0.5, 0.5]]
     assert make_damped_mixing(swap, 0.25).to_dense().tolist() == [[0.75, 0.25], [0.25, 0.75]]
     ring_NN = make_graph("ring", 7).at(0).to_dense()
     made = make_graph("ring", 7, form="damped", damping=0.3).at(0).to_dense()

@@ -15,9 +15,9 @@ from mlscale.quant.linears import find_linears
 from mlscale.quant.runtime.convert import (
     RUNTIME_SCHEMES,
     is_layer_replaceable,
-    replace_module,
 )
 from mlscale.quant.runtime.layers import Int8Linear
+from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.registry import SCHEMES
 from mlscale.quant.schemes.smoothquant import SmoothQuant, compute_smoothquant_scales
 
@@ -183,10 +183,10 @@ def test_quantized_conv_matches_fake_quantized_reference(scheme: str) -> None:
     torch.testing.assert_close(model(x), expected, rtol=1e-5, atol=1e-5)
 
 
-def test_replace_module_updates_every_reference() -> None:
+def test_replace_modules_updates_every_reference() -> None:
     old, new = nn.Linear(2, 2), nn.Linear(2, 2)
     model = nn.ModuleDict({"a": nn.Sequential(old), "b": old})
-    replace_module(model, old, new)
+    replace_modules(model, {old: new})
     assert model["b"] is new
     assert next(model["a"].children()) is new
 
