@@ -132,6 +132,31 @@ def make_bulk_encoder(
     return _select_exact_encoder(candidates, tokenizer, stream, sample)
 
 
+def is_exact_on_sample(
+    encoder: BulkEncoder,
+    tokenizer: Tokenizer,
+    stream: TokenStream,
+    sample: bytes,
+    *,
+    max_pieces: int | None = None,
+) -> bool:
+    """Repeat the check of `make_bulk_encoder`, whose arguments these are, on another sample."""
+    texts = _list_sample_texts(sample)
+    if not texts or isinstance(encoder, WholeTextEncoder):
+        return True
+    if isinstance(encoder, GigatokenEncoder):
+        return _has_same_ids(encoder, tokenizer, texts)
+    if has_known_pre_tokenization(tokenizer) and (
+        is_plain_variant(tokenizer) or has_variant_normalizer(tokenizer)
+    ):
+        return True  # only third-party pipelines are checked
+    if max_pieces is not None:
+        tokenizer = make_flota_tokenizer(tokenizer, max_pieces)
+    data = _join_texts(texts)
+    expected = WholeTextEncoder(tokenizer, stream).encode_bytes(data)
+    return _are_codes_equal(encoder.encode_bytes(data), expected)
+
+
 def _iter_probe_texts(tokenizer: Tokenizer) -> Iterator[str]:
     yield from PROBE_TEXTS
     for token in tokenizer.backend.get_added_tokens_decoder().values():
@@ -141,10 +166,14 @@ def _iter_probe_texts(tokenizer: Tokenizer) -> Iterator[str]:
 
 
 def _list_check_texts(tokenizer: Tokenizer, sample: bytes) -> list[str]:
-    """Return the probe texts and the texts at the start of a sample of the input."""
+    return [*_iter_probe_texts(tokenizer), *_list_sample_texts(sample)]
+
+
+def _list_sample_texts(sample: bytes) -> list[str]:
+    """Return the nonempty texts at the start of a sample of the input."""
     parts = sample[:MAX_SAMPLE_BYTES].split(TEXT_START_BYTE)
     texts = (part.decode(errors="ignore") for part in parts)
-    return [*_iter_probe_texts(tokenizer), *filter(None, texts)]
+    return [text for text in texts if text]
 
 
 def _join_texts(texts: Iterable[str]) -> bytes:
@@ -156,6 +185,12 @@ def _has_same_ids(encoder: BulkEncoder, tokenizer: Tokenizer, texts: list[str]) 
     expected = tokenizer.backend.encode_batch_fast(texts, add_special_tokens=False)
     ids = [part.tolist() for part in np.split(actual.ids(), actual.starts_S)]
     return ids == [[], *(encoding.ids for encoding in expected)]
+
+
+def _are_codes_equal(actual: TokenCodes, expected: TokenCodes) -> bool:
+    return np.array_equal(actual.codes_T, expected.codes_T) and np.array_equal(
+        actual.starts_S, expected.starts_S
+    )
 
 
 def _select_exact_encoder(
@@ -173,9 +208,6 @@ def _select_exact_encoder(
     whole_text_encoder = WholeTextEncoder(tokenizer, stream)
     expected = whole_text_encoder.encode_bytes(data)
     for make_encoder in candidates:
-        actual = make_encoder().encode_bytes(data)
-        if np.array_equal(actual.codes_T, expected.codes_T) and np.array_equal(
-            actual.starts_S, expected.starts_S
-        ):
+        if _are_codes_equal(make_encoder().encode_bytes(data), expected):
             return make_encoder()
     return whole_text_encoder

@@ -31,7 +31,11 @@ from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder
 from mlscale.tokenize.encoding.chunk_encoder import find_chunk_split_point
 from mlscale.tokenize.encoding.config import EncodeConfig
-from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
+from mlscale.tokenize.encoding.selection import (
+    WholeTextEncoder,
+    is_exact_on_sample,
+    make_bulk_encoder,
+)
 from mlscale.tokenize.encoding.token_codes import TokenCodes, get_eos_code, insert_eos_tokens
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
 from mlscale.tokenize.encoding.word_encoder import is_plain_variant
@@ -123,7 +127,7 @@ class _ShardReader:
 
 
 class _ShardEncoder:
-    """Encoder of shards, which selects its bulk encoder on the first text that it reads."""
+    """Encoder of shards, which checks its bulk encoder on the first texts of each shard."""
 
     def __init__(
         self, config: EncodeConfig, tokenizer: Tokenizer, stream: TokenStream, eos_id: int | None
@@ -168,13 +172,13 @@ class _ShardEncoder:
         first = next(blocks, None)
         if first is None:
             return
-        self._encoder = self._encoder or make_bulk_encoder(
-            self._tokenizer,
-            self._stream,
-            max_pieces=self._config.flota,
-            needs_words=self._config.words,
-            sample=first,
-        )
+        tokenizer, stream, config = self._tokenizer, self._stream, self._config
+        if self._encoder is None or not is_exact_on_sample(
+            self._encoder, tokenizer, stream, first, max_pieces=config.flota
+        ):
+            self._encoder = make_bulk_encoder(
+                tokenizer, stream, max_pieces=config.flota, needs_words=config.words, sample=first
+            )
         blocks = chain([first], blocks)
         if not is_plain_variant(self._tokenizer):
             blocks = _align_blocks(blocks, partial(self._find_split_point, self._encoder))

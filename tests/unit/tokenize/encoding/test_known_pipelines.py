@@ -4,6 +4,7 @@ import json
 import random
 from functools import cache
 from itertools import pairwise
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,10 +12,12 @@ from tokenizers import AddedToken, Regex, models, normalizers, pre_tokenizers, t
 from tokenizers import Tokenizer as Backend
 
 from mlscale.tokenize.encoding.chunk_encoder import find_chunk_split_point
+from mlscale.tokenize.encoding.config import EncodeConfig
 from mlscale.tokenize.encoding.gigatoken_encoder import GigatokenEncoder
 from mlscale.tokenize.encoding.pre_token_encoder import PreTokenEncoder
 from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE
+from mlscale.tokenize.encoding.worker import _ShardEncoder
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.pipelines import LLAMA3_PATTERN, QWEN2_PATTERN, identify_pipeline
 from mlscale.tokenize.tokenizer.third_party import wrap_third_party_backend
@@ -116,15 +119,34 @@ def test_identify_pipeline_rejects_modified_pipeline(key, change):
     assert identify_pipeline(wrap_third_party_backend(backend, path=None)) is None
 
 
-def test_make_bulk_encoder_rejects_encoder_that_differs_on_sample(monkeypatch):
-    tokenizer, encode_words = train_tokenizer("gpt2"), PreTokenEncoder._encode_words
+@pytest.fixture
+def wrong_zebra_tokens(monkeypatch):
+    encode_words = PreTokenEncoder._encode_words
 
     def encode_wrongly(self, words):
         return encode_words(self, [word.replace("zebra", "z") for word in words])
 
     monkeypatch.setattr(PreTokenEncoder, "_encode_words", encode_wrongly)
+
+
+@pytest.mark.usefixtures("wrong_zebra_tokens")
+def test_make_bulk_encoder_rejects_encoder_that_differs_on_sample():
+    tokenizer = train_tokenizer("gpt2")
     encoder = make_bulk_encoder(tokenizer, "kept", sample=join(["one zebra"]))
     assert_same_tokens(encoder, tokenizer, ["two zebras"])
+
+
+@pytest.mark.usefixtures("wrong_zebra_tokens")
+def test_shard_encoder_replaces_bulk_encoder_only_if_it_differs_on_later_shard():
+    tokenizer, encoders = train_tokenizer("gpt2"), []
+    shard_encoder = _ShardEncoder(
+        EncodeConfig(corpus=("text.txt",), tokenizer=Path("tokenizer")), tokenizer, "kept", None
+    )
+    for text in ("one horse", "two horses", "one zebra"):
+        (codes,) = shard_encoder._encode_blocks(iter([join([text])]))
+        assert codes.ids().tolist() == tokenizer.backend.encode(text, add_special_tokens=False).ids
+        encoders.append(shard_encoder._encoder)
+    assert encoders[0] is encoders[1] is not encoders[2]
 
 
 @pytest.mark.slow
