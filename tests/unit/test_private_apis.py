@@ -1,18 +1,24 @@
 """Results stay the same when a private PyTorch or Ray name is missing."""
 
 import os
+import runpy
 import sys
 import types
 
 import pytest
 import torch
+from quantized_models import quantize_model
 from torch import nn
 
 from mlscale.core.engine.ray_cluster import _redirect_cluster_errors
 from mlscale.core.engine.ray_isolation import isolate_ray
 from mlscale.core.errors import UserError
 from mlscale.core.training.foreach import foreach_copy_
+from mlscale.quant.linears import find_linears
 from mlscale.quant.runtime import fbgemm, packing
+from mlscale.quant.runtime.restore import load_quantized
+from mlscale.quant.runtime.save import save_quantized
+from mlscale.quant.streaming import tensor as lazy
 from mlscale.quant.streaming.trees import iter_leaves, map_instances
 from mlscale.rl.dqn.learning.gradients import FusedAdam, clip_grad_norm
 
@@ -54,6 +60,26 @@ def test_batching_trainer_rejects_transformers_without_overridden_method(monkeyp
     monkeypatch.delattr(Trainer, "_save_optimizer_and_scheduler")
     with pytest.raises(UserError, match="_save_optimizer_and_scheduler"):
         BatchingTrainer(nn.Linear(1, 1))
+
+
+def test_lazy_tensor_module_imports_without_private_names(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch.utils._pytree", None)
+    monkeypatch.delattr(torch.utils, "_pytree")
+    monkeypatch.delattr(torch._C, "_disabled_torch_function_impl")
+    monkeypatch.delattr(torch._C, "_dispatch_has_kernel_for_dispatch_key")
+    assert "LazyTensor" in runpy.run_path(lazy.__file__)
+
+
+def test_load_quantized_without_wrapper_subclasses(monkeypatch, tmp_path):
+    from transformers import GPT2Config, GPT2Model
+
+    model = GPT2Model(GPT2Config(vocab_size=8, n_positions=8, n_embd=32, n_layer=1, n_head=1))
+    quantize_model(model.eval(), find_linears(model).linears, "w8a8", maxima={}, divisors={})
+    save_quantized(tmp_path, model, {"scheme": "w8a8"}, shard_bytes=1 << 30)
+    monkeypatch.setattr(torch.Tensor, "_make_wrapper_subclass", None)
+    ids = torch.tensor([[1, 2, 3]])
+    with torch.inference_mode():
+        assert torch.equal(load_quantized(tmp_path)(ids)[0], model(ids)[0])
 
 
 def test_tree_functions_match_private_pytree():
