@@ -65,7 +65,8 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
     budget = " to ".join(
         _format_frame_count(count) for count in dict.fromkeys(frames[:1] + frames[-1:])
     )
-    num_modified = sum(_get_build(entry, "training") == "modified" for entry in games.values())
+    modified_games = [game for game in games if _get_build(games[game], "training") == "modified"]
+    num_modified = len(modified_games)
     modified = f"; {num_modified} trained on a modified ale-py build" if num_modified else ""
     default_games = tuple(game for game in games if game not in RECORD_GAMES)
     default_games_note, records = f"{name} has weights for only {coverage}", ""
@@ -89,6 +90,7 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
         games=tuple(games),
         default_games=default_games,
         default_games_note=default_games_note,
+        modified_build_games=tuple(modified_games),
         description=f"{BUNDLED_AGENT_DESCRIPTIONS[name]}, "
         + (
             f"{budget} frames per game, {coverage}{modified}"

@@ -175,6 +175,7 @@ def test_manifest_records_emulator_build_of_every_agent() -> None:
         }
         described = shipped.make_bundled_agent_entry(agent)
         assert f"{builds.count('modified')} trained on a modified ale-py" in described.description
+        assert len(described.modified_build_games) == builds.count("modified")
         assert "1,500 random steps on each of 11 games" in described.note
         # Stored evaluations hold these keys and resume only with the same weights.
         assert all(
