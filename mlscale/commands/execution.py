@@ -24,8 +24,9 @@ from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
 from mlscale.core.inputs import record_inputs
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.runs.manifest import read_manifest
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import read_run
 from mlscale.core.system.interrupts import defer_interrupts, exit_on_interrupt, raise_on_interrupt
 from mlscale.core.system.torchrun import (

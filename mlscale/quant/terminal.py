@@ -12,9 +12,7 @@ from mlscale.quant.identification import describe_identification
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from mlscale.core.report.summary import (
-        SummaryBlock,
-    )
+    from mlscale.core.report.summary import SummaryBlock
 
 
 NUM_WORST_LAYERS = 10

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from mlscale.cli import main
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Metric, Result
-from mlscale.core.runs.run import open_run
 from mlscale.pretrain.training.config import RunConfig as TrainingConfig
 
 TABLE = "agent,game,seed,score\na,pong,0,1\na,breakout,0,10\n"

@@ -7,8 +7,9 @@ import pytest
 
 from mlscale.cli import main
 from mlscale.core.report.training import write_training_report
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Metric, Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.dqn.config import TrainConfig
 
 Capture = pytest.CaptureFixture[str]

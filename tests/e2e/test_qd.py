@@ -15,7 +15,7 @@ from matrix import nightly
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.runs.checkpoints import list_checkpoint_steps
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.page import pack
 from mlscale.rl.qd.run_config import make_tiny_preset

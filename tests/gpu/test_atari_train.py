@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from mlscale.core.runs.checkpoints import load_checkpoint
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.rl.dqn.atari.presets import make_tiny_preset
 from mlscale.rl.dqn.atari.train import run as train
 

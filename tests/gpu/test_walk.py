@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.rl.robots.physics import CpuPhysics
 from mlscale.rl.robots.robot import load_default_robot, parse_robot
 from mlscale.rl.walk.config import TrainConfig

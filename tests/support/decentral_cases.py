@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 import mlscale
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.decentral.training.run import run as run_training
 from mlscale.decentral.training.setup import build_training_setup
 

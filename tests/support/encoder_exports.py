@@ -15,7 +15,7 @@ from tokenizers import (
 )
 
 from mlscale.core.config import SeededConfig
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.encoder_tokenizer import build_encoder_tokenizer
 from mlscale.pretrain.data.tokenizer import find_special_token_ids

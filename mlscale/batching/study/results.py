@@ -15,11 +15,7 @@ from mlscale.batching.training.metrics import TaskMetrics, make_loss_column
 from mlscale.batching.training.trainer import PROJECTED_WORKER_COUNTS
 from mlscale.core.report.numbers import format_fixed
 from mlscale.core.runs.results import Result
-from mlscale.core.statistics.comparison import (
-    INTERVAL_METHOD,
-    format_verdict,
-    summarize_values,
-)
+from mlscale.core.statistics.comparison import INTERVAL_METHOD, format_verdict, summarize_values
 from mlscale.core.sweeps.lr_tuning import describe_lr_selection, warn_if_lr_at_edge
 from mlscale.core.sweeps.seed_sweep import (
     SeedSweep,

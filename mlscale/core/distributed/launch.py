@@ -25,10 +25,7 @@ from mlscale.core.distributed.session import (
     ReportedRankFailure,
     ReportedUserError,
 )
-from mlscale.core.distributed.store import (
-    POST_FAILURE_STORE_TIMEOUT_S,
-    StoreUnreachableError,
-)
+from mlscale.core.distributed.store import POST_FAILURE_STORE_TIMEOUT_S, StoreUnreachableError
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed, summarize_error
 from mlscale.core.resources.out_of_memory import translate_out_of_memory
 from mlscale.core.system.native_output import discard_native_stdout

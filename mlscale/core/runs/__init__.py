@@ -5,7 +5,9 @@ from typing import TYPE_CHECKING
 from mlscale.core.lazy import lazy_exports
 
 if TYPE_CHECKING:
+    from mlscale.core.runs.opening import open_run as open_run
     from mlscale.core.runs.run import Run as Run
-    from mlscale.core.runs.run import open_run as open_run
 else:  # Released names.
-    __getattr__, __dir__ = lazy_exports(__name__, {"mlscale.core.runs.run": ("Run", "open_run")})
+    __getattr__, __dir__ = lazy_exports(
+        __name__, {"mlscale.core.runs.opening": ("open_run",), "mlscale.core.runs.run": ("Run",)}
+    )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -99,13 +99,11 @@ class GridOutcome:
         failures: The jobs that failed.
         num_jobs: Total number of jobs in the grid.
         job_label: Plural noun for the jobs in messages.
-        model_dirs: For a sweep, the directory of each saved model relative to the run, by job key.
     """
 
     failures: Sequence[JobFailed]
     num_jobs: int
     job_label: str
-    model_dirs: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def status(self) -> RunStatus:

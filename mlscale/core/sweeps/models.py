@@ -96,8 +96,8 @@ class SweepModels:
             self._delete(key)
         return {key: self._dirs[key] for key in selected}
 
-    def finish(self) -> dict[str, str]:
-        """Prune the models, add notes on the saved and missing ones, and return the saved ones."""
+    def finish(self) -> None:
+        """Prune the models, and add notes on the saved and missing ones."""
         kept = self.prune()
         if kept:
             is_best = self._selection.mode == "best"
@@ -108,7 +108,6 @@ class SweepModels:
                 f"{len(missing)} training run(s) that finished earlier have no saved model, "
                 f"e.g. {missing[0]}; use --overwrite to train them again"
             )
-        return kept
 
     def _get_finished(self) -> dict[str, list[Record]]:
         """Return the records of the jobs that trained to the end, in the grid's order."""

@@ -161,7 +161,8 @@ def run_sweep(
 
     jobs = [saved.add_model_dir(job) for job in grid.jobs]
     outcome = run_grid(run, replace(grid, jobs=jobs), engine, take=take, begin=begin)
-    return replace(outcome, model_dirs=saved.finish())
+    saved.finish()
+    return outcome
 
 
 def is_job_complete(records: Sequence[Mapping[str, Any]]) -> bool:

@@ -19,8 +19,9 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import keep_freed_memory
 from mlscale.core.resources.devices import set_torch_threads
 from mlscale.core.resources.size_checks import check_sizes
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.system.files import remove_if_only_run_files
 from mlscale.core.tasks.saving import serialize_model
 from mlscale.decentral.training.config import TrainConfig

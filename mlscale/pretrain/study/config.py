@@ -14,12 +14,7 @@ from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option
 from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
 from mlscale.pretrain.options import corpus_option, documents_option, passage_chars_option
-from mlscale.pretrain.training.config import (
-    BoundaryName,
-    DocumentMode,
-    RunConfig,
-    ScaleName,
-)
+from mlscale.pretrain.training.config import BoundaryName, DocumentMode, RunConfig, ScaleName
 
 TokenizerAlgorithm = Literal["bpe", "wordpiece", "unigram"]
 

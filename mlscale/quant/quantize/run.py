@@ -15,9 +15,7 @@ from mlscale.quant.planning.placement import Placement, move_model
 from mlscale.quant.quantize.blocks import BlockStore, fingerprint_inputs
 from mlscale.quant.quantize.evaluation import Comparison, Evaluator
 from mlscale.quant.quantize.export import export_model
-from mlscale.quant.quantize.formats import (
-    check_export_format,
-)
+from mlscale.quant.quantize.formats import check_export_format
 from mlscale.quant.quantize.gguf import check_gguf_installed
 from mlscale.quant.quantize.gguf.encoder import GgufEncoder
 from mlscale.quant.quantize.gguf.layout import plan_gguf_layout
@@ -25,14 +23,9 @@ from mlscale.quant.quantize.gguf.quantize import GgufQuantizer
 from mlscale.quant.quantize.layers import CALIBRATED_SCHEMES
 from mlscale.quant.quantize.plan import apply_plan, plan_quantization
 from mlscale.quant.quantize.resources import check_disk_space, describe_workload
-from mlscale.quant.quantize.results import (
-    build_result,
-    measure_input_size,
-)
+from mlscale.quant.quantize.results import build_result, measure_input_size
 from mlscale.quant.quantize.task_tables import read_eval_task
-from mlscale.quant.quantize.unfuse import (
-    unfuse_experts,
-)
+from mlscale.quant.quantize.unfuse import unfuse_experts
 
 if TYPE_CHECKING:
     from torch import nn

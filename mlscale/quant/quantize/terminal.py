@@ -6,12 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import format_count
-from mlscale.core.report.summary import (
-    Document,
-    StyledText,
-    SummaryBlock,
-    named_table,
-)
+from mlscale.core.report.summary import Document, StyledText, SummaryBlock, named_table
 from mlscale.quant.formatting import format_bytes, format_name_list
 from mlscale.quant.terminal import (
     MAX_LISTED_NAMES,

@@ -15,11 +15,7 @@ from mlscale.core.statistics.comparison import (
     summarize_seeds,
 )
 from mlscale.core.sweeps.seed_sweep import compute_row_difference
-from mlscale.quant.recipe.conditions import (
-    RECIPE_FACTORS,
-    RecipeCondition,
-    parse_condition,
-)
+from mlscale.quant.recipe.conditions import RECIPE_FACTORS, RecipeCondition, parse_condition
 from mlscale.quant.recipe.quantities import (
     DISTRIBUTION_METRICS,
     KL_METRICS,

@@ -14,9 +14,7 @@ from mlscale.core.report.blocks import (
     Section,
     SortableTable,
 )
-from mlscale.core.report.figures import (
-    render_figure,
-)
+from mlscale.core.report.figures import render_figure
 from mlscale.core.report.numbers import (
     format_count,
     format_interval,
@@ -25,11 +23,7 @@ from mlscale.core.report.numbers import (
 )
 from mlscale.core.sweeps.report import compute_forest_height_in
 from mlscale.quant.recipe.conditions import DISPLAY_LABELS, format_factor_level
-from mlscale.quant.recipe.figures import (
-    plot_kl_by_recipe,
-    plot_kl_predictors,
-    plot_training_losses,
-)
+from mlscale.quant.recipe.figures import plot_kl_by_recipe, plot_kl_predictors, plot_training_losses
 from mlscale.quant.recipe.quantities import (
     ACTIVATION_SITES,
     DISTRIBUTION_METRICS,

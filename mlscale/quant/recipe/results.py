@@ -7,10 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.runs.results import Result
-from mlscale.core.statistics.comparison import (
-    INTERVAL_METHOD,
-    summarize_seeds,
-)
+from mlscale.core.statistics.comparison import INTERVAL_METHOD, summarize_seeds
 from mlscale.core.sweeps.baselines import warn_if_not_better
 from mlscale.core.sweeps.outcomes import group_by_outcome
 from mlscale.core.sweeps.seed_sweep import compute_row_difference, make_metric

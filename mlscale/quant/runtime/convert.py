@@ -18,12 +18,7 @@ from mlscale.quant.experts import find_routers
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.runtime.convolution import QuantizedConv
 from mlscale.quant.runtime.experts import ExpertLinear
-from mlscale.quant.runtime.layers import (
-    Int4Linear,
-    Int8Linear,
-    LlmInt8Linear,
-    SmoothedInt8Linear,
-)
+from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.plain import choose_group_size
 from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales, require_calibration_maxima

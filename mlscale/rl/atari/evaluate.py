@@ -14,12 +14,9 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from mlscale.core.engine.factory import make_engine
-from mlscale.core.engine.jobs import JobProgressed, JobRecorded, Record
+from mlscale.core.engine.jobs import JobProgressed, JobRecorded
 from mlscale.core.errors import UserError
-from mlscale.core.report.exports import ExportTable, to_csv
 from mlscale.core.resources.size_checks import check_sizes, fit_sweep
 from mlscale.core.runs.results import Result
 from mlscale.core.sweeps.grid import JobGrid, run_grid
@@ -30,13 +27,9 @@ from mlscale.rl.atari.agents.registry import check_games_supported, choose_obser
 from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.evaluated_weights import check_weights_unchanged, save_weights_metadata
+from mlscale.rl.atari.evaluation_scores import index_episodes, score_evaluation
 from mlscale.rl.atari.games import find_game, get_benchmark_games, is_benchmark_game, parse_games
 from mlscale.rl.atari.metrics.published_baselines import score_published_baselines
-from mlscale.rl.atari.metrics.scoring import (
-    FIXED_WEIGHTS_ORIGIN_SUFFIX,
-    AgentRuns,
-    describe_scoring_options,
-)
 from mlscale.rl.atari.play.fire import resolve_fire_reset
 from mlscale.rl.atari.play.inline_emulator import supports_inline
 from mlscale.rl.atari.play.jobs import (
@@ -67,16 +60,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.engine.jobs import JobEngine, JobEvent
-    from mlscale.core.runs.results import RunStatus
     from mlscale.core.runs.run import Run
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.config import EvalConfig
-    from mlscale.rl.atari.metrics.rows import (
-        EpisodeStats,
-    )
     from mlscale.rl.atari.records import ReferenceScores
-
-EPISODE_COLUMNS = ("game", "seed", "episode", "score")
 
 
 def run(config: EvalConfig, run: Run) -> Result:
@@ -129,11 +116,11 @@ def run(config: EvalConfig, run: Run) -> Result:
             max_scores=resolve_max_scores(config, games, reference, run),
         ),
         get_job_key=_get_job_key,
-        is_done=lambda _, records: len(_index_episodes(records, config)) == config.episodes,
+        is_done=lambda _, records: len(index_episodes(records, config)) == config.episodes,
         job_label="jobs",
     )
     num_finished = sum(
-        len(_index_episodes(records, config)) for records in grid.group_records(run).values()
+        len(index_episodes(records, config)) for records in grid.group_records(run).values()
     )
     _add_agent_notes(config, run, entry, games)
     _add_protocol_notes(config, run, num_finished)
@@ -163,7 +150,7 @@ def run(config: EvalConfig, run: Run) -> Result:
             Result(study=run.study, protocol=protocol, status="failed")
         )
     return grid_result.raise_on_failure(
-        _score_evaluation(config, run, grid, reference, entry, protocol, grid_result.status)
+        score_evaluation(config, run, grid, reference, entry, protocol, grid_result.status)
     )
 
 
@@ -242,12 +229,6 @@ def _get_job_key(record: Mapping[str, Any]) -> str:
     return f"{record['game']}/{record['seed']}"
 
 
-def _index_episodes(records: Sequence[Record], config: EvalConfig) -> dict[int, Record]:
-    """Index a job's records by episode, dropping duplicates and those beyond `--episodes`."""
-    by_number = {int(record["episode"] or 0): record for record in records}
-    return {number: r for number, r in by_number.items() if number < config.episodes}
-
-
 def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry, games: Sequence[str]) -> None:
     if entry.note:
         run.note(entry.note)
@@ -269,85 +250,6 @@ def _add_protocol_notes(config: EvalConfig, run: Run, num_finished: int) -> None
         )
     if config.max_frames is not None:
         run.note(f"episodes are truncated at {config.max_frames} frames, overriding the protocol")
-
-
-def _score_evaluation(
-    config: EvalConfig,
-    run: Run,
-    grid: JobGrid,
-    reference: ReferenceScores,
-    entry: AgentEntry,
-    protocol: dict[str, Any],
-    status: RunStatus,
-) -> Result:
-    """Score every (game, seed) pair whose episodes are all complete."""
-    finished = {
-        key: _index_episodes(records, config) for key, records in grid.group_records(run).items()
-    }
-    complete: dict[str, list[list[Record]]] = {}
-    for job in sorted(grid.jobs, key=lambda job: (job.payload["game"], job.payload["seed"])):
-        if len(finished[job.key]) == config.episodes:
-            episodes = [finished[job.key][number] for number in range(config.episodes)]
-            complete.setdefault(job.payload["game"], []).append(episodes)
-    if not complete:  # nothing to score
-        protocol_info = protocol | describe_scoring_options(config, reference)
-        return Result(study=run.study, protocol=protocol_info, status=status)
-
-    # A seed's score is the mean of its episodes
-    scores = {
-        game: [float(np.mean([record["score"] for record in episodes])) for episodes in seeds]
-        for game, seeds in complete.items()
-    }
-    run.write("scores.csv", _format_episodes_csv(entry.name, complete))
-    agent = AgentRuns(
-        agent=entry.name,
-        scores={game: np.array(runs_R) for game, runs_R in scores.items()},
-        frames=entry.train_frames,
-        origin=f"played, protocol {protocol['name']}, {config.episodes} episodes a seed"
-        + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
-    )
-    return build_scoring_result(
-        run,
-        [agent],
-        config,
-        reference,
-        title=f"{entry.name} (evaluation protocol: {protocol['name']})",
-        protocol=protocol,
-        episode_stats={
-            game: _summarize_episodes(seeds) | {"scores": scores[game]}
-            for game, seeds in complete.items()
-        },
-        baselines=score_published_baselines(list(complete), config, reference),
-        status=status,
-    )
-
-
-def _format_episodes_csv(agent: str, complete: Mapping[str, Sequence[Sequence[Record]]]) -> str:
-    """Format one row per episode as CSV that `mlscale atari score` can read."""
-    return to_csv(
-        ExportTable.from_records(
-            [
-                {"agent": agent} | {name: record[name] for name in EPISODE_COLUMNS}
-                for seeds in complete.values()
-                for episodes in seeds
-                for record in episodes
-            ]
-        )
-    )
-
-
-def _summarize_episodes(seeds: Sequence[Sequence[Record]]) -> EpisodeStats:
-    """Count a game's episodes, emulator frames and episode end reasons."""
-    records = [record for episodes in seeds for record in episodes]
-    ends = [str(record["end"]) for record in records]
-    stats: EpisodeStats = {
-        "episodes": len(records),
-        "frames": sum(int(record["frames"] or 0) for record in records),
-        "ends": {end: ends.count(end) for end in sorted(set(ends))},
-    }
-    if num_actions := max(int(record.get("policy_actions") or 0) for record in records):
-        stats["policy_actions"] = num_actions
-    return stats
 
 
 def _score_published(config: EvalConfig, run: Run, reference: ReferenceScores) -> Result:

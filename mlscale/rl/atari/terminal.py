@@ -31,10 +31,7 @@ from mlscale.rl.atari.report.tables import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from mlscale.rl.atari.metrics.rows import (
-        AgentScoreRow,
-        ImprovementRow,
-    )
+    from mlscale.rl.atari.metrics.rows import AgentScoreRow, ImprovementRow
     from mlscale.rl.atari.metrics.scales import ScoreScale
 
 

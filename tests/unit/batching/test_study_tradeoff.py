@@ -15,7 +15,7 @@ from mlscale.batching.study.tradeoff import (
 )
 from mlscale.cli.main import run_command
 from mlscale.core.config import apply_legacy_values
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.core.statistics.comparison import summarize_values
 
 

@@ -10,8 +10,9 @@ import torch
 
 from mlscale.core.config import SeededConfig
 from mlscale.core.errors import WorkFailed
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.training.loop import CheckpointManager, run_training_loop
 from mlscale.core.training.optimizers import (
     build_weight_decay_groups,

@@ -7,8 +7,9 @@ from mlscale.commands.base import Invocation
 from mlscale.commands.interlock import INTERLOCK_BENCH_COMMAND
 from mlscale.core.errors import UserError
 from mlscale.core.report.summary import TextTable
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.interlock.bench import run as bench
 from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
 from mlscale.interlock.config import BenchConfig

@@ -11,7 +11,8 @@ from safetensors.torch import load_file
 
 from mlscale.core.config import to_dict
 from mlscale.core.errors import DivergenceError, UserError
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.tasks.registry import load_task
 from mlscale.interlock.bench import run as bench
 from mlscale.interlock.config import BenchConfig, TrainConfig

@@ -13,7 +13,7 @@ import torch
 
 from mlscale.core.config import SeededConfig
 from mlscale.core.data.texts import extract_docstrings
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.pretrain.boundaries import get_boundary_method
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.export import export_model

@@ -10,7 +10,7 @@ from safetensors import SafetensorError
 from transformers import AutoTokenizer
 
 from mlscale.core.errors import WorkFailed
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.pretrain.export import export_model, staged_directory, write_tokenizer
 from mlscale.pretrain.trained import load_trained
 from mlscale.pretrain.training.config import RunConfig

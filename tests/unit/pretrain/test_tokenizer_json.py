@@ -8,7 +8,7 @@ from inline_engine import InlineEngine
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
 from transformers import AutoTokenizer, RobertaConfig, RobertaForMaskedLM
 
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.pretrain.data import corpus
 from mlscale.pretrain.finetune import run as finetune
 from mlscale.pretrain.finetune.config import FinetuneConfig

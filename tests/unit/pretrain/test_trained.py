@@ -11,7 +11,8 @@ from matrix import nightly
 from transformers import BertConfig, BertForMaskedLM
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.boundaries import WordAlignment
 from mlscale.pretrain.model.batches import MaskedTokens, pack_sequences, split_into_sequences
 from mlscale.pretrain.model.build import enable_packed_attention, make_masked_lm

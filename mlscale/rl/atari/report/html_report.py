@@ -41,9 +41,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs.results import Result
     from mlscale.core.runs.run import Run
     from mlscale.rl.atari.metrics.published_baselines import PublishedBaselines
-    from mlscale.rl.atari.metrics.rows import (
-        AgentScoreRow,
-    )
+    from mlscale.rl.atari.metrics.rows import AgentScoreRow
     from mlscale.rl.atari.metrics.scales import ScoreScale
 
 

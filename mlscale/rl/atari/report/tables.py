@@ -14,11 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from mlscale.core.report.blocks import Cell
-    from mlscale.rl.atari.metrics.rows import (
-        AgentScoreRow,
-        GameScoreRow,
-        ImprovementRow,
-    )
+    from mlscale.rl.atari.metrics.rows import AgentScoreRow, GameScoreRow, ImprovementRow
     from mlscale.rl.atari.metrics.scales import ScoreScale
 
 

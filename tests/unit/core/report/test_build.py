@@ -7,8 +7,9 @@ from mlscale.core.config import SeededConfig
 from mlscale.core.report.blocks import Column, Report, Section, SortableTable
 from mlscale.core.report.build import build_report, render_html, write_html_report
 from mlscale.core.report.heat_map import HeatMap
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 
 
 @dataclass(frozen=True)

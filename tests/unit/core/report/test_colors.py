@@ -7,7 +7,6 @@ import pytest
 from mlscale.core.report.colors import (
     BLACK,
     COLOR_MAP_STOPS,
-    MIN_CONTRAST_RATIO,
     WHITE,
     choose_text_color,
     contrast_ratio,
@@ -42,7 +41,7 @@ def test_color_map_darkens_monotonically() -> None:
 def test_text_color_meets_minimum_contrast_at_every_level() -> None:
     assert all(
         contrast_ratio(level_to_color(level), choose_text_color(level_to_color(level)))
-        >= MIN_CONTRAST_RATIO
+        >= 4.5  # the minimum for text in WCAG 2
         for level in LEVELS
     )
     assert choose_text_color(COLOR_MAP_STOPS[0]) == BLACK

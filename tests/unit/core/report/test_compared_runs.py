@@ -7,8 +7,8 @@ import pytest
 
 from mlscale.core.config import SeededConfig, opt
 from mlscale.core.report.compared_runs import compare_runs
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 from mlscale.rl.dqn.config import TrainConfig
 
 pytestmark = pytest.mark.renders_figures

@@ -12,8 +12,8 @@ from mlscale.core.report.method_comparison import (
     write_comparison_report,
 )
 from mlscale.core.report.tables import build_table, make_interval_field
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 
 NAME_FIELD = (Column("method"), "name")
 SUMMARY = {"mean": 0.5, "ci95": (0.25, 0.75)}

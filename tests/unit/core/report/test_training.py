@@ -9,8 +9,8 @@ from mlscale.core.config import SeededConfig
 from mlscale.core.report.blocks import Section
 from mlscale.core.report.panels import Panel
 from mlscale.core.report.training import write_training_report
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Metric, Result
-from mlscale.core.runs.run import open_run
 
 pytestmark = pytest.mark.renders_figures
 

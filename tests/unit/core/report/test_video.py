@@ -21,7 +21,8 @@ from mlscale.core.report.video import (
     save_run_video,
     write_video,
 )
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 
 
 def make_frames(num_frames: int, height: int = 20, width: int = 30) -> Iterator[np.ndarray]:

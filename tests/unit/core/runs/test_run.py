@@ -14,10 +14,11 @@ import pytest
 
 from mlscale.core.config import SeededConfig, opt, to_dict
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.runs import run as runs
+from mlscale.core.runs import opening
+from mlscale.core.runs.opening import find_changed_fields, open_run
 from mlscale.core.runs.reporter import InfoNote
 from mlscale.core.runs.results import Metric, Result
-from mlscale.core.runs.run import find_changed_fields, open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.runs.stored import read_run
 
 
@@ -101,13 +102,13 @@ def test_default_run_directory_name_has_study_label_and_seed(
 def test_runs_started_in_same_second_get_distinct_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Clock(runs.datetime):
+    class Clock(opening.datetime):
         @classmethod
         def now(cls, tz: Any = None) -> "Clock":
             return cls(2026, 1, 2, 3, 4, 5, tzinfo=tz)
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(runs, "datetime", Clock)
+    monkeypatch.setattr(opening, "datetime", Clock)
     monkeypatch.setattr(Path, "exists", lambda self: False)  # Simulate a race with another process.
     paths = [open_run("t.study", Config(), name="a").path for _ in range(3)]
     base = "runs/t.study/20260102T030405Z-a-s0"
@@ -139,7 +140,7 @@ def test_open_run_drops_incomplete_last_line_with_note(tmp_path: Path) -> None:
 
 def test_run_records_info_note_without_reporting_it() -> None:
     reporter = RecordingReporter()
-    run = runs.Run("t.study", Config(), reporter=reporter)
+    run = Run("t.study", Config(), reporter=reporter)
     run.note(InfoNote("data: digits"))
     run.note("skipped 2 rows")
     assert reporter.notes == ["skipped 2 rows"]
@@ -320,7 +321,7 @@ def test_run_without_directory_writes_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    run = runs.Run("t.study", Config(seed=4))
+    run = Run("t.study", Config(seed=4))
     run.log({"a": 1})
     run.write("a.svg", "x")
     run.withdraw()

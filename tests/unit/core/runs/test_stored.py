@@ -9,8 +9,8 @@ import pytest
 from mlscale.core.config import SeededConfig
 from mlscale.core.errors import UserError
 from mlscale.core.runs import stored as stored_runs
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Metric, Result
-from mlscale.core.runs.run import open_run
 from mlscale.core.runs.stored import list_runs, read_run
 
 

@@ -8,8 +8,9 @@ import mlscale
 from mlscale.core.config import SeededConfig
 from mlscale.core.errors import UserError
 from mlscale.core.runs.files import RunPolicy
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 
 POLICY = RunPolicy(state=("cache/*.bin",))
 USER_FILES = {"slurm-1.out": "log", "logs/a.txt": "a", "tensorboard/events.out.tfevents.1": "b"}

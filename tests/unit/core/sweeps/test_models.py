@@ -9,8 +9,8 @@ from mlscale.core.config import SeededConfig
 from mlscale.core.engine.job_files import read_directory
 from mlscale.core.engine.jobs import JobFiles
 from mlscale.core.runs.files import RunPolicy
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 from mlscale.core.sweeps.models import ModelSelection, make_model_dir_names
 from mlscale.core.sweeps.seed_sweep import SeedSweep, run_sweep
 

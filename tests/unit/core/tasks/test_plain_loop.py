@@ -10,7 +10,7 @@ from task_grid import NUM_TRAIN, PEAK_LR, make_task, task_reference, train_plain
 
 from mlscale.batching.config import TrainConfig as BatchConfig
 from mlscale.batching.training import run as batch_run
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.core.tasks.registry import load_task
 from mlscale.core.training.sampler import EpochSampler
 from mlscale.core.training.schedules import compute_warmup_decay_factor

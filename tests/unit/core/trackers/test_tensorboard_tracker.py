@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from mlscale.core.config import SeededConfig
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.trackers.options import TENSORBOARD_DIR
 from mlscale.core.trackers.tracking import TrackerListener
 

@@ -14,7 +14,8 @@ from safetensors.torch import load_file
 from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import list_checkpoint_steps
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.tasks.evaluation import evaluate
 from mlscale.core.tasks.registry import load_task
 from mlscale.decentral.bench import run as bench

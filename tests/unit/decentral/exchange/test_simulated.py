@@ -10,7 +10,8 @@ import pytest
 import torch
 
 from mlscale.core.runs.metrics_log import read_records
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.decentral.compression.registry import CODECS
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.graphs.registry import make_graph

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.decentral.graphs.config import GraphsConfig
 from mlscale.decentral.graphs.mixing import MixingMatrix, PeriodicGraph
 from mlscale.decentral.graphs.plotting import (

@@ -8,7 +8,8 @@ import torch
 from torch import nn
 
 from mlscale.core.runs.checkpoints import save_checkpoint
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.seeding import make_rng
 from mlscale.decentral.training import mean_model
 from mlscale.decentral.training.config import TrainConfig

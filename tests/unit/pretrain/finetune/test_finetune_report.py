@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.data.labeled.base import Example, make_labeled_dataset
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.predictions import collect_predictions
 from mlscale.pretrain.finetune.report import write_report

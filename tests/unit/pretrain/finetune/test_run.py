@@ -12,13 +12,11 @@ from inline_engine import InlineEngine
 from transformers import AutoTokenizer
 
 from mlscale.core.config import SeededConfig
-from mlscale.core.engine.jobs import (
-    Job,
-    JobEvent,
-)
+from mlscale.core.engine.jobs import Job, JobEvent
 from mlscale.core.errors import UserError
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.sweeps.grid import JobGrid
 from mlscale.pretrain.finetune import run as study
 from mlscale.pretrain.finetune.config import FinetuneConfig

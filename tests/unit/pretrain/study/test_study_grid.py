@@ -11,15 +11,11 @@ from typing import Any
 import pytest
 from inline_engine import InlineEngine
 
-from mlscale.core.engine.jobs import (
-    Job,
-    JobEvent,
-    JobRecorded,
-    Progress,
-)
+from mlscale.core.engine.jobs import Job, JobEvent, JobRecorded, Progress
 from mlscale.core.errors import DivergenceError, UserError, WorkFailed
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.study import cells
 from mlscale.pretrain.study import run as grid
 from mlscale.pretrain.study.config import StudyConfig

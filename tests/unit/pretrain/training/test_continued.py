@@ -23,8 +23,9 @@ from mlscale.commands.pretrain import PRETRAIN_RUN_COMMAND
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import record_inputs
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.terminal import summarize_run
 from mlscale.pretrain.trained import load_trained
 from mlscale.pretrain.training.config import RunConfig

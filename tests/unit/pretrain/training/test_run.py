@@ -20,8 +20,9 @@ from mlscale.cli.main import run_command
 from mlscale.commands.pretrain import PRETRAIN_RUN_COMMAND as PRETRAIN_RUN
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.checkpoints import list_checkpoint_steps
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.pretrain.boundaries import BOUNDARY_METHODS, get_boundary_method
 from mlscale.pretrain.data.steps import StepLoader
 from mlscale.pretrain.data.tokenizer import load_or_train_tokenizer

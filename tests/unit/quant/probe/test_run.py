@@ -25,8 +25,9 @@ from transformers import (
 )
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.analysis.sensitivity import GRADIENT_RANKING_DESCRIPTION
 from mlscale.quant.probe import run as probe

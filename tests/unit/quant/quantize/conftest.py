@@ -20,7 +20,7 @@ from transformers import (
     T5ForConditionalGeneration,
 )
 
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.quantize import run as quantize
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.runs.results import Result
+    from mlscale.core.runs.run import Run
 
 MODEL_SIZES: dict[str, Any] = {
     "vocab_size": 40,

@@ -10,16 +10,12 @@ import pytest
 import torch
 from matrix import pairwise
 from safetensors.torch import load_file
-from transformers import (
-    Dinov2Config,
-    Dinov2Model,
-    ViTConfig,
-    ViTForImageClassification,
-)
+from transformers import Dinov2Config, Dinov2Model, ViTConfig, ViTForImageClassification
 from transformers.conversion_mapping import get_model_conversion_mapping
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import kl_divergence_per_position
 from mlscale.quant.probe.advice import QUANTIZATION_TOOLS, build_tool_settings

@@ -3,7 +3,7 @@
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import QuantizeConfig

@@ -9,14 +9,10 @@ from typing import Any
 import pytest
 from inline_engine import InlineEngine
 
-from mlscale.core.engine.jobs import (
-    Job,
-    JobEvent,
-    JobFailed,
-    Record,
-)
+from mlscale.core.engine.jobs import Job, JobEvent, JobFailed, Record
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.quant.recipe import plan
 from mlscale.quant.recipe import run as recipe
 from mlscale.quant.recipe.config import RecipeConfig, make_410m_config

@@ -12,10 +12,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from mlscale.quant.linears import find_linears
-from mlscale.quant.runtime.convert import (
-    RUNTIME_SCHEMES,
-    is_layer_replaceable,
-)
+from mlscale.quant.runtime.convert import RUNTIME_SCHEMES, is_layer_replaceable
 from mlscale.quant.runtime.layers import Int8Linear
 from mlscale.quant.runtime.standalone import replace_modules
 from mlscale.quant.schemes.registry import SCHEMES

@@ -16,8 +16,8 @@ from matrix import nightly
 
 from mlscale.commands.registry import get_command
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 from mlscale.quant.options import parse_memory_size
 from mlscale.quant.planning import placement
 from mlscale.quant.probe import run as probe

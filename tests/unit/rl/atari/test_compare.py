@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.config import CompareConfig, EvalConfig, ScoreConfig
 from mlscale.rl.atari.metrics.scoring import AgentRuns

@@ -4,7 +4,7 @@ import pytest
 import torch
 from inline_engine import InlineEngine
 
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.network_agent import NetworkAgent

@@ -11,8 +11,9 @@ import pytest
 
 from mlscale.core.engine.jobs import Job, JobFailed, JobFinished, JobRecorded, WorkerLost
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents.base import AgentEntry, PolicyOutputError
 from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS

@@ -14,7 +14,8 @@ from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.runs.metrics_log import read_records
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.dqn.config import EnvConfig, ExploreConfig, LearnConfig, MbeConfig, TrainConfig
 from mlscale.rl.dqn.envs.inspection import inspect_environment
 from mlscale.rl.dqn.presets import TRAIN_PRESETS

@@ -12,8 +12,9 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.core.report import video
 from mlscale.core.report.video import VideoInfo
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.dqn import watch
 from mlscale.rl.dqn.config import (
     EnvConfig,

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.config import RunConfig
 from mlscale.rl.qd.tasks import quadruped

@@ -10,8 +10,9 @@ import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import GridCells

@@ -12,7 +12,8 @@ from mlscale.commands.qd import QD_RUN_COMMAND, QD_STUDY_COMMAND
 from mlscale.commands.resolution import resolve_config
 from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.qd.study import job
 from mlscale.rl.qd.study import run as study
 from mlscale.rl.qd.study.config import StudyConfig, get_shared_settings, make_tiny_study_preset

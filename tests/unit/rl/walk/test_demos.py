@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Metric
-from mlscale.core.runs.run import open_run
 from mlscale.rl.walk import demos, watch
 from mlscale.rl.walk.config import GroundConfig, TrainConfig, WatchConfig
 from mlscale.rl.walk.demos import DemoGround, record_demo, record_motion, select_report_grounds

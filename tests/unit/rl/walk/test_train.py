@@ -12,8 +12,8 @@ from matrix import nightly
 from mlscale.core.config import to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import load_checkpoint, save_checkpoint
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 from mlscale.rl.robots.backends import resolve_sim_device
 from mlscale.rl.robots.robot import load_default_robot, parse_robot
 from mlscale.rl.walk.config import PpoConfig, RewardConfig, StudyConfig, TrainConfig

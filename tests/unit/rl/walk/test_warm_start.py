@@ -7,8 +7,8 @@ import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import save_checkpoint
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import GroundConfig, PpoConfig, TrainConfig
 from mlscale.rl.walk.trained import load_trained_policy

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.tokenize.compare import training as trained
 from mlscale.tokenize.compare.config import CompareConfig
 from mlscale.tokenize.compare.training import (

@@ -14,7 +14,7 @@ from tokenizers import Tokenizer as Backend
 from transformers import AutoTokenizer
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.tokenize.encoding import run as encoding
 from mlscale.tokenize.encoding.added_tokens import AddedTokenEncoder, compile_longest_match
 from mlscale.tokenize.encoding.config import EncodeConfig

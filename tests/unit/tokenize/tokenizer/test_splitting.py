@@ -6,7 +6,7 @@ import random
 import pytest
 from tokenizers import Tokenizer as Backend
 
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
 from mlscale.tokenize.encoding.selection import WholeTextEncoder, make_bulk_encoder
 from mlscale.tokenize.encoding.units import TEXT_START_BYTE

@@ -7,7 +7,7 @@ import pytest
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
 from tokenizers import Tokenizer, normalizers
 
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.tokenize.encoding import events
 from mlscale.tokenize.encoding import run as encoding
 from mlscale.tokenize.encoding.config import EncodeConfig

@@ -8,7 +8,7 @@ import pytest
 from transformers import AutoTokenizer
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.train import run as training
 from mlscale.tokenize.train.config import TrainConfig

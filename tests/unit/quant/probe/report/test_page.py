@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.report import maps

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 from mlscale.rl.atari.agents import registry as runs
 from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import (

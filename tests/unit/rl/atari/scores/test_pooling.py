@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from mlscale.core.errors import UserError
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import open_run
 from mlscale.rl.atari.config import EvalConfig, ScoreConfig
 from mlscale.rl.atari.scores import accumulate
 from mlscale.rl.atari.scores.table import read_scores

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from mlscale.core.runs.checkpoints import save_checkpoint
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Metric, Result
-from mlscale.core.runs.run import open_run
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.networks import make_atari_q_network

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from mlscale.core.runs.checkpoints import load_checkpoint
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.emulators import AtariVectorEnv, FrameCollector

@@ -12,7 +12,7 @@ from matrix import nightly
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
-from mlscale.core.runs.run import open_run
+from mlscale.core.runs.opening import open_run
 from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
 from mlscale.rl.dqn.atari.networks import SampleNorm, make_atari_q_network
 from mlscale.rl.dqn.atari.presets import choose_default_preset, make_parallel_preset

@@ -10,7 +10,8 @@ from matrix import nightly
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.atari.play.protocols import EVAL_PROTOCOLS
 from mlscale.rl.dqn.atari import emulators
 from mlscale.rl.dqn.atari.config import AtariTrainConfig

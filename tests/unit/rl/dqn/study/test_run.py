@@ -8,7 +8,8 @@ import pytest
 from scipy import stats
 
 from mlscale.core.errors import UserError
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.rl.dqn import evaluate, explore
 from mlscale.rl.dqn.config import (
     EvalConfig,

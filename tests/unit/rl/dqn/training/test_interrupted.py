@@ -8,7 +8,8 @@ import pytest
 
 from mlscale.core.runs.checkpoints import list_checkpoint_steps, load_checkpoint
 from mlscale.core.runs.metrics_log import read_records
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.opening import open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.system import interrupts
 from mlscale.rl.dqn.config import ExploreConfig, LearnConfig, MbeConfig, TrainConfig
 from mlscale.rl.dqn.train import run as train

@@ -11,8 +11,9 @@ from mlscale.core.config import from_dict
 from mlscale.core.engine.jobs import JobProgressed
 from mlscale.core.errors import UserError
 from mlscale.core.runs.metrics_log import read_records
+from mlscale.core.runs.opening import open_run
 from mlscale.core.runs.results import Result
-from mlscale.core.runs.run import Run, open_run
+from mlscale.core.runs.run import Run
 from mlscale.core.sweeps.grid import JobGrid
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig, make_tiny_study_preset
