@@ -10,6 +10,7 @@ features.
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -18,7 +19,7 @@ import torch
 from torch import Tensor
 
 from mlscale.quant.analysis.inputs import sample_rows_stratified
-from mlscale.quant.analysis.weight_cache import Int8WeightCache
+from mlscale.quant.analysis.weight_cache import Int8WeightCache, quantize_weight
 from mlscale.quant.linears import Linear
 from mlscale.quant.metrics.outputs import power_ratio_db
 from mlscale.quant.runtime.kernels import dequantize_accumulators, int8_matmul, quantize_per_token
@@ -29,7 +30,7 @@ from mlscale.quant.schemes.smoothquant import FakeSmoothedLinear, compute_smooth
 from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from mlscale.quant.analysis.forward import ForwardOutput
     from mlscale.quant.analysis.inputs import InputStatistics
@@ -136,6 +137,7 @@ class OutputSqnrPass:
         inputs: Input statistics by layer name.
         scales: SmoothQuant scales (I,) by layer name.
         schemes: Names of the schemes to evaluate.
+        weights: Int8 weights to share with other handlers. Default: keep none.
 
     Attributes:
         by_name: Output statistics by layer name.
@@ -146,8 +148,10 @@ class OutputSqnrPass:
         inputs: Mapping[str, InputStatistics],
         scales: Mapping[str, Tensor],
         schemes: Sequence[str],
+        weights: Int8WeightCache | None = None,
     ) -> None:
         self._inputs, self._scales, self._schemes = inputs, scales, tuple(schemes)
+        self._weights = weights or Int8WeightCache()
         self.by_name = {name: OutputStatistics() for name in inputs}
 
     def __call__(self, product: MatmulCall) -> Tensor:
@@ -171,6 +175,7 @@ class OutputSqnrPass:
             schemes=self._schemes,
             maxima_I=self._inputs[name].maxima_I,
             scale_I=self._scales[name],
+            quantize=functools.partial(self._weights.quantize, name),
         ):
             noise = _weighted_sum_of_squares(quantized_SO - y_SO, weight_S)
             stats.noise[scheme] = stats.noise.get(scheme, 0.0) + noise
@@ -207,6 +212,7 @@ def iter_quantized_outputs(
     schemes: Sequence[str],
     maxima_I: Tensor,
     scale_I: Tensor,
+    quantize: Callable[[Tensor, Tensor | None], QuantizedTensor] = quantize_weight,
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield each scheme's name and its quantized matmul result (S, O), without bias.
 
@@ -218,8 +224,9 @@ def iter_quantized_outputs(
         schemes: Scheme names, which may include `BITSANDBYTES_SCHEME`.
         maxima_I: (I,) calibrated feature maxima.
         scale_I: (I,) SmoothQuant scales.
+        quantize: `quantize_weight`, or a cached version of it.
     """
-    rounded_OI = fake_quantize_rows(w_OI)
+    rounded_OI = quantize(w_OI, None).dequantize()
     rounded_SI = fake_quantize_rows(x_SI)
     w8a8_SO = rounded_SI @ rounded_OI.T
     outliers_K = find_outlier_features(call_maxima_I[None])
@@ -237,7 +244,10 @@ def iter_quantized_outputs(
             outliers_OI = w_OI if name == "llm-int8" else rounded_OI
             yield name, _add_outliers_(inliers_SO.clone(), x_SI, outliers_OI, outliers_K)
         elif name == "smoothquant":
-            yield name, FakeSmoothedLinear(fake_quantize_rows(w_OI * scale_I), scale_I).output(x_SI)
+            yield (
+                name,
+                FakeSmoothedLinear(quantize(w_OI, scale_I).dequantize(), scale_I).output(x_SI),
+            )
         else:
             yield name, SCHEMES[name].prepare(w_OI, maxima_I).output(x_SI)
 

@@ -222,7 +222,9 @@ class Prober:
             schemes: Schemes to evaluate on each layer separately.
             end_to_end: Schemes to evaluate with all layers quantized.
         """
-        outputs = OutputSqnrPass(calibration.inputs.by_name, calibration.scales, schemes)
+        outputs = OutputSqnrPass(
+            calibration.inputs.by_name, calibration.scales, schemes, calibration.weights
+        )
         comparisons = {name: make_output_comparison(self.kind) for name in end_to_end}
         cache = calibration.cache
         with torch.inference_mode():

@@ -15,6 +15,11 @@ if TYPE_CHECKING:
     from mlscale.quant.schemes.quantizers import QuantizedTensor
 
 
+def quantize_weight(w_OI: Tensor, scale_I: Tensor | None) -> QuantizedTensor:
+    """Quantize a weight (O, I) per output channel, after applying any SmoothQuant scales (I,)."""
+    return quantize_rows(w_OI if scale_I is None else w_OI * scale_I)
+
+
 class Int8WeightCache:
     """Quantizes weights per output channel, and keeps the first results that fit in `max_bytes`."""
 
@@ -33,7 +38,7 @@ class Int8WeightCache:
         key = (name, scale_I is not None)
         if key in self._weights:
             return self._weights[key]
-        weight = quantize_rows(w_OI if scale_I is None else w_OI * scale_I)
+        weight = quantize_weight(w_OI, scale_I)
         if weight.codes.nbytes <= self._free_bytes:
             self._free_bytes -= weight.codes.nbytes
             self._weights[key] = weight

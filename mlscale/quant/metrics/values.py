@@ -148,7 +148,7 @@ def spectral_norm(
 
     Source: Halko, Martinsson and Tropp 2011.
     """
-    if w_OI.numel() and not all(value.isfinite() for value in torch.aminmax(w_OI.detach())):
+    if w_OI.numel() and not (w_OI.amax().isfinite() and w_OI.amin().isfinite()):
         return float("nan")
     num_columns = min(NUM_SUBSPACE_VECTORS, *w_OI.shape)
     if num_columns == 0:

@@ -41,10 +41,8 @@ CUDA_MIN_ROWS = 17
 CUDA_SIZE_MULTIPLE = 8
 BENCHMARK_TOKENS, BENCHMARK_FEATURES = 64, 512
 """Shape of the matmul that kernels are timed on. It takes 8 ms without int8 instructions."""
-SLOW_CALL_S, MAX_SLOWDOWN = 0.05, 100
+SLOW_CALL_S, MAX_SLOWDOWN = 0.02, 30
 """A kernel this much slower than float32 is a reference implementation, and is not timed again."""
-SLOW_TOKEN_S = 0.002
-"""Time for one token above which a kernel is slow. Hardware support takes under a tenth of it."""
 MAX_TIMING_TRIALS = 3
 
 
@@ -189,12 +187,7 @@ def is_int_mm_correct(device: str) -> bool:
 @functools.cache
 def is_int_mm_fast(device: str) -> bool:
     """Return whether `torch._int_mm` is competitive with float32 on a device."""
-    if device != "cpu":
-        return True
-    # A reference implementation needs most of a second for the full test, so try one token first.
-    codes_OI = torch.ones(BENCHMARK_FEATURES, BENCHMARK_FEATURES, dtype=torch.int8)
-    token_s = _measure_best_time(lambda: _int_mm(codes_OI[:1], codes_OI))
-    return token_s < SLOW_TOKEN_S and is_kernel_fast(_int_mm)
+    return device != "cpu" or is_kernel_fast(_int_mm)
 
 
 def is_kernel_fast(matmul: Callable[[Tensor, Tensor], Tensor]) -> bool:

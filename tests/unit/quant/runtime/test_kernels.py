@@ -70,11 +70,10 @@ def test_int_mm_check_detects_wrong_or_missing_kernel(monkeypatch: pytest.Monkey
     assert not is_int_mm_correct.__wrapped__("cpu")
 
 
-@pytest.mark.parametrize(("token_s", "is_fast"), [(1e-4, True), (1e-2, False)])
-def test_int_mm_is_rejected_after_one_slow_token(monkeypatch, token_s, is_fast):
-    monkeypatch.setattr(kernels, "_measure_best_time", lambda work: token_s)
-    monkeypatch.setattr(kernels, "is_kernel_fast", lambda matmul: True)
-    assert kernels.is_int_mm_fast.__wrapped__("cpu") == is_fast
+def test_reference_kernel_is_timed_only_once(monkeypatch):
+    seconds = iter([0.04, 0.0004])  # the kernel, then float32
+    monkeypatch.setattr(kernels, "_measure_best_time", lambda work: next(seconds))
+    assert not is_kernel_fast(int8_matmul)
 
 
 def test_int8_matmul_avoids_slow_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
