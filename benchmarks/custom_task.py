@@ -9,9 +9,8 @@ evaluate after each epoch and save the final model (see custom_task_workload.py)
 validates the task, writes a checkpoint after each epoch and plots an HTML report. Its ranks keep
 freed memory for reuse (see core/resources/allocator.py), while the baseline uses glibc's defaults.
 
-The targets are at least 0.95 times the baseline's training examples per second of wall time, and at
-most 1.2 times its peak memory. CPU time and memory cover all processes, including launchers. The
-order of the commands alternates between rounds, and ratios are computed per round.
+CPU time and memory cover all processes, including launchers. The order of the commands alternates
+between rounds, and ratios are computed per round.
 """
 
 from __future__ import annotations

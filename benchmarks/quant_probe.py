@@ -22,14 +22,18 @@ import torch
 from measure import format_median_and_range, format_ratios, measure_cpu_seconds
 
 from mlscale.core.data.hub_models import resolve_model_path
-from mlscale.core.resources.allocator import get_resident_memory, return_freed_memory
+from mlscale.core.resources.allocator import (
+    get_resident_memory,
+    return_freed_memory,
+    reuse_large_allocations,
+)
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.calibration.examples import to_truncated_batch
 from mlscale.quant.calibration.sequences import load_text_calibration_data
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.probe.run import probe_model
+from mlscale.quant.probe.run import REFERENCE_CACHE_BYTES, probe_model
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -56,10 +60,15 @@ def benchmark_checkpoint(
             for batch in text.batches(config.batch_tokens):
                 forward(batch.inputs)
 
+    def probe(options: ProbeConfig) -> None:  # as the command runs when memory is plentiful
+        with reuse_large_allocations():
+            run = Run("quant.probe", options)
+            probe_model(options, run, checkpoint, text, cache_bytes=REFERENCE_CACHE_BYTES)
+
     workloads: dict[str, Callable[[], object]] = {
         "plain": plain,
-        "probe": lambda: probe_model(config, Run("quant.probe", config), checkpoint, text),
-        "probe --full": lambda: probe_model(full, Run("quant.probe", full), checkpoint, text),
+        "probe": lambda: probe(config),
+        "probe --full": lambda: probe(full),
     }
     if not with_full:
         del workloads["probe --full"]
