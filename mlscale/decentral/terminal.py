@@ -55,7 +55,7 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     yield (
         f"{protocol['task']}, {method}, "
         f"{protocol['replicas']} replicas; {format_count(epochs, 'epoch')} of "
-        f"{protocol['steps_per_epoch']} steps, "
+        f"{format_count(protocol['steps_per_epoch'], 'step')}, "
         f"batch size {protocol['batch_per_replica']} per replica"
     )
     if protocol["algorithm"] in OUTER_SYNC_ALGORITHMS and protocol["engine"] == "processes":
