@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -97,6 +98,14 @@ def load_hub_split(
 
     with translate_hub_errors(repository, hint):
         return datasets.load_dataset(repository, config, split=split)
+
+
+def get_offline_errors() -> tuple[type[Exception], ...]:
+    """Return the errors with which huggingface_hub reports that it cannot connect to the Hub."""
+    from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError, OfflineModeIsEnabled
+
+    client = sys.modules[HfHubHTTPError.__mro__[1].__module__.partition(".")[0]]  # httpx or httpx2
+    return LocalEntryNotFoundError, OfflineModeIsEnabled, client.ConnectError, client.ConnectTimeout
 
 
 @contextlib.contextmanager

@@ -6,7 +6,7 @@ import glob
 from logging import ERROR
 from pathlib import Path
 
-from mlscale.core.data.hub import translate_hub_errors
+from mlscale.core.data.hub import get_offline_errors, translate_hub_errors
 from mlscale.core.data.model_files import (
     ADAPTER_CONFIG_FILE,
     ADAPTER_WEIGHT_FILES,
@@ -102,7 +102,6 @@ class _Download:
 
     def fetch(self, patterns: list[str], *, recursive: bool = True) -> Path:
         from huggingface_hub import snapshot_download
-        from huggingface_hub.errors import LocalEntryNotFoundError
         from huggingface_hub.utils import logging
         from huggingface_hub.utils.tqdm import disable_progress_bars
 
@@ -124,7 +123,9 @@ class _Download:
                         allow_patterns=[prefix + pattern for pattern in patterns],
                         ignore_patterns=None if recursive else [f"{prefix}*/*"],
                     )
-                except LocalEntryNotFoundError:  # `from_pretrained` caches only what it needs
+                except get_offline_errors():
+                    # `from_pretrained` caches only what it needs, and huggingface_hub 1.x lists
+                    # the files of a commit online even if they are cached.
                     self._is_offline = True
                     snapshot = snapshot_download(
                         model.repository,

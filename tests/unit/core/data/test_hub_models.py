@@ -1,11 +1,12 @@
 """Tests for choosing the files of a Hub model, with a local directory as the repository."""
 
+import importlib
 import json
 import shutil
 from pathlib import Path
 
 import pytest
-from huggingface_hub.errors import LocalEntryNotFoundError
+from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError, OfflineModeIsEnabled
 from huggingface_hub.utils import filter_repo_objects
 
 from mlscale.core.data.hub_models import resolve_model_path
@@ -27,13 +28,13 @@ UNNEEDED = ("pytorch_model.bin", "modeling.py", "original/params.json", "other.s
 class Hub:
     """Serves `repository/REVISION` as `snapshot_download` does."""
 
-    is_offline = False
+    error = None
 
     def __call__(
         self, repo, revision, allow_patterns, ignore_patterns=None, local_files_only=False
     ):
-        if self.is_offline and not local_files_only:
-            raise LocalEntryNotFoundError("the snapshot is incomplete")
+        if self.error and not local_files_only:
+            raise self.error("the Hub cannot be reached")
         source = Path("repository", revision or "main")
         snapshot = Path("cache/models--a--b/snapshots", source.name)
         snapshot.mkdir(parents=True, exist_ok=True)
@@ -63,8 +64,13 @@ def test_only_the_files_of_the_model_are_downloaded(revision, subfolder, tmp_pat
     directory = resolve_model_path(name)
     assert directory == Path("cache/models--a--b/snapshots", revision or "main", subfolder)
     assert list_files(directory) == NEEDED.keys()
-    hub.is_offline = True
-    assert resolve_model_path(name) == directory
+    client = importlib.import_module(HfHubHTTPError.__mro__[1].__module__)
+    for error in (LocalEntryNotFoundError, OfflineModeIsEnabled, client.ConnectError):
+        hub.error = error
+        assert resolve_model_path(name) == directory
+    hub.error = client.ReadTimeout  # an interrupted download must not pass for a complete one
+    with pytest.raises(UserError, match="a/b"):
+        resolve_model_path(name)
 
 
 @pytest.mark.parametrize(
