@@ -339,6 +339,9 @@ def compute_actions(layers: list[tuple[Tensor, Tensor]], inputs_BI: Tensor) -> T
     """Run each controller on its own observation; return (B, O) actions in [-1, 1]."""
     import torch
 
+    if len(inputs_BI) == 1:  # With MKL_CBWR, a single matmul rounds differently than a batch.
+        pair = [(weights.expand(2, -1, -1), bias.expand(2, -1, -1)) for weights, bias in layers]
+        return compute_actions(pair, inputs_BI.expand(2, -1))[:1]
     x_B1I = inputs_BI[:, None]
     for weights_BIO, bias_B1O in layers:
         x_B1I = torch.baddbmm(bias_B1O, x_B1I, weights_BIO).tanh_()
