@@ -23,7 +23,7 @@ from mlscale.quant.analysis.weight_cache import Int8WeightCache, quantize_weight
 from mlscale.quant.linears import Linear
 from mlscale.quant.metrics.outputs import power_ratio_db
 from mlscale.quant.runtime.kernels import dequantize_accumulators, int8_matmul, quantize_per_token
-from mlscale.quant.schemes.llm_int8 import find_outlier_features, round_to_float16
+from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_, find_outlier_features
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 from mlscale.quant.schemes.registry import SCHEMES
 from mlscale.quant.schemes.smoothquant import FakeSmoothedLinear, compute_smoothquant_scales
@@ -242,20 +242,12 @@ def iter_quantized_outputs(
             if inliers_SO is None:
                 inliers_SO = fake_quantize_rows(x_SI.index_fill(1, outliers_K, 0.0)) @ rounded_OI.T
             outliers_OI = w_OI if name == "llm-int8" else rounded_OI
-            yield name, _add_outliers_(inliers_SO.clone(), x_SI, outliers_OI, outliers_K)
+            yield name, add_outlier_matmul_(inliers_SO.clone(), x_SI, outliers_OI, outliers_K)
         elif name == "smoothquant":
-            yield (
-                name,
-                FakeSmoothedLinear(quantize(w_OI, scale_I).dequantize(), scale_I).output(x_SI),
-            )
+            smoothed_OI = quantize(w_OI, scale_I).dequantize()
+            yield name, FakeSmoothedLinear(smoothed_OI, scale_I).output(x_SI)
         else:
             yield name, SCHEMES[name].prepare(w_OI, maxima_I).output(x_SI)
-
-
-def _add_outliers_(y_TO: Tensor, x_TI: Tensor, w_OI: Tensor, outliers_K: Tensor) -> Tensor:
-    """Add the float16 matmul of the outlier features to the output (T, O), in place."""
-    x_TK, w_OK = x_TI[:, outliers_K], w_OI[:, outliers_K]
-    return y_TO.addmm_(round_to_float16(x_TK), round_to_float16(w_OK).T)
 
 
 class QuantizingHandler:
@@ -298,7 +290,7 @@ class QuantizingHandler:
             if not len(outliers_K):
                 return _w8a8_matmul(x_TI, weight)
             y_TO = _w8a8_matmul(x_TI.index_fill(1, outliers_K, 0.0), weight)
-            return _add_outliers_(y_TO, x_TI, w_OI, outliers_K)
+            return add_outlier_matmul_(y_TO, x_TI, w_OI, outliers_K)
         return SCHEMES[self._scheme].prepare(w_OI, self._inputs[name].maxima_I).output(x_TI)
 
 

@@ -43,8 +43,7 @@ class FakeLlmInt8Linear:
             return fake_quantize_rows(x_TI) @ self.weight_OI.T
         inliers_TI = x_TI.index_fill(1, outliers_K, 0.0)
         y_TO = fake_quantize_rows(inliers_TI) @ self.weight_OI.T
-        x_TK, w_OK = x_TI[:, outliers_K], self.full_OI[:, outliers_K]
-        return y_TO.addmm_(round_to_float16(x_TK), round_to_float16(w_OK).T)
+        return add_outlier_matmul_(y_TO, x_TI, self.full_OI, outliers_K)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +67,12 @@ def find_outlier_features(x_TI: Tensor, threshold: float = OUTLIER_THRESHOLD) ->
     if not len(x_TI):
         return torch.empty(0, dtype=torch.int64, device=x_TI.device)
     return (absmax(x_TI, dim=0) >= threshold).nonzero().flatten()
+
+
+def add_outlier_matmul_(y_TO: Tensor, x_TI: Tensor, w_OI: Tensor, outliers_K: Tensor) -> Tensor:
+    """Add the float16 matmul of the outlier features to the output (T, O), in place."""
+    x_TK, w_OK = x_TI[:, outliers_K], w_OI[:, outliers_K]
+    return y_TO.addmm_(round_to_float16(x_TK), round_to_float16(w_OK).T)
 
 
 def round_to_float16(x: Tensor) -> Tensor:

@@ -22,8 +22,9 @@ SMALL_TENSOR_NUMEL = 1 << 14
 """Up to this size, the overhead per operation matters more than the number of memory passes."""
 LARGE_TENSOR_NUMEL = 1 << 21
 """Above this size, rows are processed in chunks, so that all passes read from the cache."""
-COLUMN_BLOCK_ROWS, MIN_BLOCKED_NUMEL = 16, 1 << 20
-"""Rows reduced at a time for the column maxima of a large matrix, which keeps reads sequential."""
+MIN_BLOCKED_NUMEL = 1 << 20
+"""Above this size, column maxima are reduced in blocks of rows, which keeps reads sequential."""
+COLUMN_BLOCK_ROWS = 16
 MIN_QUANTIZATION_SCALE = torch.finfo(torch.float32).tiny
 """Lower bound on scales, so that all-zero rows stay zero without a division by zero."""
 
