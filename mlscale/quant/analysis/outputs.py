@@ -22,7 +22,12 @@ from mlscale.quant.analysis.inputs import sample_rows_stratified
 from mlscale.quant.analysis.weight_cache import Int8WeightCache, quantize_weight
 from mlscale.quant.linears import Linear
 from mlscale.quant.metrics.outputs import power_ratio_db
-from mlscale.quant.runtime.kernels import dequantize_accumulators, int8_matmul, quantize_per_token
+from mlscale.quant.runtime.kernels import (
+    can_use_int_mm,
+    dequantize_accumulators,
+    int8_matmul,
+    quantize_per_token,
+)
 from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_, find_outlier_features
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 from mlscale.quant.schemes.registry import SCHEMES
@@ -295,7 +300,14 @@ class QuantizingHandler:
 
 
 def _w8a8_matmul(x_TI: Tensor, weight: QuantizedTensor) -> Tensor:
+    """Multiply int8 activations by an int8 weight, and return the rescaled result (T, O).
+
+    Without a fast int8 kernel, the codes are multiplied in float32. That rounds only sums above
+    2^24, by far less than the quantization error, and is faster than the exact `int8_matmul`.
+    """
+    scale_O = weight.scale.flatten()
+    if x_TI.is_cpu and not can_use_int_mm(x_TI, weight.codes):
+        codes_TI, scale_T1 = quantize_per_token(x_TI, torch.float32)
+        return (codes_TI @ weight.codes.float().T).mul_(scale_O).mul_(scale_T1)
     codes_TI, scale_T1 = quantize_per_token(x_TI)
-    return dequantize_accumulators(
-        int8_matmul(codes_TI, weight.codes), scale_T1, weight.scale.flatten(), None
-    )
+    return dequantize_accumulators(int8_matmul(codes_TI, weight.codes), scale_T1, scale_O, None)

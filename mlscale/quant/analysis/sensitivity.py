@@ -99,7 +99,7 @@ class GradientPass:
                 intercept_matmuls(self._model, self._linears, handler),
             ):
                 output = self._forward(inputs)
-                self._project(output).backward()  # type: ignore[no-untyped-call]
+                output.rows.backward(self._sample_direction(output))  # type: ignore[no-untyped-call]
         finally:
             for param in trainable:
                 param.requires_grad_(True)
@@ -128,10 +128,9 @@ class GradientPass:
         tensor, is_offloaded = saved
         return materialize(tensor) if is_offloaded else tensor
 
-    def _project(self, output: ForwardOutput) -> Tensor:
-        """Project the model output onto a random vector, giving a scalar to backpropagate."""
-        values_RV = output.rows
-        reference_RV = values_RV.detach()
+    def _sample_direction(self, output: ForwardOutput) -> Tensor:
+        """Sample the vector (R, V) onto which the model output is projected."""
+        reference_RV = output.rows.detach()
         random_RV = torch.randn(reference_RV.shape, generator=self._rng).to(reference_RV.device)
         if output.kind == "hidden states":
             self.scale += float(reference_RV.square().sum())
@@ -140,7 +139,7 @@ class GradientPass:
         else:
             self.scale += 2 * len(reference_RV)
             random_RV = sample_fisher_noise(reference_RV, random_RV)
-        return (values_RV * random_RV).sum()
+        return random_RV
 
 
 class SensitivityEstimator(GradientPass):

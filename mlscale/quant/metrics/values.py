@@ -22,6 +22,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 
 from mlscale.quant.metrics.outputs import sum_of_squares
@@ -201,7 +202,7 @@ def find_massive_activations(x_TI: Tensor) -> list[MassiveActivation]:
     magnitude_TI = x_TI.abs()
     if not x_TI.numel() or float(magnitude_TI.max()) <= MASSIVE_ACTIVATION_THRESHOLD:
         return []
-    median = float(magnitude_TI.median())
+    median = _compute_lower_median(magnitude_TI)
     hits = (
         (magnitude_TI > max(MASSIVE_ACTIVATION_THRESHOLD, MASSIVE_ACTIVATION_MEDIAN_RATIO * median))
         .nonzero()
@@ -213,6 +214,15 @@ def find_massive_activations(x_TI: Tensor) -> list[MassiveActivation]:
         for value in [float(x_TI[token, feature])]
     ]
     return sorted(activations, key=lambda hit: -abs(hit.value))
+
+
+def _compute_lower_median(x: Tensor) -> float:
+    """Return the same value as `torch.median`, which is several times slower on the CPU."""
+    if not x.is_cpu or x.dtype != torch.float32:
+        return float(x.median())
+    middle = (x.numel() - 1) // 2
+    values = np.partition(x.detach().numpy(), middle, axis=None)
+    return math.nan if np.isnan(values[middle:]).any() else float(values[middle])
 
 
 OUTLIER_MIN_SITE_FRACTION = 0.25

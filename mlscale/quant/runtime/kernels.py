@@ -113,7 +113,7 @@ def int8_matmul(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
 
     The result is int32, or float32 if that represents every sum exactly.
     """
-    if not len(codes_TI) or not _can_use_int_mm(codes_TI, codes_OI):
+    if not len(codes_TI) or not can_use_int_mm(codes_TI, codes_OI):
         return _int8_matmul_via_float(codes_TI, codes_OI)
     num_rows = len(codes_TI)
     if codes_TI.is_cuda and num_rows < CUDA_MIN_ROWS:
@@ -154,7 +154,7 @@ def _split_row_chunks(x_TI: Tensor) -> list[slice]:
     return [slice(start, start + rows) for start in range(0, len(x_TI), rows)]
 
 
-def _can_use_int_mm(codes_TI: Tensor, codes_OI: Tensor) -> bool:
+def can_use_int_mm(codes_TI: Tensor, codes_OI: Tensor) -> bool:
     """Return whether `torch._int_mm` is usable for this device and these shapes."""
     # With one input feature, torch 2.13 infers the wrong layout from the strides: wrong sums.
     device = str(codes_TI.device)

@@ -125,6 +125,7 @@ def score_head_counts(weights: Mapping[str, Tensor]) -> HeadCountScores:
     for layer in layers if num_values == width else ():
         magnitudes_P = _compute_partial_correlations(layer.value_KD[:size])[row_P, column_P].abs()
         dependence_P += _standardize(magnitudes_P)
+    dependence_P = _standardize(dependence_P)
     signs = [
         (_compute_gram_signs(layer.value_KD[:size]), _compute_gram_signs(layer.output_QD[:size]))
         for layer in layers
@@ -145,8 +146,9 @@ def score_head_counts(weights: Mapping[str, Tensor]) -> HeadCountScores:
     for num_heads in list_head_counts(width):
         head_dim = width // num_heads
         if head_dim < size and num_values % head_dim == 0:
-            same_head_P = _standardize((row_P // head_dim == column_P // head_dim).float())
-            dependence = _standardize(dependence_P) @ same_head_P
+            head_S = torch.arange(size) // head_dim
+            same_head_P = _standardize((head_S[:, None] == head_S)[row_P, column_P].float())
+            dependence = dependence_P @ same_head_P
             balance_L = compute_balance(1 if num_values == width else head_dim) @ same_head_P
             correlations[num_heads] = float(dependence + balance_L.norm())
     return HeadCountScores(correlations, len(row_P))

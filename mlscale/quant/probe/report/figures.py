@@ -270,6 +270,10 @@ def _spans_wide_range(values: Sequence[float]) -> bool:
 
 
 HEATMAP_PANEL_HEIGHT_IN = 2.5
+HEATMAP_RECT = (0.105, 0.19, 0.76, 0.69)
+COLORBAR_RECT = (0.875, 0.19, 0.014, 0.69)
+"""Left, bottom, width and height, as fractions of a panel."""
+MAX_HEATMAP_TICK_INTERVALS = 6
 MIN_RELATIVE_MAGNITUDE = 1e-3
 """Lower limit of the color scale, as a fraction of the largest magnitude."""
 MAX_TITLE_CHARS = 80
@@ -282,14 +286,20 @@ def get_activation_figure_height(num_sites: int) -> float:
 
 def plot_activation_heatmaps(figure: Figure, sites: Sequence[ActivationHeatmapRow]) -> None:
     """Plot |activation| by position and feature on a log color scale, one panel per layer."""
-    panels = figure.subplots(len(sites), 1, squeeze=False)[:, 0]
-    for axes, site in zip(panels, sites, strict=True):
-        _plot_activation_heatmap(figure, axes, site)
+    figure.set_layout_engine(None)  # computing a layout would take longer than drawing
+    for index, site in enumerate(sites):
+        position = len(sites) - 1 - index  # counted from the bottom
+        axes, bar_axes = (
+            figure.add_axes((left, (position + bottom) / len(sites), width, height / len(sites)))
+            for left, bottom, width, height in (HEATMAP_RECT, COLORBAR_RECT)
+        )
+        _plot_activation_heatmap(axes, bar_axes, site)
 
 
-def _plot_activation_heatmap(figure: Figure, axes: Axes, site: ActivationHeatmapRow) -> None:
+def _plot_activation_heatmap(axes: Axes, bar_axes: Axes, site: ActivationHeatmapRow) -> None:
+    from matplotlib.colorbar import Colorbar
     from matplotlib.colors import LogNorm
-    from matplotlib.ticker import MaxNLocator
+    from matplotlib.ticker import LogLocator, MaxNLocator
 
     values = site["values"]
     largest = max(map(max, values)) or 1.0
@@ -308,7 +318,6 @@ def _plot_activation_heatmap(figure: Figure, axes: Axes, site: ActivationHeatmap
     axes.set_xlabel("feature" + (f" ({channels} per cell)" if channels > 1 else ""))
     axes.set_ylabel("position" + (f" ({tokens} per cell)" if tokens > 1 else ""))
     for axis in (axes.xaxis, axes.yaxis):
-        axis.set_major_locator(MaxNLocator(integer=True))
+        axis.set_major_locator(MaxNLocator(MAX_HEATMAP_TICK_INTERVALS, integer=True))
     hide_axes_frame(axes)
-    bar = figure.colorbar(image, ax=axes, pad=0.01)
-    bar.set_label("|x|")
+    Colorbar(bar_axes, image, ticks=LogLocator(subs=(1, 3)), label="|x|").minorticks_off()

@@ -26,6 +26,7 @@ from mlscale.quant.analysis.prober import CalibrationStats, Prober
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.linears import find_linears
 from mlscale.quant.metrics.outputs import sqnr_db
+from mlscale.quant.runtime import kernels
 from mlscale.quant.schemes import registry
 from mlscale.quant.schemes.quantizers import fake_quantize_rows
 from mlscale.quant.schemes.registry import FULL_SCHEMES, SCHEMES
@@ -236,6 +237,20 @@ def test_integer_matmul_matches_simulated_quantization(
     expected_TO = fake.prepare(w_OI, None).output(x_TI)
     y_TO = integer_matmul(scheme, x_TI, w_OI, scale_I)
     torch.testing.assert_close(y_TO, expected_TO, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("scheme", ["w8a8", "llm-int8", "smoothquant"])
+@pytest.mark.parametrize("num_features", [96, 3072])
+def test_quantized_output_does_not_depend_on_the_int8_kernel(scheme, num_features, monkeypatch):
+    torch.manual_seed(0)
+    x_TI, w_OI = torch.randn(40, num_features), torch.randn(33, num_features)
+    x_TI[:, 3], x_TI[5] = 80.0, 0.0
+    scale_I = compute_smoothquant_scales(x_TI.abs().amax(dim=0), [w_OI])
+    results = []
+    for has_kernel in (True, False):
+        monkeypatch.setattr(kernels, "is_int_mm_fast", lambda device, result=has_kernel: result)
+        results.append(integer_matmul(scheme, x_TI, w_OI, scale_I))
+    assert torch.equal(*results)
 
 
 def test_integer_matmul_accepts_transposed_weight() -> None:

@@ -279,6 +279,16 @@ def test_massive_activations_exceed_both_thresholds() -> None:
     ]  # the other is below 100
 
 
+@pytest.mark.parametrize("shape", [(7, 9), (8, 6)])
+@pytest.mark.parametrize("extra", [0.5, math.inf, math.nan])
+def test_massive_activations_use_the_median_of_torch(shape, extra):
+    x_TI = seeded_randn(*shape).T
+    x_TI[1, 2], x_TI[0, 0] = 1e5, extra
+    (hit,) = (hit for hit in find_massive_activations(x_TI) if hit.token == 1)
+    expected = 1e5 / float(x_TI.abs().median())
+    assert hit.times_median == pytest.approx(expected, nan_ok=True)
+
+
 def test_massive_activations_handle_ordinary_empty_and_zero_median_input() -> None:
     assert find_massive_activations(torch.randn(5, 5)) == []
     assert find_massive_activations(torch.zeros(0, 5)) == []
