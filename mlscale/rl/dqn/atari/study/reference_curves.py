@@ -9,6 +9,7 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.metrics.curves import find_shared_frames, interpolate_scores
+from mlscale.rl.atari.report.labels import format_name_list
 from mlscale.rl.atari.scores.table import read_scores
 from mlscale.rl.dqn.atari.study.results import summarize_curves
 
@@ -53,6 +54,10 @@ def read_reference_curves(
         run.note(note)
     if missing := sorted(set(games) - {row["game"] for row in rows}):
         run.note(f"{table.source} has no curve within {frames:,} frames for {', '.join(missing)}")
+    scored = {game for agent in table.agents for game in agent.scores}
+    scored |= {curve.game for agent in table.agents for curve in agent.curves}
+    if unused := sorted(scored - set(games)):
+        run.note(f"--compare-with: ignored games outside the study: {format_name_list(unused)}")
     return rows
 
 

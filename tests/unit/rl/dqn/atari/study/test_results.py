@@ -153,6 +153,16 @@ def test_reference_curves_keep_all_points_within_budget(tmp_path):
     assert "<b>dqn" not in (tmp_path / "report.html").read_text("utf-8")
 
 
+def test_reference_curves_of_other_games_are_named_as_ignored(tmp_path):
+    directory = tmp_path / "curves"
+    directory.mkdir()
+    for game in ("pong", "breakout", "qbert"):
+        write_curves(directory / f"{game}.csv", game=game, frames=[4, 8])
+    result, run = compute_result(make_records("pong", 0, 1.0), agents=("dqn",), beside=directory)
+    assert {row["game"] for row in result.tables["beside"]} == {"pong", "breakout"}
+    assert "--compare-with: ignored games outside the study: qbert" in run.notes
+
+
 @pytest.mark.parametrize(
     ("written", "cause"),
     [
