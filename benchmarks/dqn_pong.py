@@ -192,6 +192,7 @@ def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingH
     from mlscale.core.resources.allocator import keep_freed_memory
     from mlscale.rl.dqn.atari.components import make_replay_components
     from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
+    from mlscale.rl.dqn.atari.train import limit_training_threads
     from mlscale.rl.dqn.config import ExploreConfig, LearnerConfig
     from mlscale.rl.dqn.training.trainer import DqnTrainer
 
@@ -226,8 +227,9 @@ def make_mlscale_dqn(agent: str, *, number_format: str = "float32") -> TrainingH
     trainer = DqnTrainer(config, agent, components)
 
     def train(steps: int) -> None:
-        for _ in range(steps // NUM_ENVS):
-            trainer.advance()
+        with limit_training_threads(THREADS):
+            for _ in range(steps // NUM_ENVS):
+                trainer.advance()
 
     return TrainingHandle(train, lambda: int(components.learner.state_dict()["adam/0/step"]))
 
@@ -236,6 +238,7 @@ def make_mlscale_pqn(**settings: Any) -> TrainingHandle:
     """Create mlscale's PQN training on Pong, with epsilon already at its final value."""
     from mlscale.core.resources.allocator import keep_freed_memory
     from mlscale.rl.dqn.atari.components import make_pqn_components
+    from mlscale.rl.dqn.atari.train import limit_training_threads
     from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
 
     keep_freed_memory()
@@ -247,8 +250,9 @@ def make_mlscale_pqn(**settings: Any) -> TrainingHandle:
     trainer = PqnTrainer(config, components)
 
     def train(steps: int) -> None:
-        for _ in range(steps // config.steps_at_once):
-            trainer.advance()
+        with limit_training_threads(THREADS):
+            for _ in range(steps // config.steps_at_once):
+                trainer.advance()
 
     return TrainingHandle(train, lambda: components.learner._num_updates)
 

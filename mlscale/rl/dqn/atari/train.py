@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from typing import TYPE_CHECKING
 
@@ -29,7 +30,7 @@ from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
 from mlscale.rl.dqn.training.trainer import DqnTrainer
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from mlscale.core.runs.results import RunStatus
     from mlscale.core.runs.run import Run
@@ -46,8 +47,6 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
         UserError: The game or device is unknown, or the replay buffer does not fit in memory.
         WorkFailed: A loss became NaN or infinite. Earlier checkpoints are kept.
     """
-    from threadpoolctl import threadpool_limits
-
     config = apply_legacy_values(config, to_dict(run.config))
     games = parse_games(config.game)
     if len(games) != 1:
@@ -88,8 +87,25 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     def make_result(status: RunStatus) -> Result:
         return build_result(config, run, status, budget.describe(trainer.step, config.frames))
 
-    with threadpool_limits(config.threads):  # also limits NumPy's BLAS threads
+    with limit_training_threads(config.threads):
         return train_agent(trainer, budget, run, make_result)
+
+
+@contextlib.contextmanager
+def limit_training_threads(num_threads: int) -> Iterator[None]:
+    """Limit OpenMP to `num_threads`, and a BLAS library with its own thread pool to one thread.
+
+    NumPy's OpenBLAS threads busy-wait after each call. If they occupy the cores, every parallel
+    operation of PyTorch waits for the scheduler, which makes inference several times slower.
+    """
+    from threadpoolctl import ThreadpoolController
+
+    libraries = ThreadpoolController()
+    with (
+        libraries.limit(limits=num_threads),
+        libraries.select(threading_layer="pthreads").limit(limits=1),
+    ):
+        yield
 
 
 def make_training_budget(config: AtariTrainConfig) -> TrainingBudget:

@@ -6,6 +6,8 @@ from typing import Any
 
 import numpy as np
 import pytest
+import threadpoolctl
+import torch
 from matrix import nightly
 
 from mlscale.core.errors import UserError, WorkFailed
@@ -194,3 +196,23 @@ def test_atari_train_rejects_game_suite_or_unknown_game() -> None:
         configuration = make_config(game=game)
         with pytest.raises(UserError, match=words):
             train(configuration, Run("atari.train", configuration))
+
+
+def test_training_keeps_numpy_threads_from_competing_with_torch(tmp_path, monkeypatch):
+    def count_numpy_threads():
+        pools = threadpoolctl.ThreadpoolController().select(threading_layer="pthreads")
+        return {pool["num_threads"] for pool in pools.info()}
+
+    if not count_numpy_threads():
+        pytest.skip("NumPy's BLAS library has no thread pool of its own")
+    monkeypatch.setattr(
+        "mlscale.rl.dqn.atari.train.train_agent",
+        lambda *_: (count_numpy_threads(), torch.get_num_threads()),
+    )
+    config, num_threads = make_config(threads=2), torch.get_num_threads()
+    try:
+        with threadpoolctl.threadpool_limits(2, "blas"):
+            assert train(config, open_run("atari.train", config, out=tmp_path)) == ({1}, 2)
+            assert count_numpy_threads() == {2}
+    finally:
+        torch.set_num_threads(num_threads)
