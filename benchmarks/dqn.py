@@ -26,6 +26,7 @@ PQN, CleanRL's network" do equal work in float32: the Nature DQN network with la
 and mlscale's default number of environments, rollout length, epochs, minibatch size, gradient
 clipping and final epsilon. The other PQN rows use mlscale's default compact network and dtype.
 
+Stable-Baselines3 needs opencv-python for the pong task.
 To use two cores of a larger machine: taskset -c 0,1 python benchmarks/dqn.py --task pong
 """
 
