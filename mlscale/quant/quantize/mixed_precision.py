@@ -15,6 +15,7 @@ import torch
 from mlscale.core.errors import UserError
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import make_error_accumulator
+from mlscale.quant.formatting import format_bytes
 from mlscale.quant.fused import FusedGroup, split_into_fused_units
 from mlscale.quant.quantize.allocation import (
     Candidate,
@@ -78,6 +79,10 @@ def allocate_bits(
     fixed_bytes = 4 * num_weights - 2 * half_numel - 2 * sum(layer.num_weights for layer in layers)
     min_bytes = fixed_bytes + sum(compute_layer_bytes(layer, INT4_SCHEME) for layer in layers)
     check_size_budget(config, num_weights, min_bytes, "with every quantizable layer in 4 bits")
+    budget = get_size_budget(config, num_weights)
+    max_bytes = fixed_bytes + sum(compute_layer_bytes(layer, UNQUANTIZED) for layer in layers)
+    if budget is not None and budget >= max_bytes:
+        raise _make_trivial_target_error(config, max_bytes)
     errors = {scheme: prober.predict(scheme=proxy) for scheme, proxy in PROXY_SCHEMES.items()}
     groups = list(prober.wiring.fused)
     if config.format == COMPRESSED_TENSORS:  # Transformers loads all experts with one scheme
@@ -99,22 +104,27 @@ def allocate_bits(
         evaluate_fake_quantized(prober, layers, schemes, batches, reference_outputs, comparison)
         return comparison.quantization_error
 
-    if (budget := get_size_budget(config, num_weights)) is not None:
+    if budget is not None:
         schemes = get_schemes(frontier.select_for_size(budget))
     else:
         index = _bisect_for_error(config.target_kl or 0.0, len(frontier), measure_error)
         schemes = get_schemes(frontier[index])
     if not schemes:
-        raise UserError(
-            "the target is met with every layer in 16 bits, so nothing would be quantized",
-            f"use a smaller {'--target-bpw' if config.target_bpw else '--target-mb'}",
-        )
+        raise _make_trivial_target_error(config, max_bytes)
     counts = {scheme: list(schemes.values()).count(scheme) for scheme in PROXY_SCHEMES}
     run.note(
         f"bit allocation: {counts[INT4_SCHEME]} layers in 4 bits, {counts[INT8_SCHEME]} in 8 bits, "
         f"{len(layers) - len(schemes)} in 16 bits"
     )
     return schemes
+
+
+def _make_trivial_target_error(config: QuantizeConfig, num_bytes: int) -> UserError:
+    return UserError(
+        f"the target is met with every layer in 16 bits ({format_bytes(num_bytes)}), so nothing "
+        "would be quantized",
+        f"use a smaller {'--target-bpw' if config.target_bpw else '--target-mb'}",
+    )
 
 
 def list_candidates(
