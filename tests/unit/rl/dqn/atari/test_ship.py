@@ -174,9 +174,13 @@ def test_manifest_records_emulator_build_of_every_agent() -> None:
             "official"
         }
         described = shipped.make_bundled_agent_entry(agent)
-        assert f"{builds.count('modified')} trained on a modified ale-py" in described.description
-        assert len(described.modified_build_games) == builds.count("modified")
-        assert "1,500 random steps on each of 11 games" in described.note
+        num_modified = builds.count("modified")
+        assert len(described.modified_build_games) == num_modified
+        if num_modified:
+            assert f"{num_modified} trained on a modified ale-py" in described.description
+            assert "1,500 random steps on each of 11 games" in described.note
+        else:
+            assert "modified" not in described.description + described.note
         # Stored evaluations hold these keys and resume only with the same weights.
         assert all(
             set(known) == {"sha256", "file", "frames"} for known in described.weights.values()
