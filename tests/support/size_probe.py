@@ -26,7 +26,8 @@ from mlscale.core.runs.reporter import SilentReporter
 
 HEADROOM_BYTES = 2_000_000_000
 MAX_OPEN_FILES = 1024
-MAX_CPU_S = 10
+MAX_CPU_S = 60
+"""Ends a case that runs on. Rejecting a custom task can take 10 s on a slow machine."""
 
 
 class Stop(BaseException):
