@@ -17,6 +17,7 @@ from rich.text import Text
 from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
 from mlscale.core.report.numbers import format_compact
 from mlscale.core.system.files import to_json
+from mlscale.core.system.interrupts import STDERR_DESCRIPTOR, discard_disconnected_output
 from mlscale.core.system.safe_text import escape_control_chars
 
 if TYPE_CHECKING:
@@ -136,10 +137,12 @@ class TerminalReporter:
         self.close()
 
     def close(self) -> None:
-        """Remove the progress bar."""
-        if self._bar is not None:
-            self._bar.stop()
-            self._bar = None
+        """Remove the progress bar. A closed terminal does not change the command's outcome."""
+        bar, self._bar = self._bar, None
+        if bar is not None:
+            with contextlib.suppress(OSError):
+                bar.stop()
+        discard_disconnected_output(descriptors=(STDERR_DESCRIPTOR,))
 
     def note(self, text: str) -> None:
         """Print a note, e.g. about a skipped input or a chosen default."""
@@ -169,19 +172,26 @@ class TerminalReporter:
     def _update_bar(self, done: float, total: float | None, text: str) -> None:
         count = _format_count(done, total)
         if self._bar is None:
-            self._bar = Progress(
-                BarColumn(bar_width=20),
-                TextColumn("{task.fields[count]}"),
-                TextColumn("{task.description}", markup=False),
-                TimeRemainingColumn(),
-                console=self._console,
-                transient=True,
-            )
-            self._bar.start()
-            self._bar.add_task(text, total=total, count=count)
+            # If a hangup or Ctrl-C interrupts the start, Rich can neither stop nor restart the bar.
+            self._use_bar = False
+            self._bar = self._start_bar(total, text, count)
+            self._use_bar = True
         self._bar.update(
             self._bar.task_ids[0], completed=done, total=total, description=text, count=count
         )
+
+    def _start_bar(self, total: float | None, text: str, count: str) -> Progress:
+        bar = Progress(
+            BarColumn(bar_width=20),
+            TextColumn("{task.fields[count]}"),
+            TextColumn("{task.description}", markup=False),
+            TimeRemainingColumn(),
+            console=self._console,
+            transient=True,
+        )
+        bar.add_task(text, total=total, count=count)
+        bar.start()
+        return bar
 
 
 def _format_count(done: float, total: float | None) -> str:

@@ -28,6 +28,7 @@ TERMINATION_SIGNALS = (signal.SIGTERM, *NOTIFICATION_SIGNALS)
 INTERRUPT_SIGNALS = (signal.SIGINT, *TERMINATION_SIGNALS)
 # Wrappers such as `timeout` forward a signal that the whole process group already received.
 SIGNAL_DEBOUNCE_S = 0.5
+STDOUT_DESCRIPTOR, STDERR_DESCRIPTOR = 1, 2
 
 _deferrals: list[InterruptState] = []
 
@@ -132,12 +133,14 @@ def shield_child_processes(signums: Iterable[int] = NOTIFICATION_SIGNALS) -> Ite
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def discard_disconnected_output() -> None:
+def discard_disconnected_output(
+    descriptors: Iterable[int] = (STDOUT_DESCRIPTOR, STDERR_DESCRIPTOR),
+) -> None:
     """Redirect stdout or stderr to the null device if its terminal or pipe reader is gone."""
     if not hasattr(select, "poll"):
         return
     poller = select.poll()
-    for descriptor in (1, 2):
+    for descriptor in descriptors:
         poller.register(descriptor, select.POLLOUT)
     for descriptor, events in poller.poll(0):
         if events & (select.POLLHUP | select.POLLERR):
