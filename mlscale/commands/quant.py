@@ -40,6 +40,14 @@ def _select_variant(invocation: Invocation[RecipeConfig]) -> Invocation[RecipeCo
     )
 
 
+def _label_quantize_run(config: QuantizeConfig) -> str:
+    """Name a run after the option that selects its precision."""
+    targets = {"mb": config.target_mb, "bpw": config.target_bpw, "kl": config.target_kl}
+    target = next((f"{value:g}{unit}" for unit, value in targets.items() if value), None)
+    suffix = "-gguf" if config.format == "gguf" else ""
+    return f"{config.ckpt.name}-{target or config.gguf_type or config.scheme}{suffix}"
+
+
 def _identify_data(source: Mapping[str, Any]) -> Any:
     """Identify generated tokens by their kind, because they change with the seed and the model."""
     return source["name"] if source["name"] in ("random tokens", "sampled tokens") else source
@@ -135,7 +143,7 @@ QUANT_QUANTIZE_COMMAND = Command(
     summarize="mlscale.quant.quantize.terminal:summarize_quantize",
     metrics=QUANTIZE_METRICS,
     presets=QUANTIZE_PRESETS,
-    label=lambda config: f"{config.ckpt.name}-{config.scheme}",
+    label=_label_quantize_run,
     # Finished blocks carry a fingerprint of their inputs, so they cannot become stale.
     policy=RunPolicy(
         recomputes=True, state=("unfinished/*block-*.safetensors*", "*tensor_errors.bin*")
