@@ -16,6 +16,7 @@ from rich.text import Text
 
 from mlscale.cli.wrapping import PIPE_WIDTH, wrap_text
 from mlscale.core.report.numbers import format_compact
+from mlscale.core.runs.reporter import WARNING_PREFIX
 from mlscale.core.system.files import to_json
 from mlscale.core.system.interrupts import STDERR_DESCRIPTOR, discard_disconnected_output
 from mlscale.core.system.safe_text import escape_control_chars
@@ -147,7 +148,8 @@ class TerminalReporter:
     def note(self, text: str) -> None:
         """Print a note, e.g. about a skipped input or a chosen default."""
         if not self._quiet:
-            print_prose(self._console, f"note: {to_single_line(text)}")
+            prefix = "" if text.startswith(WARNING_PREFIX) else "note: "
+            print_prose(self._console, prefix + to_single_line(text))
 
     def progress(self, done: float, total: float | None, text: str) -> None:
         """Report that `done` of `total` units of work are complete."""

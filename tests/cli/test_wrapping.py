@@ -66,3 +66,8 @@ def test_notes_errors_and_hints_wrap_only_in_a_terminal(
     render.print_error(text, text)
     expected = text.replace(" ", "\n  ") if is_terminal else text
     assert capsys.readouterr().err == f"note: {expected}\nerror: {expected}\nhint: {expected}\n"
+
+
+def test_warning_is_not_printed_as_a_note(capsys) -> None:
+    render.TerminalReporter(quiet=False, plain=True).note("WARNING: the Q-values diverged")
+    assert capsys.readouterr().err == "WARNING: the Q-values diverged\n"

@@ -10,6 +10,9 @@ from mlscale.core.system.interrupts import discard_disconnected_output, is_stopp
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+WARNING_PREFIX = "WARNING: "
+"""Starts a note that puts the result in doubt."""
+
 
 class InfoNote(str):
     """A note that is recorded in the result and the HTML report, but is not printed.

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.resources.allocator import return_freed_memory
+from mlscale.core.runs.reporter import WARNING_PREFIX
 from mlscale.core.runs.run import Run
 from mlscale.quant.analysis.prober import PRIMARY_SCHEME, Prober
 from mlscale.quant.loading.contents import locate_checkpoint
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     from mlscale.quant.survey.results import ModelRow
 
 OUTLIER_RULE = "6.0"
-WARNING_PREFIX = "WARNING: "
 PASSES_PER_BATCH = 2
 """Progress steps per batch: the input statistics, and the end-to-end error."""
 
