@@ -122,7 +122,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     num_finished = sum(
         len(index_episodes(records, config)) for records in grid.group_records(run).values()
     )
-    _add_agent_notes(config, run, entry, games)
+    _add_agent_notes(config, run, entry)
     _add_protocol_notes(config, run, num_finished)
 
     # Run the remaining episodes
@@ -229,13 +229,11 @@ def _get_job_key(record: Mapping[str, Any]) -> str:
     return f"{record['game']}/{record['seed']}"
 
 
-def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry, games: Sequence[str]) -> None:
+def _add_agent_notes(config: EvalConfig, run: Run, entry: AgentEntry) -> None:
     if entry.note:
         run.note(entry.note)
     if entry.default_games_note and not config.games:
         run.note(entry.default_games_note)
-    if modified := [game for game in games if game in entry.modified_build_games]:
-        run.note(f"the weights for {', '.join(modified)} were trained on a modified ale-py build")
 
 
 def _add_protocol_notes(config: EvalConfig, run: Run, num_finished: int) -> None:

@@ -116,7 +116,6 @@ class AgentEntry:
         checkpoints: Checkpoint path by game, for agents loaded from training runs.
         default_games: The games to evaluate without `--games`. Default: `games`.
         default_games_note: Message shown before an evaluation without `--games`.
-        modified_build_games: Games whose weights were trained on a modified ale-py build.
     """
 
     name: str
@@ -134,4 +133,3 @@ class AgentEntry:
     checkpoints: Mapping[str, Path] = field(default_factory=dict)
     default_games: Sequence[str] | None = None
     default_games_note: str = ""
-    modified_build_games: Sequence[str] = ()

@@ -65,9 +65,6 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
     budget = " to ".join(
         _format_frame_count(count) for count in dict.fromkeys(frames[:1] + frames[-1:])
     )
-    modified_games = [game for game in games if _get_build(games[game], "training") == "modified"]
-    num_modified = len(modified_games)
-    modified = f"; {num_modified} trained on a modified ale-py build" if num_modified else ""
     default_games = tuple(game for game in games if game not in RECORD_GAMES)
     default_games_note, records = f"{name} has weights for only {coverage}", ""
     if len(default_games) < len(games):
@@ -82,7 +79,7 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
         )
     provenance = (
         f"{name} has bundled weights for {coverage}, trained on {budget} frames each: "
-        f"{', '.join(games)}{records}{_describe_builds(games)}"
+        f"{', '.join(games)}{records}"
     )
     return AgentEntry(
         name=name,
@@ -90,13 +87,8 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
         games=tuple(games),
         default_games=default_games,
         default_games_note=default_games_note,
-        modified_build_games=tuple(modified_games),
         description=f"{BUNDLED_AGENT_DESCRIPTIONS[name]}, "
-        + (
-            f"{budget} frames per game, {coverage}{modified}"
-            if games
-            else "no weights for any game yet"
-        ),
+        + (f"{budget} frames per game, {coverage}" if games else "no weights for any game yet"),
         train_frames=frames[0] if len(frames) == 1 else None,
         uses_torch=True,
         observation=str(DEFAULT_OBSERVATION),
@@ -110,29 +102,6 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
             for game, entry in games.items()
         },
     )
-
-
-def _get_build(entry: Mapping[str, Any], stage: str) -> str:
-    """Return the kind of ale-py build used for an entry's "training" or "evaluation"."""
-    return str(entry.get(stage, {}).get("emulator", {}).get("build", "unknown"))
-
-
-def _describe_builds(games: Mapping[str, Mapping[str, Any]]) -> str:
-    """Describe which weights were trained on a modified ale-py build; "" if there are none."""
-    groups: dict[tuple[str, str, str], list[str]] = {}
-    for game, entry in games.items():
-        if _get_build(entry, "training") == "modified":
-            emulator = entry["training"]["emulator"]
-            package = f"ale-py {emulator['ale_py'] or ''}".strip()
-            check = emulator.get("comparison", "It was not compared with the official wheel.")
-            groups.setdefault((package, check, _get_build(entry, "evaluation")), []).append(game)
-    sentences = [
-        f"Trained on a locally modified build of {package}: "
-        f"{'all games' if len(names) == len(games) else ', '.join(names)}. {check}"
-        + (" The documented scores use the official wheel." if evaluated == "official" else "")
-        for (package, check, evaluated), names in groups.items()
-    ]
-    return f". {' '.join(sentences)}" if sentences else ""
 
 
 def _format_frame_count(frames: int) -> str:

@@ -148,10 +148,6 @@ def test_bundle_weights_records_emulator_build_of_each_run(
     (evaluation / "emulator.json").write_text(json.dumps([official]))
     entry = bundle_weights([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"]["pong"]
     assert (entry["training"]["emulator"], entry["evaluation"]["emulator"]) == (modified, official)
-    assert (
-        "not compared with the official wheel"
-        in shipped.make_bundled_agent_entry("dqn_mbe", weights_dir).note
-    )
 
     # Without a record, the same weights keep their build and other weights do not inherit it.
     (pong_run / "emulator.json").unlink()
@@ -162,25 +158,18 @@ def test_bundle_weights_records_emulator_build_of_each_run(
         [retrained], [make_evaluation(eval_run, retrained, "f")], folder=weights_dir
     )["dqn_mbe"]
     assert entry["pong"]["training"]["emulator"]["build"] == "unknown"
-    assert "modified" not in shipped.make_bundled_agent_entry("dqn_mbe", weights_dir).note
 
 
-def test_manifest_records_emulator_build_of_every_agent() -> None:
-    manifest = shipped.read_manifest()
-    for agent, games in manifest.items():
-        builds = [entry["training"]["emulator"]["build"] for entry in games.values()]
-        assert set(builds) <= {"official", "modified", "unknown"}
-        assert {entry["evaluation"]["emulator"]["build"] for entry in games.values()} == {
-            "official"
-        }
+def test_bundled_agents_come_from_official_wheel_and_committed_code() -> None:
+    for agent, games in shipped.read_manifest().items():
+        for game, entry in games.items():
+            for stage, verb in (("training", "train"), ("evaluation", "eval")):
+                run = entry[stage]
+                assert run["emulator"]["build"] == "official", (agent, game, stage)
+                assert run["command"].startswith(f"mlscale atari {verb} "), (agent, game, stage)
+                assert run["git"], (agent, game, stage)
+                assert run["dirty"] is False, (agent, game, stage)
         described = shipped.make_bundled_agent_entry(agent)
-        num_modified = builds.count("modified")
-        assert len(described.modified_build_games) == num_modified
-        if num_modified:
-            assert f"{num_modified} trained on a modified ale-py" in described.description
-            assert "1,500 random steps on each of 11 games" in described.note
-        else:
-            assert "modified" not in described.description + described.note
         # Stored evaluations hold these keys and resume only with the same weights.
         assert all(
             set(known) == {"sha256", "file", "frames"} for known in described.weights.values()
