@@ -80,6 +80,10 @@ class LazyLogitsOutput(ForwardOutput):
             return self.head(self.values[index])
 
 
+class _HeadReached(Exception):
+    """Ends a forward pass at the LM head. The argument is the input of the head."""
+
+
 def make_lazy_logits_forward(
     model: Any, forward: Callable[[ModelInputs], ForwardOutput], sample_inputs: ModelInputs
 ) -> Callable[[ModelInputs], ForwardOutput]:
@@ -97,21 +101,24 @@ def make_lazy_logits_forward(
     if not isinstance(head, torch.nn.Linear):
         return forward
 
-    def run(inputs: ModelInputs, num_positions: int | None) -> tuple[ForwardOutput, list[Tensor]]:
-        head_inputs: list[Tensor] = []
-
-        def truncate_input(_: nn.Module, arguments: tuple[Tensor, ...]) -> Tensor:
-            head_inputs.append(arguments[0])
-            return arguments[0][:, :num_positions]
-
-        with head.register_forward_pre_hook(truncate_input):
-            return forward(inputs), head_inputs
-
+    head_inputs: list[Tensor] = []
     with torch.inference_mode():
-        full_output, head_inputs = run(sample_inputs, None)
-        if len(head_inputs) != 1 or not torch.equal(head(head_inputs[0]), full_output.values):
+        with head.register_forward_pre_hook(lambda _, arguments: head_inputs.append(arguments[0])):
+            logits = forward(sample_inputs).values
+        if len(head_inputs) != 1 or not torch.equal(head(head_inputs[0]), logits):
             return forward
-    return lambda inputs: LazyLogitsOutput("words", run(inputs, 1)[1][0], head=head)
+
+    def stop(_: nn.Module, arguments: tuple[Tensor, ...]) -> None:
+        raise _HeadReached(arguments[0])
+
+    def run_until_head(inputs: ModelInputs) -> ForwardOutput:
+        try:
+            with head.register_forward_pre_hook(stop):
+                return forward(inputs)
+        except _HeadReached as reached:
+            return LazyLogitsOutput("words", reached.args[0], head=head)
+
+    return run_until_head
 
 
 def make_forward(model: nn.Module) -> Callable[[ModelInputs], ForwardOutput]:

@@ -164,8 +164,11 @@ def test_lazy_logits_forward_defers_lm_head_unless_logits_are_soft_capped(cap, w
     examples = CalibrationData(
         inputs=tuple({"input_ids": ids_N} for ids_N in ids), source=SOURCE, kind="ids"
     )
+    prober, head_calls = Prober(model, examples), []
     with torch.inference_mode():
-        lean = Prober(model, examples).lazy_logits_forward({"input_ids": ids})
+        with model.lm_head.register_forward_hook(lambda *_: head_calls.append(1)):
+            lean = prober.lazy_logits_forward({"input_ids": ids})
         expected = model(ids).logits
+    assert len(head_calls) == (0 if cap is None else 1)
     assert lean.values.shape == (3, 7, width)
     torch.testing.assert_close(torch.stack([lean.get_example(n) for n in range(3)]), expected)
