@@ -166,6 +166,7 @@ def test_bundled_agents_come_from_official_wheel_and_committed_code() -> None:
             for stage, verb in (("training", "train"), ("evaluation", "eval")):
                 run = entry[stage]
                 assert run["emulator"]["build"] == "official", (agent, game, stage)
+                assert run["emulator"]["sha256"], (agent, game, stage)
                 assert run["command"].startswith(f"mlscale atari {verb} "), (agent, game, stage)
                 assert run["git"], (agent, game, stage)
                 assert run["dirty"] is False, (agent, game, stage)
@@ -174,6 +175,17 @@ def test_bundled_agents_come_from_official_wheel_and_committed_code() -> None:
         assert all(
             set(known) == {"sha256", "file", "frames"} for known in described.weights.values()
         )
+
+
+def test_bundled_agents_share_their_training_settings() -> None:
+    first, *others = (
+        entry["training"]["config"] | {"agent": None, "game": None}
+        for games in shipped.read_manifest().values()
+        for entry in games.values()
+    )
+    assert others
+    for config in others:
+        assert config == first
 
 
 def get_bundling_error(*arguments: Any, **settings: Any) -> str:
