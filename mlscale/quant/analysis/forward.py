@@ -81,7 +81,10 @@ class LazyLogitsOutput(ForwardOutput):
 
 
 class _HeadReached(Exception):
-    """Ends a forward pass at the LM head. The argument is the input of the head."""
+    """Ends a forward pass at the LM head. The argument is the input of the head.
+
+    It is distinct from GPTQ's `StopForward`, which must propagate through a lazy forward pass.
+    """
 
 
 def make_lazy_logits_forward(
