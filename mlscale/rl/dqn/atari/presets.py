@@ -44,6 +44,20 @@ def make_parallel_preset() -> AtariTrainConfig:
     )
 
 
+def make_assault_preset() -> AtariTrainConfig:
+    """Return the default preset with a longer budget and greedy evaluation, for Assault.
+
+    A random action can cost a life in this game, and a greedy policy does not stall in it.
+    """
+    parallel = make_parallel_preset()
+    return dataclasses.replace(
+        parallel,
+        game="assault",
+        frames=35_000_000,
+        rollout=dataclasses.replace(parallel.rollout, eval_epsilon=0.0),
+    )
+
+
 def make_atari100k_preset() -> AtariTrainConfig:
     """Return a replay DQN preset for 400k frames on one CPU core, with sticky actions."""
     return AtariTrainConfig(game=DEFAULT_GAME)
@@ -151,6 +165,7 @@ def make_tiny_preset() -> AtariTrainConfig:
 
 TRAIN_PRESETS: dict[str, Callable[[], AtariTrainConfig]] = {
     "parallel": make_parallel_preset,
+    "assault": make_assault_preset,
     "atari100k": make_atari100k_preset,
     "drq": make_drq_preset,
     "nature": make_nature_preset,
