@@ -40,8 +40,8 @@ ROW_PADDING_BYTES = 64
 CUDA_MIN_ROWS = 17
 CUDA_SIZE_MULTIPLE = 8
 BENCHMARK_TOKENS, BENCHMARK_FEATURES = 64, 512
-"""Shape of the matmul that kernels are timed on. It takes 8 ms without int8 instructions."""
-SLOW_CALL_S, MAX_SLOWDOWN = 0.02, 30
+"""Shape of the matmul that kernels are timed on. It takes 8 to 20 ms without VNNI."""
+SLOW_CALL_S, MAX_SLOWDOWN = 0.01, 20
 """A kernel this much slower than float32 is a reference implementation, and is not timed again."""
 MAX_TIMING_TRIALS = 3
 

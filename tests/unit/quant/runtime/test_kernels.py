@@ -70,8 +70,9 @@ def test_int_mm_check_detects_wrong_or_missing_kernel(monkeypatch: pytest.Monkey
     assert not is_int_mm_correct.__wrapped__("cpu")
 
 
-def test_reference_kernel_is_timed_only_once(monkeypatch):
-    seconds = iter([0.04, 0.0004])  # the kernel, then float32
+@pytest.mark.parametrize(("kernel_s", "float_s"), [(0.04, 0.0004), (0.016, 0.0006)])
+def test_reference_kernel_is_timed_only_once(monkeypatch, kernel_s, float_s):
+    seconds = iter([kernel_s, float_s])
     monkeypatch.setattr(kernels, "_measure_best_time", lambda work: next(seconds))
     assert not is_kernel_fast(int8_matmul)
 
