@@ -68,7 +68,7 @@ def score_evaluation(
     agent = AgentRuns(
         agent=entry.name,
         scores={game: np.array(runs_R) for game, runs_R in scores.items()},
-        frames=entry.train_frames,
+        frames=entry.get_train_frames(scores),
         origin=f"played, protocol {protocol['name']}, {config.episodes} episodes a seed"
         + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
     )

@@ -7,7 +7,7 @@ Shape suffixes: N parallel environments, F stacked frames, H height, W width.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
@@ -116,6 +116,7 @@ class AgentEntry:
         checkpoints: Checkpoint path by game, for agents loaded from training runs.
         default_games: The games to evaluate without `--games`. Default: `games`.
         default_games_note: Message shown before an evaluation without `--games`.
+        train_frames_by_game: Training budgets that take precedence over `train_frames`.
     """
 
     name: str
@@ -133,3 +134,9 @@ class AgentEntry:
     checkpoints: Mapping[str, Path] = field(default_factory=dict)
     default_games: Sequence[str] | None = None
     default_games_note: str = ""
+    train_frames_by_game: Mapping[str, int] = field(default_factory=dict)
+
+    def get_train_frames(self, games: Iterable[str]) -> int | None:
+        """Return the training budget of the given games, or None if it is unknown or differs."""
+        budgets = {self.train_frames_by_game.get(game, self.train_frames) for game in games}
+        return budgets.pop() if len(budgets) == 1 else None

@@ -60,12 +60,14 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
         UserError: The manifest is corrupt.
     """
     games = read_manifest(weights_dir).get(name, {})
-    frames = sorted({int(entry["frames"]) for entry in games.values()})
+    frames_by_game = {game: int(entry["frames"]) for game, entry in games.items()}
+    frames = sorted(frames_by_game.values())
     coverage = f"{len(games)} of {NUM_ATARI_GAMES} games"
     budget = " to ".join(
         _format_frame_count(count) for count in dict.fromkeys(frames[:1] + frames[-1:])
     )
     default_games = tuple(game for game in games if game not in RECORD_GAMES)
+    default_frames = {frames_by_game[game] for game in default_games}
     default_games_note, records = f"{name} has weights for only {coverage}", ""
     if len(default_games) < len(games):
         command = f"`mlscale atari eval --agent {name} --games records --stop-at-record 2`"
@@ -89,7 +91,8 @@ def make_bundled_agent_entry(name: str, weights_dir: Traversable = WEIGHTS_DIR) 
         default_games_note=default_games_note,
         description=f"{BUNDLED_AGENT_DESCRIPTIONS[name]}, "
         + (f"{budget} frames per game, {coverage}" if games else "no weights for any game yet"),
-        train_frames=frames[0] if len(frames) == 1 else None,
+        train_frames=default_frames.pop() if len(default_frames) == 1 else None,
+        train_frames_by_game=frames_by_game,
         uses_torch=True,
         observation=str(DEFAULT_OBSERVATION),
         note=InfoNote(provenance) if games else "",

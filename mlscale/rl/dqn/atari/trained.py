@@ -121,6 +121,7 @@ def make_agent_from_runs(paths: Sequence[Path]) -> AgentEntry:
         games=tuple(by_game),
         description=f"from {', '.join(str(checkpoint.run) for checkpoint in checkpoints)}",
         train_frames=frames.pop() if len(frames) == 1 else None,
+        train_frames_by_game={game: trained.trained_frames for game, trained in by_game.items()},
         uses_torch=True,
         observation=str(DEFAULT_OBSERVATION),
         note=(

@@ -393,6 +393,17 @@ def test_eval_defaults_to_games_that_agent_supports(monkeypatch: pytest.MonkeyPa
     assert (agent["agent"], agent["frames"]) == ("picky", 400)
 
 
+@pytest.mark.parametrize(("games", "frames"), [("pong", 400), ("alien", 800), ("pong,alien", None)])
+def test_eval_reports_training_budget_of_evaluated_games(monkeypatch, games, frames):
+    entry = dataclasses.replace(
+        BUILTIN_AGENTS["noop"], train_frames=400, train_frames_by_game={"alien": 800}
+    )
+    monkeypatch.setattr(evaluate, "find_agent", lambda name, **_: entry)
+    settings = make_config(games=games)
+    result = run_evaluation(monkeypatch, ScriptedEngine(), settings, Run("atari.eval", settings))
+    assert result.tables["agents"][0]["frames"] == frames
+
+
 @pytest.mark.usefixtures("two_game_agent")
 def test_eval_rejects_games_that_agent_does_not_support(monkeypatch: pytest.MonkeyPatch) -> None:
     error, _ = run_failing_evaluation(

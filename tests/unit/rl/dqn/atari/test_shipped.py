@@ -75,6 +75,14 @@ def test_bundled_agent_reports_train_frames_if_budgets_agree(weights_dir: Path) 
     assert entry.description == "DQN, 400k frames per game, 1 of 57 games"
 
 
+def test_budget_of_record_game_does_not_hide_that_of_default_games(weights_dir):
+    games = read_manifest(weights_dir)["dqn_mbe"]
+    write_manifest(weights_dir, {"dqn": {"pong": games["pong"], "up_n_down": games["alien"]}})
+    entry = make_bundled_agent_entry("dqn", weights_dir)
+    assert entry.train_frames == 400_000
+    assert entry.get_train_frames(["up_n_down"]) == 200_000
+
+
 def test_bundled_agent_without_weights_covers_no_games(tmp_path: Path, weights_dir: Path) -> None:
     for entry in (
         make_bundled_agent_entry("dqn", weights_dir),

@@ -40,6 +40,7 @@ def test_make_agent_from_runs_combines_runs_of_two_games(train_run: MakeRun) -> 
     entry = make_agent_from_runs([pong, alien])
     assert (entry.name, entry.games, entry.uses_torch) == ("dqn_mbe", ("pong", "alien"), True)
     assert entry.train_frames is None  # they differ
+    assert entry.get_train_frames(["alien"]) == 200
     assert entry.note == (
         "dqn_mbe uses the checkpoints for pong after 400 frames, alien after 200 frames; weights "
         "are rounded to float16, like the bundled ones"
