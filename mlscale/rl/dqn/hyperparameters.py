@@ -110,7 +110,16 @@ class RolloutConfig:
     batch: int = opt(128, help="Minibatch size of the PQN updates.", ge=1)
     lr: float = opt(5e-4, help="Initial RAdam learning rate.", gt=0)
     lr_last: float = opt(
-        0.1, help="Final learning rate, as a fraction of the initial one.", ge=0, le=1
+        0.1,
+        help="Learning rate at the end or at the cooldown, as a fraction of the initial one.",
+        ge=0,
+        le=1,
+    )
+    cooldown_steps: int = opt(
+        0,
+        help="Last environment steps of the budget, in which the learning rate decays to zero.",
+        ge=0,
+        may_change=True,
     )
     adam_eps: float = opt(1e-8, help="Epsilon of the RAdam optimizer.", gt=0)
     max_grad_norm: float | None = opt(

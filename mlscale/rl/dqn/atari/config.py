@@ -7,6 +7,7 @@ from typing import Literal
 
 from mlscale.core.config import SeededConfig, opt, validate_fields
 from mlscale.core.config.options import device_option
+from mlscale.core.errors import UserError
 from mlscale.core.resources.devices import check_device_name
 from mlscale.core.trackers.options import TrackerNames, log_to_option, tensorboard_option
 from mlscale.rl.atari.config import ProtocolName
@@ -130,6 +131,12 @@ class AtariAgentConfig(SeededConfig):
         """Validate the config fields."""
         validate_fields(self)
         check_device_name(self.device)
+        if self.rollout.cooldown_steps >= self.steps:
+            raise UserError(
+                f"--frames must exceed the {FRAME_SKIP * self.rollout.cooldown_steps:,} frames of "
+                f"the learning rate cooldown, got {self.frames:,}",
+                "raise --frames, or lower rollout.cooldown_steps in a --config file",
+            )
 
     @property
     def steps(self) -> int:

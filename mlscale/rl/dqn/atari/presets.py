@@ -45,7 +45,7 @@ def make_parallel_preset() -> AtariTrainConfig:
 
 
 def make_assault_preset() -> AtariTrainConfig:
-    """Return the default preset with a longer budget and greedy evaluation, for Assault.
+    """Return the default preset for Assault, with more frames, a cooldown and greedy evaluation.
 
     A random action can cost a life in this game, and a greedy policy does not stall in it.
     """
@@ -53,8 +53,8 @@ def make_assault_preset() -> AtariTrainConfig:
     return dataclasses.replace(
         parallel,
         game="assault",
-        frames=35_000_000,
-        rollout=dataclasses.replace(parallel.rollout, eval_epsilon=0.0),
+        frames=37_000_000,
+        rollout=dataclasses.replace(parallel.rollout, cooldown_steps=500_000, eval_epsilon=0.0),
     )
 
 

@@ -129,7 +129,12 @@ class PqnLearner:
         self._num_updates = 0
 
     def learn(
-        self, s_NS: Tensor, a_N: NDArray[np.int64], target_N: NDArray[np.float32], progress: float
+        self,
+        s_NS: Tensor,
+        a_N: NDArray[np.int64],
+        target_N: NDArray[np.float32],
+        progress: float,
+        lr_scale: float = 1.0,
     ) -> float:
         """Train on a rollout for the configured number of epochs and return the mean loss.
 
@@ -138,6 +143,7 @@ class PqnLearner:
             a_N: (N,) actions taken.
             target_N: (N,) TD targets of those actions.
             progress: Fraction of training completed, for the learning rate schedule.
+            lr_scale: Factor on the scheduled learning rate.
 
         Raises:
             WorkFailed: A loss is NaN or infinite.
@@ -145,7 +151,7 @@ class PqnLearner:
         import torch
 
         config, losses = self._config, []
-        lr = config.lr * compute_decay_factor(progress, "linear", config.lr_last)
+        lr = config.lr * compute_decay_factor(progress, "linear", config.lr_last) * lr_scale
         actions_N1 = torch.from_numpy(a_N).unsqueeze(1).to(self._device)
         targets_N = torch.from_numpy(target_N).to(self._device)
         q_function = self._make_q_function(s_NS)

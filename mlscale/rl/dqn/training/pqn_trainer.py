@@ -120,9 +120,12 @@ class PqnTrainer:
             r_TL, ended_TL, value_TL, discount=self._rollout.discount, trace=self._rollout.trace
         )
         states_NS = torch.from_numpy(states_TLS).flatten(0, 1).permute(0, 3, 1, 2)
-        progress = min(1.0, self.step / self._last_step)
+        cooldown_steps = self._rollout.cooldown_steps
+        progress = min(1.0, self.step / (self._last_step - cooldown_steps))
+        steps_left = self._last_step - (self.step - a_TL.size)  # at the start of the rollout
+        lr_scale = min(1.0, steps_left / cooldown_steps) if cooldown_steps else 1.0
         self._loss = self._components.learner.learn(
-            states_NS, a_TL.reshape(-1), target_TL.reshape(-1), progress
+            states_NS, a_TL.reshape(-1), target_TL.reshape(-1), progress, lr_scale
         )
         self._components.explorer.learn(buffer, self.step)
         return episodes
