@@ -17,6 +17,7 @@ from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
 from mlscale.rl.dqn.atari.networks import SampleNorm, make_atari_q_network
 from mlscale.rl.dqn.atari.presets import choose_default_preset, make_parallel_preset
 from mlscale.rl.dqn.atari.train import run as train
+from mlscale.rl.dqn.learning.rollouts import PqnLearner
 
 
 def make_config(agent: str = "dqn", **changes: Any) -> AtariTrainConfig:
@@ -75,6 +76,35 @@ def test_pqn_training_is_deterministic_given_seed(tmp_path: Path) -> None:
     )
     assert_runs_equal(first, again)
     assert not np.array_equal(first[0]["stacks"].numpy(), other[0]["stacks"].numpy())
+
+
+def make_cooldown_config(frames, cooldown_steps):
+    rollout = dataclasses.replace(make_config().rollout, epochs=1, cooldown_steps=cooldown_steps)
+    return make_config(frames=frames, rollout=dataclasses.replace(rollout, batch=128))
+
+
+@pytest.mark.nightly
+@pytest.mark.slow
+def test_cooldown_added_to_finished_run_equals_one_run(tmp_path, monkeypatch):
+    short = make_cooldown_config(frames=1_000, cooldown_steps=0)  # rounded up to two rollouts
+    run = open_run("atari.train", short, out=tmp_path / "extended")
+    train(short, run)
+    run._close_log()
+    config = make_cooldown_config(frames=2_048, cooldown_steps=262)
+    extended = train_and_load_checkpoint(tmp_path / "extended", config)
+
+    rates, update = [], PqnLearner._update
+    monkeypatch.setattr(
+        PqnLearner, "_update", lambda *arguments: rates.append(arguments[-1]) or update(*arguments)
+    )
+    assert_runs_equal(extended, train_and_load_checkpoint(tmp_path / "whole", config))
+    factors = [1 - 0.9 * 128 / 250, 0.1, 0.1 * 256 / 262, 0.1 * 128 / 262]
+    assert rates == pytest.approx([5e-4 * factor for factor in factors])
+
+
+def test_cooldown_must_be_shorter_than_budget():
+    with pytest.raises(UserError, match="must exceed the 1,000 frames of the learning rate"):
+        make_cooldown_config(frames=1_000, cooldown_steps=250)
 
 
 def test_compact_network_gives_same_values_for_84_and_42_pixel_frames() -> None:
