@@ -36,7 +36,7 @@ ATARI_100K_GAMES = (
 Source: Kaiser et al. 2020, "Model-Based Reinforcement Learning for Atari", table of the 26 games.
 """
 
-RECORD_GAMES = ("up_n_down",)
+RECORD_GAMES = ("assault", "up_n_down")
 """The games in which a bundled agent breaks the record, chosen because that is within reach."""
 
 GAME_SETS = ("atari57", "atari100k", "atari5", "records")

@@ -22,7 +22,7 @@ DEFAULT_GAME = "pong"  # every preset needs a game; `--game` overrides it
 
 
 def make_parallel_preset() -> AtariTrainConfig:
-    """Return the default preset: PQN on one CPU core, as used for the bundled agents.
+    """Return the default preset: PQN on one CPU core, as used for most bundled agents.
 
     Source: Gallici et al. 2024 (PQN), with sizes and learning rates tuned for one core.
     """
@@ -47,7 +47,7 @@ def make_parallel_preset() -> AtariTrainConfig:
 def make_assault_preset() -> AtariTrainConfig:
     """Return the default preset for Assault, with more frames, a cooldown and greedy evaluation.
 
-    A random action can cost a life in this game, and a greedy policy does not stall in it.
+    Both random actions and the noise of the last updates cost many points in this game.
     """
     parallel = make_parallel_preset()
     return dataclasses.replace(

@@ -1,5 +1,6 @@
 """Tests for bundling weights: manifest contents, validation and equivalence to the run."""
 
+import dataclasses
 import json
 import shlex
 from collections.abc import Callable
@@ -10,10 +11,13 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import AgentEntry, Task
 from mlscale.rl.atari.agents.registry import find_agent
 from mlscale.rl.dqn.atari import shipped
+from mlscale.rl.dqn.atari.config import AtariTrainConfig
+from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS
 from mlscale.rl.dqn.atari.ship import bundle_weights, compute_mean_score, format_score_table, main
 from mlscale.rl.dqn.atari.trained import read_trained_checkpoint
 
@@ -177,15 +181,13 @@ def test_bundled_agents_come_from_official_wheel_and_committed_code() -> None:
         )
 
 
-def test_bundled_agents_share_their_training_settings() -> None:
-    first, *others = (
-        entry["training"]["config"] | {"agent": None, "game": None}
-        for games in shipped.read_manifest().values()
-        for entry in games.values()
-    )
-    assert others
-    for config in others:
-        assert config == first
+def test_bundled_agents_were_trained_with_their_presets() -> None:
+    default = dataclasses.replace(TRAIN_PRESETS["parallel"](), frames=10_000_000)
+    for agent, games in shipped.read_manifest().items():
+        for game, entry in games.items():
+            preset = TRAIN_PRESETS[game]() if game == "assault" else default
+            config = from_dict(AtariTrainConfig, entry["training"]["config"], where=game)
+            assert config == dataclasses.replace(preset, agent=agent, game=game)
 
 
 def get_bundling_error(*arguments: Any, **settings: Any) -> str:

@@ -179,4 +179,5 @@ def test_record_games_are_bundled_but_not_evaluated_by_default() -> None:
     for game in parse_games("records"):
         evaluation = read_manifest()["dqn_mbe"][game.rom_id]["evaluation"]
         assert evaluation["episodes"] == 100
+        assert evaluation["mean"] > game.record
     assert "--games records" in entry.default_games_note
