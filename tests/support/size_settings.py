@@ -163,6 +163,7 @@ OTHER_SETTINGS = {
     "a schedule or an interval": """
         checkpoint_every_s checkpoint_every_steps checkpoint_every_frames silence_limit_s
         explore.only_steps explore.linear_steps learn.priority_beta_steps learn.start_steps
+        rollout.cooldown_steps
         learn.train_every_steps learn.target_every_steps mbe.fit_every_steps mbe.fit_from_steps
         mbe.gate_every_steps rl.train:explore.hold_steps rl.study:explore.hold_steps inner_steps
         judged_every_epochs measure_every num_validations num_records warmup_epochs
