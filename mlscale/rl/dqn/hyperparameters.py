@@ -111,13 +111,13 @@ class RolloutConfig:
     lr: float = opt(5e-4, help="Initial RAdam learning rate.", gt=0)
     lr_last: float = opt(
         0.1,
-        help="Learning rate at the end or at the cooldown, as a fraction of the initial one.",
+        help="Final learning rate before any cooldown, as a fraction of the initial one.",
         ge=0,
         le=1,
     )
     cooldown_steps: int = opt(
         0,
-        help="Last environment steps of the budget, in which the learning rate decays to zero.",
+        help="Number of final environment steps over which the learning rate decays to zero.",
         ge=0,
         may_change=True,
     )

@@ -45,7 +45,7 @@ def make_parallel_preset() -> AtariTrainConfig:
 
 
 def make_assault_preset() -> AtariTrainConfig:
-    """Return the default preset for Assault, with more frames, a cooldown and greedy evaluation.
+    """Return PQN for Assault, with more frames, a learning rate cooldown and greedy evaluation.
 
     Both random actions and the noise of the last updates cost many points in this game.
     """
