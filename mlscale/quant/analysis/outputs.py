@@ -19,19 +19,13 @@ import torch
 from torch import Tensor
 
 from mlscale.quant.analysis.inputs import sample_rows_stratified
-from mlscale.quant.analysis.weight_cache import Int8WeightCache, quantize_weight
+from mlscale.quant.analysis.weight_cache import Int8WeightCache, SimulatedInt8Weight
 from mlscale.quant.linears import Linear
 from mlscale.quant.metrics.outputs import power_ratio_db
-from mlscale.quant.runtime.kernels import (
-    can_use_int_mm,
-    dequantize_accumulators,
-    int8_matmul,
-    quantize_per_token,
-)
 from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_, find_outlier_features
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
 from mlscale.quant.schemes.registry import SCHEMES
-from mlscale.quant.schemes.smoothquant import FakeSmoothedLinear, compute_smoothquant_scales
+from mlscale.quant.schemes.smoothquant import compute_smoothquant_scales
 from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
@@ -41,7 +35,6 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.inputs import InputStatistics
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
     from mlscale.quant.analysis.wiring import LayerConnectivity
-    from mlscale.quant.schemes.quantizers import QuantizedTensor
 
 
 MAX_OUTPUT_SAMPLE_ROWS = 128
@@ -217,7 +210,7 @@ def iter_quantized_outputs(
     schemes: Sequence[str],
     maxima_I: Tensor,
     scale_I: Tensor,
-    quantize: Callable[[Tensor, Tensor | None], QuantizedTensor] = quantize_weight,
+    quantize: Callable[[Tensor, Tensor | None], SimulatedInt8Weight] = SimulatedInt8Weight,
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield each scheme's name and its quantized matmul result (S, O), without bias.
 
@@ -229,28 +222,26 @@ def iter_quantized_outputs(
         schemes: Scheme names, which may include `BITSANDBYTES_SCHEME`.
         maxima_I: (I,) calibrated feature maxima.
         scale_I: (I,) SmoothQuant scales.
-        quantize: `quantize_weight`, or a cached version of it.
+        quantize: `SimulatedInt8Weight`, or a cached version of it.
     """
-    rounded_OI = quantize(w_OI, None).dequantize()
-    rounded_SI = fake_quantize_rows(x_SI)
-    w8a8_SO = rounded_SI @ rounded_OI.T
+    weight = quantize(w_OI, None)
+    w8a8_SO, rounded_OI = weight.matmul(x_SI), weight.quantized.dequantize()
     outliers_K = find_outlier_features(call_maxima_I[None])
     inliers_SO = None
     for name in schemes:
         if name == "w8":
             yield name, x_SI @ rounded_OI.T
         elif name == "a8":
-            yield name, rounded_SI @ w_OI.T
+            yield name, fake_quantize_rows(x_SI) @ w_OI.T
         elif name == "w8a8" or (name in MIXED_PRECISION_SCHEMES and not len(outliers_K)):
             yield name, w8a8_SO
         elif name in MIXED_PRECISION_SCHEMES:
             if inliers_SO is None:
-                inliers_SO = fake_quantize_rows(x_SI.index_fill(1, outliers_K, 0.0)) @ rounded_OI.T
+                inliers_SO = weight.matmul(x_SI.index_fill(1, outliers_K, 0.0))
             outliers_OI = w_OI if name == "llm-int8" else rounded_OI
             yield name, add_outlier_matmul_(inliers_SO.clone(), x_SI, outliers_OI, outliers_K)
         elif name == "smoothquant":
-            smoothed_OI = quantize(w_OI, scale_I).dequantize()
-            yield name, FakeSmoothedLinear(smoothed_OI, scale_I).output(x_SI)
+            yield name, quantize(w_OI, scale_I).matmul(x_SI / scale_I)
         else:
             yield name, SCHEMES[name].prepare(w_OI, maxima_I).output(x_SI)
 
@@ -286,28 +277,14 @@ class QuantizingHandler:
 
     def _quantized_matmul(self, name: str, x_TI: Tensor, w_OI: Tensor) -> Tensor:
         if self._scheme == "w8a8":
-            return _w8a8_matmul(x_TI, self._weights.quantize(name, w_OI))
+            return self._weights.quantize(name, w_OI).matmul(x_TI)
         if self._scheme == "smoothquant":
             scale_I = self._scales[name]
-            return _w8a8_matmul(x_TI / scale_I, self._weights.quantize(name, w_OI, scale_I))
+            return self._weights.quantize(name, w_OI, scale_I).matmul(x_TI / scale_I)
         if self._scheme == "llm-int8":
             weight, outliers_K = self._weights.quantize(name, w_OI), find_outlier_features(x_TI)
             if not len(outliers_K):
-                return _w8a8_matmul(x_TI, weight)
-            y_TO = _w8a8_matmul(x_TI.index_fill(1, outliers_K, 0.0), weight)
+                return weight.matmul(x_TI)
+            y_TO = weight.matmul(x_TI.index_fill(1, outliers_K, 0.0))
             return add_outlier_matmul_(y_TO, x_TI, w_OI, outliers_K)
         return SCHEMES[self._scheme].prepare(w_OI, self._inputs[name].maxima_I).output(x_TI)
-
-
-def _w8a8_matmul(x_TI: Tensor, weight: QuantizedTensor) -> Tensor:
-    """Multiply int8 activations by an int8 weight, and return the rescaled result (T, O).
-
-    Without a fast int8 kernel, the codes are multiplied in float32. That rounds only sums above
-    2^24, by far less than the quantization error, and is faster than the exact `int8_matmul`.
-    """
-    scale_O = weight.scale.flatten()
-    if x_TI.is_cpu and not can_use_int_mm(x_TI, weight.codes):
-        codes_TI, scale_T1 = quantize_per_token(x_TI, torch.float32)
-        return (codes_TI @ weight.codes.float().T).mul_(scale_O).mul_(scale_T1)
-    codes_TI, scale_T1 = quantize_per_token(x_TI)
-    return dequantize_accumulators(int8_matmul(codes_TI, weight.codes), scale_T1, scale_O, None)

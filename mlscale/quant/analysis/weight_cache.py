@@ -1,33 +1,88 @@
 """Int8 weights that are kept between the passes over a model, as far as memory allows.
 
-Shape letters: I input and O output features.
+Shape letters: T tokens; I input and O output features.
 """
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING
 
+import torch
+
+from mlscale.quant.runtime.kernels import (
+    can_use_int_mm,
+    dequantize_accumulators,
+    int8_matmul,
+    quantize_per_token,
+)
+from mlscale.quant.runtime.split_matmul import SplitMatmulWeight, can_use_split_matmul
 from mlscale.quant.schemes.quantizers import quantize_rows
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.quant.schemes.quantizers import QuantizedTensor
+MIN_SPLIT_MATMUL_TOKENS, MIN_SPLIT_MATMUL_WEIGHTS = 256, 2**19
+"""Sizes below which a float32 matmul is faster than packing and using `SplitMatmulWeight`."""
 
 
-def quantize_weight(w_OI: Tensor, scale_I: Tensor | None) -> QuantizedTensor:
-    """Quantize a weight (O, I) per output channel, after applying any SmoothQuant scales (I,)."""
-    return quantize_rows(w_OI if scale_I is None else w_OI * scale_I)
+class SimulatedInt8Weight:
+    """A weight that is quantized per output channel, and multiplied by per-token int8 inputs.
+
+    Args:
+        w_OI: (O, I) float32 weight.
+        scale_I: (I,) SmoothQuant scales that multiply the weight, or None.
+
+    Attributes:
+        quantized: The codes and their scales.
+    """
+
+    def __init__(self, w_OI: Tensor, scale_I: Tensor | None = None) -> None:
+        self.quantized = quantize_rows(w_OI if scale_I is None else w_OI * scale_I)
+
+    @property
+    def max_bytes(self) -> int:
+        """Size of the codes, with the prepacked and transposed copies that `matmul` may make."""
+        codes_OI = self.quantized.codes
+        num_copies = 1 + (not codes_OI.T.is_contiguous()) if self._uses_split_matmul() else 0
+        return (1 + num_copies) * codes_OI.nbytes
+
+    def matmul(self, x_TI: Tensor) -> Tensor:
+        """Quantize the inputs per token, and return the rescaled product (T, O).
+
+        Without int8 instructions, the sums are accumulated in float32. That rounds only sums above
+        2^24, by far less than the quantization error, and is faster than the exact `int8_matmul`.
+        """
+        codes_OI, scale_O = self.quantized.codes, self.quantized.scale.flatten()
+        if not x_TI.is_cpu or can_use_int_mm(x_TI, codes_OI):
+            codes_TI, scale_T1 = quantize_per_token(x_TI)
+            return dequantize_accumulators(int8_matmul(codes_TI, codes_OI), scale_T1, scale_O, None)
+        if len(x_TI) >= MIN_SPLIT_MATMUL_TOKENS and self._uses_split_matmul():
+            codes_TI, scale_T1 = quantize_per_token(x_TI)
+            return self._split_weight.matmul(codes_TI, scale_O).mul_(scale_T1)
+        codes_TI, scale_T1 = quantize_per_token(x_TI, torch.float32)
+        return (codes_TI @ codes_OI.float().T).mul_(scale_O).mul_(scale_T1)
+
+    def _uses_split_matmul(self) -> bool:
+        codes_OI = self.quantized.codes
+        is_large = codes_OI.numel() >= MIN_SPLIT_MATMUL_WEIGHTS
+        return is_large and codes_OI.is_cpu and can_use_split_matmul()
+
+    @functools.cached_property
+    def _split_weight(self) -> SplitMatmulWeight:
+        return SplitMatmulWeight(self.quantized.codes)
 
 
 class Int8WeightCache:
     """Quantizes weights per output channel, and keeps the first results that fit in `max_bytes`."""
 
     def __init__(self, max_bytes: int = 0) -> None:
-        self._free_bytes = max_bytes
-        self._weights: dict[tuple[str, bool], QuantizedTensor] = {}
+        self._max_bytes = self._free_bytes = max_bytes
+        self._weights: dict[tuple[str, bool], SimulatedInt8Weight] = {}
 
-    def quantize(self, name: str, w_OI: Tensor, scale_I: Tensor | None = None) -> QuantizedTensor:
+    def quantize(
+        self, name: str, w_OI: Tensor, scale_I: Tensor | None = None
+    ) -> SimulatedInt8Weight:
         """Return a layer's int8 weight. Its arguments must be the same in every call.
 
         Args:
@@ -38,8 +93,13 @@ class Int8WeightCache:
         key = (name, scale_I is not None)
         if key in self._weights:
             return self._weights[key]
-        weight = quantize_weight(w_OI, scale_I)
-        if weight.codes.nbytes <= self._free_bytes:
-            self._free_bytes -= weight.codes.nbytes
+        weight = SimulatedInt8Weight(w_OI, scale_I)
+        if weight.max_bytes <= self._free_bytes:
+            self._free_bytes -= weight.max_bytes
             self._weights[key] = weight
         return weight
+
+    def clear(self) -> None:
+        """Release all weights."""
+        self._weights.clear()
+        self._free_bytes = self._max_bytes

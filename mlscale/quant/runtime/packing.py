@@ -156,7 +156,7 @@ def select_cpu_backend() -> type[PackedWeight] | None:
         (
             backend
             for backend in list_cpu_backends()
-            if is_backend_correct(backend) and _is_backend_fast(backend)
+            if is_backend_correct(backend) and is_backend_fast(backend)
         ),
         None,
     )
@@ -205,7 +205,8 @@ def is_backend_correct(backend: type[PackedWeight]) -> bool:
         return False
 
 
-def _is_backend_fast(backend: type[PackedWeight]) -> bool:
+def is_backend_fast(backend: type[PackedWeight]) -> bool:
+    """Return whether an int8 backend is competitive with float32."""
     packed: list[PackedWeight] = []
 
     def product(codes_TI: Tensor, codes_OI: Tensor) -> Tensor:
