@@ -3,7 +3,7 @@
 Statistics are accumulated batch by batch, and no activation outlives its batch. The first pass
 measures layer inputs. The second measures per-layer and end-to-end error under each scheme.
 
-Shape letters: N positions; I features; T, C rows and columns of a heatmap.
+Shape letters: I features.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from mlscale.core.data.transformers_models import UNLIMITED_CONTEXT_LENGTH
 from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.core.training.precision import autocast
 from mlscale.quant.analysis.forward import make_forward, make_lazy_logits_forward
+from mlscale.quant.analysis.heatmaps import HeatmapRecorder
 from mlscale.quant.analysis.inputs import InputStatisticsPass, ResidualStreamMonitor
 from mlscale.quant.analysis.intercept import intercept_matmuls
 from mlscale.quant.analysis.output_error import (
@@ -36,10 +36,15 @@ from mlscale.quant.analysis.outputs import (
     ReferenceCache,
     compute_smoothing_scales,
 )
-from mlscale.quant.analysis.sensitivity import SensitivityEstimator, select_gradient_inputs
+from mlscale.quant.analysis.sensitivity import (
+    SensitivityEstimator,
+    batch_token_sequences,
+    estimate_gradient_bytes_per_token,
+    select_gradient_inputs,
+)
 from mlscale.quant.analysis.weight_cache import Int8WeightCache
 from mlscale.quant.analysis.wiring import trace_connectivity
-from mlscale.quant.calibration.examples import to_truncated_batch
+from mlscale.quant.calibration.examples import INPUT_IDS_KEY, to_truncated_batch
 from mlscale.quant.linears import find_linears
 from mlscale.quant.multimodal import exclude_vision_layers
 
@@ -51,7 +56,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
-    from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
+    from mlscale.quant.analysis.intercept import MatmulHandler
     from mlscale.quant.analysis.output_error import OutputComparison
     from mlscale.quant.analysis.rows import ActivationHeatmap
     from mlscale.quant.calibration.examples import CalibrationBatch, CalibrationData, ModelInputs
@@ -116,6 +121,11 @@ class CalibrationStats:
     scales: dict[str, Tensor]
     cache: ReferenceCache | None = None
     weights: Int8WeightCache = field(default_factory=Int8WeightCache)
+
+    def release_caches(self) -> CalibrationStats:
+        """Clear the kept weights, and return the statistics without the kept outputs."""
+        self.weights.clear()
+        return replace(self, cache=None)
 
 
 class Prober:
@@ -283,21 +293,55 @@ class Prober:
             )
         return accumulator.quantization_error
 
-    def predict(self, *, scheme: str = PRIMARY_SCHEME, seed: int = 0) -> dict[str, float]:
-        """Predict each layer's sensitivity: the end-to-end error if only it is quantized."""
-        return_freed_memory()
+    def predict(
+        self, *, scheme: str = PRIMARY_SCHEME, seed: int = 0, batch_bytes: int = 0
+    ) -> dict[str, float]:
+        """Predict each layer's sensitivity: the end-to-end error if only it is quantized.
+
+        Args:
+            scheme: Quantization scheme.
+            seed: Seed of the random projections.
+            batch_bytes: Memory for running several sequences at once, which is faster.
+        """
+        if not batch_bytes:
+            return_freed_memory()
+        is_tiled = self.kind == "words" and self._has_compact_outputs
         sensitivity = SensitivityEstimator(
             self.model,
             self.coverage.linears,
-            self.exact_forward,
+            self.lazy_logits_forward if is_tiled else self.exact_forward,
             scheme=scheme,
             seed=seed,
             scratch_dir=self._scratch_dir,
         )
-        for inputs in select_gradient_inputs(self.examples):
-            sensitivity.add(inputs)
-            self._on_progress("gradients")
+        for inputs, num_examples in self._iter_gradient_batches(batch_bytes):
+            sensitivity.add(inputs, num_examples)
+            for _ in range(num_examples):
+                self._on_progress("gradients")
         return sensitivity.compute_scores()
+
+    def _iter_gradient_batches(self, max_bytes: int) -> Iterator[tuple[ModelInputs, int]]:
+        """Yield the batches of the backward pass, with the number of examples in each."""
+        inputs = select_gradient_inputs(self.examples)
+        if not self._can_batch_gradients(inputs):
+            return ((item, 1) for item in inputs)
+        head = cast("Any", self.model).get_output_embeddings() if self.kind == "words" else None
+        token_bytes = estimate_gradient_bytes_per_token(
+            self.coverage.linears, 0 if head is None else head.out_features
+        )
+        return batch_token_sequences(inputs, max_bytes // token_bytes)
+
+    def _can_batch_gradients(self, inputs: Sequence[ModelInputs]) -> bool:
+        """Return whether batching leaves the scores unchanged, and its memory use is known.
+
+        Each input row of a layer must belong to one example. That is not the case for projections
+        of relative positions, as in DeBERTa, whose gradients would be summed over the batch.
+        """
+        if any(item.keys() != {INPUT_IDS_KEY} for item in inputs):
+            return False
+        trace_length = min(TRACE_SEQ_LEN, len(self.examples.inputs[0][INPUT_IDS_KEY]))
+        has_per_example_rows = self.wiring.row_counts <= {1, trace_length}
+        return has_per_example_rows and self._has_compact_outputs and self.device.type == "cpu"
 
     def record_heatmaps(self, names: Collection[str]) -> dict[str, ActivationHeatmap]:
         """Return heatmaps of the given layers' input magnitudes on the first example."""
@@ -352,47 +396,3 @@ def _check_finite(inputs: InputStatisticsPass, dtype: str) -> None:
                 if dtype == "float32"
                 else "use --dtype float32",
             )
-
-
-MAX_HEATMAP_TOKEN_CELLS = 64
-MAX_HEATMAP_CHANNEL_CELLS = 256
-HEATMAP_SIGNIFICANT_DIGITS = 4
-
-
-class HeatmapRecorder:
-    """Matmul handler that records a heatmap of the first input to each selected layer.
-
-    Attributes:
-        by_name: Heatmaps by layer name.
-    """
-
-    def __init__(self, names: Collection[str]) -> None:
-        self._names = frozenset(names)
-        self.by_name: dict[str, ActivationHeatmap] = {}
-
-    def __call__(self, product: MatmulCall) -> Tensor:
-        """Record the input heatmap if needed and return the unquantized output."""
-        name = product.linear.name
-        if name in self._names and name not in self.by_name and len(product.rows):
-            self.by_name[name] = pool_activation_heatmap(product.rows)
-        return product.exact()
-
-
-def pool_activation_heatmap(x_NI: Tensor) -> ActivationHeatmap:
-    """Max-pool the magnitudes of a layer input (N, I) into a heatmap of bounded size.
-
-    Returns:
-        A dict with `tokens_per_cell`, `channels_per_cell` and `values`, a nested (T, C) list.
-    """
-    tokens, channels = (
-        -(-size // max_cells)
-        for size, max_cells in zip(
-            x_NI.shape, (MAX_HEATMAP_TOKEN_CELLS, MAX_HEATMAP_CHANNEL_CELLS), strict=True
-        )
-    )
-    pooled_TC = F.max_pool2d(x_NI.abs()[None], (tokens, channels), ceil_mode=True)[0]
-    values = [
-        [float(f"{value:.{HEATMAP_SIGNIFICANT_DIGITS}g}") for value in row]
-        for row in pooled_TC.tolist()
-    ]
-    return {"tokens_per_cell": tokens, "channels_per_cell": channels, "values": values}

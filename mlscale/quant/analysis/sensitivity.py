@@ -13,11 +13,11 @@ The log-probability of tokens sampled from the model has gradients with the same
 confident predictions that estimate is dominated by tokens that are rarely sampled.
 
 Hidden states and scores are projected onto independent Gaussian noise instead, and the same sum
-predicts their squared error: relative to the signal for hidden states, absolute for scores. Short
-sequences are run one at a time, because the backward pass stores all activations.
+predicts their squared error: relative to the signal for hidden states, absolute for scores. The
+sequences are short, because the backward pass stores all activations.
 
-Shape letters: R rows (positions); N positions; V vocabulary, classes or features; S sequences; O
-output features.
+Shape letters: R rows (positions); N positions; V vocabulary, classes or features; H hidden
+features; O output features.
 
 Source: Kullback 1959, for the KL divergence as a quadratic form of the Fisher information.
 """
@@ -25,11 +25,15 @@ Source: Kullback 1959, for the KL divergence as a quadratic form of the Fisher i
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+import itertools
+from typing import TYPE_CHECKING, cast
 
 import torch
 
+from mlscale.quant.analysis.forward import LazyLogitsOutput
 from mlscale.quant.analysis.intercept import intercept_matmuls
+from mlscale.quant.calibration.examples import INPUT_IDS_KEY
+from mlscale.quant.metrics.tiled_logits import compute_hidden_gradient, compute_logits
 from mlscale.quant.schemes.registry import SCHEMES
 from mlscale.quant.streaming.files import ScratchFile
 from mlscale.quant.streaming.tensor import LazyTensor, materialize
@@ -40,7 +44,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.quant.analysis.forward import ForwardOutput
+    from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
     from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
     from mlscale.quant.linears import Linear
@@ -51,11 +55,33 @@ MAX_GRADIENT_SEQ_LEN = 128
 """Sequence length to which text is truncated for the backward pass."""
 GRADIENT_TOKEN_BUDGET = 512
 """Examples are added to the backward pass until they total this many positions."""
+NUM_SAVED_ACTIVATION_COPIES = 2
+"""Tensors of the size of a layer's inputs and outputs that the backward pass stores."""
 
 
 def select_gradient_inputs(examples: CalibrationData) -> list[ModelInputs]:
     """Return the truncated single-example batches (1, ...) used for the backward pass."""
     return examples.select_single_batches(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
+
+
+def estimate_gradient_bytes_per_token(linears: Sequence[Linear], vocab_size: int) -> int:
+    """Estimate the memory of a token's saved activations, quantization errors and logits."""
+    num_features = sum(sum(linear.weight.shape) for linear in linears)
+    return torch.float32.itemsize * (NUM_SAVED_ACTIVATION_COPIES * num_features + vocab_size)
+
+
+def batch_token_sequences(
+    inputs: Sequence[ModelInputs], max_tokens: int
+) -> Iterator[tuple[ModelInputs, int]]:
+    """Combine consecutive token sequences (1, N) of one length into batches of `max_tokens`.
+
+    Yields:
+        Each batch, with the number of inputs that it combines.
+    """
+    for length, group in itertools.groupby(inputs, key=lambda item: item[INPUT_IDS_KEY].numel()):
+        sequences = [item[INPUT_IDS_KEY] for item in group]
+        for ids in torch.cat(sequences).split(max(1, max_tokens // length)):  # type: ignore[no-untyped-call]
+            yield {INPUT_IDS_KEY: ids}, len(ids)
 
 
 class GradientPass:
@@ -87,8 +113,17 @@ class GradientPass:
         self._scratch_dir = scratch_dir
         self._scratch: ScratchFile | None = None
 
-    def backpropagate(self, inputs: ModelInputs, handler: MatmulHandler) -> None:
-        """Run the forward and backward pass. The handler registers hooks on the layer outputs."""
+    def backpropagate(
+        self, inputs: ModelInputs, handler: MatmulHandler, num_examples: int = 1
+    ) -> None:
+        """Run the forward and backward pass.
+
+        Args:
+            inputs: Batched model arguments.
+            handler: Registers hooks on the layer outputs.
+            num_examples: Number of examples in the batch. Each gets the projection that it would
+                get on its own.
+        """
         trainable = [param for param in self._model.parameters() if param.requires_grad]
         for param in trainable:
             param.requires_grad_(False)
@@ -99,7 +134,8 @@ class GradientPass:
                 intercept_matmuls(self._model, self._linears, handler),
             ):
                 output = self._forward(inputs)
-                output.rows.backward(self._sample_direction(output))  # type: ignore[no-untyped-call]
+                gradient = self._sample_output_gradient(output, num_examples)
+                output.rows.backward(gradient)  # type: ignore[no-untyped-call]
         finally:
             for param in trainable:
                 param.requires_grad_(True)
@@ -128,13 +164,25 @@ class GradientPass:
         tensor, is_offloaded = saved
         return materialize(tensor) if is_offloaded else tensor
 
-    def _sample_direction(self, output: ForwardOutput) -> Tensor:
-        """Sample the vector (R, V) onto which the model output is projected."""
-        reference_RV = output.rows.detach()
+    def _sample_output_gradient(self, output: ForwardOutput, num_examples: int) -> Tensor:
+        """Return the gradient of a random projection with respect to `output.rows`."""
+        if isinstance(output, LazyLogitsOutput):
+            head = cast("nn.Linear", output.head)
+            values_RV = compute_logits(head, output.rows)
+            for values_NV in values_RV.chunk(num_examples):  # in place, since logits are large
+                values_NV.copy_(self._sample_direction(values_NV, output.kind))
+            return compute_hidden_gradient(head, values_RV)
+        if num_examples == 1:
+            return self._sample_direction(output.rows.detach(), output.kind)
+        examples = output.rows.detach().chunk(num_examples)
+        return torch.cat([self._sample_direction(values_NV, output.kind) for values_NV in examples])
+
+    def _sample_direction(self, reference_RV: Tensor, kind: OutputKind) -> Tensor:
+        """Sample the vector (R, V) onto which a model output is projected."""
         random_RV = torch.randn(reference_RV.shape, generator=self._rng).to(reference_RV.device)
-        if output.kind == "hidden states":
+        if kind == "hidden states":
             self.scale += float(reference_RV.square().sum())
-        elif output.kind == "scores":
+        elif kind == "scores":
             self.scale += reference_RV.numel()
         else:
             self.scale += 2 * len(reference_RV)
@@ -169,10 +217,10 @@ class SensitivityEstimator(GradientPass):
         self._sums = {linear.name: 0.0 for linear in linears}
         self._changes: dict[tuple[str, int], Tensor] = {}
 
-    def add(self, inputs: ModelInputs) -> None:
-        """Run the forward and backward pass on one example (1, ...)."""
+    def add(self, inputs: ModelInputs, num_examples: int = 1) -> None:
+        """Run the forward and backward pass on a batch of examples."""
         self._changes = {}
-        self.backpropagate(inputs, self._register_error_hook)
+        self.backpropagate(inputs, self._register_error_hook, num_examples)
         for (name, _), changes_R in self._changes.items():
             self._sums[name] += float(changes_R.square().sum())
 

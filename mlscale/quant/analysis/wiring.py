@@ -40,6 +40,7 @@ class LayerConnectivity:
         order: Layer names in order of first use.
         fused: Groups of layer names that inference engines fuse, and that need one scheme.
         vision_prefixes: Name prefixes of a vision-language model's vision tower and projector.
+        row_counts: The distinct numbers of input rows in the layers' calls.
     """
 
     fed_by: dict[str, str]
@@ -49,6 +50,7 @@ class LayerConnectivity:
     order: tuple[str, ...]
     fused: tuple[FusedGroup, ...] = ()
     vision_prefixes: tuple[str, ...] = ()
+    row_counts: frozenset[int] = frozenset()
 
     @property
     def blocks(self) -> tuple[str, ...]:
@@ -83,6 +85,7 @@ def trace_connectivity(
     fed_by = {linear.name: "" for linear in linears}
     calls = dict.fromkeys(fed_by, 0)
     order: dict[str, None] = {}
+    row_counts: set[int] = set()
     first_readers: dict[int, tuple[weakref.ref[Tensor], str]] = {}
     same_input_as: dict[str, str] = {}
     norms = dict(_iter_norms(model))
@@ -96,6 +99,7 @@ def trace_connectivity(
         x, name = product.x, product.linear.name
         calls[name] += 1
         order[name] = None
+        row_counts.add(x.shape[:-1].numel())
         # An expert may receive all tokens of the trace by chance, but it usually sees a subset.
         if not fed_by[name] and not is_expert(product.linear):
             fed_by[name] = written.get(_get_feature_view_key(x), "")
@@ -130,7 +134,9 @@ def trace_connectivity(
         if not stack[0].startswith(vision_prefixes)
         or any(name.startswith(f"{stack[0]}.") for name in order)  # text alone never reaches it
     )
-    return LayerConnectivity(fed_by, calls, gains, stacks, tuple(order), fused, vision_prefixes)
+    return LayerConnectivity(
+        fed_by, calls, gains, stacks, tuple(order), fused, vision_prefixes, frozenset(row_counts)
+    )
 
 
 def _get_feature_view_key(x: Tensor) -> tuple[int, int, int]:

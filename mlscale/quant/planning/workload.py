@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN
+from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN, NUM_SAVED_ACTIVATION_COPIES
 from mlscale.quant.calibration.examples import estimate_num_tokens
 from mlscale.quant.linears import find_linears
 from mlscale.quant.streaming.chunked import MAX_UNCHUNKED_NUMEL
@@ -151,5 +151,5 @@ class ModelSize:
         """Estimate the additional memory if the weights and saved activations are not on disk."""
         num_values = self.num_weights * (EXPORT_WEIGHT_FACTOR if workload.exports else 1)
         if workload.uses_gradients:
-            num_values += 2 * MAX_GRADIENT_SEQ_LEN * self.total_features
+            num_values += NUM_SAVED_ACTIVATION_COPIES * MAX_GRADIENT_SEQ_LEN * self.total_features
         return int(FLOAT32_BYTES * num_values)

@@ -55,6 +55,8 @@ FULL_END_TO_END_SCHEMES = (
 SQNR_RANKING_DESCRIPTION = "output SQNR under w8a8"
 REFERENCE_CACHE_BYTES = 2**28
 """Memory that may be spent to run the unquantized model once instead of twice."""
+GRADIENT_BATCH_BYTES = 2**29
+"""Memory that may be spent to run the sequences of the backward pass in batches."""
 
 
 def run(config: ProbeConfig, run: Run) -> Result:
@@ -187,7 +189,10 @@ def probe_model(
         outputs, comparisons = prober.measure(
             calibration, schemes=(*schemes, BITSANDBYTES_SCHEME), end_to_end=end_to_end_schemes
         )
-        scores, ranking = _compute_sensitivity_scores(prober, outputs, run, config.seed)
+        calibration = calibration.release_caches()  # the backward pass reuses their memory
+        scores, ranking = _compute_sensitivity_scores(
+            prober, outputs, run, config.seed, GRADIENT_BATCH_BYTES if cache_bytes else 0
+        )
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
     rows = build_layer_rows(
@@ -237,11 +242,11 @@ def probe_model(
 
 
 def _compute_sensitivity_scores(
-    prober: Prober, outputs: OutputSqnrPass, run: Run, seed: int
+    prober: Prober, outputs: OutputSqnrPass, run: Run, seed: int, batch_bytes: int
 ) -> tuple[dict[str, float], str]:
     """Return each layer's sensitivity score and a description of the ranking method."""
     try:
-        return prober.predict(seed=seed), GRADIENT_RANKING_DESCRIPTION
+        return prober.predict(seed=seed, batch_bytes=batch_bytes), GRADIENT_RANKING_DESCRIPTION
     except (RuntimeError, UserError) as error:
         run.note(
             f"gradients are unavailable, so layers are ranked by {SQNR_RANKING_DESCRIPTION}: "

@@ -24,7 +24,8 @@ from transformers import (
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.analysis.prober import Prober, pool_activation_heatmap
+from mlscale.quant.analysis.heatmaps import pool_activation_heatmap
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import CalibrationData
 from mlscale.quant.probe.results import build_layer_rows, rank_layers
 

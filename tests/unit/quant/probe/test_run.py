@@ -236,7 +236,7 @@ def test_probe_sweep_resumes_from_records(save_model: SaveModel, tmp_path: Path)
 def test_probe_ranks_by_sqnr_without_gradients(
     save_model: SaveModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def predict(self: Prober, *, seed: int) -> dict[str, float]:
+    def predict(self: Prober, **options: int) -> dict[str, float]:
         raise RuntimeError("one of its operations has no derivative")
 
     monkeypatch.setattr(Prober, "predict", predict)

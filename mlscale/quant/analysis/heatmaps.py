@@ -1,0 +1,61 @@
+"""Heatmaps of the input magnitudes of selected layers.
+
+Shape letters: N positions; I features; T, C rows and columns of a heatmap.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from torch.nn import functional as F
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from torch import Tensor
+
+    from mlscale.quant.analysis.intercept import MatmulCall
+    from mlscale.quant.analysis.rows import ActivationHeatmap
+
+MAX_HEATMAP_TOKEN_CELLS = 64
+MAX_HEATMAP_CHANNEL_CELLS = 256
+HEATMAP_SIGNIFICANT_DIGITS = 4
+
+
+class HeatmapRecorder:
+    """Matmul handler that records a heatmap of the first input to each selected layer.
+
+    Attributes:
+        by_name: Heatmaps by layer name.
+    """
+
+    def __init__(self, names: Collection[str]) -> None:
+        self._names = frozenset(names)
+        self.by_name: dict[str, ActivationHeatmap] = {}
+
+    def __call__(self, product: MatmulCall) -> Tensor:
+        """Record the input heatmap if needed and return the unquantized output."""
+        name = product.linear.name
+        if name in self._names and name not in self.by_name and len(product.rows):
+            self.by_name[name] = pool_activation_heatmap(product.rows)
+        return product.exact()
+
+
+def pool_activation_heatmap(x_NI: Tensor) -> ActivationHeatmap:
+    """Max-pool the magnitudes of a layer input (N, I) into a heatmap of bounded size.
+
+    Returns:
+        A dict with `tokens_per_cell`, `channels_per_cell` and `values`, a nested (T, C) list.
+    """
+    tokens, channels = (
+        -(-size // max_cells)
+        for size, max_cells in zip(
+            x_NI.shape, (MAX_HEATMAP_TOKEN_CELLS, MAX_HEATMAP_CHANNEL_CELLS), strict=True
+        )
+    )
+    pooled_TC = F.max_pool2d(x_NI.abs()[None], (tokens, channels), ceil_mode=True)[0]
+    values = [
+        [float(f"{value:.{HEATMAP_SIGNIFICANT_DIGITS}g}") for value in row]
+        for row in pooled_TC.tolist()
+    ]
+    return {"tokens_per_cell": tokens, "channels_per_cell": channels, "values": values}
