@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, WEIGHT_FILES
+from mlscale.core.data.model_files import ADAPTER_WEIGHT_FILES, WEIGHT_FILES, find_snapshot
 from mlscale.core.errors import UserError
 from mlscale.quant.formatting import format_name_list
 from mlscale.quant.loading import unsupported_formats
@@ -160,10 +160,10 @@ def _make_no_weights_error(directory: Path, entries: list[Path]) -> UserError:
     dcp = [entry for entry in subdirectories if (entry / ".metadata").is_file()]
     if dcp:
         return unsupported_formats.DCP_CHECKPOINT.error(dcp[0])
-    return UserError(
-        f"{directory} contains no weights in a supported format",
-        "expected a file ending in .safetensors, .bin, .pt, .pth, .ckpt or .gguf",
-    )
+    hint = "expected a file ending in .safetensors, .bin, .pt, .pth, .ckpt or .gguf"
+    if find_snapshot(directory):
+        hint += "; if only the config is cached, rerun with network access and no HF_HUB_OFFLINE"
+    return UserError(f"{directory} contains no weights in a supported format", hint)
 
 
 def _has_standard_weights(directory: Path) -> bool:

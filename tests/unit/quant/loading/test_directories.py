@@ -87,3 +87,10 @@ def test_select_weights_file_suggests_hub_cache_snapshot(tmp_path: Path) -> None
     with pytest.raises(UserError, match="a subdirectory does") as caught:
         select_weights_file(tmp_path)
     assert caught.value.hint == f"pass {tmp_path / 'snapshots' / '0a1b'}"
+
+
+@pytest.mark.parametrize("folder", ["models--owner--name/snapshots/abc", "model"])
+def test_only_a_hub_snapshot_without_weights_suggests_a_download(folder, tmp_path):
+    with pytest.raises(UserError, match="no weights") as caught:
+        select_weights_file(create_files(tmp_path / folder, "config.json"))
+    assert ("network access" in caught.value.hint) == (folder != "model")
