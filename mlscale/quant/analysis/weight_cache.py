@@ -42,10 +42,8 @@ class SimulatedInt8Weight:
 
     @property
     def max_bytes(self) -> int:
-        """Size of the codes, with the prepacked and transposed copies that `matmul` may make."""
-        codes_OI = self.quantized.codes
-        num_copies = 1 + (not codes_OI.T.is_contiguous()) if self._uses_split_matmul() else 0
-        return (1 + num_copies) * codes_OI.nbytes
+        """Size of the codes, with the prepacked copy that `matmul` may make."""
+        return (2 if self._uses_split_matmul() else 1) * self.quantized.codes.nbytes
 
     def matmul(self, x_TI: Tensor) -> Tensor:
         """Quantize the inputs per token, and return the rescaled product (T, O).

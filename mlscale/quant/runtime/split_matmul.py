@@ -32,7 +32,7 @@ class SplitMatmulWeight(OneDnnWeight):
 
     def __init__(self, codes_OI: Tensor) -> None:
         super().__init__(codes_OI)
-        self._codes_IO = codes_OI.T.contiguous()
+        self._codes_IO = codes_OI.T
 
     def matmul(self, codes_TI: Tensor, scale_O: Tensor) -> Tensor:
         """Multiply by int8 activations and apply the weight scales; return float32 (T, O).

@@ -10,8 +10,8 @@ from mlscale.quant.analysis.weight_cache import Int8WeightCache, SimulatedInt8We
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs oneDNN for x86")
-@pytest.mark.parametrize(("is_transposed", "num_copies"), [(False, 3), (True, 2)])
-def test_split_matmul_gives_the_float32_result(monkeypatch, is_transposed, num_copies):
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_split_matmul_gives_the_float32_result(monkeypatch, is_transposed):
     torch.manual_seed(0)
     inputs = torch.randn(256, 1024) ** 3
     inputs[1], inputs[2, 5], inputs[3, 7] = 0.0, torch.nan, torch.inf
@@ -23,7 +23,7 @@ def test_split_matmul_gives_the_float32_result(monkeypatch, is_transposed, num_c
     simulated = SimulatedInt8Weight(weight)
     actual = simulated.matmul(inputs)
     assert "_split_weight" in vars(simulated)
-    assert simulated.max_bytes == num_copies * weight.numel()
+    assert simulated.max_bytes == 2 * weight.numel()
     is_finite = inputs.isfinite().all(dim=1)
     assert torch.equal(actual[is_finite], expected[is_finite])
     assert not actual[~is_finite].isfinite().any()
