@@ -36,6 +36,8 @@ def predict_with_autograd(prober):
 def test_batches_give_the_scores_of_single_examples(make_model, make_sequences, monkeypatch, name):
     monkeypatch.setattr(tiled_logits, "TILE_ENTRIES", 24)
     model, examples, steps = make_model(name), make_sequences(4, 21), []
+    if name == "llama":  # with an odd size, one draw per batch differs from one per example
+        model.resize_token_embeddings(67, mean_resizing=False)
     if name == "bert for masks":
         torch.nn.init.normal_(model.get_output_embeddings().bias)
     shorter = {"input_ids": examples.inputs[3]["input_ids"][:9]}
