@@ -301,7 +301,7 @@ class Prober:
         Args:
             scheme: Quantization scheme.
             seed: Seed of the random projections.
-            batch_bytes: Memory for running several sequences at once, which is faster.
+            batch_bytes: Memory for batching the sequences. With 0, they run one at a time.
         """
         if not batch_bytes:
             return_freed_memory()

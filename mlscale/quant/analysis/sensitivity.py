@@ -16,8 +16,8 @@ Hidden states and scores are projected onto independent Gaussian noise instead, 
 predicts their squared error: relative to the signal for hidden states, absolute for scores. The
 sequences are short, because the backward pass stores all activations.
 
-Shape letters: R rows (positions); N positions; V vocabulary, classes or features; H hidden
-features; O output features.
+Shape letters: B examples; R rows (positions); N positions; V vocabulary, classes or features; O
+output features.
 
 Source: Kullback 1959, for the KL divergence as a quadratic form of the Fisher information.
 """
@@ -73,7 +73,9 @@ def estimate_gradient_bytes_per_token(linears: Sequence[Linear], vocab_size: int
 def batch_token_sequences(
     inputs: Sequence[ModelInputs], max_tokens: int
 ) -> Iterator[tuple[ModelInputs, int]]:
-    """Combine consecutive token sequences (1, N) of one length into batches of `max_tokens`.
+    """Combine consecutive token sequences (1, N) of one length into batches (B, N).
+
+    A batch has at most `max_tokens` tokens, but at least one sequence.
 
     Yields:
         Each batch, with the number of inputs that it combines.
@@ -172,7 +174,7 @@ class GradientPass:
             for values_NV in values_RV.chunk(num_examples):  # in place, since logits are large
                 values_NV.copy_(self._sample_direction(values_NV, output.kind))
             return compute_hidden_gradient(head, values_RV)
-        if num_examples == 1:
+        if num_examples == 1:  # `torch.cat` would copy the logits
             return self._sample_direction(output.rows.detach(), output.kind)
         examples = output.rows.detach().chunk(num_examples)
         return torch.cat([self._sample_direction(values_NV, output.kind) for values_NV in examples])

@@ -1,4 +1,4 @@
-"""Int8 weights that are kept between the passes over a model, as far as memory allows.
+"""Simulated int8 weights, which are kept between the passes over a model if memory allows.
 
 Shape letters: T tokens; I input and O output features.
 """
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 MIN_SPLIT_MATMUL_TOKENS, MIN_SPLIT_MATMUL_WEIGHTS = 256, 2**19
-"""Sizes below which a float32 matmul is faster than packing and using `SplitMatmulWeight`."""
+"""Minimum sizes for `SplitMatmulWeight`, whose packing and sparse correction add overhead."""
 
 
 class SimulatedInt8Weight:
@@ -48,8 +48,8 @@ class SimulatedInt8Weight:
     def matmul(self, x_TI: Tensor) -> Tensor:
         """Quantize the inputs per token, and return the rescaled product (T, O).
 
-        Without int8 instructions, the sums are accumulated in float32. That rounds only sums above
-        2^24, by far less than the quantization error, and is faster than the exact `int8_matmul`.
+        Without a fast `torch._int_mm`, the sums are in float32. That rounds only sums above 2^24,
+        by far less than the quantization error, and is faster than the exact `int8_matmul`.
         """
         codes_OI, scale_O = self.quantized.codes, self.quantized.scale.flatten()
         if not x_TI.is_cpu or can_use_int_mm(x_TI, codes_OI):

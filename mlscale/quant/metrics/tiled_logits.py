@@ -54,7 +54,7 @@ def compare_logits(head: nn.Linear, hidden_KTH: Tensor, targets_T: Tensor) -> Po
 
 @torch.no_grad()
 def compute_logits(head: nn.Linear, hidden_TH: Tensor) -> Tensor:
-    """Return the logits (T, V). Tiles are up to twice as fast as one very wide matmul in MKL."""
+    """Return the logits (T, V). In MKL, tiles are faster than one very wide matmul."""
     logits_TV = hidden_TH.new_empty(len(hidden_TH), head.out_features)
     for tile, weight_CH, bias_C in _iter_tiles(_get_sliceable_weight(head), head.bias):
         logits_TV[:, tile] = F.linear(hidden_TH, weight_CH, bias_C)

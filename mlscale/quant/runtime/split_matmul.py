@@ -22,7 +22,7 @@ from mlscale.quant.runtime.packing import OneDnnUnsignedWeight, OneDnnWeight, is
 MAX_CLIPPED_CODE = 64
 """Shifted by this zero point, a pair of clipped codes times int8 weights fits in int16."""
 MAX_EXCESS_FRACTION = 0.04
-"""Maximum fraction of codes in the sparse correction. Above it, a float32 matmul is faster."""
+"""Maximum fraction of codes in the sparse correction. Denser inputs use a float32 matmul."""
 
 
 class SplitMatmulWeight(OneDnnWeight):
