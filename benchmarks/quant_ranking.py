@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.intercept import MatmulCall
     from mlscale.quant.analysis.prober import CalibrationStats
     from mlscale.quant.calibration.examples import CalibrationData
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 NUM_BOOTSTRAP_RESAMPLES = 2_000
 HIDDEN_STATES_KIND = "hidden states"
@@ -174,7 +174,7 @@ def compute_scores(prober: Prober, calibration: CalibrationStats) -> dict[str, M
         "fisher diagonal": gradients.fisher_diagonal(),
         "per token": gradients.per_token,
         "coherent": gradients.coherent,
-        "probe score": prober.predict(),
+        "probe score": prober.estimate_sensitivity(),
     }
     if prober.kind != HIDDEN_STATES_KIND:
         scores["sampled tokens"] = sampled_gradients.per_token
@@ -219,7 +219,7 @@ def measure_layer_errors(
     by_layer: dict[str, list[float]] = {name: [] for name in names}
     together: list[float] = []
 
-    def measure_error(sweep: SweepRunner, linears: Sequence[Linear]) -> float:
+    def measure_error(sweep: SweepRunner, linears: Sequence[LinearRef]) -> float:
         comparison = make_error_accumulator(prober.kind)
         sweep.accumulate_error(comparison, linears, handler)
         return comparison.quantization_error

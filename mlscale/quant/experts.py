@@ -89,8 +89,8 @@ def build_experts_table(
     """Build the `experts` table, or return None for a model without experts.
 
     Args:
-        experts: `Linear.expert` of every layer.
-        unreached: `Linear.expert` of the layers without calibration inputs; None without
+        experts: `LinearRef.expert` of every layer.
+        unreached: `LinearRef.expert` of the layers without calibration inputs; None without
             calibration.
         routers: Names of the routers.
     """

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 VLLM_FUSED_MODULE_NAMES = (
     # Attention; gated and linear attention add further projections to q/k/v
@@ -41,7 +41,7 @@ FusedGroup = tuple[str, ...]
 
 
 def find_fused_groups(
-    linears: Sequence[Linear], same_input_as: Mapping[str, str]
+    linears: Sequence[LinearRef], same_input_as: Mapping[str, str]
 ) -> list[FusedGroup]:
     """Find the groups of linear layers that vLLM fuses, such as q/k/v, each in model order.
 

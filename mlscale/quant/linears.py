@@ -53,7 +53,7 @@ ATTENTION_PARTS = ("q", "k", "v")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Linear:
+class LinearRef:
     """A reference to one quantizable linear layer of a model.
 
     Args:
@@ -112,7 +112,7 @@ class Linear:
         return None if (expert := self.expert) is None else expert.rpartition(".")[0]
 
 
-def is_expert(linear: Linear) -> bool:
+def is_expert(linear: LinearRef) -> bool:
     """Return whether a layer belongs to a routed expert, so that its calls depend on the input."""
     return linear.expert is not None
 
@@ -148,7 +148,7 @@ class LayerCoverage:
             reach. They are not in `linears`.
     """
 
-    linears: tuple[Linear, ...]
+    linears: tuple[LinearRef, ...]
     excluded: tuple[ExcludedWeight, ...]
     heads: tuple[str, ...]
     task_heads: tuple[str, ...] = ()
@@ -194,7 +194,7 @@ def find_linears(model: nn.Module) -> LayerCoverage:
     """
     heads = _find_lm_head_ids(model)
     routers = find_routers(model)
-    linears: dict[tuple[int, int], Linear] = {}
+    linears: dict[tuple[int, int], LinearRef] = {}
     for name, module in model.named_modules():
         if name in routers:
             continue
@@ -221,34 +221,34 @@ def _has_weight_matrix(module: nn.Module) -> bool:
     return any(param.dim() > 1 for param in module.parameters(recurse=False))
 
 
-def _get_storage_key(linear: Linear) -> tuple[int, int]:
+def _get_storage_key(linear: LinearRef) -> tuple[int, int]:
     """Return a key that is equal for layers whose weights share memory."""
     tensor = linear.tensor
     return tensor.data_ptr(), tensor.numel()
 
 
-def _iter_module_linears(name: str, module: nn.Module) -> Iterator[Linear]:
+def _iter_module_linears(name: str, module: nn.Module) -> Iterator[LinearRef]:
     if isinstance(module, nn.Linear):
         if isinstance(module.weight, nn.Parameter):  # a parametrization computes it at each call
-            yield Linear(name, "linear", name, module, "weight")
+            yield LinearRef(name, "linear", name, module, "weight")
     elif isinstance(module, nn.Conv1d | nn.Conv2d):
         is_stored = isinstance(module.weight, nn.Parameter)  # under weight norm it is computed
         if module.groups == 1 and is_stored:
             kind: LinearKind = "conv2d" if isinstance(module, nn.Conv2d) else "temporal"
-            yield Linear(name, kind, name, module, "weight")
+            yield LinearRef(name, kind, name, module, "weight")
     elif isinstance(module, nn.MultiheadAttention):
         yield from _iter_attention_projections(name, module)
     elif type(module).__name__ == "Conv1D":
-        yield Linear(name, "conv1d", name, module, "weight", transposed=True)
+        yield LinearRef(name, "conv1d", name, module, "weight", transposed=True)
     elif has_fused_experts(module):
         yield from _iter_expert_linears(name, module)
 
 
-def _iter_attention_projections(name: str, module: nn.MultiheadAttention) -> Iterator[Linear]:
+def _iter_attention_projections(name: str, module: nn.MultiheadAttention) -> Iterator[LinearRef]:
     """Yield the q/k/v projections of `nn.MultiheadAttention`; `out_proj` is its own module."""
     for part, letter in enumerate(ATTENTION_PARTS):
         packed = module.in_proj_weight is not None
-        yield Linear(
+        yield LinearRef(
             f"{name}.{letter}" if name else letter,
             "attention",
             name,
@@ -264,11 +264,11 @@ def is_weight_transposed(experts: nn.Module) -> bool:
     return bool(getattr(experts, "is_transposed", is_known_transposed))
 
 
-def _iter_expert_linears(name: str, module: nn.Module) -> Iterator[Linear]:
+def _iter_expert_linears(name: str, module: nn.Module) -> Iterator[LinearRef]:
     transposed = is_weight_transposed(module)
     for parameter in iter_fused_parameter_names(module):
         for expert in range(getattr(module, parameter).shape[0]):
-            yield Linear(
+            yield LinearRef(
                 f"{name}.{parameter}.{expert}" if name else f"{parameter}.{expert}",
                 "expert",
                 name,
@@ -294,7 +294,7 @@ def _find_lm_head_ids(model: nn.Module) -> set[int]:
     return heads | ({id(head)} if isinstance(head, nn.Linear) else set())
 
 
-def _find_task_heads(model: nn.Module, linears: Iterable[Linear]) -> list[str]:
+def _find_task_heads(model: nn.Module, linears: Iterable[LinearRef]) -> list[str]:
     """Return the name of the task head: the last linear layer outside the base model."""
     base = str(getattr(model, "base_model_prefix", ""))
     if not base or not isinstance(getattr(model, base, None), nn.Module):

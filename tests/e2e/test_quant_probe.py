@@ -240,7 +240,7 @@ def test_probe_finds_injected_outliers_that_llm_int8_and_smoothquant_fix(smollm2
     prober = Prober(model, sequences)
     outputs, _ = prober.measure(prober.calibrate(), schemes=("w8a8",), end_to_end=())
     # Among the 210 layers, some with natural outliers rank as high as the injected ones.
-    assert injected <= set(rank_layers(prober.predict())[:25])
+    assert injected <= set(rank_layers(prober.estimate_sensitivity())[:25])
     assert max(outputs.by_name[name].db()["w8a8"] for name in injected) < 20
     for number in range(len(model.model.layers)):
         for norm in LAYERS_BY_NORM:

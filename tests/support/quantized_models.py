@@ -12,13 +12,13 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
     from mlscale.quant.runtime.convert import QuantizedLayerInfo
 
 
 def quantize_model(
     model: nn.Module,
-    linears: Sequence[Linear],
+    linears: Sequence[LinearRef],
     scheme: str,
     *,
     maxima: Mapping[str, Tensor],

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from mlscale.quant.streaming.trees import iter_leaves, map_instances
+from mlscale.core.trees import iter_leaves, map_instances
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.analysis.block_replay import BlockRecord, ReplayableStack
     from mlscale.quant.calibration.examples import CalibrationBatch
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
     from mlscale.quant.streaming.offload import SpareMemory
 
 T = TypeVar("T")
@@ -115,7 +115,9 @@ def list_parent_names(name: str) -> list[str]:
     return [name[:index] for index, char in enumerate(name) if char == "."]
 
 
-def find_standalone_blocks(stacks: Sequence[Sequence[str]], linears: Sequence[Linear]) -> list[str]:
+def find_standalone_blocks(
+    stacks: Sequence[Sequence[str]], linears: Sequence[LinearRef]
+) -> list[str]:
     """Find the outermost modules with linear layers outside any block stack (DETR's backbone)."""
     prefixes = [f"{name}." for names in stacks for name in names]
     blocks: dict[str, None] = {}

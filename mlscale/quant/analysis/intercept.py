@@ -24,7 +24,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from mlscale.core.data.transformers_models import EXPERTS_ATTRIBUTE, select_eager_experts
-from mlscale.quant.linears import Linear
+from mlscale.quant.linears import LinearRef
 from mlscale.quant.streaming.tensor import materialize
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class MatmulCall:
             expects.
     """
 
-    linear: Linear
+    linear: LinearRef
     x: Tensor
     exact: Callable[[], Tensor]
     shaped: Callable[[Tensor], Tensor]
@@ -67,7 +67,7 @@ class MatmulHandler(Protocol):
 
 @contextlib.contextmanager
 def intercept_matmuls(
-    model: nn.Module, linears: Sequence[Linear], handler: MatmulHandler
+    model: nn.Module, linears: Sequence[LinearRef], handler: MatmulHandler
 ) -> Iterator[None]:
     """Route every multiplication by a weight of `linears` through `handler` in this context.
 
@@ -88,11 +88,11 @@ def _use_eager_experts(model: nn.Module) -> Iterator[None]:
 
 
 class _InterceptionMode(TorchFunctionMode):
-    def __init__(self, linears: Sequence[Linear], handler: MatmulHandler) -> None:
+    def __init__(self, linears: Sequence[LinearRef], handler: MatmulHandler) -> None:
         super().__init__()
         self._handler = handler
         self._linears = {_memory_key(linear.tensor): linear for linear in linears}
-        self._stacked_experts: dict[tuple[int, int], list[Linear]] = {}
+        self._stacked_experts: dict[tuple[int, int], list[LinearRef]] = {}
         for linear in linears:
             if linear.kind == "expert":
                 stacked_weight = getattr(linear.module, linear.parameter)
@@ -137,7 +137,7 @@ class _InterceptionMode(TorchFunctionMode):
         with torch.autocast(device_type, enabled=False):
             return self._handler(replace(product, exact=exact)).to(dtype)
 
-    def _find(self, tensor: Any, *, transposed: bool) -> Linear | None:
+    def _find(self, tensor: Any, *, transposed: bool) -> LinearRef | None:
         """Return the layer whose weight a tensor views as (O, I), or as (I, O) if `transposed`."""
         linear = self._linears.get(_memory_key(tensor)) if isinstance(tensor, Tensor) else None
         if linear is None or tensor.dim() != 2 or linear.tensor.dim() != 2:
@@ -236,11 +236,11 @@ def _get_layout(matrix: Tensor) -> list[tuple[int, int]]:
     return [(size, stride if size > 1 else 0) for size, stride in sides]
 
 
-def _make_unbiased_call(linear: Linear, x: Tensor, exact: Callable[[], Tensor]) -> MatmulCall:
+def _make_unbiased_call(linear: LinearRef, x: Tensor, exact: Callable[[], Tensor]) -> MatmulCall:
     return MatmulCall(linear, x, exact, lambda y_RO: y_RO.view(*x.shape[:-1], -1))
 
 
-def _make_expert_call(linear: Linear, x_RI: Tensor, w_IO: Tensor) -> MatmulCall:
+def _make_expert_call(linear: LinearRef, x_RI: Tensor, w_IO: Tensor) -> MatmulCall:
     return MatmulCall(linear, x_RI, lambda: x_RI @ w_IO, lambda y_RO: y_RO)
 
 

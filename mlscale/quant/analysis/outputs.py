@@ -20,7 +20,7 @@ from torch import Tensor
 
 from mlscale.quant.analysis.inputs import sample_rows_stratified
 from mlscale.quant.analysis.weight_cache import Int8WeightCache, SimulatedInt8Weight
-from mlscale.quant.linears import Linear
+from mlscale.quant.linears import LinearRef
 from mlscale.quant.metrics.outputs import power_ratio_db
 from mlscale.quant.schemes.llm_int8 import add_outlier_matmul_, find_outlier_features
 from mlscale.quant.schemes.quantizers import absmax, fake_quantize_rows
@@ -73,7 +73,7 @@ class SampledCall:
         maxima_I: (I,) feature maxima of all rows.
     """
 
-    linear: Linear
+    linear: LinearRef
     x_SI: Tensor
     weight_S: Tensor
     maxima_I: Tensor
@@ -180,7 +180,9 @@ class OutputSqnrPass:
 
 
 def compute_smoothing_scales(
-    linears: Mapping[str, Linear], wiring: LayerConnectivity, inputs: Mapping[str, InputStatistics]
+    linears: Mapping[str, LinearRef],
+    wiring: LayerConnectivity,
+    inputs: Mapping[str, InputStatistics],
 ) -> dict[str, Tensor]:
     """Compute each layer's SmoothQuant scales (I,). Layers that share a norm share scales."""
     scales: dict[str, Tensor] = {}

@@ -345,7 +345,7 @@ class Prober:
             for batch in batches:
                 accumulator.add(batch, next(expected), next(actual))
 
-    def predict(
+    def estimate_sensitivity(
         self, *, scheme: str = PRIMARY_SCHEME, seed: int = 0, batch_bytes: int = 0
     ) -> dict[str, float]:
         """Predict each layer's sensitivity: the end-to-end error if only it is quantized."""

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.forward import ForwardOutput, OutputKind
     from mlscale.quant.analysis.intercept import MatmulCall, MatmulHandler
     from mlscale.quant.calibration.examples import CalibrationData, ModelInputs
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 MIN_OFFLOADED_NUMEL = 1 << 12
 GRADIENT_RANKING_DESCRIPTION = "quantization error predicted from one backward pass"
@@ -66,7 +66,7 @@ def select_gradient_inputs(examples: CalibrationData) -> list[ModelInputs]:
     return examples.select_single_batches(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
 
 
-def estimate_gradient_bytes_per_token(linears: Sequence[Linear], vocab_size: int) -> int:
+def estimate_gradient_bytes_per_token(linears: Sequence[LinearRef], vocab_size: int) -> int:
     """Estimate the memory of a token's saved activations, quantization errors and logits."""
     num_features = sum(sum(linear.weight.shape) for linear in linears)
     return torch.float32.itemsize * (NUM_SAVED_ACTIVATION_COPIES * num_features + vocab_size)
@@ -105,7 +105,7 @@ class GradientPass:
     def __init__(
         self,
         model: nn.Module,
-        linears: Sequence[Linear],
+        linears: Sequence[LinearRef],
         forward: Callable[[ModelInputs], ForwardOutput],
         *,
         seed: int = 0,
@@ -211,7 +211,7 @@ class SensitivityEstimator(GradientPass):
     def __init__(
         self,
         model: nn.Module,
-        linears: Sequence[Linear],
+        linears: Sequence[LinearRef],
         forward: Callable[[ModelInputs], ForwardOutput],
         *,
         scheme: str = "w8a8",

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.prober import CalibrationStats, Prober
     from mlscale.quant.analysis.rows import ErrorAdditivityTable, LayerRow
     from mlscale.quant.calibration.examples import CalibrationBatch, ModelInputs
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 
 def run_sensitivity_sweep(
@@ -64,7 +64,7 @@ def run_sensitivity_sweep(
     ]
     handler = prober.make_quantizing_handler(calibration, PRIMARY_SCHEME)
 
-    def measure_error(linears: Sequence[Linear]) -> float:
+    def measure_error(linears: Sequence[LinearRef]) -> float:
         accumulator = make_error_accumulator(prober.kind)
         for runner in runners:
             runner.accumulate_error(accumulator, linears, handler)
@@ -127,7 +127,7 @@ class SweepRunner:
             self.reference_output = forward(batch.inputs)
 
     def accumulate_error(
-        self, accumulator: ErrorAccumulator, linears: Sequence[Linear], handler: MatmulHandler
+        self, accumulator: ErrorAccumulator, linears: Sequence[LinearRef], handler: MatmulHandler
     ) -> None:
         """Run the batch with `linears` routed through `handler` and accumulate the error."""
         block_indices = [self._find_block_index(linear.name) for linear in linears]

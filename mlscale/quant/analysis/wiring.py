@@ -25,7 +25,7 @@ from mlscale.quant.multimodal import find_vision_prefixes
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class LayerConnectivity:
 
 def trace_connectivity(
     model: nn.Module,
-    linears: Sequence[Linear],
+    linears: Sequence[LinearRef],
     run: Callable[[], Any],
 ) -> LayerConnectivity:
     """Trace one forward pass and return the connectivity of the model's layers.

@@ -203,7 +203,7 @@ class QuantizationTool:
 
     Args:
         scheme: Scheme that the tool applies to layers that are not on its skip list.
-        kinds: Layer kinds that the tool can quantize, as in `Linear.kind`.
+        kinds: Layer kinds that the tool can quantize, as in `LinearRef.kind`.
     """
 
     scheme: str

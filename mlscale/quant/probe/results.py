@@ -53,7 +53,7 @@ if TYPE_CHECKING:
         WeightStatsRow,
     )
     from mlscale.quant.calibration.examples import CalibrationData
-    from mlscale.quant.linears import LayerCoverage, Linear
+    from mlscale.quant.linears import LayerCoverage, LinearRef
     from mlscale.quant.loading.checkpoint import Checkpoint
 
 
@@ -111,7 +111,7 @@ def build_layer_rows(
     return rows
 
 
-def _count_calls(linear: Linear, inputs: InputStatistics, num_traced_calls: int) -> int:
+def _count_calls(linear: LinearRef, inputs: InputStatistics, num_traced_calls: int) -> int:
     """Return a layer's calls per forward pass; for an expert, whether calibration reached it.
 
     The short trace misses most experts. Llama 4 passes zeros to the experts that it did not select.
@@ -121,7 +121,7 @@ def _count_calls(linear: Linear, inputs: InputStatistics, num_traced_calls: int)
     return max(1, num_traced_calls) if inputs.maxima_I.any() else 0
 
 
-def _get_spectral_norm(linear: Linear, weight_rows: Mapping[str, WeightStatsRow]) -> float:
+def _get_spectral_norm(linear: LinearRef, weight_rows: Mapping[str, WeightStatsRow]) -> float:
     row = weight_rows.get(f"{linear.name}.weight")
     if row is not None and (row["features_out"], row["features_in"]) == linear.weight.shape:
         return row["spectral_norm"]

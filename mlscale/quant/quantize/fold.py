@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, relative_error
-from mlscale.quant.linears import Linear
+from mlscale.quant.linears import LinearRef
 from mlscale.quant.quantize.transforms import SkippedLayer, bisect_failing_items
 from mlscale.quant.streaming.tensor import defer_operations
 
@@ -61,7 +61,7 @@ class NormFold:
 
     norm: nn.Module
     parameters: Mapping[str, Tensor]
-    linears: Sequence[Linear]
+    linears: Sequence[LinearRef]
     divisor_I: Tensor
 
     @property
@@ -96,7 +96,7 @@ class FoldPlan:
 
 def plan_norm_folds(
     prober: Prober,
-    layers: Sequence[Linear],
+    layers: Sequence[LinearRef],
     divisors: Mapping[str, Tensor],
     reference: ReferenceOutput,
 ) -> FoldPlan:
@@ -180,7 +180,7 @@ def _record_calls(
 
 
 def _find_fold(
-    norm: nn.Module, call: ForwardArguments, linears: Sequence[Linear], divisor_I: Tensor
+    norm: nn.Module, call: ForwardArguments, linears: Sequence[LinearRef], divisor_I: Tensor
 ) -> NormFold | None:
     """Find norm parameters that divide the norm's output by the SmoothQuant scales, or None."""
     with torch.inference_mode():

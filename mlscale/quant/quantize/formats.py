@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.transforms import ReferenceOutput
@@ -86,8 +86,8 @@ MAX_UNSUPPORTED_WEIGHT_FRACTION = 0.1
 
 
 def exclude_unsupported_layers(
-    config: QuantizeConfig, model: Any, layers: Sequence[Linear], run: Run
-) -> tuple[list[Linear], list[str]]:
+    config: QuantizeConfig, model: Any, layers: Sequence[LinearRef], run: Run
+) -> tuple[list[LinearRef], list[str]]:
     """Keep a few unsupported layers in 16 bits so that compressed-tensors can be used.
 
     For example, ViT has one patch-embedding convolution, and all its other layers are `nn.Linear`.
@@ -114,8 +114,8 @@ def exclude_unsupported_layers(
 
 
 def exclude_unloadable_experts(
-    config: QuantizeConfig, model: Any, layers: Sequence[Linear], run: Run
-) -> tuple[list[Linear], list[str]]:
+    config: QuantizeConfig, model: Any, layers: Sequence[LinearRef], run: Run
+) -> tuple[list[LinearRef], list[str]]:
     """Keep the experts in 16 bits if the requested compressed-tensors format cannot store them.
 
     Returns:
@@ -215,7 +215,7 @@ def _fall_back_to_mlscale_format(config: QuantizeConfig, reason: str, run: Run) 
 
 
 def _find_unsupported_layers(
-    model: Any, layers: Sequence[Linear], reference: ReferenceOutput
+    model: Any, layers: Sequence[LinearRef], reference: ReferenceOutput
 ) -> str:
     name = type(model).__name__
     if can_export_as_opt(model):
@@ -248,7 +248,7 @@ def _convert_gpt2_to_opt(model: Any) -> Any:
 
 
 def _find_expert_incompatibility(
-    config: QuantizeConfig, model: Any, layers: Sequence[Linear], schemes: Mapping[str, str]
+    config: QuantizeConfig, model: Any, layers: Sequence[LinearRef], schemes: Mapping[str, str]
 ) -> str:
     """Return why Transformers cannot load these quantized experts, or ""."""
     slices, layouts = find_expert_slices(model), find_expert_layouts(model)
@@ -268,7 +268,7 @@ def _find_expert_incompatibility(
 
 
 def _find_packing_incompatibility(
-    model: Any, layers: Sequence[Linear], schemes: Mapping[str, str]
+    model: Any, layers: Sequence[LinearRef], schemes: Mapping[str, str]
 ) -> str:
     """Return why Transformers cannot load this mix of layer formats, or "".
 
@@ -302,7 +302,7 @@ def _find_packing_incompatibility(
 def prepare_export(
     config: QuantizeConfig,
     prober: Prober,
-    layers: Sequence[Linear],
+    layers: Sequence[LinearRef],
     export_format: str,
     reference: ReferenceOutput,
     run: Run,

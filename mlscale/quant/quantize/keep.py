@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 REASON_FUSED_WITH_SKIPPED_LAYER = "the layer is fused with a layer that cannot be replaced"
 
 
 def select_layers(
     prober: Prober, keep: Sequence[str], irreplaceable: Sequence[SkippedLayer], run: Run
-) -> tuple[list[Linear], list[str], list[SkippedLayer]]:
+) -> tuple[list[LinearRef], list[str], list[SkippedLayer]]:
     """Select the layers to quantize. A fused group is quantized or kept as a whole.
 
     Args:

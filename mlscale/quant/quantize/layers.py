@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs.run import Run
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationBatch
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
     from mlscale.quant.quantize.blocks import BlockStore
     from mlscale.quant.quantize.config import GptqScales
     from mlscale.quant.quantize.sequential import LayerBlock
@@ -72,7 +72,7 @@ class QuantizedLayers:
 
 def quantize_layers(
     prober: Prober,
-    layers: Sequence[Linear],
+    layers: Sequence[LinearRef],
     schemes: Mapping[str, str],
     batches: Sequence[CalibrationBatch],
     *,
@@ -145,7 +145,7 @@ class _PartQuantizer:
     def __init__(
         self,
         prober: Prober,
-        layers: Sequence[Linear],
+        layers: Sequence[LinearRef],
         schemes: Mapping[str, str],
         alpha: float,
         run: Run,
@@ -166,7 +166,7 @@ class _PartQuantizer:
                 self.unsmoothed.append(SkippedLayer(name, "smoothing", REASON_SCALES_CHANGE_OUTPUT))
 
     def quantize(
-        self, block_name: str, linears: Sequence[Linear], calibrator: SequentialCalibrator | None
+        self, block_name: str, linears: Sequence[LinearRef], calibrator: SequentialCalibrator | None
     ) -> QuantizedPart:
         """Quantize the layers of one part of a block."""
         gptq_linears = [linear for linear in linears if self._schemes[linear.name] == "gptq"]
@@ -211,7 +211,7 @@ class _PartQuantizer:
         )
 
 
-def _can_smooth(linear: Linear, divisor_I: Tensor) -> bool:
+def _can_smooth(linear: LinearRef, divisor_I: Tensor) -> bool:
     w_OI = materialize(linear.weight)
     return preserves_layer_output(w_OI, w_OI * divisor_I, lambda x_TI: x_TI / divisor_I)
 
@@ -237,7 +237,7 @@ def make_gptq_linear(
 
 
 def calibrate_layers(
-    prober: Prober, linears: Sequence[Linear], alpha: float, run: Run
+    prober: Prober, linears: Sequence[LinearRef], alpha: float, run: Run
 ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Return the per-channel activation maxima and the SmoothQuant scales, each by layer name."""
     inputs = prober.calibrate().inputs.by_name

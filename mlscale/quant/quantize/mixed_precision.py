@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.output_error import ErrorAccumulator
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.calibration.examples import CalibrationBatch
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
     from mlscale.quant.quantize.config import QuantizeConfig
 
 INT4_SCHEME, INT8_SCHEME, UNQUANTIZED = "gptq", "w8a8", ""
@@ -49,7 +49,7 @@ PROXY_SCHEMES = {INT4_SCHEME: "w4-group", INT8_SCHEME: "w8a8"}
 def allocate_bits(
     config: QuantizeConfig,
     prober: Prober,
-    layers: Sequence[Linear],
+    layers: Sequence[LinearRef],
     batches: Sequence[CalibrationBatch],
     reference_outputs: Sequence[ForwardOutput],
     run: Run,
@@ -80,7 +80,9 @@ def allocate_bits(
     max_bytes = fixed_bytes + sum(compute_layer_bytes(layer, UNQUANTIZED) for layer in layers)
     if budget is not None and budget >= max_bytes:
         raise _make_trivial_target_error(config, max_bytes)
-    errors = {scheme: prober.predict(scheme=proxy) for scheme, proxy in PROXY_SCHEMES.items()}
+    errors = {
+        scheme: prober.estimate_sensitivity(scheme=proxy) for scheme, proxy in PROXY_SCHEMES.items()
+    }
     groups = list(prober.wiring.fused)
     if config.format == COMPRESSED_TENSORS:  # Transformers loads all experts with one scheme
         experts = tuple(layer.name for layer in layers if isinstance(layer.module, ExpertLinear))
@@ -125,7 +127,7 @@ def _make_trivial_target_error(config: QuantizeConfig, num_bytes: int) -> UserEr
 
 
 def list_candidates(
-    layers: Sequence[Linear],
+    layers: Sequence[LinearRef],
     errors: Mapping[str, Mapping[str, float]],
     groups: Sequence[FusedGroup] = (),
 ) -> dict[FusedGroup, list[Candidate]]:
@@ -150,7 +152,7 @@ def list_candidates(
     }
 
 
-def compute_layer_bytes(linear: Linear, scheme: str) -> int:
+def compute_layer_bytes(linear: LinearRef, scheme: str) -> int:
     """Return the stored size of a layer under a scheme, including its scales."""
     num_out, num_in = linear.weight.shape
     if scheme == INT4_SCHEME:

@@ -12,7 +12,7 @@ from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.analysis.sensitivity import select_gradient_inputs
 from mlscale.quant.experts import build_experts_table
 from mlscale.quant.formatting import format_name_list
-from mlscale.quant.linears import Linear
+from mlscale.quant.linears import LinearRef
 from mlscale.quant.quantize.formats import (
     ExportPlan,
     exclude_unloadable_experts,
@@ -66,7 +66,7 @@ class QuantizationPlan:
         rtn_baseline: Metrics of round-to-nearest; None without GPTQ.
     """
 
-    layers: Sequence[Linear]
+    layers: Sequence[LinearRef]
     schemes: Mapping[str, str]
     kept: Sequence[str]
     skipped: Sequence[SkippedLayer]
@@ -193,7 +193,7 @@ def apply_plan(
 
 def _select_supported_layers(
     config: QuantizeConfig, prober: Prober, reference: ReferenceOutput, run: Run
-) -> tuple[list[Linear], list[str], list[SkippedLayer]]:
+) -> tuple[list[LinearRef], list[str], list[SkippedLayer]]:
     """Return the layers to quantize, the names of all others, and those that failed a check."""
     layers, kept, skipped = select_layers(
         prober, config.keep, find_irreplaceable_layers(prober, reference), run

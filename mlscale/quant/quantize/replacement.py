@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
     from mlscale.quant.quantize.transforms import ReferenceOutput
 
 REASON_PART_OF_FUSED_MODULE = "the weight is part of a fused module"
@@ -74,7 +74,7 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
         if prober.wiring.calls[linear.name] and not called[linear.name]:
             reasons[linear.name] = REASON_WEIGHT_READ_DIRECTLY
 
-    def passes(subset: Sequence[Linear]) -> bool:
+    def passes(subset: Sequence[LinearRef]) -> bool:
         with _use_stand_ins(prober.model, subset):
             return reference.is_preserved()
 
@@ -89,7 +89,7 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
     ]
 
 
-def _get_irreplaceable_reason(linear: Linear) -> str:
+def _get_irreplaceable_reason(linear: LinearRef) -> str:
     if linear.kind == "expert":
         return REASON_UNSUPPORTED_EXPERTS
     is_out_proj = isinstance(linear.module, nn.modules.linear.NonDynamicallyQuantizableLinear)
@@ -98,7 +98,7 @@ def _get_irreplaceable_reason(linear: Linear) -> str:
 
 
 def _count_module_calls(
-    prober: Prober, linears: Sequence[Linear], reference: ReferenceOutput
+    prober: Prober, linears: Sequence[LinearRef], reference: ReferenceOutput
 ) -> Counter[str]:
     """Count the calls of each layer's modules in one forward pass."""
     calls: Counter[str] = Counter()
@@ -115,7 +115,7 @@ def _count_module_calls(
 
 
 @contextlib.contextmanager
-def _use_stand_ins(model: nn.Module, linears: Sequence[Linear]) -> Iterator[None]:
+def _use_stand_ins(model: nn.Module, linears: Sequence[LinearRef]) -> Iterator[None]:
     stand_ins = {
         module: _make_stand_in(module, linear.weight)
         for linear in linears

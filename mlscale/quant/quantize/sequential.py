@@ -18,7 +18,7 @@ from torch import nn
 from mlscale.quant.analysis.block_replay import StopForward, stop_after
 from mlscale.quant.analysis.blockwise import BlockRunner, find_standalone_blocks, list_parent_names
 from mlscale.quant.analysis.intercept import intercept_matmuls
-from mlscale.quant.linears import Linear, is_expert
+from mlscale.quant.linears import LinearRef, is_expert
 from mlscale.quant.planning.workload import FLOAT32_BYTES, MAX_PART_BYTES
 
 if TYPE_CHECKING:
@@ -43,11 +43,11 @@ class LayerBlock:
     """
 
     name: str
-    parts: tuple[tuple[Linear, ...], ...]
+    parts: tuple[tuple[LinearRef, ...], ...]
 
 
 def split_into_blocks(
-    prober: Prober, linears: Sequence[Linear], *, uses_hessians: bool
+    prober: Prober, linears: Sequence[LinearRef], *, uses_hessians: bool
 ) -> list[LayerBlock]:
     """Group linear layers by the block that contains them, in execution order."""
     wiring = prober.wiring
@@ -63,7 +63,7 @@ def split_into_blocks(
         if block_by_name.get(name):
             block_starts.setdefault(block_by_name[name], index)
 
-    def get_position(linear: Linear) -> int:
+    def get_position(linear: LinearRef) -> int:
         return order.get(linear.name, block_starts.get(block_by_name[linear.name], len(order)))
 
     leaders = _find_group_leaders(prober, linears)
@@ -76,7 +76,7 @@ def split_into_blocks(
     ]
 
 
-def _find_group_leaders(prober: Prober, linears: Sequence[Linear]) -> dict[str, str]:
+def _find_group_leaders(prober: Prober, linears: Sequence[LinearRef]) -> dict[str, str]:
     """Map each layer to the first of the given layers that reads the same input."""
     names = {linear.name for linear in linears}
     groups = ([name for name in group if name in names] for group in prober.wiring.groups())
@@ -84,9 +84,9 @@ def _find_group_leaders(prober: Prober, linears: Sequence[Linear]) -> dict[str, 
 
 
 def _split_into_parts(
-    linears: Sequence[Linear], leaders: dict[str, str], uses_hessians: bool
-) -> Iterator[tuple[Linear, ...]]:
-    part: list[Linear] = []
+    linears: Sequence[LinearRef], leaders: dict[str, str], uses_hessians: bool
+) -> Iterator[tuple[LinearRef, ...]]:
+    part: list[LinearRef] = []
     part_leaders: set[str] = set()
     num_bytes = 0
     for linear in linears:
@@ -172,7 +172,7 @@ class SequentialCalibrator:
         self._num_final_blocks = 0
 
     def compute_hessians(
-        self, block_name: str, linears: Sequence[Linear], *, finishes_block: bool = False
+        self, block_name: str, linears: Sequence[LinearRef], *, finishes_block: bool = False
     ) -> dict[str, Tensor]:
         """Return the Hessian (I, I) of each given layer of a block that received any input.
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from mlscale.core.runs.run import Run
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 TEST_INPUT_SCALES = (1.0, 100.0)
 """Input magnitudes for testing a module; the large one exposes clipping."""
@@ -86,7 +86,7 @@ def unfuse_experts(model: nn.Module) -> dict[str, FusedExperts]:
     return unfused
 
 
-def restore_kept_experts(unfused: dict[str, FusedExperts], quantized: Iterable[Linear]) -> None:
+def restore_kept_experts(unfused: dict[str, FusedExperts], quantized: Iterable[LinearRef]) -> None:
     """Fuse the experts that stay in 16 bits again, and release the other original parameters."""
     names = {linear.experts_module_name for linear in quantized}
     while unfused:

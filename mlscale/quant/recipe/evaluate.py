@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from mlscale.quant.analysis.intercept import MatmulCall
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
     from mlscale.quant.schemes.registry import QuantizationScheme
 
 
@@ -82,7 +82,7 @@ class LossAccumulator:
 class FakeQuantHandler:
     """A layer handler that applies a fake-quantization scheme to each linear layer."""
 
-    def __init__(self, scheme: QuantizationScheme, linears: Sequence[Linear]) -> None:
+    def __init__(self, scheme: QuantizationScheme, linears: Sequence[LinearRef]) -> None:
         self._prepared = {
             linear.name: scheme.prepare(linear.weight.contiguous(), None) for linear in linears
         }

@@ -28,7 +28,7 @@ from mlscale.quant.streaming.tensor import materialize
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 
 REPLACEABLE_LINEAR_KINDS = ("linear", "conv1d")
@@ -60,7 +60,7 @@ class QuantizedLayerInfo:
     num_bytes_before: int
 
 
-def is_layer_replaceable(linear: Linear) -> bool:
+def is_layer_replaceable(linear: LinearRef) -> bool:
     """Return whether a layer's module is a plain linear map that a quantized layer can replace.
 
     The output projection of `nn.MultiheadAttention` is never called. Some convolutions pad by
@@ -82,7 +82,7 @@ def is_layer_replaceable(linear: Linear) -> bool:
 
 
 @torch.inference_mode()
-def _is_linear_map(linear: Linear, scale: float) -> bool:
+def _is_linear_map(linear: LinearRef, scale: float) -> bool:
     w_OI = linear.weight
     x_TI = scale * make_test_inputs(w_OI.shape[1]).to(w_OI)
     try:
@@ -94,7 +94,7 @@ def _is_linear_map(linear: Linear, scale: float) -> bool:
 
 
 def quantize_layer(
-    model: nn.Module, linear: Linear, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
+    model: nn.Module, linear: LinearRef, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
 ) -> list[QuantizedLayerInfo]:
     """Replace a linear layer, and every module that shares its weight, with a quantized layer.
 
@@ -109,7 +109,7 @@ def quantize_layer(
 
 
 def build_quantized_layers(
-    model: nn.Module, linear: Linear, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
+    model: nn.Module, linear: LinearRef, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
 ) -> list[tuple[nn.Module, QuantizedLayerInfo]]:
     """Build and describe a quantized layer for each module that uses a linear layer's weight."""
     w_OI = materialize(linear.weight).contiguous()
@@ -124,7 +124,7 @@ def build_quantized_layers(
 
 
 def install_quantized_layers(
-    model: nn.Module, linears: Iterable[Linear], layers: Mapping[str, nn.Module]
+    model: nn.Module, linears: Iterable[LinearRef], layers: Mapping[str, nn.Module]
 ) -> None:
     """Replace the named modules with quantized layers, and free the weights of `linears`."""
     replacements: dict[nn.Module, nn.Module] = {}
@@ -171,7 +171,7 @@ def is_lossless_in(values: Tensor, dtype: torch.dtype) -> bool:
     return all(torch.equal(chunk.to(dtype).float(), chunk.float()) for chunk in iter_chunks(values))
 
 
-def find_modules_sharing_weight(model: nn.Module, linear: Linear) -> list[tuple[str, nn.Module]]:
+def find_modules_sharing_weight(model: nn.Module, linear: LinearRef) -> list[tuple[str, nn.Module]]:
     """Return the layer's module and the modules of its class that share its weight, by name."""
     if isinstance(linear.module, ExpertLinear):
         return [(linear.module_name, linear.module)]
@@ -189,7 +189,7 @@ def _copy_bias(module: nn.Module) -> Tensor | None:
 
 
 def _describe_quantized_layer(
-    linear: Linear, name: str, w_OI: Tensor, layer: nn.Module
+    linear: LinearRef, name: str, w_OI: Tensor, layer: nn.Module
 ) -> QuantizedLayerInfo:
     weight = layer.weight
     assert isinstance(weight, Tensor)  # noqa: S101 - every quantized layer has a weight

@@ -26,7 +26,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.resources.allocator import return_freed_memory
 from mlscale.quant.analysis.sensitivity import MAX_GRADIENT_SEQ_LEN, GradientPass, watch_gradient
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
-from mlscale.quant.linears import Linear
+from mlscale.quant.linears import LinearRef
 from mlscale.quant.quantize.sequential import SequentialCalibrator, split_into_blocks
 from mlscale.quant.schemes.gptq import (
     HessianError,
@@ -90,7 +90,7 @@ def compute_gradient_statistics(
     model: Any = prober.model
     embedding = next(item for item in matrices if item.role in ("embedding", "tied embedding"))
     head = next(item for item in matrices if item.role in ("head", "tied embedding"))
-    head_linear = Linear(head.name, "linear", head.name, model.get_output_embeddings(), "weight")
+    head_linear = LinearRef(head.name, "linear", head.name, model.get_output_embeddings(), "weight")
     sums = {item.name: torch.zeros(len(item.weight), device=prober.device) for item in matrices}
     hidden_size = embedding.weight.shape[1]
     hessian_II = torch.zeros(hidden_size, hidden_size, device=prober.device)

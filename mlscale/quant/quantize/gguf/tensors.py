@@ -35,7 +35,7 @@ from mlscale.quant.streaming.tensor import LazyTensor, materialize, update_
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-    from mlscale.quant.linears import Linear
+    from mlscale.quant.linears import LinearRef
 
 GGUF_TENSOR_TYPES = {"w8a8": "Q8_0", "w4-group": "Q4_0"}
 """The GGUF tensor type of each supported scheme."""
@@ -108,7 +108,9 @@ def get_tensor_type(type_name: str) -> Any:
 
 
 def fake_quantize_gguf_weights(
-    linears: Sequence[Linear], scheme: str, on_progress: Callable[[str], None] = lambda name: None
+    linears: Sequence[LinearRef],
+    scheme: str,
+    on_progress: Callable[[str], None] = lambda name: None,
 ) -> tuple[list[QuantizedLayerInfo], list[str]]:
     """Quantize and dequantize the weights of linear layers in place, or on every read if lazy.
 

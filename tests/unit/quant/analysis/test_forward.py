@@ -145,7 +145,7 @@ def test_prober_measures_image_and_audio_models(name: str, kind: str, measure: s
     assert row["damage"] > 0
     measured = [stats.db()["w8a8"] for stats in outputs.by_name.values() if stats.noise]
     assert len(measured) > 0.5 * len(prober.linears)
-    predicted = prober.predict()
+    predicted = prober.estimate_sensitivity()
     assert any(value > 0 for value in predicted.values())
 
 

@@ -19,7 +19,7 @@ def predict_in_batches(prober, batch_bytes):
     with prober.model.get_input_embeddings().register_forward_pre_hook(
         lambda _, args: sizes.append(len(args[0]))
     ):
-        return prober.predict(scheme=SCHEME, batch_bytes=batch_bytes), sizes
+        return prober.estimate_sensitivity(scheme=SCHEME, batch_bytes=batch_bytes), sizes
 
 
 def predict_with_autograd(prober):

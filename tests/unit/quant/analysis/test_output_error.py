@@ -275,7 +275,7 @@ def test_predicted_sensitivity_correlates_with_measured_error(
 ) -> None:
     prober = Prober(make_model("llama"), make_sequences(6, 32))
     calibration = prober.calibrate()
-    score = prober.predict()
+    score = prober.estimate_sensitivity()
     unseen = make_sequences(12, 32).split(6)[1]
     ids_BN = torch.stack(unseen.ids)
     measured = {}

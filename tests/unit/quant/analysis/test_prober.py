@@ -91,7 +91,7 @@ def test_prober_locates_injected_outliers_that_break_only_w8a8(
     assert whole["smoothquant"].quantization_error < 2 * baseline_error
 
     injected = {matrix for matrices in fed.values() for matrix in matrices}
-    scores = prober.predict()
+    scores = prober.estimate_sensitivity()
     assert set(rank_layers(scores)[: len(injected)]) == injected
     rows = build_layer_rows(prober, calibration, outputs, scores, floor_db=25.0)
     assert {row["name"] for row in rows if row["remedy"] != "none"} == injected
@@ -144,7 +144,7 @@ def test_prober_reports_progress_per_batch(
     sequences = make_sequences(4, 32)
     prober = Prober(make_model("llama"), sequences, batch_tokens=64, on_progress=reported.append)
     prober.measure(prober.calibrate(), schemes=("w8",), end_to_end=("w8a8",))
-    prober.predict()
+    prober.estimate_sensitivity()
     assert prober.num_batches() == 2
     assert len(reported) == 2 + 2 + 4
 

@@ -90,7 +90,7 @@ def test_sweep_does_not_replay_out_of_order_blocks(make_sequences: MakeSequences
 
 
 def make_layer_rows(prober: Prober) -> list[dict[str, Any]]:
-    scores = prober.predict()
+    scores = prober.estimate_sensitivity()
     return [
         {"name": name, "kl": None, "rank_score": scores[name], "calls": 1}
         for name in prober.linears
